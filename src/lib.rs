@@ -54,12 +54,13 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | `ports` | Traits for the broker, inbound messages, time and randomness |
 //! | `config` | Configuration parsing and validation |
 //! | `telemetry` | Logging, metrics, heartbeats and shared status |
-//! | `database` | The writer actor, connection pool, WAL watcher, checkpointer and retention worker |
+//! | `database` | The writer actor, connection pools, commit watcher, checkpointer and retention worker |
 //! | `nats` | The NATS connection, and publishing to, consuming from and reading streams |
 //! | `relay` | The relay supervisor and publisher actors |
-//! | `inbox` | The consumer actor |
+//! | `inbox` | The consumer actor and HTTP delivery |
 //! | `control` | Status, operator commands and the Unix socket |
 //! | `http` | The HTTP API and the dashboard |
 //! | `daemon` | Startup, reload and shutdown |

@@ -46,13 +46,13 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `event` | Events, envelopes, custom headers and time formats |
+//! | `jetstream` | Subjects, the wire format, ack validation and error codes |
 //! | `sqlite` | Connections, errors, the WAL and file locks |
 //! | `schema` | Table definitions, schema versions and the meta table |
 //! | `outbox` | SQL to insert, read, lease, retry and discard events and to record publish results |
 //! | `capture` | Triggers that turn changes to application tables into events |
 //! | `example` | The `assets` example domain |
 //! | `inbox` | Identification, deduplication and handling of inbound messages |
-//! | `jetstream` | Subjects, the wire format, ack validation and error codes |
 //! | `publisher` | The publisher state machine |
 //! | `leader` | Leader election between daemons |
 //! | `maintenance` | Operations on the whole database, such as migration, backup and restore |

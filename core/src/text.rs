@@ -1,7 +1,8 @@
 //! Decodes text as editors and shells save it, and sanitizes error text for storage.
 //!
-//! Windows editors prefix UTF-8 with a byte order mark, and Windows PowerShell redirects output as UTF-16. Everything that
-//! reads a text file of the user goes through [`decode`], or through [`decode_trimmed`] if the file holds a single value.
+//! Windows editors prefix UTF-8 with a byte order mark, and Windows PowerShell redirects output as UTF-16. Everything
+//! that reads a text file of the user goes through [`decode`], or through [`decode_trimmed`] if the file holds a single
+//! value.
 
 use std::borrow::Cow;
 

@@ -211,7 +211,8 @@ fn check_greeting(port: u16, name: &str) -> Result<(), String> {
 
 /// Returns a free port below the ephemeral range.
 ///
-/// No port is returned twice in one process: its first user may not have started yet, or may be between a stop and a restart.
+/// No port is returned twice in one process: its first user may not have started yet, or may be between a stop and a
+/// restart.
 pub fn unused_port() -> Result<u16, LabError> {
     static RETURNED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     let first_ephemeral = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")

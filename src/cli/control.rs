@@ -32,8 +32,8 @@ pub fn change(context: &Context, request: &Request) -> Result<(Exit, Value), Cli
     Session::new(context).change(request)
 }
 
-/// A series of changes. Without a daemon they share one connection, because opening one parses the whole schema and closing the
-/// last one checkpoints the WAL.
+/// A series of changes. Without a daemon they share one connection, because opening one parses the whole schema and
+/// closing the last one checkpoints the WAL.
 pub struct Session<'a> {
     context: &'a Context,
     conn: Option<Connection>,

@@ -82,7 +82,8 @@ pub(super) fn find(path: &Path, options: &ListOptions, now: Millis) -> Result<Ve
     Ok(direct::read(path, |conn| statistics::list(conn, &filter, options.limit))?)
 }
 
-/// Returns the reason for a discard without `--reason`. A failed event has one already: its error, which the audit keeps.
+/// Returns the default reason for a discard without `--reason`. For a failed event, the audit log keeps its error as
+/// the reason.
 ///
 /// # Errors
 /// A usage error unless `ids` names failed events only.

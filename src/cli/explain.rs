@@ -1,7 +1,7 @@
 //! `outboxd explain`: describes an exit code, a JetStream error code or an alert, and what to do about it.
 //!
-//! The text of `docs/reference/codes.md` and `docs/troubleshooting.md` is compiled in, so that it is available offline. `explain
-//! compatibility` prints `docs/compatibility.md`.
+//! The text of `docs/reference/codes.md` and `docs/troubleshooting.md` is compiled in, so that it is available offline.
+//! `explain compatibility` prints `docs/compatibility.md`.
 
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render;

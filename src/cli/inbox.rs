@@ -44,7 +44,8 @@ pub fn dead_letter_ids(database: &Path, event_type: Option<&str>) -> Result<Vec<
     Ok(ids)
 }
 
-/// Prints what a retry (`state` is `done`) or a discard (`discarded`) would do, without changing anything.
+/// Prints what a retry or discard would do, without changing anything. `state` is the resulting state: `done` for a
+/// retry and `discarded` for a discard.
 pub fn dry_run(database: &Path, ids: &[i64], state: &str, as_json: bool) -> Result<Exit, CliError> {
     control::print_results(operate::dry_run_dead_letters(&open(database)?, ids, state)?, as_json)
 }

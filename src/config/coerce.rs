@@ -1,4 +1,4 @@
-//! Converts one TOML value to the [`Value`] of a key, accepting the spellings of [`spelling`].
+//! Converts one TOML value to the [`Value`] of a key, accepting the spellings of [`normalize`].
 
 use std::borrow::Cow;
 use std::net::Ipv6Addr;

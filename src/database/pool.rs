@@ -222,7 +222,7 @@ impl Store {
         &self.0.pinned_snapshot
     }
 
-    /// Waits until checkpointed pages are on disk. See [`wal::Body`].
+    /// Waits until checkpointed pages are on disk. See [`wal::DatabaseSyncer`].
     pub(super) fn sync_database_file(&self) {
         self.0.database_file.sync();
     }
@@ -230,7 +230,8 @@ impl Store {
     /// Pauses our connections so that a process that commits continuously can restart the WAL. Returns whether it can.
     ///
     /// The WAL restarts when a checkpoint has copied all of it and nobody reads it at the next write. The application's
-    /// automatic checkpoints achieve that on their own, but not while the relay reads and commits after each of its commits.
+    /// automatic checkpoints achieve that on their own, but not while the relay reads and commits after each of its
+    /// commits.
     pub(super) async fn pause_for_wal_restart(&self) -> bool {
         let holders = self.holders();
         // The WAL cannot restart while another process reads an old snapshot.
@@ -344,9 +345,9 @@ impl Store {
     /// No database lock is held, so other connections do not wait for the disk.
     ///
     /// # Errors
-    /// Returns [`StoreError::SyncFailed`] or [`StoreError::Replaced`]. Both are fatal: the commits stay visible although
-    /// they may never reach the disk, and a later fsync would not reveal that, because Linux reports a failed write
-    /// only once.
+    /// Returns [`StoreError::SyncFailed`] or [`StoreError::Replaced`]. Both are fatal: the commits stay visible
+    /// although they may never reach the disk, and a later fsync would not reveal that, because Linux reports a failed
+    /// write only once.
     pub fn sync_wal(&self) -> Result<()> {
         let path = connection::sidecar(&self.0.path, "-wal");
         let mut wal_file = self.0.wal_file.lock().unwrap_or_else(PoisonError::into_inner);

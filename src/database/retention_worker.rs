@@ -76,8 +76,8 @@ struct RetentionClock {
 }
 
 impl RetentionClock {
-    /// Creates a clock. `earlier` is the time returned by [`retention::record_start`]; the system clock may have been set
-    /// forward since then.
+    /// Creates a clock. `earlier` is the time returned by [`retention::record_start`]; the system clock may have been
+    /// set forward since then.
     fn new(wall: Millis, earlier: Millis, now: Instant) -> Self {
         Self { started_at: now, min_offsets: [wall, earlier], period_start: now }
     }

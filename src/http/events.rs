@@ -252,8 +252,8 @@ fn invalid_header(name: &str, reason: &str) -> Problem {
     bad_request(format!("the header {name}: {reason}"))
 }
 
-/// Adds the request's trace context, unless `Outboxd-Headers` sets one. If the headers would become too large, members are
-/// dropped from the end of `tracestate`, and then `traceparent` too.
+/// Adds the request's trace context, unless `Outboxd-Headers` sets one. If the headers would become too large, members
+/// are dropped from the end of `tracestate`, and then `traceparent` too.
 fn add_trace_context(members: &mut BTreeMap<String, String>, request_headers: &HeaderMap) {
     let is_set = |name: &str| members.keys().any(|key| key.eq_ignore_ascii_case(name));
     let Some(parent) = trace_context::parent(request_headers).filter(|_| !is_set("traceparent")) else { return };

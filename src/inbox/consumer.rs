@@ -1,8 +1,8 @@
 //! The consumer actor, which applies inbound messages to the database.
 //!
-//! The consumer receives batches from its [`Source`], submits them to the writer one at a time, and acknowledges them
-//! after the commit. Between batches it retries the events that wait in the database. Events with `apply = "http"` wait
-//! there until the application has accepted them (see [`posts`]).
+//! The consumer receives batches from its [`MessageSource`], submits them to the writer one at a time, and acknowledges
+//! them after the commit. Between batches it retries the events that wait in the database. Events with `apply = "http"`
+//! wait there until the application has accepted them (see [`http_delivery`]).
 //!
 //! Only the leader consumes, and a standby subscribes when it takes over. If two daemons briefly overlap, the position
 //! fences them: a batch changes nothing unless it continues from the recorded position.

@@ -53,7 +53,7 @@ impl Default for DeliveryClient {
 }
 
 impl DeliveryClient {
-    /// Posts one event, with a timeout of [`limits::POST`].
+    /// Posts one event, with a timeout of [`limits::POST_TIMEOUT`].
     pub(super) async fn post(
         &self,
         target: &HttpTarget,

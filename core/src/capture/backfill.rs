@@ -245,8 +245,8 @@ fn save_cursor(tx: &Transaction<'_>, table: &str, kind: BackfillKind, cursor: &[
     schema::meta_set(tx, &cursor_key(table, kind), text)
 }
 
-/// Returns the plan of a capture whose triggers match its table. Otherwise a row could change after its snapshot without a
-/// complete event.
+/// Returns the plan of a capture, provided that its triggers match its table. If they did not, a row could change after
+/// its snapshot without producing a complete event.
 fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) -> Result<TriggerPlan> {
     let drift = Drift::detect(conn, table.into(), spec, Initiator::Daemon)?;
     let (_, plan) = drift.plan(conn)?;
@@ -326,11 +326,12 @@ fn refuse_if_unreadable(table: &str, error: &rusqlite::Error) -> Result<()> {
     )))
 }
 
-/// Returns the WHERE clause for the rows after a cursor, whose values are the parameters from `?1`. A row with NULL in its key has
-/// no events; the inbox may have written it.
+/// Returns the WHERE clause for the rows after a cursor, whose values are the parameters from `?1`. A row with NULL in
+/// its key has no events; the inbox may have written it.
 fn where_after(plan: &TriggerPlan, cursor: &[CursorValue]) -> String {
     let fits = plan.key.iter().map(|key| format!("({})", plan.is_valid_key_part(key, "x")));
-    // The collations go with the parameters: SQLite does not search an index for a row value whose columns have a COLLATE.
+    // The collations go with the parameters: SQLite does not search an index for a row value whose columns have a
+    // COLLATE.
     let (columns, values): (Vec<String>, Vec<String>) = cursor_columns(plan)
         .into_iter()
         .zip(1..)
@@ -345,8 +346,9 @@ fn order_by(plan: &TriggerPlan) -> String {
     format!("ORDER BY {}", terms.join(", "))
 }
 
-/// Returns the columns of the cursor, each with its COLLATE clause. They are those of a unique index within the key, so their order
-/// is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not change.
+/// Returns the columns of the cursor, each with its COLLATE clause. They are those of a unique index within the key, so
+/// their order is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not
+/// change.
 fn cursor_columns(plan: &TriggerPlan) -> Vec<(String, String)> {
     let in_key = |(name, _): &(String, String)| plan.key.iter().any(|key| key.name.eq_ignore_ascii_case(name));
     let mut terms = plan.key.iter().map(|key| (format!("x.{}", quote(&key.name)), String::new())).collect();

@@ -11,7 +11,7 @@ pub(crate) enum UniqueConstraint {
     Columns(Vec<(String, String)>),
     /// The rowid, by a name that no column has.
     Rowid(&'static str),
-    /// An index over expressions or a part of the rows. The expressions name no table, and `columns` are those that they use.
+    /// An expression index or a partial index. Column references are unqualified, and `columns` lists the columns used.
     Expression { terms: Vec<String>, filter: Option<String>, columns: Vec<String> },
 }
 

@@ -92,8 +92,8 @@ impl Drift {
         if self.recorded.follow && self.spec.image != Image::Key { &self.changes.added } else { &[] }
     }
 
-    /// Returns true if changes of rows may have had no event, or one that lacked a column. Only for an operator does it scan the
-    /// table for values of added columns.
+    /// Returns true if a row change may have produced no event, or an event with a missing column. The table is scanned
+    /// for values in added columns only if an operator initiated the update.
     pub(super) fn has_missed_changes(&self, conn: &Connection) -> Result<bool> {
         let lost_its_value = |(_, new): &(String, String)| !contains(&self.spec.key, new);
         let lacked_renamed =

@@ -1,7 +1,7 @@
 //! The statements that write captured changes to the outbox.
 //!
-//! They produce the same rows as an INSERT into `outboxd_emit`, but do not use that view: applications drop all views before
-//! they alter a table, and ALTER TABLE fails while any trigger refers to a view that does not exist.
+//! They produce the same rows as an INSERT into `outboxd_emit`, but do not use that view: applications drop all views
+//! before they alter a table, and ALTER TABLE fails while any trigger refers to a view that does not exist.
 
 use super::triggers::{Image, TriggerPlan, column, literal};
 use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
@@ -35,7 +35,8 @@ impl TriggerPlan {
             format!("SELECT {id} AS id, {event_type} AS type, {data} AS data {source}")
         });
         let (ty, uuid) = (literal(&self.aggregate_type), uuid());
-        // OFFSET keeps SQLite from flattening a subquery, which would evaluate the UUID twice and compile the rest once per query.
+        // OFFSET keeps SQLite from flattening a subquery, which would evaluate the UUID twice and compile the rest once
+        // per query.
         [
             format!(
                 "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) \
@@ -56,7 +57,8 @@ impl TriggerPlan {
         ]
     }
 
-    /// Returns the statements that write an event with the current state of each row of `SELECT ... FROM table AS x {rows}`.
+    /// Returns the statements that write an event with the current state of each row of
+    /// `SELECT ... FROM table AS x {rows}`.
     pub(super) fn snapshots(&self, event_type: &str, rows: &str) -> [String; 2] {
         let json = self.json(&self.image_columns(), |name| column("x", name));
         let source = format!("FROM {} AS x {rows}", quote(&self.table));
@@ -65,8 +67,8 @@ impl TriggerPlan {
         self.emit(&[EventQuery { id: "r.id".into(), event_type: literal(event_type), data, source }])
     }
 
-    /// Returns a FROM clause with the columns `r.id` and `r.json`, and one row per aggregate id. Two keys can have one id, such as
-    /// `x'ab'` and `'ab'`, and their events would then get the same version.
+    /// Returns a FROM clause with the columns `r.id` and `r.json`, and one row per aggregate id. Two keys can have one
+    /// id, such as `x'ab'` and `'ab'`, and their events would then get the same version.
     fn distinct_by_id(&self, id: &str, json: &str, source: &str) -> String {
         let rows = format!("SELECT {id} AS id, {json} AS json {source}");
         if self.key.iter().all(|key| key.is_rowid) {

@@ -88,8 +88,8 @@ pub(super) fn drop_triggers(tx: &Transaction<'_>, table: &str, kinds: &[&str]) -
     Ok(())
 }
 
-/// Checks that no other capture has the table or the aggregate type, and no other object a trigger's name. `own` is the name
-/// under which this capture is recorded.
+/// Checks that no other capture uses the table or the aggregate type, and that the trigger names are not taken. `own`
+/// is the name under which this capture is recorded.
 pub(super) fn check_names(conn: &Connection, own: Option<&str>, spec: &CaptureSpec, plan: &TriggerPlan) -> Result<()> {
     for (table, other) in record::recorded(conn)?.into_iter().filter(|(table, _)| own != Some(table)) {
         if table.eq_ignore_ascii_case(&plan.table) {

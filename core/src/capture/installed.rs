@@ -1,4 +1,5 @@
-//! Reads the triggers that a capture has in the database, which an earlier release may have written and ALTER TABLE rewritten.
+//! Reads the installed triggers of a capture. They may come from an earlier release, and ALTER TABLE may have rewritten
+//! them.
 
 use rusqlite::Connection;
 
@@ -24,8 +25,8 @@ pub(super) struct InstalledTriggers {
 }
 
 impl InstalledTriggers {
-    /// Reads the triggers of the capture that is recorded as `name`. Those on a renamed table count only if no other table has
-    /// taken its name: the application writes to that one.
+    /// Reads the triggers of the capture that is recorded as `name`. Those on a renamed table count only if no other
+    /// table has taken its name: the application writes to that one.
     pub(super) fn read(conn: &Connection, name: &str) -> Result<Self> {
         const SQL: &str = "SELECT tbl_name, sql FROM sqlite_master WHERE type = 'trigger' AND name = ?1 COLLATE NOCASE
             AND (tbl_name = ?2 COLLATE NOCASE OR NOT EXISTS
@@ -90,8 +91,9 @@ impl InstalledTriggers {
         Ok(self.sql("insert").and_then(|sql| spec_of_released_trigger(sql, &columns)))
     }
 
-    /// Returns the application's AFTER triggers that run before ours, because SQLite runs the newest first. Their changes get
-    /// events before the change that fired them, and if they end with RAISE(IGNORE) or RAISE(FAIL), ours do not run.
+    /// Returns the application's AFTER triggers that run before ours, because SQLite runs the newest first. Their
+    /// changes get events before the change that fired them, and if they end with RAISE(IGNORE) or RAISE(FAIL), ours do
+    /// not run.
     pub(super) fn newer_triggers(&self, conn: &Connection) -> Result<Vec<String>> {
         const SQL: &str = "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE
             AND name NOT GLOB ?2 || '*' AND rowid > (SELECT min(rowid) FROM sqlite_master
@@ -109,8 +111,8 @@ fn tracked_columns(sql: &str) -> Vec<String> {
     list.step_by(2).map(|token| unquoted(token.text).into_owned()).collect()
 }
 
-/// Returns the name in events and the current column of each member. In the triggers of every release, the literal `'"name":'` is
-/// followed by a reference to its column.
+/// Returns the JSON member name and the current column name of each published column. In the triggers of every release,
+/// the literal `'"name":'` is followed by a reference to its column.
 fn members(sql: &str) -> Vec<(String, String)> {
     let tokens = tokens(sql);
     let member = |(at, token): (usize, &Token<'_>)| {

@@ -9,6 +9,7 @@
 //! | `install`, `recover` | Create the triggers, and recover a capture from them |
 //! | `backfill` | Write an event for every existing row |
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
+//! | `warnings` | Warn the operator about the published columns |
 //!
 //! A rejected request changes nothing, and every change to a capture commits together with its audit row. Version
 //! counters outlive a capture. Changes made by the inbox are not captured by default, so that two nodes do not echo
@@ -168,8 +169,8 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
     Ok(result)
 }
 
-/// Returns the capture of a table, which may still be recorded under a former name. With `follow`, columns that were waiting for
-/// a refresh are screened for secrets like any that are added later.
+/// Returns the capture of a table, which may still be recorded under a former name. With `follow`, columns that were
+/// waiting for a refresh are screened for secrets like any that are added later.
 fn capture_of(conn: &Connection, table: &str, follow: bool) -> Result<Option<Drift>> {
     const RENAMED: &str = "SELECT substr(name, length(?1) + 1) FROM sqlite_master
         WHERE type = 'trigger' AND name GLOB ?1 || '*' AND tbl_name = ?2 COLLATE NOCASE";
@@ -237,8 +238,8 @@ pub fn follow(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Ve
     Ok(result)
 }
 
-/// Returns true if a column that an update added to the events was written before: in some row it differs from its default.
-/// May scan the table, so the daemon calls it after the update has committed.
+/// Returns true if a newly published column already has data, that is, differs from its default in some row. This may
+/// scan the table, so the daemon calls it after the capture update has committed.
 pub fn has_unsent_values(conn: &Connection, result: &CaptureResult) -> Result<bool> {
     table::differs_from_defaults(conn, &result.table, &result.added)
 }

@@ -35,8 +35,8 @@ pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<
     Ok(messages)
 }
 
-/// Replaces the triggers of an earlier release with current ones that publish the same columns under the same names. A capture
-/// that has lost triggers is left for the daemon, which restores it and reports the gap.
+/// Replaces the triggers of an earlier release with current ones that publish the same columns under the same names. A
+/// capture that has lost triggers is left for the daemon, which restores it and reports the gap.
 pub(crate) fn upgrade_triggers(tx: &Transaction<'_>) -> Result<()> {
     for (name, recorded) in record::recorded(tx)? {
         let drift = Drift::detect(tx, name, recorded, Initiator::Daemon)?;

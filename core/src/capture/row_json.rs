@@ -1,15 +1,16 @@
 //! SQL expressions that render a row as a JSON object, and that stay valid when a column is dropped.
 //!
-//! SQLite refuses DROP COLUMN if a trigger no longer resolves afterwards. A name resolves in the innermost scope that has it, so
-//! each reference to a column that can be dropped stands inside a query over a row of placeholders with the same alias:
+//! SQLite refuses DROP COLUMN if a trigger no longer resolves afterwards. A name resolves in the innermost scope that
+//! has it, so each reference to a column that can be dropped stands inside a query over a row of placeholders with the
+//! same alias:
 //!
 //! ```sql
 //! SELECT (SELECT OLD.fax) FROM (SELECT NULL AS fax) AS OLD
 //! ```
 //!
-//! RENAME COLUMN rewrites the reference but not the placeholder, so a renamed column cannot be dropped until the triggers are
-//! replaced. A reference through `SELECT *` is not rewritten and avoids that, but loses the column at the rename instead. This is
-//! the choice that `by_name` makes.
+//! RENAME COLUMN rewrites the reference but not the placeholder, so a renamed column cannot be dropped until the
+//! triggers are replaced. A reference through `SELECT *` is not rewritten and avoids that, but loses the column at the
+//! rename instead. This is the choice that `by_name` makes.
 
 use super::triggers::{Image, TriggerPlan, column, literal};
 use crate::sqlite::sql_text::quote;
@@ -19,11 +20,11 @@ const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";
 
 /// The value `v` as JSON text.
 ///
-/// - Integers that a reader could round (RFC 7493, section 2.2) become strings, and blobs hexadecimal digits. `%g` prints an
-///   infinity as `Inf`, which the format completes to `"Infinity"`.
+/// - Integers that a reader could round (RFC 7493, section 2.2) become strings, and blobs hexadecimal digits. `%g`
+///   prints an infinity as `Inf`, which the format completes to `"Infinity"`.
 /// - `v || ''` also removes the subtype that `json()` sets, with which `json_quote` would emit an object.
-/// - A real has 15 digits if an exact division proves that they identify it, and 18 otherwise. Older libraries neither print 17
-///   digits nor parse 15 with correct rounding, so a round trip through text proves nothing.
+/// - A real has 15 digits if an exact division proves that they identify it, and 18 otherwise. Older libraries neither
+///   print 17 digits nor parse 15 with correct rounding, so a round trip through text proves nothing.
 const VALUE: &str = "CASE typeof(v) WHEN 'real' THEN printf(CASE WHEN abs(v) = 9e999 THEN '\"%ginity\"' \
     WHEN abs(v) < 1e15 AND v = round(v * ('1e' || (15 - length(CAST(abs(v) AS INT))))) \
     / ('1e' || (15 - length(CAST(abs(v) AS INT)))) THEN '%!.15g' ELSE '%!.18g' END, v) \
@@ -73,8 +74,9 @@ impl TriggerPlan {
 
     /// Renders columns whose values are given by `value`.
     ///
-    /// `json_object` takes at most 63 members and rounds reals in older libraries. The columns become the rows of a subquery so
-    /// that [`VALUE`] is compiled once: SQLite compiles a table's triggers whenever it prepares a statement that fires them.
+    /// `json_object` takes at most 63 members and rounds reals in older libraries. The columns become the rows of a
+    /// subquery so that [`VALUE`] is compiled once: SQLite compiles a table's triggers whenever it prepares a statement
+    /// that fires them.
     pub(super) fn json(&self, columns: &[&String], value: impl Fn(&str) -> String) -> String {
         // The plus removes the column's affinity, which would otherwise apply to all values.
         let mut members = columns.iter().map(|name| {

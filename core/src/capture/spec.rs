@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::triggers::Image;
 use crate::sqlite::error::{Result, StoreError};
 
-/// The options of `capture add`. An option that is left out keeps its value from the existing capture, or has its default.
+/// The options of `capture add`. An option that is left out keeps its value from the existing capture, or has its
+/// default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CaptureOptions {
@@ -38,8 +39,8 @@ pub struct CaptureOptions {
     /// Write no event for an UPDATE that changes no published column; default: no.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub skip_unchanged: Option<bool>,
-    /// Let the triggers look columns up by name, so that a migration can rename a column and then drop it. Default: only in a
-    /// PocketBase database.
+    /// Let the triggers look columns up by name, so that a migration can rename a column and then drop it. Default:
+    /// only in a PocketBase database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by_name: Option<bool>,
 }
@@ -156,8 +157,8 @@ impl CaptureSpec {
         Ok(self)
     }
 
-    /// Returns the named columns in the order and spelling of the table. Names in `dropped` are accepted and skipped, so that a
-    /// deployment can repeat its command after a migration.
+    /// Returns the named columns in the order and spelling of the table. Names in `dropped` are accepted and skipped,
+    /// so that a deployment can repeat its command after a migration.
     fn resolve(&self, table: &str, names: &[String], dropped: &[String], purpose: &str) -> Result<Vec<String>> {
         if let Some(name) = names.iter().find(|name| !contains(&self.columns, name) && !contains(dropped, name)) {
             let columns = self.columns.join(", ");

@@ -32,7 +32,7 @@ pub(super) fn trigger_plan(conn: &Connection, table: &str, spec: &CaptureSpec) -
     resolve(conn, table, spec).map(|(_, plan)| plan)
 }
 
-/// Like [`analyze_columns`], and also returns the record with the key that was chosen.
+/// Like [`trigger_plan`], and also returns the record with the key that was chosen.
 pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<(CaptureSpec, TriggerPlan)> {
     let kind = kind(conn, table)?;
     let table = kind.name.as_str();
@@ -100,7 +100,8 @@ fn is_outboxd_table(lowercase_name: &str) -> bool {
     lowercase_name.starts_with("outboxd_") || ddl::objects().any(|object| object.name == lowercase_name)
 }
 
-/// Returns true for a database of PocketBase, which changes the type of a field by renaming and then dropping its column.
+/// Returns true for a database of PocketBase, which changes the type of a field by renaming and then dropping its
+/// column.
 pub(super) fn is_pocketbase(conn: &Connection) -> Result<bool> {
     const SQL: &str =
         "SELECT count(*) = 2 FROM sqlite_master WHERE type = 'table' AND name IN ('_collections', '_params')";

@@ -1,14 +1,14 @@
 //! Generates the triggers of a captured table. Pure.
 //!
-//! They run in the application's SQLite, so they use only the grammar and functions of version 3.35. Applying the events of a
-//! statement to the rows before it gives the rows after it.
+//! They run in the application's SQLite, so they use only the grammar and functions of version 3.35. Applying the
+//! events of a statement to the rows before it gives the rows after it.
 //!
-//! OR REPLACE fires no DELETE trigger unless `recursive_triggers` is on. So the BEFORE triggers save the rows that conflict with
-//! the new one in `outboxd_capture_rows`, and the AFTER triggers check which of them are gone. Every change of a row removes its
-//! saved copy, so a copy that was not needed (OR IGNORE, an upsert) does no harm later.
+//! OR REPLACE fires no DELETE trigger unless `recursive_triggers` is on. So the BEFORE triggers save the rows that
+//! conflict with the new one in `outboxd_capture_rows`, and the AFTER triggers check which of them are gone. Every
+//! change of a row removes its saved copy, so a copy that was not needed (OR IGNORE, an upsert) does no harm later.
 //!
-//! An event holds the row as it is stored, not `NEW`: a self-referencing foreign key or a trigger of the application may have
-//! changed the row again, and written that event, before our trigger runs.
+//! An event holds the row as it is stored, not `NEW`: a self-referencing foreign key or a trigger of the application
+//! may have changed the row again, and written that event, before our trigger runs.
 
 use std::collections::BTreeMap;
 
@@ -52,8 +52,8 @@ pub(crate) struct TriggerPlan {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) all_columns: Vec<String>,
     pub(crate) uniques: Vec<UniqueConstraint>,
-    /// The ordinary columns, if a unique constraint uses a generated one. In a BEFORE UPDATE trigger SQLite computes generated
-    /// columns of `NEW` only from the columns that the statement assigns or the trigger mentions.
+    /// The ordinary columns, if a unique constraint uses a generated one. In a BEFORE UPDATE trigger SQLite computes
+    /// generated columns of `NEW` only from the columns that the statement assigns or the trigger mentions.
     pub(crate) generator_inputs: Vec<String>,
     pub(crate) image: Image,
     /// Also capture what the inbox changes.
@@ -65,11 +65,13 @@ pub(crate) struct TriggerPlan {
     pub(crate) record: String,
 }
 
-/// The kinds of triggers that write events. None is another one plus an underscore, so no two tables share a trigger name.
+/// The kinds of triggers that write events. No kind starts with another kind followed by an underscore, so trigger
+/// names cannot collide between tables.
 pub(crate) const KINDS: [&str; 6] = ["preinsert", "insert", "preupdate", "update", "predelete", "delete"];
 
-/// The kind of the trigger that does nothing but name all columns. RENAME COLUMN rewrites its list and DROP COLUMN ignores it, so
-/// the list tells what became of each column. Its body has a copy of the record, in case a tool drops `outboxd_captures`.
+/// The kind of the no-op trigger that lists all columns. RENAME COLUMN rewrites the list and DROP COLUMN ignores it, so
+/// it shows which columns were renamed or dropped. The body holds a copy of the capture record, in case a tool drops
+/// `outboxd_captures`.
 pub(crate) const TRACKER: &str = "columns";
 
 pub(crate) const PREFIX: &str = crate::schema::CAPTURE_TRIGGER_PREFIX;
@@ -163,7 +165,8 @@ impl TriggerPlan {
         body
     }
 
-    /// The row's own trigger reports its deletion. If a saved copy remained, a cascade within the table would report it first.
+    /// Removes the row's saved copy, because its own AFTER trigger reports the deletion. Otherwise a cascade within the
+    /// table would report it first.
     fn before_delete(&self) -> Vec<String> {
         let forget = self.delete_saved(&format!("aggregate_id = {}", self.id("OLD")));
         [forget].into_iter().chain(self.by_name.then(|| self.save_old())).collect()
@@ -244,7 +247,8 @@ impl TriggerPlan {
         literal(&self.aggregate_type)
     }
 
-    /// The `aggregate_type` under which `by_name` saves a row before its own change. No real type has a control character.
+    /// The `aggregate_type` under which `by_name` saves a row before its own change. No real type has a control
+    /// character.
     fn old_ty(&self) -> String {
         format!("({} || char(1))", self.ty())
     }

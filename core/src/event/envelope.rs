@@ -266,8 +266,8 @@ fn parse_envelope(bytes: &Bytes, text: &str) -> Result<NewEvent, EnvelopeError> 
 
 /// Returns the envelope with `occurred_at` in RFC 3339 and UTC.
 ///
-/// `YYYY-MM-DDTHH:MM[:SS[.f]]Z` is kept as written, also without seconds or with more than nine fractional digits: a retry
-/// must match the stored payload byte for byte.
+/// `YYYY-MM-DDTHH:MM[:SS[.f]]Z` is kept as written, also without seconds or with more than nine fractional digits: a
+/// retry must match the stored payload byte for byte.
 fn with_utc_time(bytes: &Bytes, text: &str, occurred_at: Member<'_>) -> Result<Bytes, EnvelopeError> {
     let utc = parse_time(occurred_at)?;
     let is_utc = |given: &str| match given.as_bytes() {

@@ -1,6 +1,7 @@
 //! Parses and formats timestamps. Nothing here reads a clock.
 //!
-//! Every entry point (SQL, HTTP, the command line, `db migrate`) accepts the same grammar, with optional white space around it:
+//! Every entry point (SQL, HTTP, the command line, `db migrate`) accepts the same grammar, with optional white space
+//! around it:
 //!
 //! ```text
 //! time = date | date ("T" | " ") hh:mm[:ss[.f]] [" "] [zone] | unix
@@ -13,8 +14,9 @@
 //!
 //! Numbers of other lengths are rejected because they are ambiguous: `20261007` and `202610070120` look like dates.
 //!
-//! The triggers in `schema/time_triggers.rs` implement the same grammar in SQL, and a property test keeps the two equal. That is
-//! why this module does not use a date library: none has a grammar that SQLite 3.35 can evaluate as well.
+//! The triggers in `schema/time_triggers.rs` implement the same grammar in SQL, and a property test keeps the two
+//! equal. That is why this module does not use a date library: none has a grammar that SQLite 3.35 can evaluate as
+//! well.
 
 use std::borrow::Cow;
 
@@ -42,8 +44,8 @@ const SECOND_LEN: usize = "YYYY-MM-DD hh:mm:ss".len();
 /// Digits of a fraction beyond nanoseconds are dropped.
 const MAX_FRACTION: usize = 9;
 
-/// Parses a time to Unix milliseconds, truncating its fraction. Returns `None` if the text is not in the grammar or the date does
-/// not exist.
+/// Parses a time to Unix milliseconds, truncating its fraction. Returns `None` if the text is not in the grammar or the
+/// date does not exist.
 pub fn parse(text: &str) -> Option<Millis> {
     let time = Timestamp::parse(text)?;
     let digit = |i| time.fraction.as_bytes().get(i).map_or(0, |digit| i64::from(digit - b'0'));
@@ -66,7 +68,8 @@ pub fn normalize(text: &str) -> Option<String> {
     Some(Timestamp::parse(text)?.format(' ', ""))
 }
 
-/// Like [`parse`], for the inclusive end of a range: a date without a time of day means the last millisecond of that day.
+/// Like [`parse`], for the inclusive end of a range: a date without a time of day means the last millisecond of that
+/// day.
 pub fn parse_end(text: &str) -> Option<Millis> {
     let trimmed = text.trim_matches(WHITESPACE);
     let is_date = trimmed.len() == DATE_LEN && date(trimmed.as_bytes()).is_some();

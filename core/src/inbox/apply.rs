@@ -292,8 +292,8 @@ pub fn retry_waiting(
     job.finish(dispositions)
 }
 
-/// Whether this is the empty message that a stream with `subject_delete_marker_ttl` stores when it removes the last message
-/// of a subject.
+/// Whether this is the empty message that a stream with `subject_delete_marker_ttl` stores when it removes the last
+/// message of a subject.
 fn is_delete_marker(message: &InboundMessage) -> bool {
     message.payload.is_empty() && message.headers.iter().any(|(name, _)| name == "Nats-Marker-Reason")
 }

@@ -79,8 +79,8 @@ fn missing_object(cause: &rusqlite::Error) -> Option<String> {
 /// SQLite's messages for a part of the schema that a migration may add.
 const MISSING_IN_SCHEMA: [&str; 3] = ["no such table", "no such column", "has no column named"];
 
-/// SQLite's messages for code that a program registers on its own connections. The last one is its message for a WITHOUT ROWID
-/// table whose key has an unknown collation.
+/// SQLite's messages for code that a program registers on its own connections. The last one is its message for a
+/// WITHOUT ROWID table whose key has an unknown collation.
 const MISSING_EXTENSION: [&str; 7] = [
     "no such function",
     "unknown function",

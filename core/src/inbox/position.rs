@@ -67,8 +67,8 @@ pub(crate) fn acked_seq(tx: &Transaction<'_>, durable: &str, stream_created: &st
     }
 }
 
-/// Returns the bounds of the messages that the previous durable consumer processed and whose dedupe records may have
-/// expired: those up to the returned sequence that were stored before the returned time.
+/// Returns the range of messages that the previous durable consumer processed and whose dedupe records may have
+/// expired. It ends at the returned sequence and includes only messages stored before the returned time.
 pub(crate) fn expired_range(
     tx: &Transaction<'_>,
     settings: &InboxSettings,
@@ -123,14 +123,15 @@ pub(crate) fn update_counters(
     tx.execute_cached(SQL, row).map(drop).step("count inbound messages")
 }
 
-/// Messages beyond the settled sequence that became dead letters under schema 5.
+/// Messages above the acknowledged sequence that became dead letters under schema 5.
 ///
-/// That release settled messages out of order, so the stream delivers these again after the upgrade. A dead letter has no dedupe
-/// record, and without this list it would be stored twice, or applied although an operator has discarded it.
+/// Schema 5 acknowledged messages out of order, so the stream redelivers these after the upgrade. A dead letter has no
+/// dedupe record. Without this list it would be stored twice, or applied even though an operator discarded it.
 #[derive(Debug, Default)]
 pub(crate) struct DeadBeforeUpgrade {
     seqs: Vec<i64>,
-    /// A message that was stored later is another one, which has the same sequence because the server lost its last writes.
+    /// A message stored after this time is a different one. Its sequence was reused because the server lost its last
+    /// writes.
     stored_until: i64,
 }
 

@@ -13,10 +13,11 @@
 
 use std::time::{Duration, Instant};
 
-/// The sustained interval between two checks of whether a known limit still applies. The server logs each as an error.
+/// The average interval between rechecks of a known limit. Rechecks are rate-limited because the server logs each one
+/// as an error.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of checks that may follow each other faster than that.
+/// The number of rechecks allowed in a burst.
 const RECHECK_BURST: u32 = 3;
 
 /// A limit of the NATS protocol.
@@ -68,7 +69,7 @@ impl WireSize {
     }
 }
 
-/// A test of whether the server accepts a size. It uses up a connection.
+/// A test of whether the server accepts a size. Each probe needs its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SizeProbe {
     pub limit: SizeLimit,
@@ -93,8 +94,8 @@ struct LimitState {
     rejected: Option<usize>,
     /// Sizes that remain to be decided, ascending and distinct.
     suspects: Vec<usize>,
-    /// Whether the largest suspect was rejected. It is tested first, because after an ordinary outage it clears all
-    /// others.
+    /// Whether the largest suspect was rejected, which starts a binary search. The largest is tested first, because if
+    /// it is accepted, as after an ordinary outage, no other size needs testing.
     is_bisecting: bool,
 }
 
@@ -104,7 +105,7 @@ pub struct ProtocolLimits {
     states: [LimitState; 2],
     /// Whether the previous connection was lost with suspects too.
     had_suspects: bool,
-    /// The end of the time used up by earlier checks, at one [`RECHECK_INTERVAL`] each.
+    /// The state of the recheck rate limiter. Each recheck advances this time by one [`RECHECK_INTERVAL`].
     rechecked_until: Option<Instant>,
 }
 
@@ -193,7 +194,7 @@ impl ProtocolLimits {
 
     /// Returns the probes to run before oversized events fail, because an operator may have raised a limit.
     ///
-    /// Returns `None` if the limits were confirmed within the last second, several times in a row.
+    /// Returns `None` if the recheck rate limit is exceeded.
     pub fn recheck(&mut self, now: Instant) -> Option<Vec<SizeProbe>> {
         let known =
             self.states.iter().filter_map(|state| Some(SizeProbe { limit: state.limit, size: state.rejected? }));

@@ -44,7 +44,7 @@ pub struct StreamCapabilities {
     pub last_seq: u64,
     /// Whether both the server and the stream support atomic batches.
     pub atomic_batches: bool,
-    /// The most messages per atomic batch, or 1 if batches are not supported.
+    /// The maximum number of messages per atomic batch, or 1 if batches are not supported.
     pub max_batch: usize,
     /// The largest message including headers, given the server's `max_payload` and the stream's `max_msg_size`.
     pub max_message_bytes: usize,

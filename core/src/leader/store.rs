@@ -46,10 +46,11 @@ pub fn read_heartbeats(conn: &Connection, now: Millis, max_lease: Millis) -> Res
 /// The grounds on which a daemon takes over as leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeadershipClaim {
-    /// We hold the leader's lock. For `crashed`, see [`LeaderLock::previous_crashed`].
+    /// We hold the leader's lock. For `crashed`, see `LeaderLock::previous_crashed`.
     Lock { crashed: bool },
-    /// The leader holds the lock, but its heartbeat has stayed at `last_heartbeat` for `silence`. The claim expires at `until`: a
-    /// takeover that is delayed so long means that the database was locked, so the leader could not write either.
+    /// The leader holds the lock, but its heartbeat has stayed at `last_heartbeat` for `silence`. The claim expires at
+    /// `until`: a takeover that is delayed so long means that the database was locked, so the leader could not write
+    /// either.
     HeartbeatTimeout { last_heartbeat: Option<Millis>, silence: Duration, until: Instant },
     /// We were the leader in this epoch until a write was fenced off. Unless another daemon has taken over, the outbox
     /// was emptied or restored, or its schema has changed.

@@ -113,8 +113,8 @@ fn copy(source: &Connection, file: &Path, create: impl FnOnce(&Path) -> io::Resu
     Ok(BackupReport { file: file.into(), bytes: fs::metadata(file).map_or(0, |meta| meta.len()), events, notes })
 }
 
-/// `VACUUM INTO` leaves out free pages, and the deleted data in them. But it has to compile the schema, which fails if that needs
-/// a collation or function of the application. Then the pages are copied as they are.
+/// `VACUUM INTO` omits free pages and the deleted data in them. It has to compile the schema, which fails if the schema
+/// uses an application-defined collation or function. In that case the pages are copied unchanged.
 fn write(source: &Connection, part: &Path) -> Result<()> {
     // `query_only` also forbids writing a new file.
     source.execute_batch("PRAGMA query_only = OFF").step(STEP)?;
@@ -134,7 +134,8 @@ fn unlocked_uri(part: &Path) -> String {
     connection::uri(part, Access::Write) + "&vfs=unix-none"
 }
 
-/// Opens the temporary file and takes it out of WAL mode, which the exclusive locking mode permits without shared memory.
+/// Opens the temporary file and takes it out of WAL mode, which the exclusive locking mode permits without shared
+/// memory.
 fn open_part(part: &Path) -> Result<Connection> {
     const SETUP: &str =
         "PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = MEMORY; PRAGMA ignore_check_constraints = ON";
@@ -167,8 +168,8 @@ fn finish(part: &Path) -> Result<(u64, Vec<String>)> {
     Ok((events.unsigned_abs(), notes))
 }
 
-/// Gives a file a name that must not exist. A hard link does that atomically, but FAT, exFAT and some network file systems have
-/// none.
+/// Gives a file its final name, failing if that name exists. A hard link makes this atomic. FAT, exFAT and some network
+/// file systems do not support hard links, so the file is renamed there.
 fn link_or_rename(part: &Path, file: &Path) -> io::Result<()> {
     match fs::hard_link(part, file) {
         Err(_) if file.symlink_metadata().is_ok() => Err(ErrorKind::AlreadyExists.into()),

@@ -23,8 +23,8 @@ pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
     Ok(tables.map(|object| object.name).filter(|name| !existing.iter().any(|t| t == name)).collect())
 }
 
-/// Restores what is missing beside an existing outbox, and updates outdated definitions. Unless a table is missing, other
-/// objects that merely differ are left to `db migrate`.
+/// Restores what is missing beside an existing outbox, and updates outdated definitions. Unless a table is missing,
+/// other objects that merely differ are left to `db migrate`.
 pub(crate) fn restore_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let changes = if missing_tables(tx)?.is_empty() {
         drop_earlier_views(tx)?;
@@ -80,7 +80,8 @@ pub(crate) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) ->
     Ok(changes)
 }
 
-/// Recreates the views, triggers and indexes that are [`repair::missing`] and writes an audit row. Returns a message for each object.
+/// Recreates the views, triggers and indexes that are [`repair::missing`] and writes an audit row. Returns a message
+/// for each object.
 pub fn restore_objects(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     let changes = repair::create_missing(tx)?;
     if !changes.is_empty() {

@@ -1,11 +1,12 @@
 //! The lock file through which `outboxd maintenance` takes a database from its daemons.
 //!
-//! `<db>.outboxd.maintenance` carries two independent locks (see flock(2)), and the kernel releases both when their process ends:
+//! `<db>.outboxd.maintenance` carries two independent locks (see flock(2)), and the kernel releases both when their
+//! process ends:
 //!
-//! | lock | holder | meaning |
-//! |---|---|---|
-//! | POSIX record lock | `maintenance` | the request: daemons poll it with `F_GETLK`, which takes no lock and names the holder |
-//! | `flock` | every daemon (shared), then `maintenance` (exclusive) | who may have the database open |
+//! - `outboxd maintenance` takes a POSIX record lock to request access. Daemons poll it with `F_GETLK`, which takes no
+//!   lock and identifies the holder.
+//! - An `flock` determines who may have the database open. Every daemon holds it shared, until `outboxd maintenance`
+//!   takes it exclusively.
 //!
 //! The command that `maintenance` runs inherits neither.
 
@@ -94,7 +95,8 @@ impl ExclusiveLock {
     /// Asks the daemons to close the database, and waits until they have.
     ///
     /// # Errors
-    /// [`StoreError::Maintenance`] if another process holds the lock, and [`StoreError::Refused`] if a daemon does not respond.
+    /// [`StoreError::Maintenance`] if another process holds the lock, and [`StoreError::Refused`] if a daemon does not
+    /// respond.
     pub fn acquire(database: &Path) -> Result<Self> {
         let file = open(database)?;
         match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {

@@ -1,13 +1,14 @@
 //! Operations that span the outbox, the inboxes and the captures.
 //!
-//! | purpose | modules |
+//! | Purpose | Modules |
 //! |---|---|
-//! | creating, upgrading and removing our tables | [`init()`], [`migrate`], [`upgrade`], [`classic`], [`dropped_tables`], [`uninstall`] |
-//! | backups | [`backup`], [`restore`] |
-//! | deleting old rows | [`retention`] |
-//! | inspection | [`statistics`], [`browse`], [`check`], [`diagnostics`] |
-//! | access without a daemon | [`direct`] |
-//! | the `outboxd maintenance` command | [`session`], [`lock`] |
+//! | Creating and removing our tables | [`init()`], [`dropped_tables`], [`uninstall`] |
+//! | Migrations and upgrades | [`migrate`], [`classic`], [`upgrade`] |
+//! | Backups | [`backup`], [`restore`] |
+//! | Deleting old rows | [`retention`] |
+//! | Inspection | [`statistics`], [`browse`], [`check`], [`diagnostics`] |
+//! | Access without a daemon | [`direct`] |
+//! | The `outboxd maintenance` command | [`session`], [`lock`] |
 
 pub mod backup;
 pub mod browse;

@@ -1,9 +1,9 @@
 //! The database work of `outboxd maintenance`, before and after the user's command.
 //!
-//! [`Maintenance::prepare`] saves a baseline of the captured tables beside the database. [`Maintenance::finish`] repairs the schema,
-//! restores the captures, writes events for the rows that differ from the baseline, and deletes it. A baseline that outlives its
-//! process therefore means unfinished work, which a daemon or the next run finishes. `finish` can be interrupted at any point
-//! and repeated.
+//! [`Maintenance::prepare`] saves a baseline of the captured tables beside the database. [`Maintenance::finish`]
+//! repairs the schema, restores the captures, writes events for the rows that differ from the baseline, and deletes it.
+//! A baseline that outlives its process therefore means unfinished work, which a daemon or the next run finishes.
+//! `finish` can be interrupted at any point and repeated.
 
 use std::path::{Path, PathBuf};
 
@@ -47,7 +47,8 @@ pub(super) fn resolve(database: &Path) -> PathBuf {
 }
 
 impl Maintenance {
-    /// Saves the baseline, and optionally drops the capture triggers. `program` is for the audit log. No connection stays open.
+    /// Saves the baseline, and optionally drops the capture triggers. `program` is for the audit log. No connection
+    /// stays open.
     ///
     /// # Errors
     /// Those of the database and of the baseline file.
@@ -71,12 +72,13 @@ impl Maintenance {
         })
     }
 
-    /// Brings the schema, the captures and their readers up to date. A table that cannot be compared is recorded as having
-    /// missed changes. Does nothing without a baseline.
+    /// Repairs the schema, restores the captures and writes events for changed rows. A table that cannot be compared is
+    /// recorded as having missed changes. Does nothing without a baseline.
     ///
     /// # Errors
-    /// [`StoreError::Maintenance`] if another process is doing the same, the observer's, and those of the database. The work
-    /// stays unfinished.
+    ///
+    /// Returns [`StoreError::Maintenance`] if another process is already finishing, and propagates errors from the
+    /// observer and the database. After an error the work remains unfinished.
     pub fn finish(&self, observer: &dyn Observer) -> Result<()> {
         let Some(claim) = baseline::BaselineClaim::acquire(&resolve(&self.database))? else { return Ok(()) };
         let mut conn = self.open(observer)?;
@@ -113,7 +115,8 @@ impl Maintenance {
         Ok(result)
     }
 
-    /// Restores our missing tables, views, triggers and indexes as `db init` does, except in a file that has no trace of outboxd.
+    /// Restores our missing tables, views, triggers and indexes as `db init` does, except in a file that has no trace
+    /// of outboxd.
     fn repair_schema(&self, conn: &Connection, observer: &dyn Observer) -> Result<()> {
         if schema::inspect(conn)? != SchemaLayout::Empty || schema::was_initialized(conn)? {
             maintenance::init(&self.database, &self.source, false)?

@@ -2,9 +2,8 @@
 //!
 //! [`schema::versions`] lists the differences between the versions.
 //!
-//! An upgrade is one transaction that adds what is missing, replaces triggers and edits the text of table definitions. It drops
-//! or rebuilds no table and deletes no row.
-//! `tests/released/` has a database of each release.
+//! An upgrade is one transaction that adds what is missing, replaces triggers and edits the text of table definitions.
+//! It drops or rebuilds no table and deletes no row. `tests/released/` has a database of each release.
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +29,7 @@ const STEP: &str = "upgrade the schema";
 /// Returns the schema version if an earlier release wrote the database, and `None` if it is current.
 ///
 /// # Errors
-/// Those of [`schema::require`] if it is neither.
+/// Returns the errors of [`schema::require_current`] if it is neither.
 pub fn outdated(conn: &Connection, path: &Path) -> Result<Option<i64>> {
     match schema::require_current(conn, path) {
         Ok(()) => Ok(None),
@@ -99,8 +98,8 @@ pub(crate) fn has_lost_tables(conn: &Connection, version: i64) -> Result<bool> {
     Ok(dropped_tables::missing_tables(conn)?.iter().any(|table| version != SCHEMA_1B53C8F || *table != WAITING))
 }
 
-/// Prepares the connection of a command that writes. Only schema 5 is upgraded for it. The tables of schema 1 are the current
-/// ones, so that upgrade is left to the daemon, whose version may differ from the command's.
+/// Prepares the connection of a command that writes, upgrading the database only if it has schema 5. Schema 1 already
+/// has the current tables, so its upgrade is left to the daemon, whose version may differ from the command's.
 ///
 /// # Errors
 /// Those of [`upgrade`].
@@ -111,8 +110,8 @@ pub fn prepare_to_write(conn: &mut Connection, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Prepares a read-only connection. A command that only reads never upgrades a file, so temporary objects substitute for what
-/// schema 5 lacks.
+/// Prepares a read-only connection. A command that only reads never upgrades a file, so temporary objects substitute
+/// for what schema 5 lacks.
 ///
 /// # Errors
 /// Those of [`outdated`].
@@ -163,9 +162,9 @@ fn normalize_times(tx: &Transaction<'_>) -> Result<()> {
     Ok(())
 }
 
-/// `apply = "assets"` compares an event with the last version from the same source. Schema 5 did not record that: it compared
-/// with the asset's row. Without this entry, which counts for every source, retrying an old dead letter would overwrite a newer
-/// state.
+/// `apply = "assets"` compares an event with the last version from the same source. Schema 5 did not record that: it
+/// compared with the asset's row. Without this entry, which counts for every source, retrying an old dead letter would
+/// overwrite a newer state.
 fn keep_asset_versions(tx: &Transaction<'_>) -> Result<()> {
     const COPY: &str = "INSERT OR IGNORE INTO outboxd_asset_versions (asset_id, source, version)
         SELECT asset_id, x'', version FROM assets";

@@ -512,7 +512,7 @@ pub type LeaseToken = i64;
 pub enum RowUpdate {
     /// The event is stored at this sequence. `note` goes to `last_error`, for a duplicate whose original is gone.
     Published { stream_seq: u64, note: Option<String> },
-    /// The event was rejected with [`ErrorClass::Other`] and is retried no earlier than `available_at`. Counts as an
+    /// The event was rejected with `ErrorClass::Other` and is retried no earlier than `available_at`. Counts as an
     /// attempt.
     RetryAt { available_at: Millis, reason: String },
     /// The event becomes a dead letter. Counts as an attempt.

@@ -1,8 +1,11 @@
 //! SQL operations on the outbox. Each is a function over a connection or transaction.
 //!
-//! An event is inserted by the application or by [`insert`], read by [`rows`], then leased and marked as published by
-//! [`lease`]. [`generation`] and [`pause`] guard those writes. [`operations`] and [`replay`] implement operator
-//! commands, which [`audit`] records, and [`reconcile`] repairs an outbox that was restored from a backup.
+//! An event is inserted by the application, by [`insert`] or, for HTTP ingest, by [`submit`]. It is read by [`rows`],
+//! then leased and marked as published by [`lease`]. [`generation`] and [`pause`] guard those writes, and [`subjects`]
+//! keeps the subject templates under which an in-doubt event may be stored.
+//!
+//! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
+//! that was restored from a backup.
 
 pub mod audit;
 pub mod generation;

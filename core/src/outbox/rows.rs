@@ -27,7 +27,7 @@ pub struct ReadScope {
     pub publishers: usize,
     /// The maximum number of rows.
     pub rows: usize,
-    /// The maximum total [`PendingEvent::weight`]. At least one row is always read.
+    /// The maximum total [`PendingEvent::approx_size`]. At least one row is always read.
     pub bytes: usize,
 }
 
@@ -240,8 +240,8 @@ pub(crate) fn integer(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<i
     row.get_ref(column).map(|value| value.as_i64().ok())
 }
 
-/// Text as a column holds it, to bind as a parameter. Invalid UTF-8 is shown with replacement characters, so the text that an
-/// operator copies from a list differs from the stored one.
+/// The raw bytes of a text column, for binding as a parameter. Invalid UTF-8 is displayed with replacement characters,
+/// so the text that an operator copies from a list can differ from the stored value.
 pub(crate) struct StoredText(Vec<u8>);
 
 impl StoredText {
@@ -260,8 +260,8 @@ impl StoredText {
         Ok([kind, id])
     }
 
-    /// Scans the index range that shares the text before the first replacement character. An exact match wins over other values
-    /// that look the same; among those, the first one does.
+    /// Scans the index range that shares the text before the first replacement character. An exact match wins over
+    /// other values that look the same; among those, the first one does.
     fn find(conn: &Connection, sql: &str, scope: Option<&Self>, shown: &str) -> rusqlite::Result<Self> {
         let exact = Self(shown.into());
         let Some((prefix, _)) = shown.split_once(char::REPLACEMENT_CHARACTER) else { return Ok(exact) };

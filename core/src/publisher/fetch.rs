@@ -26,12 +26,12 @@ use crate::publisher::queues::{Admission, LeasedEvent, LookupState, RequestedRow
 use crate::publisher::state_machine::{DATABASE_RETRY_DELAY, PublisherEffect, PublisherStateMachine, StepContext};
 use crate::sqlite::error::{Result, StoreError};
 
-/// The most rows, and bytes, that are read while holding the write lock.
+/// The maximum number of rows and bytes that are read while holding the write lock.
 const LOW_TRAFFIC_ROWS: usize = 32;
 const LOW_TRAFFIC_BYTES: usize = 64 * 1_024;
 
-/// The most future rows that an open lease reserves. After a crash, all that were inserted must be looked up in the
-/// stream before they are sent.
+/// The maximum number of future rows that an open lease reserves. After a crash, each of them that was inserted must be
+/// looked up in the stream before it is sent.
 const MAX_RESERVED_ROWS: Seq = 128;
 
 const ONE_SECOND: Millis = 1_000;
@@ -264,7 +264,7 @@ impl PublisherStateMachine {
             || self.results.buffered_rows() >= prefetch_limit
     }
 
-    /// Returns the most rows and bytes to lease at a time.
+    /// Returns the maximum number of rows and bytes to lease at a time.
     fn fetch_limits(&self) -> (usize, usize) {
         let (settings, batches) = (&self.settings, self.partitioning.batches_per_fetch);
         // Under a rate limit, leave events unleased until they are nearly due, so that an operator can discard them.

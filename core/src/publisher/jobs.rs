@@ -1,7 +1,7 @@
 //! The database transactions of a publisher, as values.
 //!
-//! The state machine returns a job in an effect. The caller runs it in one transaction, on the writer, on a reader or in
-//! a simulation, and passes the result back as an input.
+//! The state machine returns a job in an effect. The caller runs it in one transaction, on the writer, on a reader or
+//! in a simulation, and passes the result back as an input.
 //!
 //! Jobs are fenced: they check that the outbox generation is unchanged, that the epoch is current, or both.
 //! If a check fails, the job writes nothing and returns [`Fenced::Lost`].

@@ -7,7 +7,7 @@ use crate::event::Millis;
 use crate::jetstream::message::WireMessage;
 use crate::publisher::settings::{MaxRate, Partitioning};
 
-/// The most credit that can accumulate, which is also the largest burst.
+/// The maximum credit that can accumulate, which is also the largest burst.
 const BURST_WINDOW: Millis = 100;
 
 /// Limits one publisher to its share of the rate.

@@ -35,7 +35,8 @@ use crate::sqlite::error::{Result, StoreError};
 /// The number of chunks that a write is split into at most, so that the relay keeps up with other writers.
 const MAX_CHUNKS: usize = 100;
 
-/// The most updates that may wait for an open lease to close. More than that indicate a burst and use memory.
+/// The maximum number of updates that may wait for an open lease to close. More than that indicate a burst and use
+/// memory.
 const MAX_DEFERRED_UPDATES: usize = 32;
 
 /// Row updates that are not committed yet.
@@ -75,7 +76,7 @@ pub(super) struct FlushOptions {
     pub now: Millis,
     /// Whether a failed event blocks its successors.
     pub block_on_failure: bool,
-    /// The most rows per transaction, if other processes compete for the write lock.
+    /// The maximum number of rows per transaction, if other processes compete for the write lock.
     pub max_rows_per_write: Option<usize>,
     /// The write that is expected after the last chunk.
     pub next_write: NextWrite,

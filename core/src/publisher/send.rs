@@ -31,7 +31,7 @@ use crate::text::sanitize_reason;
 
 /// The maximum number of aggregate batches that a publisher starts at once. A stream accepts 50 concurrent batches.
 const MAX_AGGREGATE_BATCHES: usize = 16;
-/// The number of active aggregates from which pipelining alone keeps the broker busy (docs/design.md). Aggregate batches
+/// The number of active aggregates at which pipelining alone saturates the broker (docs/design.md). Aggregate batches
 /// are used only below it, since they add three `Nats-Batch-*` headers to every message.
 const PIPELINING_THRESHOLD: usize = 24;
 /// The minimum length of an aggregate batch. A batch has a high fixed cost: about 18 ms for 50 messages and 19 ms for

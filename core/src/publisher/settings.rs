@@ -22,7 +22,7 @@ pub struct Partitioning {
 
 impl Partitioning {
     /// Uses exactly `publishers` publishers (`relay.publishers`), regardless of the CPU count. A single publisher
-    /// leases two batches at a time, so that the default batch size fills [`limits::WINDOW`].
+    /// leases two batches at a time, so that the default batch size fills [`limits::PUBLISH_WINDOW`].
     pub fn new(publishers: usize) -> Self {
         Self { publishers, batches_per_fetch: if publishers == 1 { 2 } else { 1 } }
     }
@@ -51,9 +51,9 @@ pub struct RelaySettings {
     pub ordered: bool,
     /// Whether a failed event blocks its successors (`relay.on_failed`).
     pub block_on_failure: bool,
-    /// The most rows per lease.
+    /// The maximum number of rows per lease.
     pub batch: usize,
-    /// The most bytes per lease.
+    /// The maximum number of bytes per lease.
     pub batch_bytes: usize,
     /// How long to wait for more events before reading new ones (`relay.linger`).
     pub linger: Duration,

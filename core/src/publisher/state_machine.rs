@@ -136,8 +136,8 @@ pub struct PublisherEnv<'a> {
     /// When any publisher of the relay last received an ack, initially 0. See [`PublisherEffect::AdvanceLastAck`] and
     /// [`PublisherEffect::RewindLastAck`].
     pub last_ack: Millis,
-    /// The most rows to update per transaction, to keep the write lock brief. Set if another process has written to the
-    /// database within the last second.
+    /// The maximum number of rows to update per transaction, to keep the write lock brief. Set if another process has
+    /// written to the database within the last second.
     pub max_rows_per_write: Option<usize>,
     /// Whether spans are exported, in which case telemetry includes the events of failed requests too.
     pub tracing_enabled: bool,
@@ -152,7 +152,7 @@ pub(super) const DATABASE_RETRY_DELAY: Millis = 250;
 const CLOCK_JUMP_THRESHOLD: Millis = 1_000;
 /// The longest timer, so that clock jumps are noticed.
 const MAX_TIMER_DELAY: Millis = 10_000;
-/// The most parked aggregates that telemetry lists individually.
+/// The maximum number of parked aggregates that telemetry lists individually.
 const MAX_PARKED_LISTED: usize = 100;
 
 /// The state of one publisher, which handles one partition of the aggregates.

@@ -20,13 +20,13 @@ pub const VERSION: i64 = 6;
 /// An always true condition that ends each view, so that connections notice when the view's triggers are restored.
 ///
 /// A connection that has cached the schema while the triggers were missing rejects an INSERT without reading the file:
-/// "cannot modify ... because it is a view". SQLite checks whether the cache is stale only if a name failed to resolve while it
-/// prepared the statement. The ORDER BY term of a compound is tried against each SELECT in turn, and here `n` does not resolve
-/// in the second one, which is legal. SQLite resolves a view once per cached schema, so this helps with the connection's
-/// first use of the view.
+/// "cannot modify ... because it is a view". SQLite checks whether the cache is stale only if a name failed to resolve
+/// while it prepared the statement. The ORDER BY term of a compound is tried against each SELECT in turn, and here `n`
+/// does not resolve in the second one, which is legal. SQLite resolves a view once per cached schema, so this helps
+/// with the connection's first use of the view.
 ///
-/// The first SELECT is for SQLite 3.35, whose ALTER TABLE does not tolerate the unresolved name. ALTER TABLE does not fold
-/// `0 AND 1` into `0`, so only there the term matches the first SELECT.
+/// The first SELECT is for SQLite 3.35, whose ALTER TABLE does not tolerate the unresolved name. ALTER TABLE does not
+/// fold `0 AND 1` into `0`, so only there the term matches the first SELECT.
 ///
 /// The whole SELECT of a view is stored on one line, because `drizzle-kit push` fails on any other view.
 macro_rules! recheck_schema {
@@ -174,7 +174,7 @@ pub const IDEMPOTENCY: SchemaObject = table(
 )",
 );
 
-/// Tables that only some files have: two that are created on first use, and two of schema 5, which an upgrade leaves in place.
+/// Optional tables. Two are created on first use, and two are left over from schema 5, since an upgrade keeps them.
 pub const OPTIONAL_TABLES: [&str; 4] =
     [IDEMPOTENCY.name, ASSET_VERSIONS.name, "outboxd_inbox_failures", "outboxd_inbox_versions"];
 
@@ -424,7 +424,7 @@ pub const TIME_UPDATE: SchemaObject = trigger(time_triggers::UPDATE);
 /// gets a new ID, so that a relay that has read the previous entry does not delete the new one with it.
 pub const TOUCH_UPDATE: SchemaObject = trigger(time_triggers::TOUCH_UPDATE);
 
-/// See [`TOUCH_UPDATE`].
+/// Like [`TOUCH_UPDATE`], for the deletion of an unpublished row.
 pub const TOUCH_DELETE: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_touch_delete AFTER DELETE ON outbox_events
 WHEN OLD.status <> 'published'
@@ -460,8 +460,8 @@ END",
 
 /// Inserts the event with the next version from a counter, which survives the pruning of old rows. The counter is
 /// raised to the highest version in the outbox, ignoring versions from
-/// [`MAX_FOLLOWED_VERSION`](crate::limits::VERSION_FOLLOWED) up. [`GUARD_INSERT`] rejects a repeated ID, because its
-/// version differs.
+/// [`MAX_FOLLOWED_VERSION`](crate::limits::MAX_FOLLOWED_VERSION) up. [`GUARD_INSERT`] rejects a repeated ID, because
+/// its version differs.
 pub const EMIT_INSERT: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_emit_insert INSTEAD OF INSERT ON outboxd_emit
 WHEN NEW.event_id IS NOT NULL

@@ -1,7 +1,7 @@
 //! Recommends connection settings for the application's framework, which is recognized by its tables.
 //!
-//! outboxd is a second writer. Beside it, an application should begin write transactions with `BEGIN IMMEDIATE`, have a busy
-//! timeout, and leave the database in WAL mode.
+//! outboxd is a second writer. Beside it, an application should begin write transactions with `BEGIN IMMEDIATE`, have a
+//! busy timeout, and leave the database in WAL mode.
 
 use std::fmt;
 

@@ -29,7 +29,7 @@ const DRIZZLE: &str = "in drizzle.config.ts: tablesFilter: [\"!outbox_*\", \"!ou
 const PRISMA: &str = "Prisma";
 
 impl MigrationTool {
-    /// Returns true if the advice names each of our tables, so that a new table outdates it.
+    /// Returns true if the advice lists our tables by name, so that it must be updated when a table is added.
     pub(crate) fn lists_tables(&self) -> bool {
         self.name == PRISMA
     }
@@ -60,7 +60,7 @@ pub fn find(conn: &Connection) -> Result<Vec<MigrationTool>> {
     Ok(found)
 }
 
-/// Lists every table, because Prisma does not support patterns.
+/// Returns the advice for Prisma, which lists every table because Prisma does not support patterns.
 fn prisma(conn: &Connection) -> Result<String> {
     let mut tables: Vec<&str> =
         ddl::objects().filter(|object| object.kind == "table").map(|object| object.name).collect();

@@ -1,11 +1,12 @@
 //! Keeps our table definitions parseable for ORMs that read every table in the database, not only their own.
 //!
-//! - xorm, which Gitea uses, splits `CREATE TABLE` with a regular expression that cannot match nested parentheses. It panics
-//!   if a piece ends with `DEFAULT`, so a comment separates that keyword from such an expression.
+//! - xorm, which Gitea uses, splits `CREATE TABLE` with a regular expression that cannot match nested parentheses. It
+//!   panics if a piece ends with `DEFAULT`, so a comment separates that keyword from such an expression.
 //! - Doctrine DBAL rejects a column without a declared type. `BLOB` has the same affinity as no type.
 //!
-//! Neither rule affects stored rows, so existing tables are updated by editing `sqlite_master`, which takes the same time for
-//! any number of rows. See "Making Other Kinds Of Table Schema Changes" in <https://sqlite.org/lang_altertable.html>.
+//! Neither rule affects stored rows, so existing tables are updated by editing `sqlite_master`, which takes the same
+//! time for any number of rows. See "Making Other Kinds Of Table Schema Changes" in
+//! <https://sqlite.org/lang_altertable.html>.
 
 use rusqlite::Transaction;
 
@@ -29,8 +30,8 @@ pub(crate) fn separate_defaults(sql: &str) -> String {
     edited
 }
 
-/// Returns the text that should replace a table's `stored` definition, or `None` if it is fine. Columns that the application
-/// has added are kept.
+/// Returns the text that should replace a table's `stored` definition, or `None` if it is fine. Columns that the
+/// application has added are kept.
 pub(crate) fn definition(object: &ddl::SchemaObject, stored: &str) -> Option<String> {
     // `processed_events` may be the application's own table.
     if object.kind != "table" || object.name == ddl::PROCESSED.name {

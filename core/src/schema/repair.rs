@@ -1,8 +1,8 @@
 //! Finds and recreates views, triggers and indexes of ours that another program has dropped.
 //!
-//! Some applications drop all views around a migration and create them again, which removes their `INSTEAD OF` triggers.
-//! These objects hold no data, so recreating them is safe. Dropped tables are restored by `db init`, and the triggers
-//! of captured tables by the `capture` module.
+//! Some applications drop all views around a migration and create them again, which removes their `INSTEAD OF`
+//! triggers. These objects hold no data, so recreating them is safe. Dropped tables are restored by `db init`, and the
+//! triggers of captured tables by the `capture` module.
 
 use std::collections::HashSet;
 
@@ -40,8 +40,8 @@ pub(crate) fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
 
 /// Returns the views, triggers and indexes that are missing, in creation order.
 ///
-/// The list is empty if a table is missing too, or if the database has another schema version. Those cases need `db init` or
-/// an upgrade.
+/// The list is empty if a table is missing too, or if the database has another schema version. Those cases need
+/// `db init` or an upgrade.
 pub fn missing(conn: &Connection) -> Result<Vec<&'static ddl::SchemaObject>> {
     let names =
         conn.fetch_all("SELECT lower(name) FROM sqlite_master", [], |row| row.get(0)).step("read the schema")?;

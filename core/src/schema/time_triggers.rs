@@ -1,8 +1,8 @@
 //! Triggers that validate `created_at` and `available_at` and rewrite them to the stored form.
 //!
-//! Drivers bind times in many forms, but the classic relay compares `available_at` as text with `CURRENT_TIMESTAMP`, and so do
-//! applications' own queries. These triggers implement the grammar of [`crate::event::time`] in SQL, within the limits stated in
-//! [`super::ddl`]. A trigger cannot assign to `NEW`, so they update the row after it was written.
+//! Drivers bind times in many forms, but the classic relay compares `available_at` as text with `CURRENT_TIMESTAMP`,
+//! and so do applications' own queries. These triggers implement the grammar of [`crate::event::time`] in SQL, within
+//! the limits stated in [`super::ddl`]. A trigger cannot assign to `NEW`, so they update the row after it was written.
 
 use crate::event::time::forms;
 
@@ -24,8 +24,8 @@ macro_rules! is_normalized {
 /// 3. split off the zone (`z`) and the seconds (`s`);
 /// 4. convert the minute (`m`) to UTC. SQLite validates the digits of the offset.
 ///
-/// `LIMIT 1 OFFSET 0` keeps SQLite from flattening the subqueries, which would copy each expression to every use of its name and
-/// slow down the preparation of every INSERT.
+/// `LIMIT 1 OFFSET 0` keeps SQLite from flattening the subqueries, which would copy each expression to every use of its
+/// name and slow down the preparation of every INSERT.
 #[rustfmt::skip]
 macro_rules! normalized {
     ($value:literal) => { concat!("(
@@ -52,7 +52,8 @@ macro_rules! normalized {
     ) };
 }
 
-/// Normalizes `created_at` of a new row. Assigning `available_at` to itself fires [`UPDATE`], which normalizes that column.
+/// Normalizes `created_at` of a new row. Assigning `available_at` to itself fires [`UPDATE`], which normalizes that
+/// column.
 #[rustfmt::skip]
 pub(super) const INSERT: &str = concat!(
 "CREATE TRIGGER outboxd_time_insert AFTER INSERT ON outbox_events
@@ -64,8 +65,8 @@ BEGIN
     WHERE seq = NEW.seq;
 END");
 
-/// Normalizes `available_at`. Three values that are not times mean "now" when an UPDATE assigns them, because they have no other
-/// reading: the empty string, zero, and a `created_at` that someone has overwritten.
+/// Normalizes `available_at`. Three values that are not times mean "now" when an UPDATE assigns them, because they have
+/// no other reading: the empty string, zero, and a `created_at` that someone has overwritten.
 #[rustfmt::skip]
 pub(super) const UPDATE: &str = concat!(
 "CREATE TRIGGER outboxd_time_update AFTER UPDATE OF available_at ON outbox_events
@@ -78,8 +79,8 @@ BEGIN
     WHERE seq = NEW.seq;
 END");
 
-/// Records the aggregate of a row that was changed behind the relay's read position. Normalizing `available_at` is not such a
-/// change: the row is new, or the UPDATE that assigned the value has been recorded already.
+/// Records the aggregate of a row that was changed behind the relay's read position. Normalizing `available_at` is not
+/// such a change: the row is new, or the UPDATE that assigned the value has been recorded already.
 #[rustfmt::skip]
 pub(super) const TOUCH_UPDATE: &str = concat!(
 "CREATE TRIGGER outboxd_touch_update AFTER UPDATE OF status, available_at ON outbox_events

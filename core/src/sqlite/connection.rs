@@ -64,8 +64,9 @@ impl Default for ConnectionSettings {
 /// The files for which [`disable_checkpoints`] was called.
 static NEVER_CHECKPOINTED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// Turns [`ConnectionSettings::autocheckpoint`] off for every connection that this process opens to `path` afterwards. A replicator owns the
-/// WAL of such a file. That is a property of the file, so it must not depend on the settings that each caller passes.
+/// Turns [`ConnectionSettings::autocheckpoint`] off for every connection that this process opens to `path` afterwards.
+/// A replicator owns the WAL of such a file. That is a property of the file, so it must not depend on the settings that
+/// each caller passes.
 pub fn disable_checkpoints(path: &Path) {
     NEVER_CHECKPOINTED.lock().unwrap_or_else(PoisonError::into_inner).push(path.into());
 }

@@ -1,8 +1,8 @@
 //! SQLite's integrity check for a schema that this process understands only in part.
 //!
-//! `PRAGMA integrity_check` fails as a whole if one table needs a collation, function or tokenizer that only the application
-//! has. Tables are then checked one by one, and the pages of the remaining ones are read through `dbstat`, which compares no
-//! keys. Nothing is substituted for what is missing.
+//! `PRAGMA integrity_check` fails as a whole if one table needs a collation, function or tokenizer that only the
+//! application has. Tables are then checked one by one, and the pages of the remaining ones are read through `dbstat`,
+//! which compares no keys. Nothing is substituted for what is missing.
 
 use std::collections::HashMap;
 
@@ -42,7 +42,8 @@ pub(crate) struct IntegrityReport {
 pub(crate) struct InconsistentTable {
     pub(crate) table: String,
     pub(crate) detail: String,
-    /// It indexes another table (`content=`). The application decides which rows and when, so a difference may be intended.
+    /// Whether it indexes another table (`content=`). The application maintains such an index, so a difference may be
+    /// intended.
     pub(crate) has_external_content: bool,
 }
 
@@ -64,8 +65,8 @@ pub(crate) fn ordinary_tables(conn: &Connection) -> Result<Vec<String>> {
     conn.fetch_all(SQL, [], |row| row.get(0)).step(STEP)
 }
 
-/// Separates a statement that cannot run on this schema (the inner error, SQLite's message) from a failure of the file or an
-/// interrupt (the outer error).
+/// Separates a statement that cannot run on this schema (the inner error, SQLite's message) from a failure of the file
+/// or an interrupt (the outer error).
 pub(crate) fn attempt<T>(result: rusqlite::Result<T>) -> Result<Result<T, String>> {
     match result.step(STEP) {
         Err(StoreError::Sqlite(fault)) if fault.cause.sqlite_error_code() != Some(ErrorCode::OperationInterrupted) => {
@@ -87,8 +88,8 @@ fn run(conn: &Connection, depth: CheckDepth, table: Option<&str>) -> rusqlite::R
     Ok(if lines == ["ok"] { Vec::new() } else { lines })
 }
 
-/// Returns the tables whose definition or indexes call `log`, `log10` or `log2`. SQLite 3.40 rounds those differently from the
-/// current version, so an index that it wrote looks damaged.
+/// Returns the tables whose definition or indexes call `log`, `log10` or `log2`. SQLite 3.40 rounds those differently
+/// from the current version, so an index that it wrote looks damaged.
 fn tables_with_logarithms(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT tbl_name, sql FROM sqlite_schema WHERE rootpage > 0 AND sql LIKE '%log%'";
     let calls_logarithm = |sql: &str| {
@@ -111,7 +112,8 @@ impl IntegrityReport {
         let virtual_table_lines = self.check_virtual_tables(conn, (!is_clean).then_some(depth))?;
         let inexact = tables_with_logarithms(conn)?;
         match whole {
-            // Only the check of the whole file finds pages that nothing uses. Its lines about pages start with asterisks.
+            // Only the check of the whole file finds pages that nothing uses. Its lines about pages start with
+            // asterisks.
             Ok(lines) if is_clean || inexact.is_empty() || lines[0].starts_with("***") => {
                 self.corruption.extend(lines.into_iter().filter(|line| !virtual_table_lines.contains(line)));
             }
@@ -172,7 +174,8 @@ impl IntegrityReport {
         remaining.iter().try_for_each(|table| self.compare_counts(conn, table, &cells))
     }
 
-    /// Verifies that every page of every b-tree can be decoded and has one owner. Returns the cells of each b-tree by name.
+    /// Verifies that every page of every b-tree can be decoded and has one owner. Returns the cells of each b-tree by
+    /// name.
     fn check_pages(&mut self, conn: &Connection) -> Result<HashMap<String, Cells>> {
         let pages: u32 = conn.query_row("PRAGMA page_count", [], |row| row.get(0)).step(STEP)?;
         let mut is_used = vec![false; pages as usize + 1];

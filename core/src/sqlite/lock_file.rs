@@ -90,7 +90,8 @@ impl Drop for LeaderLock {
     }
 }
 
-/// Closing the file is not enough to release an `flock`: a child that another thread is spawning shares the lock until its `exec`.
+/// Closing the file is not enough to release an `flock`: a child that another thread is spawning shares the lock until
+/// its `exec`.
 pub(crate) fn unlock(file: &File) {
     let _ = rustix::fs::flock(file, FlockOperation::Unlock);
 }

@@ -25,8 +25,8 @@ const READ_LOCKS: u64 = READ_MARKS as u64;
 const SHARED_FIRST: u64 = 0x4000_0002;
 const SHARED_SIZE: u64 = 510;
 
-/// Returns a descriptor that stays open until the file is deleted: closing any descriptor of a file drops all POSIX locks that
-/// the process has on it, including SQLite's.
+/// Returns a descriptor that stays open until the file is deleted: closing any descriptor of a file drops all POSIX
+/// locks that the process has on it, including SQLite's.
 pub(super) fn keep_open(path: &Path) -> Option<Arc<File>> {
     static OPEN: Mutex<Vec<Arc<File>>> = Mutex::new(Vec::new());
     let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);

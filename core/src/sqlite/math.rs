@@ -1,8 +1,8 @@
 //! SQLite's [math functions](https://sqlite.org/lang_mathfunc.html).
 //!
-//! Distributions compile them in, so schemas and handlers use them. The bundled SQLite lacks them, and a build flag would not
-//! reach programs that depend on this crate. The results must equal the built-in ones, because indexes and generated columns
-//! store them.
+//! Distributions build SQLite with these functions, so schemas and handlers use them. The bundled SQLite lacks them,
+//! and a build flag would not apply to programs that depend on this crate. The results must equal those of the built-in
+//! functions, because indexes and generated columns store them.
 
 use std::f64::consts::{LN_2, PI};
 
@@ -103,8 +103,8 @@ fn numeric(value: ValueRef<'_>) -> Value {
     }
 }
 
-/// Splits text into the decimal number at its start and the rest, skipping white space around the number. The first part does
-/// not parse if it has no digit.
+/// Splits text into the decimal number at its start and the rest, skipping white space around the number. The first
+/// part does not parse if it has no digit.
 fn split_number(text: &[u8]) -> (&str, &[u8]) {
     let skip = |at: usize, class: &[u8]| at + text[at..].iter().take_while(|byte| class.contains(byte)).count();
     let skip_one = |at: usize, class: &[u8]| at + usize::from(text.get(at).is_some_and(|byte| class.contains(byte)));
@@ -122,8 +122,8 @@ fn split_number(text: &[u8]) -> (&str, &[u8]) {
     (std::str::from_utf8(&text[start..end]).unwrap_or_default(), &text[skip(end, SPACE)..])
 }
 
-// The standard library calls the C library for every function above, as SQLite does, except for the inverse hyperbolic ones.
-// Its formulas for those round differently, so these are the ones that C libraries use.
+// The standard library calls the C library for every function above, as SQLite does, except for the inverse hyperbolic
+// ones. Its formulas for those round differently, so these are the ones that C libraries use.
 
 /// Above this, 1 is negligible beside the square of the argument.
 const LARGE: f64 = (1u32 << 28) as f64;

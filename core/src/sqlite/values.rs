@@ -18,7 +18,7 @@ pub(crate) fn sql_seq(seq: u64) -> i64 {
 }
 
 /// Registers this module's SQL functions: `outboxd_owner` returns an aggregate's partition, and `outboxd_text` converts
-/// a value to the text used in an [`AggregateKey`].
+/// a value to the text used in an [`AggregateKey`](crate::event::AggregateKey).
 pub(crate) fn register(conn: &Connection) -> Result<()> {
     const STEP: &str = "register an SQL function";
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_DIRECTONLY;

@@ -44,7 +44,7 @@ pub fn backfill_table(
     ))
 }
 
-/// Which tables [`many`] backfills.
+/// The tables to backfill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableSelection {
     All,
@@ -226,8 +226,8 @@ impl Pacer {
         self.data_version.is_some() && self.foreign_commit_at.is_none_or(|at| now - at >= BUSY_FOR)
     }
 
-    /// Returns the pause after a transaction. An idle database gets one too if another process has it open, because a process
-    /// that waits for the lock is invisible until it has committed.
+    /// Returns the pause after a transaction. An idle database gets one too if another process has it open, because a
+    /// process that waits for the lock is invisible until it has committed.
     fn pause(&self, transaction: Duration, now: Instant) -> Duration {
         let pause = match self.is_idle(now) {
             false => transaction,

@@ -14,7 +14,8 @@ use tokio::process::Command;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{self, SignalKind};
 
-/// A signal within this time after the child's exit was meant for the child: supervisors signal a process and then its group.
+/// A signal within this time after the child's exit was meant for the child: supervisors signal a process and then its
+/// group.
 const LATE_SIGNAL_WINDOW: Duration = Duration::from_millis(500);
 
 /// Runs a program with inherited standard streams. Returns its exit code, or 128 plus the signal that ended it.

@@ -1,8 +1,8 @@
 //! Tests whether the server accepts a message size, without publishing a message. The results feed `ProtocolLimits`.
 //!
-//! The server checks both limits when it has read the control line of a publish. A probe sends only that line, so nothing is
-//! published, no permission is needed, and a slow link carries no filler. Above all, the client is not writing when the server
-//! closes the connection: a failed write would make it discard the server's error unread.
+//! The server checks both limits as soon as it has read the control line of a publish. A probe sends only that line, so
+//! it publishes nothing, needs no permission and sends no padding over a slow link. Most importantly, the client is not
+//! writing when the server closes the connection. A failed write would make it discard the server's error unread.
 
 use std::time::Duration;
 

@@ -38,7 +38,7 @@ const MAX_ATOMIC_BATCHES: usize = 24;
 /// How many messages are passed to the client before yielding to its task, which writes them.
 const MESSAGES_PER_TURN: usize = 64;
 
-/// The largest record of a file store in bytes. A record has the subject, the headers, the body and [`RECORD_OVERHEAD`].
+/// The maximum size of a file store record in bytes, counting the subject, headers, body and [`RECORD_OVERHEAD`].
 pub(super) const MAX_FILE_STORE_RECORD: usize = 32 << 20;
 const RECORD_OVERHEAD: usize = 34;
 

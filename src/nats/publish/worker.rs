@@ -131,8 +131,8 @@ impl StateReporter {
 
     /// Reports that publishing is possible.
     ///
-    /// If `unconfirmed_outage` is set, the stream last rejected messages or acked nothing, and only a publish can show whether it
-    /// has recovered. The outage then lasts until [`StateReporter::confirm_recovery`].
+    /// If `unconfirmed_outage` is set, the stream last rejected messages or acked nothing, and only a publish can show
+    /// whether it has recovered. The outage then lasts until [`StateReporter::confirm_recovery`].
     pub(super) fn report_up(&self, view: StreamView, unconfirmed_outage: bool) {
         let mut slot = self.shared.slot();
         if slot.worker_id != self.worker_id {
@@ -257,8 +257,8 @@ pub(in crate::nats) struct PublishWorker {
 impl PublishWorker {
     /// Spawns a worker.
     ///
-    /// Without `takeover`, it becomes active immediately. Otherwise it takes over after its first successful stream check,
-    /// or sends the reason for its failure and must then be dropped.
+    /// Without `takeover`, it becomes active immediately. Otherwise it takes over after its first successful stream
+    /// check, or sends the reason for its failure and must then be dropped.
     pub(in crate::nats) fn start(
         shared: &Arc<BrokerState>,
         settings: Arc<PublishSettings>,

@@ -1,7 +1,7 @@
 //! Reads through a temporary consumer, the only way to get a message at its stored size or to get only its headers.
 //!
-//! Each read creates a consumer, pulls once and deletes it. The consumer may run on a replica that lags, so the end of its
-//! messages does not prove the end of the stream.
+//! Each read creates a consumer, pulls once and deletes it. The consumer may run on a replica that lags, so the end of
+//! its messages does not prove the end of the stream.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -2,11 +2,12 @@
 //!
 //! A [`StreamReader`] never skips a message or returns one from another stream. It chooses between three methods:
 //!
-//! | method | used | drawback |
-//! |---|---|---|
-//! | `STREAM.MSG.GET` | by default, and to confirm the end of the stream | one message per request, in base64 |
-//! | `DIRECT.GET` ([`direct`]) | for long ranges, and instead of a consumer | needs `allow_direct`; mirrors respond too |
-//! | a temporary [`consumer`] | across a leaf node connection ([`route`]), and for long ranges without batched gets | needs more permissions |
+//! - `STREAM.MSG.GET` is the default, and confirms the end of the stream. It returns one message per request, in
+//!   base64.
+//! - `DIRECT.GET` ([`direct`]) is used for long ranges, and instead of a consumer. It needs `allow_direct`, and mirrors
+//!   respond to it too.
+//! - A temporary [`consumer`] is used across a leaf node connection ([`route`]), and for long ranges without batched
+//!   gets. It needs more permissions.
 //!
 //! Only the stream's leader responds to `STREAM.MSG.GET`, so only that method can prove that there are no more
 //! messages.

@@ -38,7 +38,7 @@ pub(super) fn stored_headers(headers: &HeaderMap, added: &[&str]) -> InboundHead
         let stored = values.len().saturating_sub(usize::from(added.contains(&name)));
         values[..stored].iter().map(move |value| (name, value.as_str()))
     });
-    // The map is unordered and `Headers` drops whatever exceeds its limit, so put the ID first.
+    // The map is unordered and `InboundHeaders` drops whatever exceeds its limit, so put the ID first.
     let (id, others): (Vec<_>, Vec<_>) = fields.partition(|(name, _)| *name == "Nats-Msg-Id");
     id.into_iter().chain(others).collect()
 }

@@ -1,7 +1,7 @@
 //! Verifies that a stream contains the events that the outbox records as published.
 //!
-//! Each event is first read at its recorded sequence. One that is not there is searched for in the whole stream before it
-//! is reported as missing.
+//! Each event is first read at its recorded sequence. One that is not there is searched for in the whole stream before
+//! it is reported as missing.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! The persistent record of captured tables that need a backfill, because some of their changes may have had no event or an
-//! incomplete one.
+//! Records which captured tables need a backfill because some of their changes produced no event or an incomplete one.
 //!
 //! Each record is a row of `outboxd_meta`. Its key holds the aggregate type, which survives a rename of the table. A
 //! backfill clears the record in the transaction that writes its last event.
@@ -23,8 +22,9 @@ pub struct MissedChanges {
     pub to: Millis,
 }
 
-/// Records that `table` missed changes between `from` and now. An existing record keeps its start. An interrupted backfill of
-/// the table starts over, because rows before its cursor may have changed. Does nothing if the table is not captured.
+/// Records that `table` missed changes between `from` and now. An existing record keeps its start. An interrupted
+/// backfill of the table starts over, because rows before its cursor may have changed. Does nothing if the table is not
+/// captured.
 pub fn mark(tx: &Transaction<'_>, table: &str, from: Option<Millis>) -> Result<()> {
     const STEP: &str = "record the missed changes of a captured table";
     let sql = format!(

@@ -1,7 +1,7 @@
 //! The baseline file: what the readers of each captured table know when maintenance starts.
 //!
-//! `<db>.outboxd.baseline` is an SQLite database with the aggregate id, the key and a hash of each row. It is written in one
-//! transaction, so a file without a header belongs to a run that was killed before its command started.
+//! `<db>.outboxd.baseline` is an SQLite database with the aggregate id, the key and a hash of each row. It is written
+//! in one transaction, so a file without a header belongs to a run that was killed before its command started.
 
 use std::fs::File;
 use std::io;
@@ -28,7 +28,8 @@ use crate::sqlite::statements::CachedStatements;
 
 pub(super) const STEP: &str = "use the baseline of the captured tables";
 
-/// `capture` is an index into [`Header::captures`], and `key` a JSON object. A NULL hash means that the row's content is unknown.
+/// `capture` is an index into [`BaselineHeader::captures`], and `key` a JSON object. A NULL hash means that the row's
+/// content is unknown.
 const TABLES: &str = "CREATE TABLE header (json TEXT);
     CREATE TABLE known (capture INTEGER, id TEXT, key TEXT, hash INTEGER, PRIMARY KEY (capture, id)) WITHOUT ROWID";
 
@@ -149,8 +150,8 @@ impl BaselineClaim {
         Ok((!is_deleted).then_some(Self { path, _lock: Some(file) }))
     }
 
-    /// Opens the baseline in a transaction that is never committed, so that an interrupted comparison can start over. Returns
-    /// `None` if the baseline is incomplete.
+    /// Opens the baseline in a transaction that is never committed, so that an interrupted comparison can start over.
+    /// Returns `None` if the baseline is incomplete.
     pub(super) fn open(&self) -> Result<Option<(Connection, BaselineHeader)>> {
         let baseline = open(&self.path)?;
         baseline.execute_batch("BEGIN").step(STEP)?;

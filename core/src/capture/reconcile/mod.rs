@@ -1,11 +1,12 @@
-//! Writes events for the rows of captured tables that changed without a complete event.
+//! Writes events for the rows of captured tables that changed without producing a complete event.
 //!
-//! What readers know of a row is its last event since the [`baseline`] was saved, or else the baseline's entry. The comparison
-//! applies those events to the baseline and compares the result with the tables, all in one snapshot of the database. It then
-//! writes a deletion for each row that is gone and a snapshot event for each that differs, in short transactions.
+//! Subscribers know a row from its last event since the [`baseline`] was saved, or else from its state in the baseline.
+//! Reconciliation applies those events to the baseline and compares the result with the tables, all in one database
+//! snapshot. It then uses short transactions to write a deletion event for each missing row and a snapshot event for
+//! each row that differs.
 //!
-//! The triggers are back by then, so a row that the application changes after the snapshot has its own event and is skipped. The
-//! events written here count like any others, so a comparison that is repeated continues where it stopped.
+//! The triggers are reinstalled first, so a row that the application changes after the snapshot has its own event and
+//! is skipped. The events written here are applied like any others, so an interrupted run resumes where it stopped.
 
 pub(crate) mod baseline;
 mod rows;
@@ -149,7 +150,8 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Fills two tables in the baseline file: `seen` with the ids of all rows, and `changed` with the keys of those that differ.
+    /// Fills two tables in the baseline file: `seen` with the ids of all rows, and `changed` with the keys of those
+    /// that differ.
     fn find_changes(&self, conn: &Connection, index: i64, plan: &TriggerPlan) -> Result<()> {
         const STEP: &str = baseline::STEP;
         let key: Vec<String> = (1..=plan.key.len()).map(|i| format!("k{i}")).collect();
@@ -161,7 +163,8 @@ impl Comparison<'_> {
         let prepare = |sql: String| self.baseline.prepare(&sql).step(STEP);
         let mut see = prepare(format!("INSERT OR IGNORE INTO seen{index} VALUES (?1)"))?;
         let mut add = prepare(format!("INSERT INTO changed{index} VALUES (?{})", ", ?".repeat(key.len())))?;
-        // An event with `--image key` does not show the row. It is the row's last change if the triggers were there all the time.
+        // With `--image key`, an event does not contain the row. It can be trusted to be the row's last change only if
+        // the triggers were installed the whole time.
         let trusts_events =
             plan.image == Image::Key && self.is_same_outbox && self.schema_changes == self.header.schema_changes;
         let mut is_known = prepare(format!(
@@ -205,7 +208,8 @@ impl Comparison<'_> {
         Ok(EventCounts { deletions, snapshots })
     }
 
-    /// Runs the statements of [`TriggerPlan::emit`] for each row of a query on the baseline file. Returns the number of events.
+    /// Runs the statements of [`TriggerPlan::emit`] for each row of a query on the baseline file. Returns the number of
+    /// events.
     fn write_each(
         &self,
         conn: &Connection,

@@ -1,4 +1,4 @@
-//! Rows as readers see them. A stored row is rendered as its triggers would render it, so that it can be compared with an event.
+//! Renders stored rows as their triggers would, so that they can be compared with events.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ impl<'a> Members<'a> {
 
     /// Ignores the order of the columns and those that are NULL, so adding an empty column changes no row.
     ///
-    /// Another build may hash differently. A comparison that it finishes then writes more events than necessary, never fewer.
+    /// Another build may hash differently. If it finishes the comparison, it writes redundant events but misses none.
     pub(super) fn hash(&self) -> i64 {
         let mut hasher = DefaultHasher::new();
         for (name, value) in self.0.iter().filter(|(_, value)| value.get() != "null") {
@@ -58,8 +58,8 @@ pub(super) fn text(value: ValueRef<'_>) -> Cow<'_, str> {
     String::from_utf8_lossy(value.as_bytes().unwrap_or_default())
 }
 
-/// Calls `visit` for each row of a table, with its published columns. The query's columns are the aggregate id, the JSON text and
-/// then the key.
+/// Calls `visit` for each row of a table, with its published columns. The query's columns are the aggregate id, the
+/// JSON text and then the key.
 pub(super) fn scan(
     conn: &Connection,
     plan: &TriggerPlan,

@@ -1,7 +1,7 @@
 //! CloudEvents submitted over HTTP, in binary or structured content mode, and their mapping to an envelope.
 //!
-//! Every attribute is kept in the envelope's `cloudevent` member, and the data is never altered. `docs/reference/http.md` has the
-//! mapping.
+//! Every attribute is kept in the envelope's `cloudevent` member, and the data is never altered.
+//! `docs/reference/http.md` has the mapping.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -123,7 +123,8 @@ impl DataType {
     }
 }
 
-/// Parses a request in binary content mode. Header names must be in lower case. `own_source` is the source of this database.
+/// Parses a request in binary content mode. Header names must be in lower case. `own_source` is the source of this
+/// database.
 ///
 /// # Errors
 /// The first invalid attribute, or a body that is not the JSON that its `Content-Type` announces.
@@ -262,8 +263,8 @@ fn validate(attributes: &Attributes<'_>, data: Data, own_source: &str) -> Result
     Ok(SubmittedEvent::CloudEvent(event))
 }
 
-/// A CloudEvent's id is unique only within its source, but every event is published under the source of this database. So
-/// the id of a foreign event is qualified. The source is escaped so that the first `#` ends it.
+/// A CloudEvent's id is unique only within its source, but every event is published under the source of this database.
+/// So the id of a foreign event is qualified. The source is escaped so that the first `#` ends it.
 fn event_id(source: &str, id: &str, own_source: &str) -> String {
     if source == own_source {
         id.to_owned()

@@ -44,7 +44,7 @@ pub(super) struct EnvelopeFields<'a> {
     pub(super) aggregate_version: Option<i64>,
 }
 
-/// Parses a payload. One that handlers cannot use has a [`Body::Opaque`] with the reason.
+/// Parses a payload. One that handlers cannot use has a [`EventBody::Opaque`] with the reason.
 pub(super) fn read<'a>(payload: &'a [u8], declared: Declared<'_>) -> Contents<'a> {
     let contents = Parsed::from_bytes(payload).and_then(|parsed| {
         // An object with an `event_id` is an envelope even if it has a `specversion`. Reading it as a CloudEvent would

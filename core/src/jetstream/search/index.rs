@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 
 use crate::jetstream::types::LookupRequest;
 
-/// The most entries of each kind that an index keeps, about 10 MB in all.
+/// The maximum number of entries of each kind that an index keeps, about 10 MB in all.
 pub(super) const CAPACITY: usize = 100_000;
 
 /// Where a message is stored.

@@ -201,10 +201,10 @@ struct ParkHistory {
 /// Limits and context for building a request.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestOptions {
-    /// The most messages per request. More than one makes it an atomic batch. A single message may still join a shared
-    /// batch; see [`RequestKind`].
+    /// The maximum number of messages per request. More than one makes it an atomic batch. A single message may still
+    /// join a shared batch; see [`RequestKind`].
     pub max_messages: usize,
-    /// The most bytes per batch, as counted by [`PendingEvent::weight`].
+    /// The maximum number of bytes per batch, as counted by [`PendingEvent::approx_size`].
     pub max_bytes: usize,
     /// How long a row can be in doubt and still be resent without a lookup, relying on the duplicate window.
     pub lookup_after: Millis,

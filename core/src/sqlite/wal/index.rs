@@ -1,7 +1,7 @@
 //! The header of the WAL index (the -shm file): how long the WAL is, and which snapshots readers use.
 //!
-//! The layout is part of SQLite's file format (sqlite.org/walformat.html, section 2.1). It is read without a lock, so the
-//! values are hints for scheduling and nothing else.
+//! The layout is part of SQLite's file format (sqlite.org/walformat.html, section 2.1). It is read without a lock, so
+//! the values are hints for scheduling and nothing else.
 
 /// Number of read marks, each with its own lock.
 pub const READ_MARKS: usize = 5;

@@ -1,16 +1,19 @@
-//! Decides when a write waits for the open transactions of other processes. Time and the state of the locks are arguments.
+//! Decides when a write waits for the open transactions of other processes.
 //!
-//! A deferred transaction that has read fails at its first write if another connection has committed since, or holds the write
-//! lock; `busy_timeout` does not help. So a write starts only while no other process reads the latest snapshot, and is rolled
-//! back if one begins to before the commit. Readers of an older snapshot, such as Litestream, have nothing to lose.
+//! A deferred transaction that has already read fails at its first write if another connection has committed since or
+//! holds the write lock, regardless of `busy_timeout`. A write therefore starts only while no other process is reading
+//! the latest snapshot, and is rolled back if one starts reading before the commit. Readers of an older snapshot, such
+//! as Litestream, are not affected. The caller passes in the time and the state of the locks.
 //!
 //! Locks do not show whether a reader is going to write. All waiting is therefore paid from a time budget:
 //!
 //! - The budget refills at a twentieth of real time, up to [`BASE`]. That bounds the cost of read-only transactions.
-//! - A wait that ends with the reader's own commit earns [`REWARD`] times its length, up to [`MAX`]. An application that
-//!   needs the waits thus pays for them.
-//! - Each wait that finds no gap lowers the level to which the budget refills, so a saturated pool of readers soon costs nothing.
-//! - Migrations have long transactions, and one error aborts them. Each schema change grants [`GRACE`] on top of the budget.
+//! - A wait that ends with the reader's own commit earns [`REWARD`] times its length, up to [`MAX`]. An application
+//!   that needs the waits thus pays for them.
+//! - Each wait that finds no gap lowers the level to which the budget refills, so a saturated pool of readers soon
+//!   costs nothing.
+//! - Migrations have long transactions, and one error aborts them. Each schema change grants [`GRACE`] on top of the
+//!   budget.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +38,8 @@ const EXPIRY: i64 = 1_000;
 const REWARD: i64 = 10;
 /// The factor by which the refill level falls after a futile wait, and rises after a write in a gap.
 const STEP: i64 = 4;
-/// One request often runs several transactions in a row. A gap is trusted only this long after a deferred writer's commit.
+/// One request often runs several transactions in a row. A gap is trusted only this long after a deferred writer's
+/// commit.
 const QUIET: Duration = Duration::from_millis(2);
 
 /// The locks of other processes at one instant.

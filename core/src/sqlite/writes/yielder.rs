@@ -19,8 +19,8 @@ const POLL: Duration = Duration::from_micros(200);
 /// Differs from every schema version, which has 32 bits.
 const UNKNOWN_SCHEMA: i64 = i64::MIN;
 
-/// Serves one writing connection. Call [`Yielder::begin`], optionally [`Yielder::may_commit`], and [`Yielder::finish`] after
-/// the commit.
+/// Serves one writing connection. Call [`Yielder::begin`], optionally [`Yielder::may_commit`], and [`Yielder::finish`]
+/// after the commit.
 #[derive(Debug)]
 pub struct Yielder {
     holders: LockInspector,
@@ -39,10 +39,11 @@ impl Yielder {
         }
     }
 
-    /// Starts an IMMEDIATE transaction once no other process is reading the latest snapshot, or when the policy gives up.
+    /// Starts an IMMEDIATE transaction once no other process is reading the latest snapshot, or when the policy gives
+    /// up.
     ///
-    /// A changed schema is parsed without the write lock. With many captures that takes a tenth of a second, during which the
-    /// next step of a migration would fail.
+    /// A changed schema is parsed without the write lock. With many captures that takes a tenth of a second, during
+    /// which the next step of a migration would fail.
     ///
     /// # Errors
     /// Fails if `BEGIN IMMEDIATE` fails.
@@ -86,7 +87,8 @@ impl Yielder {
     /// Fails if the WAL cannot be written.
     pub fn may_commit(&self, tx: &Transaction<'_>) -> Result<bool> {
         if self.has_deferred_writer() && self.holders.locks().current == 0 {
-            // A reader that begins between the check and the end of the commit fails. This leaves one frame for the commit.
+            // A transaction that starts reading between the check and the end of the commit fails at its first write.
+            // Flushing first shortens that window, because the commit then writes only one frame.
             tx.cache_flush().step("write to the WAL")?;
         }
         let may_commit = self.policy().before_commit(self.holders.locks(), Instant::now()) == YieldDecision::Proceed;

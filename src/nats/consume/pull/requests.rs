@@ -82,8 +82,8 @@ impl PullRequests {
             self.credit = 0;
         }
         let size = if self.oversized { 1 } else { self.limits.batch().map_or(batch, |limit| limit.min(batch)) };
-        // The server sends no status when it drops a request above `max_waiting`, or when a request uses exactly its bytes.
-        // Both can be accounted for only if requests do not overlap.
+        // The server sends no status when it drops a request above `max_waiting`, or when a request uses exactly its
+        // bytes. Both can be accounted for only if requests do not overlap.
         let may_overlap = self.limits.waiting().is_none() && self.limits.bytes().is_none();
         let low_water = if may_overlap { size / 2 } else { 0 };
         let capacity = (2 * batch).saturating_sub(collected + self.credit);
