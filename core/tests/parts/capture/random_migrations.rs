@@ -54,7 +54,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// The same table with a capture and without.
-struct Twins {
+struct DatabasePair {
     captured: File,
     plain: Connection,
     image: Image,
@@ -69,7 +69,7 @@ struct Twins {
     indexed: Vec<String>,
 }
 
-impl Twins {
+impl DatabasePair {
     fn table(&self) -> String {
         texts(&self.plain, "SELECT name FROM sqlite_master WHERE type = 'table'").remove(0)
     }
@@ -95,7 +95,10 @@ impl Twins {
                 format!("INSERT {clause} INTO {t} (id, {hidden}{names}) VALUES ('{id}', 'HIDDEN'{values})")
             }
             Step::Update { clause, column, value, id } => {
-                format!("UPDATE {clause} {t} SET {} = {value} WHERE id >= '{id}'", pick(column))
+                // With a conflict clause, the result for several rows depends on the order in which SQLite visits them,
+                // and any trigger can change that order.
+                let operator = if clause.is_empty() { ">=" } else { "=" };
+                format!("UPDATE {clause} {t} SET {} = {value} WHERE id {operator} '{id}'", pick(column))
             }
             Step::ChangeKey { from, to } => format!("UPDATE OR REPLACE {t} SET id = '{to}' WHERE id = '{from}'"),
             Step::Delete { id } => format!("DELETE FROM {t} WHERE id <= '{id}'"),
@@ -232,7 +235,7 @@ proptest! {
         plain.execute_batch(TABLE).unwrap();
         let captured = File::captured(TABLE, &wanted);
         let (known, renamed, indexed) = Default::default();
-        let mut twins = Twins { captured, plain, image, by_name, is_current: true, known, renamed, indexed };
+        let mut twins = DatabasePair { captured, plain, image, by_name, is_current: true, known, renamed, indexed };
         twins.follow();
         for step in &steps {
             twins.run(step);
