@@ -1,4 +1,4 @@
-//! What is refused at the INSERT, whoever inserts: the bundled SQLite, the system's program, Python's module.
+//! The validation triggers on `outbox_events`, tested with the bundled SQLite, the `sqlite3` shell and Python.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -12,7 +12,7 @@ use rusqlite::{Connection, params};
 
 mod times;
 
-fn fresh() -> (tempfile::TempDir, Connection) {
+fn new_database() -> (tempfile::TempDir, Connection) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     maintenance::init(&path, "test", false).unwrap();
@@ -23,7 +23,7 @@ fn fresh() -> (tempfile::TempDir, Connection) {
 const COLUMNS: [&str; 7] =
     ["event_id", "aggregate_type", "aggregate_id", "aggregate_version", "event_type", "schema_version", "payload_json"];
 
-fn good() -> Vec<(&'static str, Value)> {
+fn valid_row() -> Vec<(&'static str, Value)> {
     let text = |t: &str| Value::Text(t.into());
     let values = [
         text("e1"),
@@ -38,20 +38,20 @@ fn good() -> Vec<(&'static str, Value)> {
 }
 
 fn with(column: &'static str, value: impl Into<Value>) -> Vec<(&'static str, Value)> {
-    let mut row = good();
+    let mut row = valid_row();
     row.retain(|(c, _)| *c != column);
     row.push((column, value.into()));
     row
 }
 
-fn insert(conn: &Connection, how: &str, row: &[(&'static str, Value)], tail: &str) -> rusqlite::Result<usize> {
+fn insert(conn: &Connection, verb: &str, row: &[(&'static str, Value)], tail: &str) -> rusqlite::Result<usize> {
     let columns: Vec<&str> = row.iter().map(|(c, _)| *c).collect();
     let marks: Vec<String> = (1..=row.len()).map(|i| format!("?{i}")).collect();
-    let sql = format!("INSERT {how} INTO outbox_events ({}) VALUES ({}) {tail}", columns.join(", "), marks.join(", "));
+    let sql = format!("INSERT {verb} INTO outbox_events ({}) VALUES ({}) {tail}", columns.join(", "), marks.join(", "));
     conn.execute(&sql, rusqlite::params_from_iter(row.iter().map(|(_, v)| v)))
 }
 
-/// Every way to write an INSERT that changes what a conflict does.
+/// Every form of INSERT that changes conflict handling.
 const WAYS: [(&str, &str); 6] = [
     ("", ""),
     ("OR IGNORE", ""),
@@ -66,21 +66,21 @@ fn count(conn: &Connection) -> i64 {
 }
 
 #[test]
-fn the_seven_columns_are_enough() {
-    let (_dir, conn) = fresh();
-    assert_eq!(insert(&conn, "", &good(), "").unwrap(), 1);
+fn seven_required_columns_are_enough() {
+    let (_dir, conn) = new_database();
+    assert_eq!(insert(&conn, "", &valid_row(), "").unwrap(), 1);
     let row: (String, i64, String, String, i64) = conn
         .query_row("SELECT status, attempt_count, available_at, created_at, seq FROM outbox_events", [], |r| {
             Ok((r.get(0)?, r.get(1)?, r.get(2)?, r.get(3)?, r.get(4)?))
         })
         .unwrap();
     assert_eq!((row.0.as_str(), row.1, row.4), ("pending", 0, 1));
-    assert_eq!(row.2, row.3, "due at once");
+    assert_eq!(row.2, row.3, "the event is due immediately");
     assert_eq!(row.3.len(), "YYYY-MM-DD HH:MM:SS.mmm".len(), "with milliseconds: {}", row.3);
 }
 
 #[test]
-fn what_can_never_be_published_is_refused_in_every_way_of_inserting() {
+fn unpublishable_events_are_rejected_with_every_conflict_clause() {
     let blob = |b: &[u8]| Value::Blob(b.to_vec());
     let text = |t: &str| Value::Text(t.into());
     let bad: Vec<(Vec<(&'static str, Value)>, &str)> = vec![
@@ -131,23 +131,23 @@ fn what_can_never_be_published_is_refused_in_every_way_of_inserting() {
         (with("headers_json", text("{\"outboxd-Seq\":\"c\"}")), "headers_json"),
         (with("headers_json", text(&format!("{{\"a\":\"{}\"}}", "x".repeat(20_000)))), "headers_json"),
     ];
-    let (_dir, conn) = fresh();
+    let (_dir, conn) = new_database();
     for (row, names) in bad {
-        for (how, tail) in WAYS {
-            let error = insert(&conn, how, &row, tail).expect_err(&format!("{how} {tail} took {row:?}"));
+        for (verb, tail) in WAYS {
+            let error = insert(&conn, verb, &row, tail).expect_err(&format!("{verb} {tail} took {row:?}"));
             let text = error.to_string();
-            assert!(text.starts_with("outboxd: ") && text.contains(names), "{how} {tail} {row:?}: {text}");
+            assert!(text.starts_with("outboxd: ") && text.contains(names), "{verb} {tail} {row:?}: {text}");
         }
     }
     assert_eq!(count(&conn), 0);
-    // the one number that a BEFORE trigger cannot tell from none
+    // A BEFORE trigger cannot distinguish this `seq` from an omitted one.
     assert!(insert(&conn, "", &with("seq", -1), "").is_err());
 }
 
 #[test]
-fn what_an_application_may_write_is_taken() {
+fn valid_events_are_accepted() {
     let text = |t: &str| Value::Text(t.into());
-    let (_dir, conn) = fresh();
+    let (_dir, conn) = new_database();
     for (i, mut row) in [
         with("payload_json", Value::Blob(b"{\"go\":true}".to_vec())),
         with("payload_json", text("[1,2]")),
@@ -175,15 +175,15 @@ fn what_an_application_may_write_is_taken() {
 }
 
 #[test]
-fn the_identical_event_again_is_no_op_and_a_different_one_is_refused() {
+fn identical_event_is_ignored_and_conflicting_event_is_rejected() {
     let text = |t: &str| Value::Text(t.into());
-    let (_dir, conn) = fresh();
-    insert(&conn, "", &good(), "").unwrap();
+    let (_dir, conn) = new_database();
+    insert(&conn, "", &valid_row(), "").unwrap();
     conn.execute_batch("UPDATE outbox_events SET status = 'published', stream_seq = 9").unwrap();
-    for (how, tail) in WAYS {
-        assert_eq!(insert(&conn, how, &good(), tail).unwrap(), 0, "{how} {tail}");
+    for (verb, tail) in WAYS {
+        assert_eq!(insert(&conn, verb, &valid_row(), tail).unwrap(), 0, "{verb} {tail}");
         let same_bytes = with("payload_json", Value::Blob(b"{\"k\":1}".to_vec()));
-        assert_eq!(insert(&conn, how, &same_bytes, tail).unwrap(), 0, "{how} {tail}");
+        assert_eq!(insert(&conn, verb, &same_bytes, tail).unwrap(), 0, "{verb} {tail}");
         for (row, why) in [
             (with("payload_json", text("{\"k\":2}")), "this event_id"),
             (with("aggregate_version", 2), "this event_id"),
@@ -192,8 +192,8 @@ fn the_identical_event_again_is_no_op_and_a_different_one_is_refused() {
             (with("schema_version", 2), "this event_id"),
             (with("event_id", text("e2")), "this version of the aggregate"),
         ] {
-            let error = insert(&conn, how, &row, tail).expect_err(&format!("{how} {tail} took {row:?}"));
-            assert!(error.to_string().contains(why), "{how} {tail} {row:?}: {error}");
+            let error = insert(&conn, verb, &row, tail).expect_err(&format!("{verb} {tail} took {row:?}"));
+            assert!(error.to_string().contains(why), "{verb} {tail} {row:?}: {error}");
         }
     }
     let whole: (i64, String, i64) = conn
@@ -203,8 +203,8 @@ fn the_identical_event_again_is_no_op_and_a_different_one_is_refused() {
 }
 
 #[test]
-fn an_outer_trigger_cannot_overrule_the_guard() {
-    let (_dir, conn) = fresh();
+fn outer_conflict_clause_cannot_bypass_validation() {
+    let (_dir, conn) = new_database();
     conn.execute_batch(
         "CREATE TABLE parts (id INTEGER PRIMARY KEY, event TEXT, version);
          CREATE TRIGGER part AFTER INSERT ON parts BEGIN
@@ -213,9 +213,9 @@ fn an_outer_trigger_cannot_overrule_the_guard() {
     )
     .unwrap();
     conn.execute_batch("INSERT INTO parts VALUES (1, 'e1', 1)").unwrap();
-    for how in ["INSERT", "INSERT OR IGNORE", "INSERT OR REPLACE"] {
+    for verb in ["INSERT", "INSERT OR IGNORE", "INSERT OR REPLACE"] {
         for values in ["(2, 'e2', 1)", "(2, 'e1', 2)", "(2, 'e2', 'many')", "(2, '', 2)"] {
-            assert!(conn.execute_batch(&format!("{how} INTO parts VALUES {values}")).is_err(), "{how} {values}");
+            assert!(conn.execute_batch(&format!("{verb} INTO parts VALUES {values}")).is_err(), "{verb} {values}");
         }
     }
     let parts: i64 = conn.query_row("SELECT count(*) FROM parts", [], |r| r.get(0)).unwrap();
@@ -223,9 +223,9 @@ fn an_outer_trigger_cannot_overrule_the_guard() {
 }
 
 #[test]
-fn what_makes_an_event_that_event_cannot_be_changed() {
-    let (_dir, conn) = fresh();
-    insert(&conn, "", &good(), "").unwrap();
+fn identifying_columns_cannot_be_updated() {
+    let (_dir, conn) = new_database();
+    insert(&conn, "", &valid_row(), "").unwrap();
     for change in [
         "seq = 5",
         "event_id = 'x'",
@@ -237,25 +237,25 @@ fn what_makes_an_event_that_event_cannot_be_changed() {
         "payload_json = 'no json'",
         "headers_json = '[]'",
     ] {
-        for how in ["UPDATE", "UPDATE OR IGNORE", "UPDATE OR REPLACE"] {
-            let error = conn.execute_batch(&format!("{how} outbox_events SET {change}")).expect_err(change);
-            assert!(error.to_string().starts_with("outboxd: "), "{how} {change}: {error}");
+        for verb in ["UPDATE", "UPDATE OR IGNORE", "UPDATE OR REPLACE"] {
+            let error = conn.execute_batch(&format!("{verb} outbox_events SET {change}")).expect_err(change);
+            assert!(error.to_string().starts_with("outboxd: "), "{verb} {change}: {error}");
         }
     }
     let correct =
         "UPDATE outbox_events SET payload_json = '{\"k\":2}', headers_json = '{\"a\":\"b\"}', event_id = event_id";
     let error = conn.execute_batch(correct).expect_err("the relay may have read it");
     assert!(error.to_string().starts_with("outboxd: type, payload and headers of a pending event"), "{error}");
-    // a mapper that writes all columns changes none of them
+    // An ORM may write every column back with its current value.
     conn.execute_batch("UPDATE outbox_events SET payload_json = payload_json, headers_json = headers_json").unwrap();
     conn.execute_batch("UPDATE outbox_events SET status = 'failed', last_error = 'why'").unwrap();
     conn.execute_batch(correct).unwrap();
 }
 
 #[test]
-fn the_classic_programs_statements_work() {
-    let (_dir, conn) = fresh();
-    insert(&conn, "", &good(), "").unwrap();
+fn statements_of_a_classic_relay_work() {
+    let (_dir, conn) = new_database();
+    insert(&conn, "", &valid_row(), "").unwrap();
     let due = "SELECT event_id, payload_json FROM outbox_events WHERE status = 'pending' AND available_at <= ?1 ORDER BY created_at, event_id LIMIT 1";
     let soon: String = conn.query_row("SELECT datetime('now', '+2 seconds')", [], |r| r.get(0)).unwrap();
     assert_eq!(conn.query_row(due, [&soon], |r| r.get::<_, String>(0)).unwrap(), "e1");
@@ -269,8 +269,8 @@ fn the_classic_programs_statements_work() {
 }
 
 #[test]
-fn changes_behind_the_read_position_leave_a_mark() {
-    let (_dir, conn) = fresh();
+fn changes_behind_the_cursor_are_recorded() {
+    let (_dir, conn) = new_database();
     let marks = || -> i64 {
         let n = conn
             .query_row(
@@ -282,8 +282,8 @@ fn changes_behind_the_read_position_leave_a_mark() {
         conn.execute_batch("DELETE FROM outboxd_touched").unwrap();
         n
     };
-    insert(&conn, "", &good(), "").unwrap();
-    assert_eq!(marks(), 0, "an insert is in front of it");
+    insert(&conn, "", &valid_row(), "").unwrap();
+    assert_eq!(marks(), 0, "an insert is ahead of the cursor");
     for (change, wanted) in [
         ("UPDATE outbox_events SET available_at = '2099-01-01 00:00:00'", 1),
         ("UPDATE outbox_events SET attempt_count = 1", 0),
@@ -298,12 +298,12 @@ fn changes_behind_the_read_position_leave_a_mark() {
         conn.execute_batch(change).unwrap();
         assert_eq!(marks(), wanted, "{change}");
     }
-    insert(&conn, "", &good(), "").unwrap();
+    insert(&conn, "", &valid_row(), "").unwrap();
     conn.execute_batch("DELETE FROM outbox_events").unwrap();
-    assert_eq!(marks(), 1, "a pending one deleted");
+    assert_eq!(marks(), 1, "a pending event was deleted");
 }
 
-/// Statements in plain SQL with what they must end in; played with every library at hand.
+/// SQL statements and their expected results, to run with each available SQLite library.
 const SCRIPT: [(&str, bool); 9] = [
     (
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json) VALUES ('s1','asset','s',1,'asset.made',1,'{}')",
@@ -340,7 +340,7 @@ const SCRIPT: [(&str, bool); 9] = [
     ("UPDATE outbox_events SET seq = 9 WHERE event_id = 's1'", false),
 ];
 
-fn played(path: &Path, who: &str) {
+fn check_script_results(path: &Path, who: &str) {
     let conn = Connection::open(path).unwrap();
     let found: String = conn
         .query_row("SELECT group_concat(event_id) FROM (SELECT event_id FROM outbox_events ORDER BY seq)", [], |r| {
@@ -352,21 +352,21 @@ fn played(path: &Path, who: &str) {
 }
 
 #[test]
-fn the_schema_works_with_the_systems_sqlite_program() {
+fn schema_works_with_the_sqlite_shell() {
     let Ok(version) = Command::new("sqlite3").arg("--version").output() else {
-        eprintln!("the program sqlite3 is not installed; the same library is played through Python");
+        eprintln!("sqlite3 is not installed; the Python test covers the same library");
         return;
     };
-    let (dir, conn) = fresh();
+    let (dir, conn) = new_database();
     drop(conn);
     let path = dir.path().join("app.db");
     for (sql, passes) in SCRIPT {
         let run = Command::new("sqlite3").arg("-bail").arg(&path).arg(sql).output().unwrap();
         assert_eq!(run.status.success(), passes, "{sql}: {}", String::from_utf8_lossy(&run.stderr));
     }
-    played(&path, &String::from_utf8_lossy(&version.stdout));
+    check_script_results(&path, &String::from_utf8_lossy(&version.stdout));
 
-    // and it makes the same schema from the text that `db schema` prints
+    // The script that `db schema` prints creates the same schema.
     let made = dir.path().join("made.db");
     let mut child =
         Command::new("sqlite3").arg("-bail").arg(&made).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
@@ -378,7 +378,7 @@ fn the_schema_works_with_the_systems_sqlite_program() {
 }
 
 #[test]
-fn the_schema_works_with_pythons_sqlite() {
+fn schema_works_with_python() {
     const PLAY: &str = "
 import json, sqlite3, sys
 c = sqlite3.connect(sys.argv[1], isolation_level=None)
@@ -389,15 +389,15 @@ for sql, passes in json.load(sys.stdin):
     except sqlite3.IntegrityError as e:
         assert not passes, sql + ': ' + str(e)
 ";
-    let (dir, conn) = fresh();
+    let (dir, conn) = new_database();
     drop(conn);
     let path = dir.path().join("app.db");
     let mut child = Command::new("python3").args(["-c", PLAY]).arg(&path).stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(serde_json::to_string(&SCRIPT).unwrap().as_bytes()).unwrap();
     assert!(child.wait().unwrap().success());
-    played(&path, "python");
+    check_script_results(&path, "python");
 
-    // and it makes the same schema from the text that `db schema` prints
+    // The script that `db schema` prints creates the same schema.
     let made = dir.path().join("made.db");
     let play =
         "import sqlite3, sys; sqlite3.connect(sys.argv[1], isolation_level=None).executescript(sys.stdin.read())";
@@ -409,13 +409,13 @@ for sql, passes in json.load(sys.stdin):
     assert_eq!(schema::differences(&conn).unwrap(), [] as [String; 0]);
 }
 
-/// With `trusted_schema` off only functions that SQLite calls innocuous may stand in a trigger. Its JSON functions are, but
-/// for the versions 3.38 to 3.40, where that is a fault of SQLite.
+/// With `trusted_schema` off, triggers may call only functions that SQLite marks as innocuous. The JSON functions are
+/// innocuous, except in 3.38 to 3.40 because of a SQLite bug.
 #[test]
-fn a_program_that_does_not_trust_the_schema_can_write_events() {
-    let (_dir, conn) = fresh();
+fn events_can_be_written_with_trusted_schema_off() {
+    let (_dir, conn) = new_database();
     conn.execute_batch("PRAGMA trusted_schema = OFF").unwrap();
-    insert(&conn, "", &good(), "").unwrap();
+    insert(&conn, "", &valid_row(), "").unwrap();
     let short =
         "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('a', 'b', 'c', '{}')";
     conn.execute_batch(short).unwrap();
@@ -423,7 +423,7 @@ fn a_program_that_does_not_trust_the_schema_can_write_events() {
 }
 
 #[test]
-fn the_ddl_has_nothing_that_sqlite_3_35_cannot_read() {
+fn ddl_is_compatible_with_sqlite_3_35() {
     let script = schema::script().to_lowercase();
     for newer in [
         " strict",
@@ -441,7 +441,7 @@ fn the_ddl_has_nothing_that_sqlite_3_35_cannot_read() {
     ] {
         assert!(!script.contains(newer), "{newer} is newer than SQLite 3.35");
     }
-    // json_valid had one argument, RAISE takes a literal only
+    // In 3.35, `json_valid` takes one argument and RAISE accepts only a literal.
     for (at, _) in script.match_indices("raise(abort,") {
         let rest = script[at + "raise(abort,".len()..].trim_start();
         let literal = rest.strip_prefix('\'').unwrap_or_else(|| panic!("no literal: {}", &rest[..40]));

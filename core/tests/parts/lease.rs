@@ -1,4 +1,4 @@
-//! Leases and settlements on a real file: I1 to I4, I7 and I8 of ARCHITECTURE.md.
+//! Leases and row updates on a real database. Covers I1 to I4, I7 and I8 of ARCHITECTURE.md.
 
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::leader::store;
@@ -61,8 +61,8 @@ impl Db {
         }
     }
 
-    fn settle(&mut self, epoch: i64, token: i64, verdicts: &[(Seq, RowUpdate)], finished: bool) -> Fenced<usize> {
-        let settlements = verdicts.iter().map(|(seq, verdict)| LeasedUpdate {
+    fn record(&mut self, epoch: i64, token: i64, updates: &[(Seq, RowUpdate)], finished: bool) -> Fenced<usize> {
+        let settlements = updates.iter().map(|(seq, verdict)| LeasedUpdate {
             token,
             seq: *seq,
             update: verdict.clone(),
@@ -104,57 +104,61 @@ fn published(stream_seq: u64) -> RowUpdate {
 }
 
 #[test]
-fn i1_a_published_row_carries_its_stream_sequence_and_counts_once() {
+fn i1_published_row_has_its_stream_sequence_and_one_attempt() {
     let mut db = Db::with_rows(3);
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1, 2, 3]);
-    assert_eq!(db.settle(epoch, grant.token, &[(1, published(7)), (2, published(8))], false), Fenced::Applied(2));
+    assert_eq!(db.record(epoch, grant.token, &[(1, published(7)), (2, published(8))], false), Fenced::Applied(2));
     assert_eq!(db.row(1), ("published".into(), 1, None, Some(7)));
     assert_eq!(db.row(3), ("pending".into(), 0, None, None));
     assert_eq!(db.count("SELECT count(*) FROM outboxd_leases"), 1, "one row is still leased");
-    db.settle(epoch, grant.token, &[(3, published(9))], true);
+    db.record(epoch, grant.token, &[(3, published(9))], true);
     assert_eq!(db.count("SELECT count(*) FROM outboxd_leases"), 0);
 }
 
 #[test]
-fn i2_only_pending_rows_are_leased_and_the_lease_does_not_touch_them() {
+fn i2_only_pending_rows_are_leased_and_leasing_does_not_modify_them() {
     let mut db = Db::with_rows(3);
     let epoch = db.take_over();
     let first = db.granted(epoch, &[1, 2]);
-    db.settle(epoch, first.token, &[(1, published(1))], false);
+    db.record(epoch, first.token, &[(1, published(1))], false);
     assert_eq!(db.granted(epoch, &[1, 2, 3]).seqs, [2, 3]);
     assert_eq!(db.row(2), ("pending".into(), 0, None, None));
-    assert_eq!(db.granted(epoch, &[1]).seqs, [] as [Seq; 0], "nothing to lease leaves no lease behind");
+    assert_eq!(db.granted(epoch, &[1]).seqs, [] as [Seq; 0], "no lease is created without rows");
     assert_eq!(db.count("SELECT count(*) FROM outboxd_leases WHERE seqs = ''"), 0);
 }
 
 #[test]
-fn i3_an_older_epoch_changes_nothing() {
+fn i3_writes_of_an_older_epoch_are_fenced() {
     let mut db = Db::with_rows(2);
     let old = db.take_over();
     let grant = db.granted(old, &[1, 2]);
     let new = db.take_over();
     assert!(new > old);
-    assert_eq!(db.settle(old, grant.token, &[(1, published(5))], true), Fenced::Lost);
+    assert_eq!(db.record(old, grant.token, &[(1, published(5))], true), Fenced::Lost);
     assert_eq!(db.lease(old, &[1]), Fenced::Lost);
     assert_eq!(db.write(|tx| lease::renew(tx, old, &[grant.token], NOW, 41)), Fenced::Lost);
     assert_eq!(db.write(|tx| lease::release(tx, old, &[grant.token], &[])), Fenced::Lost);
     assert_eq!(db.write(|tx| lease::recover_publisher(tx, old, 0)), Fenced::Lost);
     assert_eq!(db.row(1), ("pending".into(), 0, None, None));
-    assert_eq!(db.settle(new, grant.token, &[(1, published(5))], false), Fenced::Lost, "nor does a void token");
+    assert_eq!(
+        db.record(new, grant.token, &[(1, published(5))], false),
+        Fenced::Lost,
+        "an invalidated token is fenced too"
+    );
     assert_eq!(db.row(1), ("pending".into(), 0, None, None));
 }
 
 #[test]
-fn a_take_over_makes_what_was_leased_suspect_and_counts_the_crash() {
+fn takeover_marks_leased_rows_in_doubt_and_counts_the_crash() {
     let mut db = Db::with_rows(3);
     let first = db.take_over();
     let grant = db.granted(first, &[1, 2, 3]);
-    db.settle(first, grant.token, &[(2, published(1))], false);
+    db.record(first, grant.token, &[(2, published(1))], false);
     let second = db.take_over();
     assert_eq!(db.count("SELECT count(*) FROM outboxd_leases"), 0);
     let suspects = || "SELECT count(*) FROM outboxd_suspects WHERE floor = 41 AND stream_created = 'then'";
-    assert_eq!(db.count(suspects()), 2, "the published one is not suspect");
+    assert_eq!(db.count(suspects()), 2, "the published row is not in doubt");
     db.granted(second, &[1, 3]);
     let third = db.take_over();
     assert_eq!(db.count("SELECT crashes FROM outboxd_suspects WHERE seq = 1"), 2);
@@ -162,18 +166,18 @@ fn a_take_over_makes_what_was_leased_suspect_and_counts_the_crash() {
     let rows::RowLookup::Pending(found) = &found[0] else { panic!("{found:?}") };
     assert_eq!((found.event.crashes, found.event.in_doubt.as_ref().map(|s| s.lower_bound)), (2, Some(41)));
     let grant = db.granted(third, &[1]);
-    db.settle(third, grant.token, &[(1, published(2))], true);
-    assert_eq!(db.count("SELECT count(*) FROM outboxd_suspects WHERE seq = 1"), 0, "its fate is known now");
+    db.record(third, grant.token, &[(1, published(2))], true);
+    assert_eq!(db.count("SELECT count(*) FROM outboxd_suspects WHERE seq = 1"), 0, "its result is known");
 }
 
 #[test]
-fn a_crash_counts_for_those_that_may_have_been_in_flight() {
-    // 1 and 4 are of one aggregate, 2 and 5, 3 and 6
+fn crash_is_counted_for_rows_that_may_have_been_in_flight() {
+    // The three aggregates have rows 1 and 4, 2 and 5, and 3 and 6.
     let mut db = Db::with_rows(6);
     let first = db.take_over();
     let grant = db.granted(first, &[1, 2, 4]);
     db.granted(first, &[5, 6]);
-    db.settle(first, grant.token, &[(1, published(1))], false);
+    db.record(first, grant.token, &[(1, published(1))], false);
     db.take_over();
     let counts = "SELECT group_concat(seq || ':' || crashes, ' ') FROM (SELECT * FROM outboxd_suspects ORDER BY seq)";
     let counts: String = db.conn.query_row(counts, [], |r| r.get(0)).unwrap();
@@ -181,7 +185,7 @@ fn a_crash_counts_for_those_that_may_have_been_in_flight() {
 }
 
 #[test]
-fn an_orderly_release_keeps_the_doubt_and_counts_no_crash() {
+fn graceful_release_keeps_rows_in_doubt_and_counts_no_crash() {
     let mut db = Db::with_rows(2);
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1, 2]);
@@ -193,28 +197,32 @@ fn an_orderly_release_keeps_the_doubt_and_counts_no_crash() {
 }
 
 #[test]
-fn i4_and_i7_failures_count_and_have_a_reason() {
+fn i4_and_i7_failures_are_counted_and_have_a_reason() {
     let mut db = Db::with_rows(2);
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1, 2]);
     let retry = RowUpdate::RetryAt { available_at: NOW + 1_500, reason: "why".into() };
     let failed = RowUpdate::Failed { reason: "too large".into() };
-    db.settle(epoch, grant.token, &[(1, retry), (2, failed)], true);
+    db.record(epoch, grant.token, &[(1, retry), (2, failed)], true);
     assert_eq!(db.row(1), ("pending".into(), 1, Some("why".into()), None));
     assert_eq!(db.row(2), ("failed".into(), 1, Some("too large".into()), None));
     assert_eq!(db.count("SELECT failing_since FROM outbox_events WHERE seq = 1"), NOW);
-    assert_eq!(db.count("SELECT count(*) FROM outboxd_touched"), 0, "the relay knows what it wrote itself");
+    assert_eq!(
+        db.count("SELECT count(*) FROM outboxd_touched"),
+        0,
+        "the relay's own writes are not recorded as modifications"
+    );
     let found = rows::read_rows(&db.conn, &[1], 1 << 20).unwrap();
     let rows::RowLookup::Pending(found) = &found[0] else { panic!("{found:?}") };
     assert_eq!((found.event.due_at, found.event.attempt_count), (Some(NOW + 1_500), 1));
 }
 
 #[test]
-fn a_failed_event_holds_its_later_ones_only() {
+fn failed_event_blocks_only_later_events_of_its_aggregate() {
     let mut db = Db::with_rows(9); // a1: 1 4 7, a2: 2 5 8, a0: 3 6 9
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[4]);
-    db.settle(epoch, grant.token, &[(4, RowUpdate::Failed { reason: "x".into() })], true);
+    db.record(epoch, grant.token, &[(4, RowUpdate::Failed { reason: "x".into() })], true);
     let share = rows::ReadScope { publisher: 0, publishers: 1, rows: 100, bytes: 1 << 20 };
     let held = || {
         let ahead = rows::read_ahead(&db.conn, share, 0).unwrap();
@@ -226,17 +234,21 @@ fn a_failed_event_holds_its_later_ones_only() {
 }
 
 #[test]
-fn a_row_that_others_settled_is_left_alone() {
+fn row_published_by_another_program_is_not_updated() {
     let mut db = Db::with_rows(1);
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1]);
     db.conn.execute("UPDATE outbox_events SET status = 'published', published_at = CURRENT_TIMESTAMP", []).unwrap();
-    assert_eq!(db.settle(epoch, grant.token, &[(1, published(3))], true), Fenced::Applied(0));
-    assert_eq!(db.row(1), ("published".into(), 0, None, None), "unproven: others published it");
+    assert_eq!(db.record(epoch, grant.token, &[(1, published(3))], true), Fenced::Applied(0));
+    assert_eq!(
+        db.row(1),
+        ("published".into(), 0, None, None),
+        "another program published it, so it has no stream sequence"
+    );
 }
 
 #[test]
-fn reading_ahead_is_in_commit_order_bounded_and_complete_over_the_shares() {
+fn read_ahead_is_ordered_bounded_and_covers_all_partitions() {
     let db = Db::with_rows(300);
     let mut seen = Vec::new();
     for publisher in 0..3 {
@@ -259,11 +271,11 @@ fn reading_ahead_is_in_commit_order_bounded_and_complete_over_the_shares() {
 }
 
 #[test]
-fn what_changes_behind_the_position_is_told() {
+fn modifications_behind_the_cursor_are_reported() {
     let mut db = Db::with_rows(3);
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1]);
-    db.settle(epoch, grant.token, &[(1, RowUpdate::Failed { reason: "x".into() })], true);
+    db.record(epoch, grant.token, &[(1, RowUpdate::Failed { reason: "x".into() })], true);
     assert_eq!(rows::read_modified(&db.conn, 10).unwrap(), []);
     db.conn.execute("UPDATE outbox_events SET status = 'pending', attempt_count = 0 WHERE seq = 1", []).unwrap();
     db.conn.execute("DELETE FROM outbox_events WHERE seq = 2", []).unwrap();
@@ -273,42 +285,42 @@ fn what_changes_behind_the_position_is_told() {
     assert_eq!(
         db.write(|tx| store::next_modified(tx, epoch - 1, last)),
         Fenced::Lost,
-        "the next owner has not read it"
+        "the next leader has not read it"
     );
     assert_eq!(db.write(|tx| store::next_modified(tx, epoch, last)), Fenced::Applied(vec![]));
 }
 
 #[test]
-fn a_copy_has_no_owner() {
+fn backup_has_no_leader() {
     let mut db = Db::with_rows(1);
     let epoch = db.take_over();
     reconcile::mark_as_backup(&db.conn).unwrap();
-    assert_eq!(db.lease(epoch, &[1]), Fenced::Lost, "also not the one that it was made under");
+    assert_eq!(db.lease(epoch, &[1]), Fenced::Lost, "the epoch of the original is fenced too");
 }
 
 #[test]
-fn what_is_touched_while_no_relay_reads_it_stays_as_small_as_the_outbox() {
+fn modification_log_is_bounded_by_the_outbox_size_without_a_relay() {
     let db = Db::with_rows(3);
     let newest = || db.count("SELECT max(id) FROM outboxd_touched");
     let mut before = 0;
     for minute in 0..100 {
-        // what a classic relay does without its broker
+        // A classic relay does this while its broker is down.
         let retry = "UPDATE outbox_events SET available_at = datetime('now', ?1), attempt_count = attempt_count + 1";
         db.conn.execute(retry, [format!("+{minute} minutes")]).unwrap();
-        assert!(newest() > before, "a relay that has read the mark before sees this one too");
+        assert!(newest() > before, "a relay that has read the previous entry sees this one too");
         before = newest();
     }
     assert_eq!(db.count("SELECT count(*) FROM outboxd_touched"), 3);
 }
 
 #[test]
-fn a_retry_of_the_relay_does_not_hide_what_somebody_else_has_touched() {
+fn relay_retry_does_not_hide_an_external_modification() {
     let mut db = Db::with_rows(4); // a1: 1 4
     let epoch = db.take_over();
     let grant = db.granted(epoch, &[1]);
     db.conn.execute("DELETE FROM outbox_events WHERE seq = 4", []).unwrap();
     let retry = RowUpdate::RetryAt { available_at: NOW + 1_500, reason: "why".into() };
-    db.settle(epoch, grant.token, &[(1, retry)], true);
+    db.record(epoch, grant.token, &[(1, retry)], true);
     let touched = rows::read_modified(&db.conn, 10).unwrap();
     assert_eq!(touched.iter().map(|t| t.key.to_string()).collect::<Vec<_>>(), ["asset/a1"]);
 }

@@ -1,4 +1,4 @@
-//! The parts of the core, each by itself, most of them on real SQLite files. The relay as a whole is played by the simulation.
+//! Tests of the core crate against real SQLite databases. The simulation tests the relay as a whole.
 
 mod capture;
 mod guards;

@@ -1,4 +1,4 @@
-//! `db migrate` on classic files of many kinds: rows kept, order kept, what depends on the outbox kept, all or nothing.
+//! `db migrate` on classic outboxes. It keeps rows, order and dependent objects, and is atomic.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -37,24 +37,24 @@ CREATE TABLE processed_events (event_id TEXT PRIMARY KEY NOT NULL, processed_at 
 const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
     schema_version, payload_json) VALUES (?1, 'asset', ?2, ?3, 'asset.updated', 1, ?4)";
 
-struct Old {
+struct ClassicDb {
     _dir: tempfile::TempDir,
     path: PathBuf,
     conn: Connection,
 }
 
-/// A classic file in the rollback-journal mode that Python's sqlite3 makes.
-fn old(more: &str) -> Old {
+/// Creates a classic database in rollback-journal mode, as Python's sqlite3 does.
+fn old(more: &str) -> ClassicDb {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     let conn = Connection::open(&path).unwrap();
     conn.execute_batch("PRAGMA foreign_keys = OFF").unwrap();
     conn.execute_batch(CLASSIC).unwrap();
     conn.execute_batch(more).unwrap();
-    Old { _dir: dir, path, conn }
+    ClassicDb { _dir: dir, path, conn }
 }
 
-impl Old {
+impl ClassicDb {
     fn insert(&self, id: &str, aggregate: &str, version: i64) {
         self.conn.execute(INSERT, params![id, aggregate, version, format!("{{\"event_id\":\"{id}\"}}")]).unwrap();
     }
@@ -63,33 +63,33 @@ impl Old {
         self.conn.execute_batch(sql).unwrap();
     }
 
-    fn migrate(self) -> (New, MigrationReport) {
+    fn migrate(self) -> (MigratedDb, MigrationReport) {
         self.migrate_with(&MigrateOptions::default())
     }
 
-    fn migrate_with(self, options: &MigrateOptions) -> (New, MigrationReport) {
-        let Old { _dir, path, conn } = self;
+    fn migrate_with(self, options: &MigrateOptions) -> (MigratedDb, MigrationReport) {
+        let ClassicDb { _dir, path, conn } = self;
         drop(conn);
         let migration = migrate::migrate(&path, options).unwrap();
         let conn = Connection::open(&path).unwrap();
         assert_eq!(text(&conn, "PRAGMA integrity_check"), "ok");
-        (New { _dir, path, conn }, migration)
+        (MigratedDb { _dir, path, conn }, migration)
     }
 
-    /// Expects a refusal that contains `why`, and the file byte for byte as it was.
-    fn refused(self, why: &str) {
-        let Old { _dir, path, conn } = self;
+    /// Asserts that the migration fails with an error containing `why` and leaves the file unchanged, byte for byte.
+    fn assert_rejected(self, why: &str) {
+        let ClassicDb { _dir, path, conn } = self;
         drop(conn);
         let before = std::fs::read(&path).unwrap();
         let error = migrate::migrate(&path, &MigrateOptions::default()).unwrap_err();
         assert!(matches!(&error, StoreError::Refused(text) if text.contains(why)), "{error:?}");
         let dry = migrate::dry_run(&path, &MigrateOptions::default()).unwrap_err();
         assert!(dry.to_string().contains(why), "{dry}");
-        assert!(before == std::fs::read(&path).unwrap(), "the file was changed by a refusal");
+        assert!(before == std::fs::read(&path).unwrap(), "a rejected migration changed the file");
     }
 }
 
-struct New {
+struct MigratedDb {
     _dir: tempfile::TempDir,
     path: PathBuf,
     conn: Connection,
@@ -148,7 +148,7 @@ fn rows_in_every_state_are_kept() {
 }
 
 #[test]
-fn running_it_again_is_fine() {
+fn migration_is_idempotent() {
     let old = old("");
     old.insert("e1", "a", 1);
     let (new, _) = old.migrate();
@@ -159,7 +159,7 @@ fn running_it_again_is_fine() {
 }
 
 #[test]
-fn a_dry_run_changes_nothing_and_tells_the_same() {
+fn dry_run_reports_the_same_plan_and_changes_nothing() {
     let old = old("CREATE VIEW waiting AS SELECT event_id FROM outbox_events WHERE status = 'pending';");
     for i in 1..=50 {
         old.insert(&format!("e{i}"), "a", i);
@@ -175,9 +175,9 @@ fn a_dry_run_changes_nothing_and_tells_the_same() {
 }
 
 #[test]
-fn seq_follows_insertion_and_the_version_within_an_aggregate() {
+fn seq_follows_insertion_order_and_version_order_within_an_aggregate() {
     let old = old("");
-    // b is inserted backwards; the places of b are 2, 3 and 5, and are taken in the order of its versions
+    // Aggregate b is inserted in reverse. It keeps positions 2, 3 and 5, but fills them in version order.
     for (id, aggregate, version) in
         [("a1", "a", 1), ("b3", "b", 3), ("b1", "b", 1), ("a2", "a", 2), ("b2", "b", 2), ("c1", "c", 1)]
     {
@@ -189,7 +189,7 @@ fn seq_follows_insertion_and_the_version_within_an_aggregate() {
         ["a1", "b1", "b2", "a2", "b3", "c1"]
     );
     assert_eq!(migration.plan.unwrap().reordered_aggregates, 1);
-    // and a later insert comes behind all of them, also when the table is emptied
+    // A later insert gets a higher `seq` than all of them, even after the table is emptied.
     new.conn.execute_batch("DELETE FROM outbox_events").unwrap();
     new.conn.execute(INSERT, params!["z", "z", 1, "{}"]).unwrap();
     assert_eq!(number(&new.conn, "SELECT seq FROM outbox_events"), 7);
@@ -198,10 +198,10 @@ fn seq_follows_insertion_and_the_version_within_an_aggregate() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Whatever the order of insertion: within an aggregate seq follows the version, and each aggregate keeps the places
-    /// in the sequence that its rows had.
+    /// For any insertion order, `seq` follows the version within an aggregate, and each aggregate keeps the positions
+    /// that its rows had.
     #[test]
-    fn any_order_of_insertion_becomes_an_order_of_versions(rows in prop::collection::vec((0u8..4, any::<u32>()), 1..40)) {
+    fn any_insertion_order_becomes_version_order(rows in prop::collection::vec((0u8..4, any::<u32>()), 1..40)) {
         let old = old("");
         old.run("BEGIN");
         for (i, (aggregate, key)) in rows.iter().enumerate() {
@@ -219,7 +219,7 @@ proptest! {
 }
 
 #[test]
-fn a_table_without_usable_rowids_is_numbered_again() {
+fn table_without_usable_rowids_is_renumbered() {
     let old = old("");
     old.insert("e2", "a", 2);
     old.insert("e1", "a", 1);
@@ -233,7 +233,7 @@ fn a_table_without_usable_rowids_is_numbered_again() {
     let sql = CLASSIC.replace("aggregate_version)\n);", "aggregate_version)\n) WITHOUT ROWID;");
     assert_ne!(sql, CLASSIC);
     conn.execute_batch(&sql).unwrap();
-    let old = Old { _dir: dir, path, conn };
+    let old = ClassicDb { _dir: dir, path, conn };
     old.insert("x2", "a", 2);
     old.insert("x1", "a", 1);
     old.insert("w", "b", 1);
@@ -243,7 +243,7 @@ fn a_table_without_usable_rowids_is_numbered_again() {
 }
 
 #[test]
-fn what_depends_on_the_outbox_is_kept() {
+fn dependent_objects_are_kept() {
     let old = old("
         CREATE INDEX by_type ON outbox_events (event_type, created_at);
         CREATE UNIQUE INDEX once ON outbox_events (event_id, status);
@@ -279,7 +279,7 @@ fn what_depends_on_the_outbox_is_kept() {
             "{name}"
         );
     }
-    // everything works, with foreign keys on
+    // The dependent objects work with foreign keys enabled.
     new.conn.execute_batch("PRAGMA foreign_keys = ON").unwrap();
     assert_eq!(number(&new.conn, "SELECT count(*) FROM pragma_foreign_key_check"), 0);
     new.conn.execute_batch("INSERT INTO parts (name) VALUES ('pump')").unwrap();
@@ -291,7 +291,7 @@ fn what_depends_on_the_outbox_is_kept() {
         (number(&new.conn, "SELECT count(*) FROM notes"), number(&new.conn, "SELECT count(*) FROM tags")),
         (1, 2)
     );
-    // the classic program's statement at start changes nothing
+    // The startup DDL of the classic program changes nothing.
     new.conn
         .execute_batch(
             "CREATE INDEX IF NOT EXISTS idx_outbox_delivery ON outbox_events (status, available_at, created_at)",
@@ -300,7 +300,7 @@ fn what_depends_on_the_outbox_is_kept() {
 }
 
 #[test]
-fn an_object_that_was_broken_before_does_not_stand_in_the_way() {
+fn already_broken_object_does_not_block_the_migration() {
     let old = old("CREATE TABLE gone (a); CREATE VIEW broken AS SELECT a FROM gone, outbox_events;
         CREATE TRIGGER odd AFTER UPDATE OF status ON outbox_events BEGIN SELECT no_such_function(NEW.event_id); END;
         DROP TABLE gone;");
@@ -345,8 +345,8 @@ fn columns_and_keys_of_the_application_are_kept() {
 }
 
 #[test]
-fn a_column_of_the_application_may_have_any_name() {
-    // those that our statements give to what they compute, and that of SQLite's row number
+fn application_column_may_have_any_name() {
+    // These are the aliases in our own statements, and SQLite's name for the row id.
     let names = ["bad", "slot", "id", "pos", "before", "rowid"];
     let old = old(&names.map(|n| format!("ALTER TABLE outbox_events ADD COLUMN {n} INTEGER DEFAULT 7;")).concat());
     for (id, aggregate, version) in [("e2", "a", 2), ("e1", "a", 1), ("", "b", 1)] {
@@ -358,7 +358,7 @@ fn a_column_of_the_application_may_have_any_name() {
 }
 
 #[test]
-fn odd_times_keep_their_instant_and_unreadable_ones_are_reported() {
+fn nonstandard_times_are_normalized_and_invalid_ones_reported() {
     let old = old("");
     for (i, (created, available)) in [
         ("2026-01-02 03:04:05", "2026-01-02 03:04:05"),
@@ -394,7 +394,7 @@ fn odd_times_keep_their_instant_and_unreadable_ones_are_reported() {
     let plan = migration.plan.unwrap();
     assert_eq!((plan.times_rewritten, plan.times_unreadable, plan.anomalies.len()), (3, 2, 5));
     assert!(
-        plan.anomalies.iter().any(|(id, what)| id == "e5" && what.contains("'soon' cannot be read")),
+        plan.anomalies.iter().any(|(id, what)| id == "e5" && what.contains("'soon' is not a valid time")),
         "{:?}",
         plan.anomalies
     );
@@ -432,12 +432,12 @@ fn a_time_and_an_id_that_are_not_utf_8_are_reported_too() {
     old.insert("e1", "a", 1);
     old.run("UPDATE outbox_events SET event_id = CAST(x'65ff' AS TEXT), created_at = CAST(x'ff' AS TEXT)");
     let (_, migration) = old.migrate();
-    let odd = ("e\u{fffd}".to_owned(), "created_at '\u{fffd}' cannot be read".to_owned());
+    let odd = ("e\u{fffd}".to_owned(), "created_at '\u{fffd}' is not a valid time".to_owned());
     assert_eq!(migration.plan.unwrap().anomalies, [odd]);
 }
 
 #[test]
-fn rows_that_can_never_be_published_are_failed_with_the_reason() {
+fn unpublishable_rows_are_marked_failed_with_a_reason() {
     let old = old("");
     old.insert("", "a", 1);
     old.insert("e2", "", 1);
@@ -465,7 +465,7 @@ fn rows_that_can_never_be_published_are_failed_with_the_reason() {
 }
 
 #[test]
-fn old_failed_rows_hold_when_asked() {
+fn failed_rows_block_their_aggregate_on_request() {
     let old = old("");
     old.insert("e1", "a", 1);
     old.insert("e2", "a", 2);
@@ -476,17 +476,18 @@ fn old_failed_rows_hold_when_asked() {
 }
 
 #[test]
-fn a_refusal_leaves_the_file_as_it_was() {
-    old("ALTER TABLE outbox_events ADD COLUMN seq INTEGER").refused("a column seq of its own");
-    old("ALTER TABLE outbox_events ADD COLUMN _rowid_ INTEGER").refused("a column _rowid_ of its own");
-    old("CREATE TABLE outboxd_leases (a)").refused("outboxd_leases is in the way");
-    old("CREATE TABLE inbox_events (a)").refused("inbox_events is in the way");
-    old("DROP TABLE processed_events; CREATE TABLE processed_events (id)").refused("processed_events of another kind");
-    old("ALTER TABLE outbox_events ADD COLUMN twice AS (schema_version * 2)").refused("generated");
+fn rejected_migration_leaves_the_file_unchanged() {
+    old("ALTER TABLE outbox_events ADD COLUMN seq INTEGER").assert_rejected("the column name seq is reserved");
+    old("ALTER TABLE outbox_events ADD COLUMN _rowid_ INTEGER").assert_rejected("the column name _rowid_ is reserved");
+    old("CREATE TABLE outboxd_leases (a)").assert_rejected("a table named outboxd_leases already exists");
+    old("CREATE TABLE inbox_events (a)").assert_rejected("a table named inbox_events already exists");
+    old("DROP TABLE processed_events; CREATE TABLE processed_events (id)")
+        .assert_rejected("incompatible table processed_events");
+    old("ALTER TABLE outbox_events ADD COLUMN twice AS (schema_version * 2)").assert_rejected("generated");
     let sent = old("PRAGMA ignore_check_constraints = ON");
     sent.insert("e1", "a", 1);
     sent.run("UPDATE outbox_events SET status = 'sent'");
-    sent.refused("status other than");
+    sent.assert_rejected("status other than");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     let conn = Connection::open(&path).unwrap();
@@ -498,20 +499,20 @@ fn a_refusal_leaves_the_file_as_it_was() {
             .replace("(1, 2, 3) IS NULL", "1"),
     )
     .unwrap();
-    let loose = Old { _dir: dir, path, conn };
+    let loose = ClassicDb { _dir: dir, path, conn };
     loose.insert("e1", "a", 1);
     loose.insert("e2", "a", 1);
-    loose.refused("more than once");
+    loose.assert_rejected("more than once");
 }
 
 #[test]
-fn what_the_application_wants_to_be_unique_stays_so() {
+fn unique_constraints_of_the_application_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     let conn = Connection::open(&path).unwrap();
     let own = "\"order\" TEXT, UNIQUE (event_type, \"order\"), UNIQUE (aggregate_type";
     conn.execute_batch(&CLASSIC.replace("UNIQUE (aggregate_type", own)).unwrap();
-    let (new, _) = Old { _dir: dir, path, conn }.migrate();
+    let (new, _) = ClassicDb { _dir: dir, path, conn }.migrate();
     let insert = |id: &str| {
         new.conn.execute(
             &INSERT.replace("payload_json)", "payload_json, \"order\")").replace("?4)", "?4, 7)"),
@@ -519,12 +520,15 @@ fn what_the_application_wants_to_be_unique_stays_so() {
         )
     };
     insert("e1").unwrap();
-    let refused = insert("e2").unwrap_err().to_string();
-    assert!(refused.contains("UNIQUE constraint failed: outbox_events.event_type, outbox_events.order"), "{refused}");
+    let assert_rejected = insert("e2").unwrap_err().to_string();
+    assert!(
+        assert_rejected.contains("UNIQUE constraint failed: outbox_events.event_type, outbox_events.order"),
+        "{assert_rejected}"
+    );
 }
 
 #[test]
-fn another_table_of_that_name_and_a_newer_file_are_told_apart() {
+fn foreign_table_and_newer_schema_get_distinct_errors() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     let conn = Connection::open(&path).unwrap();
@@ -551,7 +555,7 @@ fn debezium_applications_write_through_the_view() {
     maintenance::init(&path, "s", false).unwrap();
     let options = MigrateOptions { debezium: true, ..MigrateOptions::default() };
     assert_eq!(migrate::migrate(&path, &options).unwrap().changes.len(), 1);
-    assert_eq!(migrate::migrate(&path, &options).unwrap().changes.len(), 0, "again is fine");
+    assert_eq!(migrate::migrate(&path, &options).unwrap().changes.len(), 0, "the migration is idempotent");
     let conn = Connection::open(&path).unwrap();
     let put = |id: &str, aggregate: &str, payload: &str| {
         conn.execute("INSERT INTO outbox (id, aggregatetype, aggregateid, type, payload) VALUES (?1, 'order', ?2, 'OrderCreated', ?3)", [id, aggregate, payload])
@@ -564,7 +568,7 @@ fn debezium_applications_write_through_the_view() {
     assert!(put("9", "a", "no json").is_err());
     let rows = || list(&conn, "SELECT event_id || aggregate_id || aggregate_version FROM outbox_events ORDER BY seq");
     assert_eq!(rows(), ["1a1", "2a2", "3b1"]);
-    // versions go on after a purge
+    // Versions continue after a purge.
     conn.execute_batch("DELETE FROM outbox_events").unwrap();
     put("4", "a", "{}").unwrap();
     assert_eq!(rows(), ["4a3"]);
@@ -573,12 +577,12 @@ fn debezium_applications_write_through_the_view() {
     maintenance::init(&other, "s", false).unwrap();
     Connection::open(&other).unwrap().execute_batch("CREATE TABLE outbox (id)").unwrap();
     let error = migrate::migrate(&other, &options).unwrap_err();
-    assert!(error.to_string().contains("a table named outbox already"), "{error}");
+    assert!(error.to_string().contains("already has a table named outbox"), "{error}");
 }
 
 const CHILD: &str = "OUTBOXD_TEST_MIGRATE_CHILD";
 
-/// Not a test of its own: the process that is killed by the next one.
+/// The child process that the following tests kill. It does nothing when run by itself.
 #[test]
 fn child_that_migrates() {
     if let Ok(path) = std::env::var(CHILD) {
@@ -587,21 +591,21 @@ fn child_that_migrates() {
 }
 
 #[test]
-fn a_kill_in_the_middle_leaves_a_file_in_wal_mode_as_it_was() {
-    kill_in_the_middle("WAL");
+fn killed_migration_leaves_a_wal_database_unchanged() {
+    kill_during_migration("WAL");
 }
 
 #[test]
-fn a_kill_in_the_middle_leaves_a_file_with_a_rollback_journal_as_it_was() {
-    kill_in_the_middle("DELETE");
+fn killed_migration_leaves_a_rollback_journal_database_unchanged() {
+    kill_during_migration("DELETE");
 }
 
-fn kill_in_the_middle(mode: &str) {
+fn kill_during_migration(mode: &str) {
     let old = old(&format!("PRAGMA journal_mode = {mode};"));
     old.run("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100000)
         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json)
         SELECT 'e' || i, 'asset', i % 100, i, 'asset.updated', 1, json_object('i', i, 'fill', hex(zeroblob(200))) FROM n");
-    let Old { _dir, path, conn } = old;
+    let ClassicDb { _dir, path, conn } = old;
     let sum = "SELECT count(*) || '/' || sum(length(payload_json)) FROM outbox_events";
     let before = text(&conn, sum);
     drop(conn);
@@ -617,20 +621,20 @@ fn kill_in_the_middle(mode: &str) {
         .spawn()
         .unwrap();
     let began = Instant::now();
-    // the new table is being written, and not yet committed: that comes with its last page
+    // Wait until the new table is partly written. The commit comes only after its last page.
     let written = loop {
         let written = bytes() - small;
         if written > 20_000_000 {
             break written;
         }
-        assert!(child.try_wait().unwrap().is_none(), "the child ended before it was killed, it wrote {written} bytes");
+        assert!(child.try_wait().unwrap().is_none(), "the child exited after {written} bytes, before it was killed");
         assert!(began.elapsed() < Duration::from_secs(120), "it wrote only {written} bytes");
         std::thread::yield_now();
     };
     child.kill().unwrap();
     let status = child.wait().unwrap();
-    assert!(!status.success(), "it was killed after {written} bytes, and yet ended with {status}");
-    // also for a reader, who has to roll the other's half transaction back first
+    assert!(!status.success(), "the child was killed after {written} bytes but exited with {status}");
+    // This holds for a reader too, which must first roll back the interrupted transaction.
     let dry = migrate::dry_run(&path, &MigrateOptions::default()).unwrap();
     assert_eq!(dry.plan.unwrap().rows, 100_000);
     let conn = Connection::open(&path).unwrap();
@@ -646,7 +650,7 @@ fn kill_in_the_middle(mode: &str) {
 const UNPARSEABLE: &str = "SELECT name FROM sqlite_master WHERE sql LIKE '%DEFAULT (%(%' ORDER BY name";
 
 #[test]
-fn a_takeover_writes_defaults_that_orms_can_parse() {
+fn conversion_writes_defaults_that_orms_can_parse() {
     let (new, _) = old("ALTER TABLE outbox_events ADD COLUMN note TEXT DEFAULT 'none (yet)'").migrate();
     assert_eq!(list(&new.conn, UNPARSEABLE), [""; 0]);
     new.conn.execute(INSERT, params!["e1", "a", 1, "{}"]).unwrap();

@@ -1,5 +1,5 @@
-//! The store against a model: random operations on a real SQLite file and on a `BTreeMap`; after every step both agree.
-//! A crash drops the connection in the middle of a transaction and opens the file again.
+//! A model-based test of the outbox. It applies random operations to a real database and to a `BTreeMap`, and compares
+//! them after every step. A crash drops the connection in the middle of a transaction and reopens the database.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,36 +29,36 @@ enum Step {
     Insert {
         commit: bool,
     },
-    /// The owner leases the pending rows among the first `n`.
+    /// The leader leases the pending rows among the first `n`.
     Lease(usize),
-    /// An owner settles a row of one of its leases; `stale`: one that was taken over.
-    Settle {
+    /// A leader records the result of a leased row. If `stale`, it uses a lease of an earlier epoch.
+    Record {
         lease: usize,
         row: usize,
-        fate: Fate,
+        result: AttemptResult,
         stale: bool,
     },
     Finish(usize),
-    /// The process dies, with a transaction open, and another takes over.
+    /// The process dies with an open transaction, and another one takes over.
     Crash,
     Retry(usize),
     Discard(usize),
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Fate {
+enum AttemptResult {
     Published,
     Retry,
     Failed,
 }
 
-struct World {
+struct Model {
     path: std::path::PathBuf,
     conn: Option<Connection>,
     epoch: i64,
     model: BTreeMap<Seq, Row>,
     leases: Vec<(i64, Vec<Seq>)>,
-    /// Leases of epochs that are over.
+    /// Leases of earlier epochs.
     void: Vec<(i64, i64, Vec<Seq>)>,
     suspects: BTreeSet<Seq>,
     inserted: usize,
@@ -67,7 +67,7 @@ struct World {
     _dir: tempfile::TempDir,
 }
 
-impl World {
+impl Model {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
@@ -122,7 +122,7 @@ impl World {
     fn lease(&mut self, rows: usize) {
         let seqs: Vec<Seq> = self.model.keys().copied().take(rows).collect();
         let leased: BTreeSet<Seq> = self.leases.iter().flat_map(|(_, seqs)| seqs.iter().copied()).collect();
-        // the owner keeps its own books: what it holds already it does not lease again
+        // The leader tracks its leases and does not lease a row twice.
         let seqs: Vec<Seq> = seqs.into_iter().filter(|seq| !leased.contains(seq)).collect();
         let request = LeaseRequest {
             open_range: 0..0,
@@ -134,7 +134,9 @@ impl World {
             lower_bound: self.next_stream_seq,
             stream_created: "then".into(),
         };
-        let Fenced::Applied(grant) = self.write(|tx| lease::lease(tx, &request)) else { panic!("the owner lost") };
+        let Fenced::Applied(grant) = self.write(|tx| lease::lease(tx, &request)) else {
+            panic!("the leader was fenced")
+        };
         let pending: Vec<Seq> = seqs.into_iter().filter(|seq| self.model[seq].status == "pending").collect();
         assert_eq!(grant.seqs, pending);
         if !pending.is_empty() {
@@ -142,7 +144,7 @@ impl World {
         }
     }
 
-    fn settle(&mut self, which: usize, row: usize, fate: Fate, stale: bool) {
+    fn record(&mut self, which: usize, row: usize, result: AttemptResult, stale: bool) {
         let (epoch, token, seqs) = if stale {
             let Some((epoch, token, seqs)) = self.void.get(which % self.void.len().max(1)) else { return };
             (*epoch, *token, seqs.clone())
@@ -152,10 +154,10 @@ impl World {
         };
         let seq = seqs[row % seqs.len()];
         let stream_seq = self.next_stream_seq;
-        let verdict = match fate {
-            Fate::Published => RowUpdate::Published { stream_seq, note: None },
-            Fate::Retry => RowUpdate::RetryAt { available_at: NOW + 5, reason: "why".into() },
-            Fate::Failed => RowUpdate::Failed { reason: "why".into() },
+        let verdict = match result {
+            AttemptResult::Published => RowUpdate::Published { stream_seq, note: None },
+            AttemptResult::Retry => RowUpdate::RetryAt { available_at: NOW + 5, reason: "why".into() },
+            AttemptResult::Failed => RowUpdate::Failed { reason: "why".into() },
         };
         let request = RecordRequest {
             epoch,
@@ -175,13 +177,13 @@ impl World {
         self.suspects.remove(&seq);
         let Some(known) = known else { return };
         known.attempts += 1;
-        match fate {
-            Fate::Published => {
+        match result {
+            AttemptResult::Published => {
                 (known.status, known.stream_seq, known.has_reason) = ("published", Some(stream_seq as i64), false);
                 self.next_stream_seq += 1;
             }
-            Fate::Retry => known.has_reason = true,
-            Fate::Failed => (known.status, known.has_reason) = ("failed", true),
+            AttemptResult::Retry => known.has_reason = true,
+            AttemptResult::Failed => (known.status, known.has_reason) = ("failed", true),
         }
     }
 
@@ -234,8 +236,8 @@ impl World {
         }
     }
 
-    /// The file says what the model says, and the invariants hold in it.
-    fn agree(&self) {
+    /// Asserts that the database matches the model and satisfies the invariants.
+    fn assert_consistent(&self) {
         let conn = self.conn.as_ref().unwrap();
         let mut statement = conn
             .prepare("SELECT seq, status, attempt_count, stream_seq, last_error IS NOT NULL FROM outbox_events")
@@ -263,12 +265,12 @@ impl World {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let fate = prop_oneof![3 => Just(Fate::Published), 1 => Just(Fate::Retry), 1 => Just(Fate::Failed)];
+    let result = prop_oneof![3 => Just(AttemptResult::Published), 1 => Just(AttemptResult::Retry), 1 => Just(AttemptResult::Failed)];
     prop_oneof![
         6 => any::<bool>().prop_map(|commit| Step::Insert { commit }),
         4 => (1..6usize).prop_map(Step::Lease),
-        6 => (0..4usize, 0..6usize, fate, prop::bool::weighted(0.2))
-            .prop_map(|(lease, row, fate, stale)| Step::Settle { lease, row, fate, stale }),
+        6 => (0..4usize, 0..6usize, result, prop::bool::weighted(0.2))
+            .prop_map(|(lease, row, result, stale)| Step::Record { lease, row, result, stale }),
         1 => (0..4usize).prop_map(Step::Finish),
         1 => Just(Step::Crash),
         1 => (0..8usize).prop_map(Step::Retry),
@@ -280,19 +282,19 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_file_says_what_the_model_says(steps in prop::collection::vec(step(), 1..60)) {
-        let mut world = World::new();
+    fn database_matches_the_model(steps in prop::collection::vec(step(), 1..60)) {
+        let mut world = Model::new();
         for step in steps {
             match step {
                 Step::Insert { commit } => world.insert(commit),
                 Step::Lease(rows) => world.lease(rows),
-                Step::Settle { lease, row, fate, stale } => world.settle(lease, row, fate, stale),
+                Step::Record { lease, row, result, stale } => world.record(lease, row, result, stale),
                 Step::Finish(lease) => world.finish(lease),
                 Step::Crash => world.crash(),
                 Step::Retry(row) => world.retry(row),
                 Step::Discard(row) => world.discard(row),
             }
-            world.agree();
+            world.assert_consistent();
         }
     }
 }

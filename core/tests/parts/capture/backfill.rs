@@ -1,4 +1,4 @@
-//! Backfill: rows that were written without the triggers become events, beside an application that goes on writing.
+//! Backfill creates events for rows that were written without the triggers, while the application keeps writing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use rusqlite::functions::FunctionFlags;
 use serde_json::{Value, json};
 
 use super::statements::{items, statement};
-use super::{File, ITEMS, file, of, texts};
+use super::{ITEMS, TestDb, file, of, texts};
 
-impl File {
+impl TestDb {
     fn slice(&mut self, table: &str) -> BackfillProgress {
         self.change(|tx| backfill::write_chunk(tx, "uid 1", table, BackfillKind::Snapshot, TIME_BUDGET)).unwrap()
     }
 
-    /// How many events, in how many transactions.
+    /// Runs a backfill to completion and returns the number of events and transactions.
     fn backfill(&mut self, table: &str) -> (i64, usize) {
         let (mut rows, mut slices) = (0, 0);
         loop {
@@ -36,13 +36,13 @@ impl File {
         }
     }
 
-    fn ahead(&self, table: &str) -> i64 {
+    fn remaining(&self, table: &str) -> i64 {
         backfill::remaining(&self.conn, table, BackfillKind::Snapshot).unwrap().rows
     }
 }
 
-/// `rows` rows that were there before the capture.
-fn many(rows: u32, tables: &str, definition: &CaptureOptions) -> File {
+/// Creates a table with `rows` rows, then captures it.
+fn with_existing_rows(rows: u32, tables: &str, definition: &CaptureOptions) -> TestDb {
     let mut file = file(tables);
     let insert = format!(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows}) INSERT INTO t SELECT i % 7, i, 'row ' || i, x'00' FROM n"
@@ -57,7 +57,7 @@ fn many(rows: u32, tables: &str, definition: &CaptureOptions) -> File {
 const PLAIN: &str = "CREATE TABLE t (area INTEGER, id INTEGER PRIMARY KEY, name TEXT, secret BLOB)";
 
 #[test]
-fn each_row_is_told_once_whatever_its_key_is_and_without_what_is_left_out() {
+fn each_row_gets_one_event_without_excluded_columns_for_any_key() {
     let keyed = |key: &str| format!("CREATE TABLE t (area INTEGER, id INTEGER, name TEXT, secret BLOB, {key})");
     let by = |key: &[&str]| CaptureOptions { key: Some(key.iter().map(|&k| k.into()).collect()), ..of("t") };
     for (tables, definition) in [
@@ -69,8 +69,8 @@ fn each_row_is_told_once_whatever_its_key_is_and_without_what_is_left_out() {
         (keyed("UNIQUE (name)"), by(&["area", "name"])),
     ] {
         let definition = CaptureOptions { exclude: Some(vec!["secret".into()]), ..definition };
-        let mut file = many(1_000, &tables, &definition);
-        assert_eq!(file.ahead("t"), 1_000, "{tables}");
+        let mut file = with_existing_rows(1_000, &tables, &definition);
+        assert_eq!(file.remaining("t"), 1_000, "{tables}");
         let (rows, slices) = file.backfill("T");
         assert!(rows == 1_000 && slices > 3, "{tables}: {rows} rows in {slices} transactions");
         assert_eq!(file.number("SELECT count(DISTINCT aggregate_id) FROM outbox_events"), 1_000, "{tables}");
@@ -81,10 +81,10 @@ fn each_row_is_told_once_whatever_its_key_is_and_without_what_is_left_out() {
 }
 
 #[test]
-fn the_events_are_those_of_an_update_that_changes_nothing() {
+fn events_equal_those_of_a_no_op_update() {
     for (image, inbound) in [(Image::After, false), (Image::Both, true), (Image::Key, false)] {
         let definition = CaptureOptions { image: Some(image), inbound: Some(inbound), ..of("t") };
-        let mut file = many(3, PLAIN, &definition);
+        let mut file = with_existing_rows(3, PLAIN, &definition);
         file.run("UPDATE t SET id = id");
         file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Updated, Duration::MAX)).unwrap();
         let (data, history) = (file.data(), file.history());
@@ -94,23 +94,23 @@ fn the_events_are_those_of_an_update_that_changes_nothing() {
 }
 
 #[test]
-fn a_backfill_goes_on_where_it_was_killed_and_begins_again_when_it_is_finished() {
-    let mut file = many(1_000, PLAIN, &of("t"));
+fn backfill_resumes_after_a_kill_and_starts_over_once_finished() {
+    let mut file = with_existing_rows(1_000, PLAIN, &of("t"));
     let first = file.slice("t");
     assert!(!first.finished && first.rows > 0, "{first:?}");
-    // killed before its commit: neither events nor the place are there
+    // A kill before the commit leaves neither events nor a cursor.
     let tx = file.conn.transaction().unwrap();
     backfill::write_chunk(&tx, "uid 1", "t", BackfillKind::Snapshot, TIME_BUDGET).unwrap();
     drop(tx);
-    // the row numbers stay: they are the key
+    // The rowids are stable, because they are the key.
     file.run("DELETE FROM t WHERE id = 1; VACUUM");
     file.conn = connection::open(&file.path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
-    assert_eq!(file.ahead("t"), 1_000 - first.rows);
+    assert_eq!(file.remaining("t"), 1_000 - first.rows);
     assert_eq!(backfill::finished(&file.conn).unwrap(), [""; 0]);
     assert_eq!(file.backfill("t").0, 1_000 - first.rows);
     assert_eq!(backfill::finished(&file.conn).unwrap(), ["t"]);
     assert_eq!(file.number("SELECT count(*) FROM outbox_events WHERE event_type = 't.snapshot'"), 1_000);
-    assert_eq!((file.ahead("t"), file.backfill("t").0), (999, 999));
+    assert_eq!((file.remaining("t"), file.backfill("t").0), (999, 999));
     let rows = browse::audit_entries(&file.conn, 9).unwrap();
     assert!(rows[..4].iter().all(|r| r.verb == "capture backfill" && r.target == "t"), "{rows:?}");
     let told: Vec<&str> = rows[..4].iter().rev().map(|r| r.detail.as_str()).collect();
@@ -119,9 +119,9 @@ fn a_backfill_goes_on_where_it_was_killed_and_begins_again_when_it_is_finished()
 }
 
 #[test]
-fn a_backfill_under_another_name_tells_every_row() {
-    let mut file = many(1_000, PLAIN, &of("t"));
-    // broken off, because the readers do not know snapshots
+fn backfill_with_another_event_name_covers_every_row() {
+    let mut file = with_existing_rows(1_000, PLAIN, &of("t"));
+    // The first backfill is aborted, because the consumers do not handle snapshots.
     assert!(!file.slice("t").finished);
     while !file
         .change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Updated, TIME_BUDGET))
@@ -130,12 +130,12 @@ fn a_backfill_under_another_name_tells_every_row() {
     {}
     assert_eq!(file.number("SELECT count(*) FROM outbox_events WHERE event_type = 't.updated'"), 1_000);
     assert_eq!(backfill::finished(&file.conn).unwrap(), ["t"]);
-    assert_eq!(file.ahead("t"), 1_000);
+    assert_eq!(file.remaining("t"), 1_000);
 }
 
 #[test]
-fn a_backfill_whose_table_lost_its_triggers_is_refused_and_then_begins_again() {
-    let mut file = many(1_000, PLAIN, &of("t"));
+fn backfill_is_rejected_without_triggers_and_then_starts_over() {
+    let mut file = with_existing_rows(1_000, PLAIN, &of("t"));
     file.slice("t");
     file.run("DROP TRIGGER outboxd_capture_update_t; UPDATE t SET name = 'unseen' WHERE id = 1");
     for error in [
@@ -146,7 +146,7 @@ fn a_backfill_whose_table_lost_its_triggers_is_refused_and_then_begins_again() {
         assert!(why.contains("`outboxd capture refresh t`"), "{why}");
     }
     file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
-    assert_eq!(file.ahead("t"), 1_000);
+    assert_eq!(file.remaining("t"), 1_000);
     file.backfill("t");
     assert_eq!(file.data().iter().filter(|data| data["name"] == "unseen").count(), 1);
     let nobody = backfill::remaining(&file.conn, "u", BackfillKind::Snapshot).unwrap_err();
@@ -155,10 +155,10 @@ fn a_backfill_whose_table_lost_its_triggers_is_refused_and_then_begins_again() {
 
 #[test]
 fn missed_changes_stay_on_record_until_a_whole_backfill_has_finished() {
-    let mut file = many(1_000, PLAIN, &of("t"));
+    let mut file = with_existing_rows(1_000, PLAIN, &of("t"));
     assert!(!file.slice("t").finished);
     file.change(|tx| missed::mark(tx, "T", Some(5))).unwrap();
-    assert_eq!(file.ahead("t"), 1_000, "the interrupted backfill starts over");
+    assert_eq!(file.remaining("t"), 1_000, "the interrupted backfill starts over");
     file.change(|tx| missed::mark(tx, "t", Some(9))).unwrap();
     file.change(|tx| missed::mark(tx, "not captured", None)).unwrap();
     file.run("ALTER TABLE t RENAME TO u");
@@ -179,7 +179,7 @@ fn the_cursor_survives_keys_of_every_storage_class() {
     let mut file = file(&format!("CREATE TABLE t (id BLOB PRIMARY KEY); INSERT INTO t VALUES {keys}"));
     file.add(&of("t")).unwrap();
     for left in (1..=13).rev() {
-        assert_eq!(file.ahead("t"), left);
+        assert_eq!(file.remaining("t"), left);
         let slice =
             file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, Duration::ZERO)).unwrap();
         assert_eq!((slice.rows, slice.finished), (1, left == 1));
@@ -191,9 +191,9 @@ fn the_cursor_survives_keys_of_every_storage_class() {
 fn a_transaction_seeks_to_the_cursor_instead_of_scanning_the_rows_before_it() {
     for key in ["PRIMARY KEY (id)", "PRIMARY KEY (area, id)", "PRIMARY KEY (area, name COLLATE NOCASE)"] {
         let table = format!("CREATE TABLE t (area INTEGER, id INTEGER, name TEXT, secret BLOB, {key})");
-        let mut file = many(3_000, &table, &of("t"));
+        let mut file = with_existing_rows(3_000, &table, &of("t"));
         // Returns the number of virtual machine instructions, in hundreds, that one row costs.
-        let cost = |file: &mut File| {
+        let cost = |file: &mut TestDb| {
             let steps = Arc::new(AtomicU32::new(0));
             let counter = steps.clone();
             file.conn.progress_handler(100, Some(move || counter.fetch_add(1, Ordering::Relaxed) == u32::MAX)).unwrap();
@@ -202,7 +202,7 @@ fn a_transaction_seeks_to_the_cursor_instead_of_scanning_the_rows_before_it() {
         };
         let first = cost(&mut file);
         file.conn.progress_handler(0, None::<fn() -> bool>).unwrap();
-        while file.ahead("t") > 1_024 {
+        while file.remaining("t") > 1_024 {
             file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, TIME_BUDGET * 3)).unwrap();
         }
         let late = cost(&mut file);
@@ -229,7 +229,7 @@ fn a_table_that_needs_a_function_of_the_application_is_refused_with_the_remedy()
 
 #[test]
 fn a_renamed_and_a_dropped_table_are_refused_with_their_remedies() {
-    let file = many(1, PLAIN, &of("t"));
+    let file = with_existing_rows(1, PLAIN, &of("t"));
     for (sql, remedy, existing) in [
         ("ALTER TABLE t RENAME TO u", "`outboxd capture refresh`", 1),
         ("DROP TABLE u", "`outboxd capture remove t`", 0),
@@ -242,8 +242,8 @@ fn a_renamed_and_a_dropped_table_are_refused_with_their_remedies() {
 }
 
 #[test]
-fn a_large_table_is_told_in_short_transactions() {
-    let mut file = many(20_000, PLAIN, &of("t"));
+fn large_table_is_backfilled_in_short_transactions() {
+    let mut file = with_existing_rows(20_000, PLAIN, &of("t"));
     let (mut holds, mut rows) = (Vec::new(), 0);
     loop {
         let began = Instant::now();
@@ -261,24 +261,24 @@ fn a_large_table_is_told_in_short_transactions() {
     assert_eq!(rows, 20_000);
 }
 
-/// What a reader knows that takes each event as the state of its row, and none that is older than what it has.
-fn known(conn: &Connection) -> BTreeMap<String, Value> {
-    let mut known: BTreeMap<String, (i64, Option<Value>)> = BTreeMap::new();
+/// Returns the state of a consumer that stores each event as its row and ignores older versions.
+fn consumer_state(conn: &Connection) -> BTreeMap<String, Value> {
+    let mut consumer_state: BTreeMap<String, (i64, Option<Value>)> = BTreeMap::new();
     for text in texts(conn, "SELECT CAST(payload_json AS TEXT) FROM outbox_events ORDER BY seq") {
         let event: Value = serde_json::from_str(&text).unwrap();
-        let row = known.entry(event["aggregate_id"].as_str().unwrap().into()).or_default();
+        let row = consumer_state.entry(event["aggregate_id"].as_str().unwrap().into()).or_default();
         let version = event["aggregate_version"].as_i64().unwrap();
         assert_eq!(version, row.0 + 1, "{text}");
         *row = (version, (event["event_type"] != "items.deleted").then(|| event["data"].clone()));
     }
-    known.into_iter().filter_map(|(id, (_, data))| Some((id, data?))).collect()
+    consumer_state.into_iter().filter_map(|(id, (_, data))| Some((id, data?))).collect()
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
     #[test]
-    fn a_reader_ends_with_the_rows_whatever_is_changed_between_the_slices(
+    fn consumer_converges_despite_changes_between_chunks(
         without_rowid in any::<bool>(),
         unseen in prop::collection::vec(statement(), 1..12),
         seen in prop::collection::vec(statement(), 1..12),
@@ -290,12 +290,12 @@ proptest! {
         }
         file.add(&of("items")).unwrap();
         for sql in &seen {
-            // one row a transaction
+            // Backfill one row per transaction.
             file.change(|tx| backfill::write_chunk(tx, "uid 1", "items", BackfillKind::Snapshot, Duration::ZERO)).unwrap();
             let _ = file.conn.execute(sql, []);
         }
         file.backfill("items");
-        prop_assert_eq!(known(&file.conn), items(&file.conn));
+        prop_assert_eq!(consumer_state(&file.conn), items(&file.conn));
         prop_assert_eq!(texts(&file.conn, "PRAGMA integrity_check"), ["ok"]);
     }
 }

@@ -1,4 +1,4 @@
-//! What an event holds, for tables and values of every kind.
+//! The contents of captured events, for every kind of table and value.
 
 use outboxd_core::capture::{self, CaptureOptions, Image};
 use outboxd_core::limits;
@@ -7,11 +7,11 @@ use proptest::strategy::{Strategy as _, ValueTree as _};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use super::{File, file, names, of, played, python, texts};
+use super::{TestDb, file, names, of, python, replay_events, texts};
 
 #[test]
-fn insert_upsert_delete_replace_and_ignore_are_events_and_a_rollback_is_none() {
-    let file = File::captured(
+fn every_kind_of_write_creates_an_event_unless_rolled_back() {
+    let file = TestDb::captured(
         "CREATE TABLE orders (id TEXT PRIMARY KEY, customer TEXT, total REAL, blob BLOB)",
         &CaptureOptions { aggregate_type: Some("order".into()), key: Some(vec!["id".into()]), ..of("orders") },
     );
@@ -48,11 +48,11 @@ fn insert_upsert_delete_replace_and_ignore_are_events_and_a_rollback_is_none() {
 }
 
 #[test]
-fn a_version_at_the_end_of_the_numbers_does_not_stop_the_application() {
+fn version_near_the_integer_limit_does_not_block_writes() {
     for version in [limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION, i64::MAX - 1, i64::MAX] {
-        let file = File::captured("CREATE TABLE orders (id TEXT PRIMARY KEY, state TEXT)", &of("orders"));
+        let file = TestDb::captured("CREATE TABLE orders (id TEXT PRIMARY KEY, state TEXT)", &of("orders"));
         file.run("INSERT INTO orders VALUES ('o1', 'new')");
-        // as a file of before may have it, whose guard took every version, and whose counter went along
+        // An earlier release accepted any version and advanced the counter to it.
         file.run(&format!(
             "DROP TRIGGER outboxd_guard_insert;
              INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
@@ -66,8 +66,8 @@ fn a_version_at_the_end_of_the_numbers_does_not_stop_the_application() {
         let after = ["orders.updated o1 2", "orders.updated o1 3", "orders.deleted o1 4"];
         assert_eq!(history[2..], after, "beside version {version}");
     }
-    // just below, the counter follows, and has room
-    let file = File::captured("CREATE TABLE orders (id TEXT PRIMARY KEY)", &of("orders"));
+    // Just below the limit, the counter follows and can still advance.
+    let file = TestDb::captured("CREATE TABLE orders (id TEXT PRIMARY KEY)", &of("orders"));
     let last = limits::MAX_FOLLOWED_VERSION - 1;
     file.run(&format!(
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
@@ -77,7 +77,7 @@ fn a_version_at_the_end_of_the_numbers_does_not_stop_the_application() {
     assert_eq!(file.history()[3], format!("orders.created o1 {}", last + 3));
 }
 
-/// Values that JSON has no form for, or that a reader of JSON would round.
+/// Values that JSON cannot represent, or that a JSON parser would round.
 const VALUES: &str = "CREATE TABLE v (id INTEGER PRIMARY KEY, x)";
 const AWKWARD: [(&str, &str); 17] = [
     ("NULL", "null"),
@@ -106,33 +106,33 @@ fn last_number(payload: &str) -> f64 {
 
 fn check_awkward(conn: &Connection, who: &str) {
     let found = texts(conn, "SELECT payload_json FROM outbox_events ORDER BY seq");
-    for (text, (sql, wanted)) in found.iter().zip(AWKWARD) {
+    for (text, (sql, expected)) in found.iter().zip(AWKWARD) {
         let event: Value = serde_json::from_str(text).unwrap_or_else(|e| panic!("{who}: {sql}: {e}: {text}"));
-        let wanted: Value = serde_json::from_str(wanted).unwrap();
+        let expected: Value = serde_json::from_str(expected).unwrap();
         let got = &event["data"]["x"];
-        let same = match (got.as_f64(), wanted.as_f64()) {
-            (Some(_), Some(wanted)) => last_number(text) == wanted,
-            _ => *got == wanted,
+        let same = match (got.as_f64(), expected.as_f64()) {
+            (Some(_), Some(expected)) => last_number(text) == expected,
+            _ => *got == expected,
         };
-        assert!(same, "{who}: {sql} became {got}, not {wanted}");
+        assert!(same, "{who}: {sql} became {got}, not {expected}");
     }
     assert_eq!(found.len(), AWKWARD.len());
 }
 
 #[test]
-fn every_value_of_sqlite_has_a_form_in_json() {
-    let file = File::captured(VALUES, &of("v"));
+fn every_sqlite_value_has_a_json_representation() {
+    let file = TestDb::captured(VALUES, &of("v"));
     for (sql, _) in AWKWARD {
         file.run(&format!("INSERT INTO v (x) VALUES ({sql})"));
     }
     check_awkward(&file.conn, "bundled");
-    let file = File::captured(VALUES, &of("v"));
+    let file = TestDb::captured(VALUES, &of("v"));
     python(&file.path, &AWKWARD.map(|(sql, _)| format!("INSERT INTO v (x) VALUES ({sql})")));
     check_awkward(&file.conn, "python");
 }
 
 #[test]
-fn a_real_comes_back_as_the_same_number() {
+fn reals_round_trip() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let any_real = proptest::prop_oneof![proptest::num::f64::NORMAL, 0.0..1.0, -180.0..180.0];
     let mut reals = vec![19.99, -0.07, 1234567.891, 1e14, 1e15, 5e-324, f64::MAX];
@@ -158,7 +158,7 @@ fn a_real_comes_back_as_the_same_number() {
 #[test]
 fn a_key_may_hold_any_value_but_null() {
     for declared in ["BINARY(16)", "UUID", "TEXT", "BLOB"] {
-        let file = File::captured(&format!("CREATE TABLE t (id {declared} PRIMARY KEY, n)"), &of("t"));
+        let file = TestDb::captured(&format!("CREATE TABLE t (id {declared} PRIMARY KEY, n)"), &of("t"));
         file.run("INSERT INTO t (id) VALUES (x'00ff'), ('a'), (''), (1.5); REPLACE INTO t VALUES (x'00ff', 1)");
         file.run("DELETE FROM t WHERE id = ''");
         let created = ["00ff", "a", "(empty)", "1.5"].map(|id| format!("t.created {id} 1"));
@@ -193,7 +193,7 @@ fn no_trigger_scans_the_table() {
 
 #[test]
 fn a_conflict_on_a_generated_column_is_noticed() {
-    let file = File::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, a, b, sum AS (a + b) UNIQUE)", &of("t"));
+    let file = TestDb::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, a, b, sum AS (a + b) UNIQUE)", &of("t"));
     file.run("INSERT INTO t VALUES (1, 1, 1), (2, 2, 1); UPDATE OR REPLACE t SET a = 1 WHERE id = 2");
     assert_eq!(file.history()[2..], ["t.deleted 1 2", "t.updated 2 2"]);
 }
@@ -203,7 +203,7 @@ fn updates_that_change_no_published_column_can_be_skipped() {
     for (image, by_name) in [(Image::After, false), (Image::Key, false), (Image::Both, true), (Image::Key, true)] {
         let options =
             CaptureOptions { image: Some(image), by_name: Some(by_name), skip_unchanged: Some(true), ..of("t") };
-        let file = File::captured(
+        let file = TestDb::captured(
             "CREATE TABLE t (id INTEGER PRIMARY KEY, name COLLATE NOCASE, seen UNIQUE)",
             &CaptureOptions { exclude: names(&["seen"]), ..options },
         );
@@ -218,13 +218,13 @@ fn updates_that_change_no_published_column_can_be_skipped() {
 }
 
 #[test]
-fn images_and_left_out_columns_are_chosen() {
+fn images_and_excluded_columns_are_configurable() {
     let table = "CREATE TABLE u (id INTEGER PRIMARY KEY, name TEXT, hash TEXT)";
     let changes =
         "INSERT INTO u VALUES (1, 'a', 'h'); UPDATE u SET name = 'b'; INSERT OR REPLACE INTO u VALUES (1, 'c', 'i');
         UPDATE u SET id = 2; DELETE FROM u;";
     let exclude = Some(vec!["hash".to_owned()]);
-    let file = File::captured(table, &CaptureOptions { image: Some(Image::Both), exclude, ..of("u") });
+    let file = TestDb::captured(table, &CaptureOptions { image: Some(Image::Both), exclude, ..of("u") });
     file.run(changes);
     let row = |id: i64, name: &str| json!({"id": id, "name": name});
     assert_eq!(
@@ -242,15 +242,15 @@ fn images_and_left_out_columns_are_chosen() {
         file.history(),
         ["u.created 1 1", "u.updated 1 2", "u.updated 1 3", "u.deleted 1 4", "u.created 2 1", "u.deleted 2 2"]
     );
-    let file = File::captured(table, &CaptureOptions { image: Some(Image::Key), ..of("u") });
+    let file = TestDb::captured(table, &CaptureOptions { image: Some(Image::Key), ..of("u") });
     file.run(changes);
     assert_eq!(file.data(), [1, 1, 1, 1, 2, 2].map(|id| json!({"id": id})));
 }
 
 #[test]
 fn tables_of_every_shape_are_captured() {
-    // generated columns, a composite key, odd names, no rowid
-    let file = File::captured(
+    // Generated columns, a composite key, unusual names and no rowid.
+    let file = TestDb::captured(
         "CREATE TABLE \"order's \"\"lines\"\"\" (\"or/der\" TEXT, line INTEGER, n INTEGER, twice AS (n * 2), thrice AS (n * 3) STORED,
             \"a b\"\" ' \\\" TEXT, PRIMARY KEY (\"or/der\", line)) WITHOUT ROWID",
         &of("order's \"lines\""),
@@ -261,21 +261,21 @@ fn tables_of_every_shape_are_captured() {
     assert_eq!(ids, ["a~1b~0/1", "a/2", "a/2"]);
     assert_eq!(file.data()[2], json!({"or/der": "a", "line": 2, "n": 9, "twice": 18, "thrice": 27, "a b\" ' \\": "w"}));
 
-    // more columns than a function takes arguments
+    // More columns than a SQL function accepts arguments.
     let names: Vec<String> = (0..300).map(|i| format!("c{i}")).collect();
     let file =
-        File::captured(&format!("CREATE TABLE wide (id INTEGER PRIMARY KEY, {})", names.join(", ")), &of("wide"));
+        TestDb::captured(&format!("CREATE TABLE wide (id INTEGER PRIMARY KEY, {})", names.join(", ")), &of("wide"));
     file.run("INSERT INTO wide (c0, c299) VALUES (1, 2); UPDATE wide SET c150 = 3; DELETE FROM wide");
     let last = file.data().remove(2);
     assert_eq!((last.as_object().unwrap().len(), &last["c150"], &last["c299"]), (301, &json!(3), &json!(2)));
     python(&file.path, &["INSERT INTO wide (c7) VALUES (4)".into()]);
     assert_eq!(file.data()[3]["c7"], 4);
 
-    // a key of bytes, a key that is not the primary one, a strict table
-    let file = File::captured("CREATE TABLE b (id BLOB PRIMARY KEY) WITHOUT ROWID", &of("b"));
+    // A blob key, a key other than the primary key, and a STRICT table.
+    let file = TestDb::captured("CREATE TABLE b (id BLOB PRIMARY KEY) WITHOUT ROWID", &of("b"));
     file.run("INSERT INTO b VALUES (x'00FF')");
     assert_eq!(file.history(), ["b.created 00ff 1"]);
-    let file = File::captured(
+    let file = TestDb::captured(
         "CREATE TABLE s (n INTEGER, code TEXT UNIQUE) STRICT",
         &CaptureOptions { key: Some(vec!["CODE".into()]), ..of("S") },
     );
@@ -285,7 +285,7 @@ fn tables_of_every_shape_are_captured() {
 
 #[test]
 fn a_key_that_differs_in_case_only_is_another_aggregate() {
-    let file = File::captured("CREATE TABLE u (name TEXT PRIMARY KEY COLLATE NOCASE, n)", &of("u"));
+    let file = TestDb::captured("CREATE TABLE u (name TEXT PRIMARY KEY COLLATE NOCASE, n)", &of("u"));
     file.run(
         "INSERT INTO u VALUES ('ann', 1); UPDATE u SET name = 'Ann'; INSERT OR REPLACE INTO u VALUES ('ANN', 2);
         INSERT INTO u VALUES ('ann', 3) ON CONFLICT DO UPDATE SET n = 3",
@@ -332,12 +332,12 @@ fn cascades_are_captured_like_any_change() {
 }
 
 #[test]
-fn a_table_that_refers_to_itself_tells_a_deletion_once_and_ends_with_the_row_as_it_is() {
-    let file = File::captured(
+fn self_referencing_table_emits_one_deletion_and_the_final_row() {
+    let file = TestDb::captured(
         "CREATE TABLE p (id TEXT PRIMARY KEY, up TEXT REFERENCES p (id) ON DELETE SET NULL ON UPDATE CASCADE)",
         &of("p"),
     );
-    // the row that is in the way of an INSERT is noted, and its note is still there when it goes
+    // The row that conflicts with the INSERT is saved, and the saved copy still exists when the row is deleted.
     file.run(
         "PRAGMA foreign_keys = ON; INSERT INTO p VALUES ('a', NULL), ('b', 'a'); INSERT OR IGNORE INTO p VALUES ('a', 'b');
          DELETE FROM outbox_events; DELETE FROM p WHERE id = 'a'",
@@ -351,52 +351,52 @@ fn a_table_that_refers_to_itself_tells_a_deletion_once_and_ends_with_the_row_as_
 }
 
 #[test]
-fn a_row_that_another_trigger_writes_back_is_captured_in_its_place() {
-    let file = File::captured(
+fn row_rewritten_by_another_trigger_is_captured_in_order() {
+    let file = TestDb::captured(
         "CREATE TABLE t (id INTEGER PRIMARY KEY, n INTEGER, touched INTEGER DEFAULT 0);
          CREATE TRIGGER t_first BEFORE INSERT ON t WHEN NEW.n = 7 BEGIN INSERT OR REPLACE INTO t (id, n) VALUES (50, 1); END;
          CREATE TRIGGER t_touch AFTER UPDATE OF n ON t BEGIN UPDATE t SET touched = touched + 1 WHERE id = NEW.id; END;",
         &of("t"),
     );
     file.run("INSERT INTO t (id, n) VALUES (1, 7); INSERT OR REPLACE INTO t (id, n) VALUES (1, 7); UPDATE t SET n = 3 WHERE id = 1");
-    let known = played(&file.conn).unwrap();
+    let known = replay_events(&file.conn).unwrap();
     assert_eq!(known.len(), 2, "{known:?}");
     assert_eq!(known["50"], json!({"id": 50, "n": 1, "touched": 0}));
     assert_eq!(file.history()[..4], ["t.created 50 1", "t.created 1 1", "t.updated 50 2", "t.updated 1 2"]);
 }
 
 #[test]
-fn triggers_of_the_application_that_were_made_later_do_not_leave_readers_with_an_old_row() {
+fn newer_application_triggers_do_not_leave_consumers_with_a_stale_row() {
     let tables = "CREATE TABLE t (id INTEGER PRIMARY KEY, n INTEGER, touched INTEGER DEFAULT 0)";
     let later =
         "CREATE TRIGGER t_touch AFTER UPDATE OF n ON t BEGIN UPDATE t SET touched = touched + 1 WHERE id = NEW.id; END;
         CREATE TRIGGER t_skip AFTER INSERT ON t WHEN NEW.n = 7 BEGIN SELECT RAISE(IGNORE); END;
         CREATE TRIGGER t_limit AFTER INSERT ON t WHEN NEW.n = 8 BEGIN SELECT RAISE(FAIL, 'too many'); END;";
-    let mut file = File::captured(tables, &of("t"));
+    let mut file = TestDb::captured(tables, &of("t"));
     file.run(&format!("INSERT INTO t (id, n) VALUES (1, 1); {later} UPDATE t SET n = 2"));
     assert_eq!(file.data().pop().unwrap(), json!({"id": 1, "n": 2, "touched": 1}), "the last event is the row");
     let shown = file.list().remove(0);
     assert!(shown.state == "drift" && shown.detail.contains("t_limit, t_skip, t_touch"), "{shown:?}");
 
-    // the daemon does the same, once the schema is still
+    // The daemon does the same once the schema has stopped changing.
     assert!(capture::gaps(&file.conn).unwrap()[0].overtaken);
     let fixed = file.follow();
     assert!(fixed.len() == 1 && !fixed[0].missed, "{fixed:?}");
     assert_eq!(file.list()[0].state, "ok");
     file.run("DELETE FROM outbox_events; UPDATE t SET n = 3; INSERT INTO t (id, n) VALUES (2, 7), (3, 1)");
-    assert!(file.refuses("INSERT INTO t (id, n) VALUES (4, 1), (5, 8), (6, 1)").contains("too many"));
+    assert!(file.error_of("INSERT INTO t (id, n) VALUES (4, 1), (5, 8), (6, 1)").contains("too many"));
     assert_eq!(file.number("SELECT max(id) FROM t"), 5, "what RAISE(FAIL) leaves");
     let all = ["t.updated 1 4", "t.updated 1 5", "t.created 2 1", "t.created 3 1", "t.created 4 1", "t.created 5 1"];
     assert_eq!(file.history(), all);
-    // one that runs before the change cannot come between
+    // A BEFORE trigger cannot run between the change and the capture.
     file.run("CREATE TRIGGER t_before BEFORE UPDATE ON t BEGIN SELECT 1; END; CREATE TRIGGER after UPDATE ON t BEGIN SELECT 1; END");
     assert_eq!(file.list()[0].state, "ok");
 }
 
 #[test]
-fn text_that_json_made_is_a_string_like_any_text() {
+fn text_from_json_functions_is_captured_as_a_string() {
     let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, body TEXT, made AS (json(body)))";
-    let file = File::captured(table, &CaptureOptions { image: Some(Image::Both), ..of("t") });
+    let file = TestDb::captured(table, &CaptureOptions { image: Some(Image::Both), ..of("t") });
     let statements = ["INSERT INTO t VALUES (1, json('{\"a\": 1}'))", "UPDATE t SET body = json_set(body, '$.a', 2)"];
     file.run(&statements.join(";"));
     python(&file.path, &["DELETE FROM t".into(), statements[0].into(), statements[1].into()]);

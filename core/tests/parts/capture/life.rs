@@ -1,4 +1,4 @@
-//! The life of a capture: versions, drift, refresh, removal.
+//! The lifecycle of a capture: versions, drift, refresh and removal.
 
 use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, Image};
 use outboxd_core::maintenance::browse;
@@ -6,11 +6,11 @@ use outboxd_core::maintenance::{check, uninstall};
 use outboxd_core::sqlite::error::StoreError;
 use serde_json::json;
 
-use super::{File, ITEMS, file, of, texts};
+use super::{ITEMS, TestDb, file, of, texts};
 
 #[test]
-fn versions_outlive_purges_removals_and_events_by_hand() {
-    let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
+fn versions_survive_purges_removals_and_manual_events() {
+    let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     file.run("INSERT INTO t VALUES ('a', 1); UPDATE t SET n = 2; DELETE FROM outbox_events; UPDATE t SET n = 3");
     assert_eq!(file.history(), ["t.updated a 3"]);
     let removed = file.change(|tx| capture::remove(tx, "uid 1", "T", false, false)).unwrap();
@@ -19,18 +19,18 @@ fn versions_outlive_purges_removals_and_events_by_hand() {
     assert_eq!(file.history().len(), 1, "no longer captured");
     file.run("INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json)
         VALUES ('by-hand', 't', 'a', 8, 't.noted', 1, '{}')");
-    assert!(file.add(&of("t")).unwrap().detail.contains("versions go on above them"));
+    assert!(file.add(&of("t")).unwrap().detail.contains("versions continue above them"));
     file.run("UPDATE t SET n = 5");
     assert_eq!(file.history(), ["t.updated a 3", "t.noted a 8", "t.updated a 9"]);
     file.change(|tx| capture::remove(tx, "uid 1", "t", true, false)).unwrap();
     file.run("DELETE FROM outbox_events");
     file.add(&of("t")).unwrap();
     file.run("UPDATE t SET n = 6");
-    assert_eq!(file.history(), ["t.updated a 1"], "it was told to forget");
+    assert_eq!(file.history(), ["t.updated a 1"], "the version counters were deleted on request");
 }
 
 #[test]
-fn a_removal_leaves_the_file_as_it_was() {
+fn removal_restores_the_original_schema() {
     let mut file = file("CREATE TABLE t (id TEXT PRIMARY KEY, n); CREATE UNIQUE INDEX u ON t (lower(n));");
     let schema = "SELECT type || name || coalesce(sql, '') FROM sqlite_master ORDER BY 1";
     let before = texts(&file.conn, schema);
@@ -50,20 +50,20 @@ fn a_removal_leaves_the_file_as_it_was() {
     assert!(matches!(error, StoreError::NotFound(_)), "{error:?}");
 }
 
-fn only(file: &File) -> CaptureInfo {
+fn only(file: &TestDb) -> CaptureInfo {
     let mut list = file.list();
     assert_eq!(list.len(), 1);
     list.remove(0)
 }
 
 #[test]
-fn a_table_that_is_made_again_gets_its_triggers_back() {
-    let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
+fn recreated_table_gets_its_triggers_back() {
+    let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     file.run("ALTER TABLE t ADD COLUMN note; ALTER TABLE t RENAME TO u; ALTER TABLE u RENAME TO t");
     assert_eq!(capture::gaps(&file.conn).unwrap(), [], "it is still captured");
     file.run("CREATE TABLE tmp (id TEXT PRIMARY KEY, n, more); DROP TABLE t");
-    let hole = capture::gaps(&file.conn).unwrap().remove(0);
-    assert!(!hole.fixable && hole.description.contains("there is no table t"), "{hole:?}");
+    let gap = capture::gaps(&file.conn).unwrap().remove(0);
+    assert!(!gap.fixable && gap.description.contains("there is no table t"), "{gap:?}");
     assert_eq!(file.follow(), []);
     file.run("ALTER TABLE tmp RENAME TO t");
     let fixed = file.follow();
@@ -74,9 +74,9 @@ fn a_table_that_is_made_again_gets_its_triggers_back() {
 }
 
 #[test]
-fn a_new_table_in_the_place_of_a_renamed_one_is_the_captured_one() {
-    let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
-    // a migration by hand that keeps the old table for a while
+fn table_that_replaces_a_renamed_one_is_captured() {
+    let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
+    // A manual migration keeps the old table for a while.
     file.run(
         "ALTER TABLE t RENAME TO t_old; CREATE TABLE t (id TEXT PRIMARY KEY, n, note);
          INSERT INTO t (id, n) SELECT id, n FROM t_old",
@@ -91,8 +91,8 @@ fn a_new_table_in_the_place_of_a_renamed_one_is_the_captured_one() {
 
 #[test]
 fn drift_after_alter_table_is_shown_and_fixed() {
-    let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, name TEXT, note TEXT)", &of("t"));
-    let refresh = |file: &mut File| file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
+    let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, name TEXT, note TEXT)", &of("t"));
+    let refresh = |file: &mut TestDb| file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
     assert_eq!(only(&file).state, "ok");
     assert_eq!(file.add(&of("t")).unwrap().state, "unchanged");
     for (sql, detail, insert) in [
@@ -127,15 +127,15 @@ fn drift_after_alter_table_is_shown_and_fixed() {
     let other = CaptureOptions { exclude: Some(vec!["note".into()]), ..of("things") };
     assert!(file.add(&other).unwrap_err().to_string().contains("--refresh"));
     file.add(&CaptureOptions { refresh: true, ..other }).unwrap();
-    assert_eq!(only(&file).aggregate_type, "t", "what was not given stays");
+    assert_eq!(only(&file).aggregate_type, "t", "options that were not given are kept");
     file.run("ALTER TABLE things DROP COLUMN note");
     assert_eq!(refresh(&mut file)[0].state, "unchanged", "no event carried it");
     assert_eq!(only(&file).state, "ok");
 }
 
 #[test]
-fn the_new_name_of_a_column_that_is_left_out_is_noted() {
-    let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, secret, total)", &of("t"));
+fn renamed_excluded_column_is_recorded() {
+    let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, secret, total)", &of("t"));
     file.add(&CaptureOptions { exclude: Some(vec!["secret".into()]), refresh: true, ..of("t") }).unwrap();
     file.run("ALTER TABLE t RENAME COLUMN secret TO digest");
     assert_eq!(file.add(&of("t")).unwrap().state, "unchanged");
@@ -143,16 +143,16 @@ fn the_new_name_of_a_column_that_is_left_out_is_noted() {
 }
 
 #[test]
-fn what_is_left_out_stays_so_and_nothing_else() {
+fn exclusions_persist_and_affect_no_other_column() {
     let leave_out = |column: &str| CaptureOptions { exclude: Some(vec![column.into()]), refresh: true, ..of("t") };
-    let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, note, total, passwordHash)", &of("t"));
+    let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, note, total, passwordHash)", &of("t"));
     file.add(&leave_out("note")).unwrap();
     file.run("ALTER TABLE t DROP COLUMN note");
     assert_eq!(file.add(&of("t")).unwrap().state, "unchanged", "each deployment does this");
     file.run("ALTER TABLE t ADD COLUMN price");
     file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
     assert_eq!(only(&file).exclude, [""; 0]);
-    // SQL does not tell these names apart
+    // SQL names are case-insensitive.
     file.add(&leave_out("passwordhash")).unwrap();
     assert_eq!((only(&file).state, only(&file).exclude), ("ok", vec!["passwordHash".to_owned()]));
     file.run("ALTER TABLE t ADD COLUMN more");
@@ -162,14 +162,14 @@ fn what_is_left_out_stays_so_and_nothing_else() {
 }
 
 #[test]
-fn the_same_add_again_brings_back_triggers_that_were_lost_and_says_so() {
-    let mut file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
+fn repeated_add_restores_lost_triggers_and_reports_it() {
+    let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     file.run("DROP TABLE t; CREATE TABLE t (id TEXT PRIMARY KEY, n); INSERT INTO t VALUES ('unseen', 1)");
     let done = file.add(&of("t")).unwrap();
     assert!(done.state == "refreshed" && done.detail.contains("`outboxd capture backfill t`"), "{done:?}");
     file.run("INSERT INTO t VALUES ('seen', 1)");
     assert_eq!(file.history(), ["t.created seen 1"]);
-    // nothing was lost here: the events only lacked a column
+    // No change was missed here. The events only lacked a column.
     file.run("ALTER TABLE t ADD COLUMN note");
     let done = file.add(&of("t")).unwrap();
     assert_eq!((done.state, done.detail.as_str()), ("refreshed", "columns added: note"));
@@ -177,10 +177,10 @@ fn the_same_add_again_brings_back_triggers_that_were_lost_and_says_so() {
 }
 
 #[test]
-fn a_table_that_a_migration_made_again_is_noticed() {
-    let mut file = File::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, n)", &of("t"));
+fn table_rebuilt_by_a_migration_is_detected() {
+    let mut file = TestDb::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, n)", &of("t"));
     file.run("INSERT INTO t VALUES (1, 1)");
-    // what Alembic's batch mode, Rails, Django and Prisma do for a change that ALTER TABLE cannot make
+    // Alembic's batch mode, Rails, Django and Prisma do this for changes that ALTER TABLE cannot make.
     file.run(
         "PRAGMA foreign_keys = OFF; BEGIN; CREATE TABLE new_t (id INTEGER PRIMARY KEY, n INTEGER NOT NULL);
          INSERT INTO new_t SELECT * FROM t; DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT;",
@@ -210,19 +210,19 @@ fn a_dry_run_shows_the_triggers_and_changes_nothing() {
     }
     file.run("INSERT INTO t VALUES (1, 1)");
     assert_eq!(file.history(), ["t.created 1 1"]);
-    // what came with a migration of the application is taken as it is, what is only named so is not
+    // Identical triggers from an application's migration are accepted. Other objects with the same names are not.
     assert_eq!(file.add(&of("t")).unwrap().state, "captured");
     let other = CaptureOptions { aggregate_type: Some("other".into()), ..of("t") };
     file.change(|tx| capture::remove(tx, "uid 1", "t", false, false)).unwrap();
     for sql in &done.sql {
         file.run(sql);
     }
-    assert!(file.add(&other).unwrap_err().to_string().contains("something is named outboxd_capture_"));
+    assert!(file.add(&other).unwrap_err().to_string().contains("already has an object named outboxd_capture_"));
 }
 
 #[test]
-fn an_uninstall_takes_the_triggers_along_and_stops_at_those_of_the_application() {
-    let file = File::captured("CREATE TABLE t (id INTEGER PRIMARY KEY)", &of("t"));
+fn uninstall_drops_capture_triggers_and_is_blocked_by_application_triggers() {
+    let file = TestDb::captured("CREATE TABLE t (id INTEGER PRIMARY KEY)", &of("t"));
     file.run("CREATE TABLE other (id INTEGER PRIMARY KEY);
         CREATE TRIGGER other_event AFTER INSERT ON other BEGIN INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
         VALUES ('other', NEW.id, 'other.made', '{}'); END;");
@@ -235,7 +235,7 @@ fn an_uninstall_takes_the_triggers_along_and_stops_at_those_of_the_application()
 }
 
 #[test]
-fn triggers_have_nothing_that_sqlite_3_35_cannot_read() {
+fn triggers_are_compatible_with_sqlite_3_35() {
     let mut file = file(ITEMS);
     let done = file
         .change(|tx| capture::add(tx, "", &CaptureOptions { image: Some(Image::Both), ..of("items") }, true))

@@ -3,12 +3,12 @@
 use outboxd_core::capture::{self, CaptureOptions, Image};
 use serde_json::json;
 
-use super::{File, file, names, of, python};
+use super::{TestDb, file, names, of, python};
 
 const PEOPLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, nick TEXT, salary TEXT, fax TEXT)";
 
-fn excluding_salary() -> File {
-    let file = File::captured(PEOPLE, &CaptureOptions { exclude: names(&["salary"]), ..of("t") });
+fn excluding_salary() -> TestDb {
+    let file = TestDb::captured(PEOPLE, &CaptureOptions { exclude: names(&["salary"]), ..of("t") });
     file.run("INSERT INTO t VALUES (1, 'owl', 'HIDDEN', NULL)");
     file
 }
@@ -24,7 +24,7 @@ fn a_column_can_be_dropped_whatever_index_it_had() {
     for index in ["(fax)", "(nick, fax)", "(lower(fax) DESC)", "(nick) WHERE \"t\".\"fax\" IS NOT NULL"] {
         for by_name in [false, true] {
             let wanted = CaptureOptions { image: Some(Image::Both), by_name: Some(by_name), ..of("t") };
-            let file = File::captured(&format!("{PEOPLE}; CREATE UNIQUE INDEX u ON t {index}"), &wanted);
+            let file = TestDb::captured(&format!("{PEOPLE}; CREATE UNIQUE INDEX u ON t {index}"), &wanted);
             file.run("INSERT INTO t VALUES (1, 'owl', NULL, '5'); REPLACE INTO t VALUES (2, 'owl', NULL, '5')");
             assert_eq!(file.history(), ["t.created 1 1", "t.deleted 1 2", "t.created 2 1"], "{index}");
             let statements =
@@ -40,7 +40,7 @@ fn a_column_can_be_dropped_whatever_index_it_had() {
 
 #[test]
 fn a_table_can_be_altered_and_written_while_all_views_are_dropped() {
-    let file = File::captured(PEOPLE, &of("t"));
+    let file = TestDb::captured(PEOPLE, &of("t"));
     file.run(
         "DROP VIEW outboxd_emit; ALTER TABLE t RENAME COLUMN fax TO phone; INSERT INTO t (id, phone) VALUES (1, '5')",
     );
@@ -51,10 +51,10 @@ fn a_table_can_be_altered_and_written_while_all_views_are_dropped() {
 fn by_name_a_column_can_be_renamed_and_then_dropped() {
     const CHANGE_TYPE: &str = "ALTER TABLE t RENAME COLUMN fax TO old; ALTER TABLE t ADD COLUMN fax INTEGER;
         UPDATE t SET fax = old; ALTER TABLE t DROP COLUMN old";
-    assert!(File::captured(PEOPLE, &of("t")).refuses(CHANGE_TYPE).contains("no such column"));
+    assert!(TestDb::captured(PEOPLE, &of("t")).error_of(CHANGE_TYPE).contains("no such column"));
 
     let mut file =
-        File::captured(&format!("{PEOPLE}; CREATE TABLE _collections (a); CREATE TABLE _params (a)"), &of("t"));
+        TestDb::captured(&format!("{PEOPLE}; CREATE TABLE _collections (a); CREATE TABLE _params (a)"), &of("t"));
     assert!(file.list()[0].by_name, "the default for PocketBase");
     file.run(&format!("INSERT INTO t (id, fax) VALUES (1, '5'); {CHANGE_TYPE}"));
     assert_eq!(file.data()[1], json!({"id": 1, "nick": null, "salary": null, "fax": 5}));
@@ -71,7 +71,7 @@ fn by_name_a_column_can_be_renamed_and_then_dropped() {
 
 #[test]
 fn every_kind_of_change_is_followed() {
-    let mut file = File::captured(PEOPLE, &of("t"));
+    let mut file = TestDb::captured(PEOPLE, &of("t"));
     file.run(
         "ALTER TABLE t ADD COLUMN town; ALTER TABLE t DROP COLUMN fax; ALTER TABLE t RENAME COLUMN nick TO name;
          ALTER TABLE t RENAME COLUMN id TO number; CREATE UNIQUE INDEX u ON t (town); ALTER TABLE t RENAME TO people",
@@ -165,7 +165,7 @@ fn an_excluded_column_that_comes_back_is_still_excluded() {
 
 #[test]
 fn a_new_column_that_looks_like_a_secret_waits_for_a_decision() {
-    let mut file = File::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, note)", &of("t"));
+    let mut file = TestDb::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, note)", &of("t"));
     file.run("ALTER TABLE t ADD phone; ALTER TABLE t ADD totp_secret; ALTER TABLE t RENAME note TO apiKey");
     assert_eq!(file.follow()[0].detail, "columns added: phone; withheld as possible secrets: apiKey, totp_secret");
     assert_eq!(file.list()[0].withheld, ["apiKey", "totp_secret"]);
@@ -179,7 +179,7 @@ fn a_new_column_that_looks_like_a_secret_waits_for_a_decision() {
 
 #[test]
 fn an_allow_list_follows_renames_and_admits_nothing_new() {
-    let mut file = File::captured(PEOPLE, &CaptureOptions { columns: names(&["NICK", "fax"]), ..of("t") });
+    let mut file = TestDb::captured(PEOPLE, &CaptureOptions { columns: names(&["NICK", "fax"]), ..of("t") });
     file.run("ALTER TABLE t ADD town; ALTER TABLE t RENAME nick TO name; ALTER TABLE t DROP fax");
     file.follow();
     file.run("INSERT INTO t VALUES (1, 'owl', 'HIDDEN', 'Ulm')");
@@ -191,7 +191,7 @@ fn an_allow_list_follows_renames_and_admits_nothing_new() {
 
 #[test]
 fn without_follow_the_events_keep_their_members_until_a_refresh() {
-    let mut file = File::captured(PEOPLE, &CaptureOptions { follow: Some(false), ..of("t") });
+    let mut file = TestDb::captured(PEOPLE, &CaptureOptions { follow: Some(false), ..of("t") });
     file.run("ALTER TABLE t ADD town; ALTER TABLE t RENAME nick TO name; ALTER TABLE t DROP fax; CREATE UNIQUE INDEX u ON t (name)");
     file.follow();
     file.run("INSERT INTO t VALUES (1, 'owl', NULL, 'Ulm'); REPLACE INTO t VALUES (2, 'owl', NULL, 'Ulm')");

@@ -1,5 +1,5 @@
-//! Capture of business tables: whatever the statement, the events played in order give the table as it is. With the
-//! bundled SQLite and with the older one of Python.
+//! Table capture, with the bundled SQLite and with Python's older one. For any statements, replaying the events in
+//! order reproduces the table.
 
 mod backfill;
 mod events;
@@ -20,20 +20,20 @@ use outboxd_core::sqlite::error::StoreError;
 use rusqlite::{Connection, TransactionBehavior};
 use serde_json::{Value, json};
 
-struct File {
+struct TestDb {
     _dir: tempfile::TempDir,
     path: PathBuf,
     conn: Connection,
 }
 
-fn file(tables: &str) -> File {
+fn file(tables: &str) -> TestDb {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     maintenance::init(&path, "test", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     conn.execute_batch("PRAGMA synchronous = OFF").unwrap();
     conn.execute_batch(tables).unwrap();
-    File { _dir: dir, path, conn }
+    TestDb { _dir: dir, path, conn }
 }
 
 fn of(table: &str) -> CaptureOptions {
@@ -44,7 +44,7 @@ fn names(names: &[&str]) -> Option<Vec<String>> {
     Some(names.iter().map(|name| (*name).to_owned()).collect())
 }
 
-impl File {
+impl TestDb {
     /// Does what the daemon does after a migration.
     fn follow(&mut self) -> Vec<capture::CaptureResult> {
         let done = self.change(|tx| capture::follow(tx, "outboxd", &capture::outdated(tx)?)).unwrap();
@@ -76,7 +76,7 @@ impl File {
         self.conn.execute_batch(sql).unwrap_or_else(|e| panic!("{sql}: {e}"));
     }
 
-    fn refuses(&self, sql: &str) -> String {
+    fn error_of(&self, sql: &str) -> String {
         self.conn.execute_batch(sql).expect_err(sql).to_string()
     }
 
@@ -84,7 +84,7 @@ impl File {
         capture::list(&self.conn).unwrap()
     }
 
-    /// `event_type aggregate_id version` of each event.
+    /// Returns `event_type aggregate_id version` for each event.
     fn history(&self) -> Vec<String> {
         texts(
             &self.conn,
@@ -106,8 +106,8 @@ fn texts(conn: &Connection, sql: &str) -> Vec<String> {
     conn.prepare(sql).unwrap().query_map([], |r| r.get(0)).unwrap().map(Result::unwrap).collect()
 }
 
-/// What a reader of the events knows, and whether each event fits what came before it.
-fn played(conn: &Connection) -> Result<BTreeMap<String, Value>, String> {
+/// Replays the events and returns the resulting rows, or an error if an event is inconsistent with earlier ones.
+fn replay_events(conn: &Connection) -> Result<BTreeMap<String, Value>, String> {
     let mut known: BTreeMap<String, Value> = BTreeMap::new();
     let mut versions: BTreeMap<String, i64> = BTreeMap::new();
     for text in texts(conn, "SELECT CAST(payload_json AS TEXT) FROM outbox_events ORDER BY seq") {
@@ -130,14 +130,14 @@ fn played(conn: &Connection) -> Result<BTreeMap<String, Value>, String> {
     Ok(known)
 }
 
-/// A table with a key and another unique column, its statements with small numbers.
+/// A table with a key and a second unique column. Its statements use small numbers.
 const ITEMS: &str =
     "CREATE TABLE items (id TEXT PRIMARY KEY, code INTEGER UNIQUE, name TEXT NOT NULL DEFAULT 'x' COLLATE NOCASE);
     CREATE UNIQUE INDEX by_name ON items (lower(name)) WHERE name <> 'x';";
 
-/// Runs statements with Python's sqlite3, whose errors are the statement's own.
+/// Runs statements with Python's sqlite3, ignoring constraint violations.
 fn python(path: &Path, statements: &[String]) {
-    const PLAY: &str = "
+    const SCRIPT: &str = "
 import json, sqlite3, sys
 c = sqlite3.connect(sys.argv[1], isolation_level=None)
 for sql in json.load(sys.stdin):
@@ -146,7 +146,7 @@ for sql in json.load(sys.stdin):
     except sqlite3.IntegrityError:
         pass
 ";
-    let mut child = Command::new("python3").args(["-c", PLAY]).arg(path).stdin(Stdio::piped()).spawn().unwrap();
+    let mut child = Command::new("python3").args(["-c", SCRIPT]).arg(path).stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(serde_json::to_string(statements).unwrap().as_bytes()).unwrap();
     assert!(child.wait().unwrap().success());
 }

@@ -8,7 +8,7 @@ use proptest::test_runner::RngSeed;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::{File, names, of, texts};
+use super::{TestDb, names, of, texts};
 
 const TABLE: &str = "CREATE TABLE t (id TEXT PRIMARY KEY, a, b, hidden); INSERT INTO t VALUES ('0', 0, 0, 'HIDDEN')";
 
@@ -55,7 +55,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// The same table with a capture and without.
 struct DatabasePair {
-    captured: File,
+    captured: TestDb,
     plain: Connection,
     image: Image,
     by_name: bool,
@@ -233,7 +233,7 @@ proptest! {
         };
         let plain = Connection::open_in_memory().unwrap();
         plain.execute_batch(TABLE).unwrap();
-        let captured = File::captured(TABLE, &wanted);
+        let captured = TestDb::captured(TABLE, &wanted);
         let (known, renamed, indexed) = Default::default();
         let mut twins = DatabasePair { captured, plain, image, by_name, is_current: true, known, renamed, indexed };
         twins.follow();

@@ -1,12 +1,12 @@
-//! What is refused: at `capture add`, and in the application's own statement.
+//! Errors of `capture add`, and of application statements on captured tables.
 
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::schema;
 
-use super::{File, file, names, of, texts};
+use super::{TestDb, file, names, of, texts};
 
 #[test]
-fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
+fn unsupported_captures_are_rejected_with_a_reason() {
     let mut file = file(
         "CREATE TABLE base (id INTEGER PRIMARY KEY, x, r REAL UNIQUE, n UNIQUE, code TEXT);
          CREATE UNIQUE INDEX part ON base (code) WHERE x IS NULL;
@@ -26,7 +26,7 @@ fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
         (of("search"), "is a virtual table"),
         (of("search_data"), "belongs to a virtual table"),
         (of("bare"), "has no primary key"),
-        (of("reals"), "real numbers, which are no identity"),
+        (of("reals"), "real numbers, which cannot identify a row"),
         (of("loose"), "has no type"),
         (of("nulls"), "the key id is NULL in 1 of the rows of nulls"),
         (of("outbox_events"), "a table of outboxd"),
@@ -34,11 +34,11 @@ fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
         (of("processed_events"), "a table of outboxd"),
         (of("sqlite_sequence"), "a table of SQLite"),
         (of("copied"), "the trigger back on outbox_events names copied"),
-        (of("base"), "something is named outboxd_capture_insert_base already"),
+        (of("base"), "already has an object named outboxd_capture_insert_base"),
         (CaptureOptions { key: key(&["gone"]), ..of("base") }, "no column gone"),
         (CaptureOptions { key: key(&["id", "ID"]), ..of("base") }, "is in the key twice"),
-        (CaptureOptions { key: key(&["x"]), ..of("base") }, "no unique constraint of base is over x"),
-        (CaptureOptions { key: key(&["code"]), ..of("base") }, "no unique constraint of base is over code"),
+        (CaptureOptions { key: key(&["x"]), ..of("base") }, "base has no unique constraint on x"),
+        (CaptureOptions { key: key(&["code"]), ..of("base") }, "base has no unique constraint on code"),
         (CaptureOptions { key: key(&["r"]), ..of("base") }, "real numbers"),
         (CaptureOptions { key: key(&["n"]), ..of("base") }, "has no type"),
         (CaptureOptions { exclude: key(&["id"]), ..of("base") }, "cannot be left out"),
@@ -57,7 +57,7 @@ fn what_cannot_be_captured_rightly_is_refused_with_the_reason() {
     file.run("DROP TRIGGER back; DROP TRIGGER outboxd_capture_insert_base");
     file.add(&of("base")).unwrap();
     let error = file.add(&CaptureOptions { aggregate_type: Some("base".into()), ..of("other") }).unwrap_err();
-    assert!(error.to_string().contains("is that of the captured table base"), "{error}");
+    assert!(error.to_string().contains("is already used by the captured table base"), "{error}");
     let example = schema::create_assets(&file.conn).unwrap();
     assert!(example && file.add(&of("assets")).unwrap_err().to_string().contains("the example table"));
 }
@@ -90,20 +90,20 @@ fn likely_secrets_large_values_and_nullable_keys_get_a_warning() {
 }
 
 #[test]
-fn a_row_without_a_usable_key_is_refused_in_the_applications_own_statement() {
-    let file = File::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
+fn row_without_a_usable_key_fails_the_statement() {
+    let file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     for clause in ["", "OR IGNORE", "OR REPLACE", "OR FAIL"] {
-        let error = file.refuses(&format!("INSERT {clause} INTO t VALUES (NULL, 1)"));
+        let error = file.error_of(&format!("INSERT {clause} INTO t VALUES (NULL, 1)"));
         assert!(error.contains("the key id of a row of t must not be NULL"), "{error}");
     }
     file.run("INSERT INTO t VALUES ('a', 1)");
-    assert!(file.refuses("UPDATE OR IGNORE t SET id = NULL").contains("the key id"));
+    assert!(file.error_of("UPDATE OR IGNORE t SET id = NULL").contains("the key id"));
     assert_eq!((file.number("SELECT count(*) FROM t"), file.history().len()), (1, 1));
 }
 
 #[test]
-fn an_event_that_cannot_be_written_takes_the_business_row_with_it_whatever_the_clause() {
-    // a trigger of the application with an id of its own: the second event would be another one under a known id
+fn failed_event_insert_rolls_back_the_row_with_any_conflict_clause() {
+    // An application trigger uses a fixed event id, so its second event conflicts with the first.
     let file = file(
         "CREATE TABLE pay (id INTEGER PRIMARY KEY, ref TEXT);
          CREATE TRIGGER pay_event AFTER INSERT ON pay BEGIN
@@ -112,18 +112,18 @@ fn an_event_that_cannot_be_written_takes_the_business_row_with_it_whatever_the_c
     );
     file.run("INSERT INTO pay VALUES (1, 'x')");
     for clause in ["", "OR IGNORE", "OR REPLACE", "OR FAIL"] {
-        let error = file.refuses(&format!("INSERT {clause} INTO pay VALUES (2, 'x')"));
+        let error = file.error_of(&format!("INSERT {clause} INTO pay VALUES (2, 'x')"));
         assert!(error.contains("a different event has this event_id"), "{clause}: {error}");
     }
     assert_eq!((file.number("SELECT count(*) FROM pay"), file.history()), (1, vec!["pay.made 1 1".to_owned()]));
     assert!(
-        file.refuses(
+        file.error_of(
             "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('a', 'b', 'c', '[]')"
         )
         .contains("a JSON object")
     );
     assert!(
-        file.refuses("INSERT OR IGNORE INTO outboxd_emit (aggregate_type, event_type, data) VALUES ('a', 'c', '{}')")
+        file.error_of("INSERT OR IGNORE INTO outboxd_emit (aggregate_type, event_type, data) VALUES ('a', 'c', '{}')")
             .contains("aggregate_id")
     );
 }

@@ -1,4 +1,4 @@
-//! Any statements in any order, against a reader of the events.
+//! Random statements, checked by replaying their events.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::{File, ITEMS, of, played, python, texts};
+use super::{ITEMS, TestDb, of, python, replay_events, texts};
 
 pub(super) fn statement() -> impl Strategy<Value = String> {
     let id = || (0u8..4).prop_map(|n| format!("'i{n}'"));
@@ -36,7 +36,7 @@ pub(super) fn statement() -> impl Strategy<Value = String> {
     prop_oneof![5 => insert, 4 => update, 1 => delete]
 }
 
-/// The rows as events carry them.
+/// Returns the rows as they appear in events.
 pub(super) fn items(conn: &Connection) -> BTreeMap<String, Value> {
     let sql = "SELECT json_object('id', id, 'code', code, 'name', name) FROM items";
     let rows = texts(conn, sql).into_iter().map(|text| serde_json::from_str::<Value>(&text).unwrap());
@@ -47,18 +47,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
     #[test]
-    fn the_events_of_any_statements_give_the_table(
+    fn replaying_the_events_of_any_statements_reproduces_the_table(
         recursive in any::<bool>(),
         without_rowid in any::<bool>(),
         statements in prop::collection::vec(statement(), 1..24),
     ) {
         let tables = if without_rowid { ITEMS.replacen(");", ") WITHOUT ROWID;", 1) } else { ITEMS.to_owned() };
-        let file = File::captured(&tables, &of("items"));
+        let file = TestDb::captured(&tables, &of("items"));
         file.run(if recursive { "PRAGMA recursive_triggers = ON" } else { "PRAGMA recursive_triggers = OFF" });
         for sql in &statements {
-            // a constraint may refuse it; then nothing of it, or with OR FAIL a part, is there
+            // A constraint may reject the statement. It then has no effect, or a partial one with OR FAIL.
             let _ = file.conn.execute(sql, []);
-            let known = played(&file.conn);
+            let known = replay_events(&file.conn);
             prop_assert_eq!(known, Ok(items(&file.conn)), "after {}", sql);
         }
         prop_assert!(file.number("SELECT count(*) FROM outboxd_capture_rows") <= 17);
@@ -69,9 +69,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn the_older_sqlite_of_python_captures_the_same(statements in prop::collection::vec(statement(), 10..60)) {
-        let file = File::captured(ITEMS, &of("items"));
+    fn python_sqlite_captures_the_same_events(statements in prop::collection::vec(statement(), 10..60)) {
+        let file = TestDb::captured(ITEMS, &of("items"));
         python(&file.path, &statements);
-        prop_assert_eq!(played(&file.conn), Ok(items(&file.conn)));
+        prop_assert_eq!(replay_events(&file.conn), Ok(items(&file.conn)));
     }
 }

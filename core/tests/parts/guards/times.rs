@@ -17,7 +17,7 @@ fn column(conn: &Connection, name: &str) -> String {
 }
 
 /// Returns and resets the number of aggregates that the relay would read again.
-fn touched(conn: &Connection) -> usize {
+fn take_modified_count(conn: &Connection) -> usize {
     conn.execute("DELETE FROM outboxd_touched", []).unwrap()
 }
 
@@ -103,12 +103,20 @@ fn times_as_drivers_bind_them_are_stored_as_the_same_instant() {
             row.push(("created_at", bound.clone()));
             assert_eq!(insert(&conn, "", &row, "").unwrap(), 1);
             assert_eq!([column(&conn, "available_at"), column(&conn, "created_at")], [stored; 2], "{bound:?}");
-            assert_eq!((conn.last_insert_rowid(), touched(&conn)), (1, 0), "a new row is ahead of the relay");
+            assert_eq!(
+                (conn.last_insert_rowid(), take_modified_count(&conn)),
+                (1, 0),
+                "a new row is ahead of the relay"
+            );
 
             conn.execute("UPDATE outbox_events SET available_at = CURRENT_TIMESTAMP", []).unwrap();
-            touched(&conn);
+            take_modified_count(&conn);
             assert_eq!(conn.execute("UPDATE outbox_events SET available_at = ?1", [&bound]).unwrap(), 1);
-            assert_eq!((column(&conn, "available_at"), touched(&conn)), (stored.to_owned(), 1), "{bound:?}");
+            assert_eq!(
+                (column(&conn, "available_at"), take_modified_count(&conn)),
+                (stored.to_owned(), 1),
+                "{bound:?}"
+            );
             conn.execute_batch("ROLLBACK").unwrap();
         }
     }
@@ -137,6 +145,6 @@ fn an_update_to_zero_or_the_empty_string_makes_an_event_due() {
         conn.execute("UPDATE outbox_events SET created_at = 'overwritten'", []).unwrap();
         conn.execute(&format!("UPDATE outbox_events SET available_at = {now}"), []).unwrap();
         assert_eq!(column(&conn, "available_at BETWEEN '2020' AND CURRENT_TIMESTAMP"), "1", "{now}");
-        assert_eq!(touched(&conn), 1);
+        assert_eq!(take_modified_count(&conn), 1);
     }
 }
