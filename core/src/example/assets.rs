@@ -289,7 +289,7 @@ mod tests {
         let (_dir, mut conn) = new_database();
         conn.execute_batch("CREATE TABLE assets (isin TEXT, price REAL)").unwrap();
         let error = in_transaction(&mut conn, |tx| create(tx, "a", "n", "m", NOW)).unwrap_err();
-        assert!(error.to_string().contains("of another kind"), "{error}");
+        assert!(error.to_string().contains("incompatible table assets"), "{error}");
         assert!(get(&conn, "a").is_err());
         assert_eq!(events(&conn), [] as [&str; 0]);
     }

@@ -211,7 +211,8 @@ mod tests {
         let (_dir, writer, _) = two_connections();
         let path = std::path::PathBuf::from(writer.path().unwrap());
         let ours = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
-        writer.execute_batch("BEGIN IMMEDIATE; INSERT INTO t VALUES (2)").unwrap();
+        // On a busy disk, a sync in the commit could outlast `MAX_GAP_WAIT`.
+        writer.execute_batch("PRAGMA synchronous = OFF; BEGIN IMMEDIATE; INSERT INTO t VALUES (2)").unwrap();
         let try_truncate =
             |is_writing: bool| truncate(&ours, Duration::from_millis(5), Box::new(move || is_writing), || ()).unwrap();
         assert_eq!(try_truncate(false), TruncateResult::Busy, "without the exemption, the timeout expires");

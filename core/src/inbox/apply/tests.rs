@@ -21,7 +21,7 @@ struct Fixture {
     now: Millis,
 }
 
-fn rules(handlers: &[(&str, HandlerAction)]) -> InboxSettings {
+fn inbox_settings(handlers: &[(&str, HandlerAction)]) -> InboxSettings {
     InboxSettings {
         durable: "hub".into(),
         name: "hub".into(),
@@ -41,8 +41,8 @@ fn sql(text: &str) -> HandlerAction {
 }
 
 impl Fixture {
-    fn new(rules: InboxSettings) -> Self {
-        Self::with(Inbox::new(rules))
+    fn new(inbox_settings: InboxSettings) -> Self {
+        Self::with(Inbox::new(inbox_settings))
     }
 
     fn with(inbox: Inbox) -> Self {
@@ -152,7 +152,7 @@ fn wait_reason(disposition: &Disposition) -> &str {
 
 #[test]
 fn event_is_applied_once_under_any_sequence() {
-    let mut fixture = Fixture::new(rules(&[("asset.*", HandlerAction::Assets)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("asset.*", HandlerAction::Assets)]));
     assert_eq!(fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]), [Disposition::Applied, Disposition::Applied]);
     assert_eq!(
         fixture.apply(vec![event(2, "a", 2), event(3, "a", 1)]),
@@ -167,7 +167,7 @@ fn event_is_applied_once_under_any_sequence() {
 
 #[test]
 fn bare_id_is_a_duplicate_only_if_written_by_a_classic_consumer() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Assets)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Assets)]));
     let times = ["CURRENT_TIMESTAMP", "strftime('%Y-%m-%d %H:%M:%f', 'now')", "strftime('%Y-%m-%dT%H:%M:%fZ', 'now')"];
     for (time, version) in times.into_iter().zip(1..) {
         let record = format!("INSERT INTO processed_events VALUES ('e-a-{version}', {time})");
@@ -198,7 +198,7 @@ fn colon_in_source_or_id_does_not_cause_a_collision() {
         message
     };
     let pairs = [("a:b", "c"), ("a", "b:c"), ("a%253Ab", "c"), ("x", "a:b"), ("b", "c"), ("x", "b:c")];
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Store)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     let all =
         |from: u64| -> Vec<_> { (from..).zip(pairs).map(|(seq, (source, id))| from_source(seq, source, id)).collect() };
     assert_eq!(fixture.apply(all(1)), vec![Disposition::Stored; pairs.len()]);
@@ -210,7 +210,7 @@ fn colon_in_source_or_id_does_not_cause_a_collision() {
 
 #[test]
 fn only_the_assets_handler_compares_versions() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Assets)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Assets)]));
     assert_eq!(fixture.apply(vec![event(1, "a", 5), event(2, "a", 4)]), [Disposition::Applied, Disposition::Stale]);
     assert_eq!(fixture.int("SELECT version FROM assets"), 5);
     assert_eq!(fixture.int("SELECT stale * 10 + processed FROM outboxd_inbox_position"), 11, "stale is not processed");
@@ -220,7 +220,7 @@ fn only_the_assets_handler_compares_versions() {
         Ok(())
     });
     let count = sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)");
-    for inbox in [Inbox::new(rules(&[("*", count)])), Inbox::with_handlers(rules(&[]), &own)] {
+    for inbox in [Inbox::new(inbox_settings(&[("*", count)])), Inbox::with_handlers(inbox_settings(&[]), &own)] {
         let mut fixture = Fixture::with(inbox);
         // A producer that was restored from a backup continues from an older version.
         assert_eq!(
@@ -243,9 +243,9 @@ fn huge_version_does_not_suppress_another_source() {
         .into();
         message
     };
-    let mut rules = rules(&[("*", HandlerAction::Assets)]);
-    rules.own_events = OwnEventsPolicy::Apply;
-    let mut fixture = Fixture::new(rules);
+    let mut inbox_settings = inbox_settings(&[("*", HandlerAction::Assets)]);
+    inbox_settings.own_events = OwnEventsPolicy::Apply;
+    let mut fixture = Fixture::new(inbox_settings);
     let asset = "SELECT name || ' at ' || version FROM assets";
     let all = vec![
         from_source(1, "forger", limits::MAX_VERSION),
@@ -273,16 +273,19 @@ fn huge_version_does_not_suppress_another_source() {
 
 #[test]
 fn invalid_messages_become_dead_letters_without_affecting_others() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Assets)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Assets)]));
     let bad: [&'static [u8]; 6] = [b"", b"not json", b"[1,2]", b"{{{{", b"{\"event_id\":\"\"}", b"\xff\x00"];
     let mut messages = vec![event(1, "a", 1)];
     messages.extend(bad.iter().zip(2..).map(|(body, seq)| raw(seq, body)));
     messages.push(event(8, "a", 2));
-    let verdicts = fixture.apply(messages.clone());
-    assert!(matches!(verdicts[0], Disposition::Applied) && matches!(verdicts[7], Disposition::Applied), "{verdicts:?}");
+    let dispositions = fixture.apply(messages.clone());
     assert!(
-        verdicts[1..7].iter().all(|v| matches!(v, Disposition::Dead(DeadLetterCause::NoIdentity(_)))),
-        "{verdicts:?}"
+        matches!(dispositions[0], Disposition::Applied) && matches!(dispositions[7], Disposition::Applied),
+        "{dispositions:?}"
+    );
+    assert!(
+        dispositions[1..7].iter().all(|v| matches!(v, Disposition::Dead(DeadLetterCause::NoIdentity(_)))),
+        "{dispositions:?}"
     );
     assert_eq!(fixture.int("SELECT count(*) FROM inbox_events WHERE state = 'dead' AND reason <> ''"), 6);
     assert_eq!(fixture.int("SELECT stream_seq FROM inbox_events WHERE payload = x'ff00'"), 7);
@@ -293,7 +296,7 @@ fn invalid_messages_become_dead_letters_without_affecting_others() {
 
 #[test]
 fn batch_after_a_gap_changes_nothing() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Store)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     fixture.apply(vec![event(4, "a", 1)]);
     let after_a_gap = InboundBatch { previous_seq: 7, ..fixture.batch(vec![event(9, "a", 3)]) };
     let refused = fixture.write(|tx, inbox, now| apply(tx, inbox, &after_a_gap, 0..1, None, now)).unwrap_err();
@@ -313,7 +316,7 @@ fn batch_after_a_gap_changes_nothing() {
 
 #[test]
 fn dropped_messages_are_counted_only_without_a_filter() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Store)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     for (is_unfiltered, missed) in [(false, 0), (true, 4_003)] {
         let base = fixture.settled().unsigned_abs();
         let messages = vec![event(base + 4_001, "a", 1), event(base + 4_002, "a", 2), event(base + 4_006, "a", 3)];
@@ -332,7 +335,7 @@ fn new_durable_skips_messages_whose_dedupe_record_expired() {
     };
     let messages = || vec![stored(1, 40), stored(2, 40), stored(3, 20), stored(4, 35)];
     let handlers = [("*", HandlerAction::Store)];
-    let mut fixture = Fixture::new(rules(&handlers));
+    let mut fixture = Fixture::new(inbox_settings(&handlers));
     assert_eq!(fixture.apply(messages()[..3].to_vec()), [const { Disposition::Stored }; 3]);
     // The retention worker does this after 30 days.
     fixture.conn.execute("DELETE FROM processed_events WHERE event_id IN ('plant:e-a-1', 'plant:e-a-2')", []).unwrap();
@@ -340,7 +343,7 @@ fn new_durable_skips_messages_whose_dedupe_record_expired() {
     assert_eq!(fixture.conn.execute(empty, []).unwrap(), 1);
 
     fixture.inbox =
-        Inbox::new(InboxSettings { durable: "hub-2".into(), dedupe_retention: DAY * 30, ..rules(&handlers) });
+        Inbox::new(InboxSettings { durable: "hub-2".into(), dedupe_retention: DAY * 30, ..inbox_settings(&handlers) });
     let begin = InboxPosition {
         stream: "EVENTS".into(),
         stream_created: "t1".into(),
@@ -360,10 +363,10 @@ fn new_durable_skips_messages_whose_dedupe_record_expired() {
 fn failing_handler_is_retried_with_backoff_then_dead_lettered() {
     let statements =
         "INSERT INTO stock VALUES (:event_id, 1); UPDATE stock SET n = :aggregate_version WHERE id = :event_id";
-    let mut fixture = Fixture::new(rules(&[("*", sql(statements))]));
-    let verdicts = fixture.apply(vec![event(1, "a", 1), event(2, "b", 100), event(3, "c", 1)]);
-    assert_eq!((&verdicts[0], &verdicts[2]), (&Disposition::Applied, &Disposition::Applied));
-    assert!(wait_reason(&verdicts[1]).contains("CHECK constraint"), "{verdicts:?}");
+    let mut fixture = Fixture::new(inbox_settings(&[("*", sql(statements))]));
+    let dispositions = fixture.apply(vec![event(1, "a", 1), event(2, "b", 100), event(3, "c", 1)]);
+    assert_eq!((&dispositions[0], &dispositions[2]), (&Disposition::Applied, &Disposition::Applied));
+    assert!(wait_reason(&dispositions[1]).contains("CHECK constraint"), "{dispositions:?}");
     assert_eq!(fixture.int("SELECT count(*) FROM stock"), 2, "the failed handler was rolled back");
     assert_eq!(fixture.int("SELECT count(*) FROM processed_events"), 2);
     assert_eq!(fixture.settled(), 3, "the position advances past a waiting event");
@@ -371,8 +374,11 @@ fn failing_handler_is_retried_with_backoff_then_dead_lettered() {
     assert_eq!(fixture.after(Duration::from_millis(499)), [], "not due yet");
     assert!(wait_reason(&fixture.after(Duration::from_millis(1))[0]).contains("CHECK"));
     assert_eq!(fixture.after(Duration::from_millis(999)), []);
-    let verdicts = fixture.after(Duration::from_millis(1));
-    assert!(matches!(&verdicts[0], Disposition::Dead(DeadLetterCause::Failed { failures: 3, .. })), "{verdicts:?}");
+    let dispositions = fixture.after(Duration::from_millis(1));
+    assert!(
+        matches!(&dispositions[0], Disposition::Dead(DeadLetterCause::Failed { failures: 3, .. })),
+        "{dispositions:?}"
+    );
     assert_eq!(
         fixture.text("SELECT event_id || stream || stream_seq FROM inbox_events WHERE state = 'dead'"),
         "e-b-100EVENTS2"
@@ -383,7 +389,7 @@ fn failing_handler_is_retried_with_backoff_then_dead_lettered() {
 #[test]
 fn raise_fail_in_a_trigger_leaves_no_changes() {
     for (action, table) in [(HandlerAction::Store, "inbox_events"), (HandlerAction::Assets, "assets")] {
-        let mut fixture = Fixture::new(rules(&[("*", action)]));
+        let mut fixture = Fixture::new(inbox_settings(&[("*", action)]));
         assert_eq!(fixture.apply(vec![event(1, "a", 1)]).len(), 1, "the first event creates the tables");
         let check = format!(
             "CREATE TRIGGER own AFTER INSERT ON {table} WHEN NEW.rowid > 1 BEGIN
@@ -400,13 +406,13 @@ fn raise_fail_in_a_trigger_leaves_no_changes() {
 #[test]
 fn failing_event_blocks_only_its_aggregate() {
     let mut fixture =
-        Fixture::new(rules(&[("*", sql("INSERT INTO stock VALUES (:event_id, json_extract(:data, '$.n'))"))]));
-    let verdicts = fixture.apply(vec![event(1, "a", 100), event(2, "a", 2), event(3, "b", 1), event(4, "a", 3)]);
+        Fixture::new(inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, json_extract(:data, '$.n'))"))]));
+    let dispositions = fixture.apply(vec![event(1, "a", 100), event(2, "a", 2), event(3, "b", 1), event(4, "a", 3)]);
     assert!(
-        wait_reason(&verdicts[0]).contains("CHECK") && wait_reason(&verdicts[1]).contains("earlier event"),
-        "{verdicts:?}"
+        wait_reason(&dispositions[0]).contains("CHECK") && wait_reason(&dispositions[1]).contains("earlier event"),
+        "{dispositions:?}"
     );
-    assert_eq!(verdicts[2], Disposition::Applied);
+    assert_eq!(dispositions[2], Disposition::Applied);
     fixture
         .conn
         .execute_batch("ALTER TABLE stock RENAME TO old; CREATE TABLE stock (id TEXT PRIMARY KEY, n INTEGER)")
@@ -419,17 +425,17 @@ fn failing_event_blocks_only_its_aggregate() {
 
 #[test]
 fn dead_letter_blocks_its_aggregate_until_resolved() {
-    let mut holding = rules(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
+    let mut holding = inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
     holding.block_on_dead = true;
     holding.retry = HandlerRetryPolicy::new(1);
     let mut fixture = Fixture::new(holding);
     let rest = |id: &'static str, from| (0..2u64).map(move |n| event(from + n, id, 1 + n.cast_signed()));
     let mut messages = vec![event(1, "a", 100), event(2, "b", 100), event(3, "c", 100)];
     messages.extend(rest("a", 4).chain(rest("b", 6)).chain(rest("c", 8)).chain(rest("d", 10)));
-    let verdicts = fixture.apply(messages);
-    assert!(verdicts[..3].iter().all(|v| matches!(v, Disposition::Dead(_))), "{verdicts:?}");
-    assert!(verdicts[3..9].iter().all(|v| matches!(v, Disposition::Waiting(_))), "{verdicts:?}");
-    assert_eq!(verdicts[9..], [const { Disposition::Applied }; 2]);
+    let dispositions = fixture.apply(messages);
+    assert!(dispositions[..3].iter().all(|v| matches!(v, Disposition::Dead(_))), "{dispositions:?}");
+    assert!(dispositions[3..9].iter().all(|v| matches!(v, Disposition::Waiting(_))), "{dispositions:?}");
+    assert_eq!(dispositions[9..], [const { Disposition::Applied }; 2]);
     assert_eq!(fixture.after(MAX_RETRY_DELAY), [], "time does not unblock them");
 
     fixture.conn.execute_batch("DROP TABLE stock; CREATE TABLE stock (id TEXT PRIMARY KEY, n INTEGER)").unwrap();
@@ -451,7 +457,8 @@ fn dead_letter_blocks_its_aggregate_until_resolved() {
 
 #[test]
 fn retry_time_is_capped_after_the_clock_was_ahead() {
-    let mut fixture = Fixture::new(rules(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]));
+    let mut fixture =
+        Fixture::new(inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]));
     fixture.now += 86_400_000;
     fixture.apply(vec![event(1, "a", 100)]);
     fixture.now = NOW;
@@ -465,10 +472,10 @@ fn handler_timeout_counts_against_the_event() {
     let reads = format!("{endless} SELECT count(*) FROM n");
     let writes = format!("INSERT INTO stock {endless} SELECT :event_id, count(*) FROM n");
     let mut fixture =
-        Fixture::new(rules(&[("reads", sql(&reads)), ("writes", sql(&writes)), ("*", HandlerAction::Store)]));
-    let verdicts = fixture.apply(vec![named(1, "r", "reads", "a", 1), event(2, "b", 1)]);
-    assert!(wait_reason(&verdicts[0]).contains("was stopped after 3s"), "{verdicts:?}");
-    assert_eq!(verdicts.len(), 1, "the remaining messages go into the next transaction");
+        Fixture::new(inbox_settings(&[("reads", sql(&reads)), ("writes", sql(&writes)), ("*", HandlerAction::Store)]));
+    let dispositions = fixture.apply(vec![named(1, "r", "reads", "a", 1), event(2, "b", 1)]);
+    assert!(wait_reason(&dispositions[0]).contains("was stopped after 3s"), "{dispositions:?}");
+    assert_eq!(dispositions.len(), 1, "the remaining messages go into the next transaction");
     // Interrupting a write rolls back the whole transaction, so the caller has to retry the messages one by one.
     let error = fixture.try_apply(vec![named(3, "w", "writes", "c", 1)], None).unwrap_err();
     assert!(matches!(&error, StoreError::Refused(message) if message.contains("was stopped after 3s")), "{error:?}");
@@ -481,7 +488,7 @@ fn handler_timeout_counts_against_the_event() {
 
 #[test]
 fn missing_table_counts_no_failure() {
-    let mut fixture = Fixture::new(rules(&[("*", sql("INSERT INTO nowhere VALUES (:event_id)"))]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", sql("INSERT INTO nowhere VALUES (:event_id)"))]));
     assert!(wait_reason(&fixture.apply(vec![event(1, "a", 1)])[0]).contains("no such table: nowhere"));
     for _ in 0..5 {
         assert_eq!(fixture.after(RECHECK_INTERVAL).len(), 1);
@@ -493,40 +500,42 @@ fn missing_table_counts_no_failure() {
 
 #[test]
 fn unpopulated_fts_index_is_not_treated_as_corruption() {
-    let mut fixture = Fixture::new(rules(&[("*", sql("UPDATE stock SET n = n + 1 WHERE id = :aggregate_id"))]));
+    let mut fixture =
+        Fixture::new(inbox_settings(&[("*", sql("UPDATE stock SET n = n + 1 WHERE id = :aggregate_id"))]));
     let index = "INSERT INTO stock VALUES ('a', 1); CREATE VIRTUAL TABLE found USING fts5 (id, content = 'stock');
         CREATE TRIGGER find AFTER UPDATE ON stock BEGIN
             INSERT INTO found (found, rowid, id) VALUES ('delete', OLD.rowid, OLD.id);
             INSERT INTO found (rowid, id) VALUES (NEW.rowid, NEW.id); END";
     fixture.conn.execute_batch(index).unwrap();
-    let verdicts = fixture.apply(vec![event(1, "a", 1), event(2, "b", 1)]);
-    assert!(wait_reason(&verdicts[0]).contains("malformed"), "{verdicts:?}");
-    assert_eq!(verdicts[1], Disposition::Unchanged, "other events are still processed");
+    let dispositions = fixture.apply(vec![event(1, "a", 1), event(2, "b", 1)]);
+    assert!(wait_reason(&dispositions[0]).contains("malformed"), "{dispositions:?}");
+    assert_eq!(dispositions[1], Disposition::Unchanged, "other events are still processed");
     fixture.conn.execute_batch("INSERT INTO found (found) VALUES ('rebuild')").unwrap();
     assert_eq!(fixture.after(Duration::from_millis(500)), [Disposition::Applied]);
 }
 
 #[test]
 fn unrelated_assets_table_blocks_only_its_handler() {
-    let mut fixture = Fixture::new(rules(&[("asset.updated", HandlerAction::Assets), ("*", HandlerAction::Store)]));
+    let mut fixture =
+        Fixture::new(inbox_settings(&[("asset.updated", HandlerAction::Assets), ("*", HandlerAction::Store)]));
     fixture.conn.execute_batch("CREATE TABLE assets (price REAL)").unwrap();
-    let verdicts = fixture.apply(vec![event(1, "a", 1), named(2, "o", "order.made", "b", 1)]);
-    assert!(wait_reason(&verdicts[0]).contains("assets of another kind"), "{verdicts:?}");
-    assert_eq!(verdicts[1], Disposition::Stored);
+    let dispositions = fixture.apply(vec![event(1, "a", 1), named(2, "o", "order.made", "b", 1)]);
+    assert!(wait_reason(&dispositions[0]).contains("incompatible table assets"), "{dispositions:?}");
+    assert_eq!(dispositions[1], Disposition::Stored);
 }
 
 #[test]
 fn own_and_unmatched_events_follow_their_settings() {
     let mut own = event(1, "a", 1);
     own.headers = [("ce-id", "e-a-1"), ("ce-source", "hub"), ("ce-type", "asset.updated")].into_iter().collect();
-    let mut fixture = Fixture::new(rules(&[("asset.updated", HandlerAction::Assets)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("asset.updated", HandlerAction::Assets)]));
     assert_eq!(
         fixture.apply(vec![own.clone(), named(2, "o", "order.made", "b", 1)]),
         [Disposition::Skipped, Disposition::Skipped]
     );
     assert_eq!(fixture.int("SELECT count(*) FROM processed_events"), 0);
 
-    let mut apply_own = rules(&[("asset.updated", HandlerAction::Assets)]);
+    let mut apply_own = inbox_settings(&[("asset.updated", HandlerAction::Assets)]);
     apply_own.own_events = OwnEventsPolicy::Apply;
     apply_own.unmatched = UnmatchedPolicy::Store;
     let mut fixture = Fixture::new(apply_own);
@@ -536,7 +545,7 @@ fn own_and_unmatched_events_follow_their_settings() {
     );
     assert_eq!(fixture.text("SELECT state || event_type FROM inbox_events"), "storedorder.made");
 
-    let mut dead = rules(&[("asset.updated", HandlerAction::Assets)]);
+    let mut dead = inbox_settings(&[("asset.updated", HandlerAction::Assets)]);
     dead.unmatched = UnmatchedPolicy::Dead;
     let mut fixture = Fixture::new(dead);
     assert!(matches!(
@@ -547,7 +556,7 @@ fn own_and_unmatched_events_follow_their_settings() {
 
 #[test]
 fn stored_event_keeps_its_headers_and_payload() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Store)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     let mut message = raw(4, b"\xff\xfe");
     message.headers = [("ce-id", "e"), ("ce-type", "t"), ("x", "1"), ("x", "2")].into_iter().collect();
     assert_eq!(fixture.apply(vec![message]), [Disposition::Stored]);
@@ -557,20 +566,22 @@ fn stored_event_keeps_its_headers_and_payload() {
 
 #[test]
 fn handler_rollback_is_detected_and_can_be_counted() {
-    let mut fixture =
-        Fixture::new(rules(&[("*", sql("INSERT OR ROLLBACK INTO stock VALUES (:aggregate_id, :aggregate_version)"))]));
+    let mut fixture = Fixture::new(inbox_settings(&[(
+        "*",
+        sql("INSERT OR ROLLBACK INTO stock VALUES (:aggregate_id, :aggregate_version)"),
+    )]));
     let error = fixture.try_apply(vec![event(1, "a", 1), event(2, "b", 200)], None).unwrap_err();
     assert!(matches!(error, StoreError::Refused(_)), "{error:?}");
     assert_eq!(fixture.int("SELECT count(*) FROM processed_events"), 0);
     assert_eq!(fixture.apply(vec![event(1, "a", 1)]), [Disposition::Applied]);
-    let verdicts = fixture.try_apply(vec![event(2, "b", 200)], Some("it rolled back")).unwrap();
-    assert_eq!(wait_reason(&verdicts[0]), "it rolled back");
+    let dispositions = fixture.try_apply(vec![event(2, "b", 200)], Some("it rolled back")).unwrap();
+    assert_eq!(wait_reason(&dispositions[0]), "it rolled back");
     assert_eq!(fixture.int("SELECT failures FROM outboxd_inbox_waiting"), 1);
 }
 
 #[test]
 fn batch_from_another_stream_changes_nothing() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Store)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     fixture.conn.execute("UPDATE outboxd_inbox_position SET stream_created = 't2'", []).unwrap();
     let error = fixture.try_apply(vec![event(1, "a", 1)], None).unwrap_err();
     assert!(matches!(error, StoreError::Conflict(_)), "{error:?}");
@@ -578,7 +589,7 @@ fn batch_from_another_stream_changes_nothing() {
 
 #[test]
 fn second_inbox_has_its_own_dedupe_records() {
-    let mut second = rules(&[("*", HandlerAction::Store)]);
+    let mut second = inbox_settings(&[("*", HandlerAction::Store)]);
     // The inbox has a new durable consumer but keeps its name.
     (second.is_first, second.durable) = (false, "hub-2".into());
     let mut fixture = Fixture::new(second);
@@ -590,10 +601,10 @@ fn second_inbox_has_its_own_dedupe_records() {
 #[test]
 fn key_prefix_survives_removal_of_the_first_inbox() {
     let handlers = [("*", HandlerAction::Store)];
-    let mut fixture = Fixture::new(InboxSettings { is_first: false, ..rules(&handlers) });
+    let mut fixture = Fixture::new(InboxSettings { is_first: false, ..inbox_settings(&handlers) });
     assert_eq!(fixture.apply(vec![event(1, "a", 1)]), [Disposition::Stored]);
     // The inbox is now the only one, and a new filter has given it a new durable consumer.
-    let next = InboxSettings { durable: "hub-2".into(), ..rules(&handlers) };
+    let next = InboxSettings { durable: "hub-2".into(), ..inbox_settings(&handlers) };
     let inboxes = Inboxes::new(&fixture.conn, vec![next], &Handlers::new()).unwrap();
     fixture.inbox = Inbox::new(inboxes.get("hub-2").unwrap().settings.clone());
     let begin = InboxPosition {
@@ -628,22 +639,23 @@ fn custom_handler_is_used() {
         }
     }
     let own = Handlers::new().with("asset.updated", FailOnSeven);
-    let mut fixture = Fixture::with(Inbox::with_handlers(rules(&[("*", HandlerAction::Store)]), &own));
-    let verdicts = fixture.apply(vec![event(1, "a", 1), event(2, "b", 7), named(3, "x", "other", "c", 1)]);
+    let mut fixture = Fixture::with(Inbox::with_handlers(inbox_settings(&[("*", HandlerAction::Store)]), &own));
+    let dispositions = fixture.apply(vec![event(1, "a", 1), event(2, "b", 7), named(3, "x", "other", "c", 1)]);
     assert!(
-        matches!(verdicts[..], [Disposition::Applied, Disposition::Waiting(_), Disposition::Stored]),
-        "{verdicts:?}"
+        matches!(dispositions[..], [Disposition::Applied, Disposition::Waiting(_), Disposition::Stored]),
+        "{dispositions:?}"
     );
     assert_eq!(fixture.int("SELECT count(*) FROM stock"), 1);
 }
 
 #[test]
 fn dead_letters_are_listed_shown_retried_and_discarded() {
-    let mut dead = rules(&[("asset.updated", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
+    let mut dead =
+        inbox_settings(&[("asset.updated", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
     dead.retry = HandlerRetryPolicy::new(1);
     let mut fixture = Fixture::new(dead);
-    let verdicts = fixture.apply(vec![event(1, "a", 100), raw(2, b"x"), event(3, "a", 7)]);
-    assert_eq!(verdicts[2], Disposition::Applied, "a later event of the aggregate is not blocked");
+    let dispositions = fixture.apply(vec![event(1, "a", 100), raw(2, b"x"), event(3, "a", 7)]);
+    assert_eq!(dispositions[2], Disposition::Applied, "a later event of the aggregate is not blocked");
     let rows = messages::list(&fixture.conn, "dead", 0, 10).unwrap();
     assert_eq!(rows.iter().map(|r| r.stream_seq).collect::<Vec<_>>(), [Some(1), Some(2)]);
     let shown = messages::show(&fixture.conn, rows[1].id).unwrap();
@@ -670,7 +682,7 @@ fn dead_letters_are_listed_shown_retried_and_discarded() {
 
 #[test]
 fn stale_dead_letter_stays_dead_after_a_retry() {
-    let mut dead = rules(&[("*", HandlerAction::Assets)]);
+    let mut dead = inbox_settings(&[("*", HandlerAction::Assets)]);
     dead.retry = HandlerRetryPolicy::new(1);
     let mut fixture = Fixture::new(dead);
     let mut broken = event(1, "a", 1);
@@ -688,7 +700,7 @@ fn stale_dead_letter_stays_dead_after_a_retry() {
 
 #[test]
 fn resolving_a_dead_letter_does_not_retry_the_next_one() {
-    let mut held = rules(&[("order.*", HandlerAction::Store)]);
+    let mut held = inbox_settings(&[("order.*", HandlerAction::Store)]);
     (held.block_on_dead, held.unmatched) = (true, UnmatchedPolicy::Dead);
     let mut fixture = Fixture::new(held);
     assert!(fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]).iter().all(|v| matches!(v, Disposition::Dead(_))));
@@ -701,11 +713,11 @@ fn resolving_a_dead_letter_does_not_retry_the_next_one() {
 
 #[test]
 fn deleting_a_dead_letter_with_sql_unblocks_its_aggregate() {
-    let mut held = rules(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
+    let mut held = inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
     (held.block_on_dead, held.retry) = (true, HandlerRetryPolicy::new(1));
     let mut fixture = Fixture::new(held);
-    let verdicts = fixture.apply(vec![event(1, "a", 100), event(2, "a", 2)]);
-    assert!(matches!(verdicts[..], [Disposition::Dead(_), Disposition::Waiting(_)]), "{verdicts:?}");
+    let dispositions = fixture.apply(vec![event(1, "a", 100), event(2, "a", 2)]);
+    assert!(matches!(dispositions[..], [Disposition::Dead(_), Disposition::Waiting(_)]), "{dispositions:?}");
     assert_eq!(fixture.after(MAX_RETRY_DELAY), []);
     fixture.conn.execute("DELETE FROM inbox_events WHERE state = 'dead'", []).unwrap();
     assert_eq!(fixture.after(Duration::ZERO), [Disposition::Applied]);
@@ -714,7 +726,7 @@ fn deleting_a_dead_letter_with_sql_unblocks_its_aggregate() {
 
 #[test]
 fn due_query_uses_the_index() {
-    let fixture = Fixture::new(rules(&[]));
+    let fixture = Fixture::new(inbox_settings(&[]));
     let plan = format!("EXPLAIN QUERY PLAN {}", crate::inbox::waiting::DUE);
     let mut steps = fixture.conn.prepare(&plan).unwrap();
     let steps: Vec<String> = steps.query_map(("hub", NOW), |row| row.get(3)).unwrap().map(Result::unwrap).collect();
@@ -724,7 +736,7 @@ fn due_query_uses_the_index() {
 #[test]
 fn retry_that_changes_nothing_is_done() {
     let delete = "DELETE FROM stock WHERE id = :event_id AND json_extract(:data, '$.deleted')";
-    let mut dead = rules(&[("*", sql(delete))]);
+    let mut dead = inbox_settings(&[("*", sql(delete))]);
     dead.retry = HandlerRetryPolicy::new(1);
     let mut fixture = Fixture::new(dead);
     let broken = InboundMessage { payload: Bytes::from_static(b"no JSON"), ..event(1, "a", 1) };
@@ -740,7 +752,7 @@ fn retry_that_changes_nothing_is_done() {
 
 #[test]
 fn full_database_counts_no_failure() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Store)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     let pages = fixture.int("PRAGMA page_count") + 8;
     fixture.conn.pragma_update(None, "max_page_count", pages).unwrap();
     let mut big = event(1, "a", 1);
@@ -758,8 +770,8 @@ impl Fixture {
     fn posting(block_on_dead: bool) -> Self {
         let target = HttpTarget { url: "http://127.0.0.1:3000".into(), secret_file: "secret".into() };
         let stock = sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)");
-        let rules = rules(&[("asset.*", HandlerAction::Http(target)), ("*", stock)]);
-        Self::new(InboxSettings { block_on_dead, retry: HandlerRetryPolicy::new(2), ..rules })
+        let inbox_settings = inbox_settings(&[("asset.*", HandlerAction::Http(target)), ("*", stock)]);
+        Self::new(InboxSettings { block_on_dead, retry: HandlerRetryPolicy::new(2), ..inbox_settings })
     }
 
     /// Returns the row id and event id of each event that is ready for delivery.
@@ -789,8 +801,8 @@ impl Fixture {
 fn first_event_of_each_aggregate_is_delivered_then_recorded() {
     let mut fixture = Fixture::posting(false);
     let messages = vec![event(1, "a", 1), event(2, "a", 2), event(3, "b", 1), named(4, "o-1", "order.placed", "a", 3)];
-    let verdicts = fixture.apply(messages);
-    assert!(verdicts.iter().all(|disposition| matches!(disposition, Disposition::Waiting(_))), "{verdicts:?}");
+    let dispositions = fixture.apply(messages);
+    assert!(dispositions.iter().all(|disposition| matches!(disposition, Disposition::Waiting(_))), "{dispositions:?}");
     assert_eq!(
         (fixture.settled(), fixture.int("SELECT count(*) FROM processed_events")),
         (4, 0),
@@ -828,8 +840,11 @@ fn rejected_delivery_is_retried_then_dead_lettered() {
     assert_eq!(fixture.after(Duration::from_millis(499)), []);
     fixture.after(Duration::from_millis(1));
     assert_eq!(fixture.events_to_post(), "e-a-1");
-    let verdicts = fixture.complete_delivery("e-a-1", Err("it answered 500"));
-    assert!(matches!(&verdicts[0], Disposition::Dead(DeadLetterCause::Failed { failures: 2, .. })), "{verdicts:?}");
+    let dispositions = fixture.complete_delivery("e-a-1", Err("it answered 500"));
+    assert!(
+        matches!(&dispositions[0], Disposition::Dead(DeadLetterCause::Failed { failures: 2, .. })),
+        "{dispositions:?}"
+    );
     assert_eq!(fixture.events_to_post(), "e-a-2");
 }
 
@@ -877,15 +892,15 @@ fn event_uses_its_new_handler_after_the_http_handler_is_removed() {
     let mut fixture = Fixture::posting(false);
     fixture.apply(vec![event(1, "a", 1)]);
     let [(id, _)] = fixture.to_post()[..] else { panic!("one") };
-    fixture.inbox = Inbox::new(rules(&[("*", sql("INSERT INTO stock VALUES (:event_id, 1)"))]));
+    fixture.inbox = Inbox::new(inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, 1)"))]));
     let posted = [CompletedDelivery { id, result: None }, CompletedDelivery { id: 99, result: Some(Ok(())) }];
-    let verdicts = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
-    assert_eq!((verdicts, fixture.int("SELECT count(*) FROM stock")), (vec![Disposition::Applied], 1));
+    let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
+    assert_eq!((dispositions, fixture.int("SELECT count(*) FROM stock")), (vec![Disposition::Applied], 1));
 }
 
 #[test]
 fn empty_message_is_not_mistaken_for_an_emptied_dead_letter() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Store)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     assert!(matches!(fixture.apply(vec![raw(1, b"")])[..], [Disposition::Dead(_)]));
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
     let retried = messages::retry(&fixture.conn.transaction().unwrap(), &inboxes, 1, NOW).unwrap();
@@ -898,7 +913,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
 fn dead_letters_are_limited_in_size_and_number() {
-    let mut fixture = Fixture::new(rules(&[("*", HandlerAction::Store)]));
+    let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     let kept = "SELECT group_concat(stream_seq || ':' || length(payload), ' ') FROM inbox_events WHERE stream_seq > 0";
     assert!(matches!(fixture.apply(vec![raw(1, b"noise")])[..], [Disposition::Dead(_)]));
     let filler = "INSERT INTO inbox_events (subject, payload, state, stream_seq) VALUES ('x', zeroblob(?1), 'dead', 0)";
