@@ -9,7 +9,7 @@ jobs:
     timeout-minutes: 120
     container:
       image: rust:1-bookworm
-      # tests mount file systems and boot a systemd of their own
+      # The tests mount file systems and boot their own systemd.
       options: --privileged
     steps:
       - uses: actions/checkout@v5

@@ -1,4 +1,5 @@
-# A tag v1.2.3 makes the draft of a release with all that tools/release makes on each kind of processor. A person publishes it.
+# A tag such as v1.2.3 creates a draft release with the output of tools/release for each architecture. A maintainer
+# publishes it.
 name: release
 on:
   push:
