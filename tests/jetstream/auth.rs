@@ -201,7 +201,7 @@ fn tls_with_a_private_ca() {
 fn untrusted_certificate_is_retried_with_backoff() {
     let (pki, other) = (Pki::new(), Pki::new());
     let site = TestServer::with_config(&pki.server_config(false));
-    let proxy = Proxy::to(site.server.port());
+    let proxy = Proxy::start(site.server.port());
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
     settings.nats.tls.ca_file = Some(other.path("ca.pem"));

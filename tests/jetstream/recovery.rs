@@ -67,14 +67,14 @@ fn full_server_or_account_is_an_outage_until_space_is_freed() {
 #[test]
 fn hung_connection_attempt_does_not_delay_recovery() {
     let site = TestServer::new();
-    let proxy = Proxy::to(site.server.port());
-    proxy.swallow();
+    let proxy = Proxy::start(site.server.port());
+    proxy.blackhole();
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
     let fixture = TestBroker::start(settings);
     wait::until("an attempt to connect", TIMEOUT, || if proxy.accepted() > 0 { Ok(()) } else { Err("none") })
         .unwrap_or_else(|timeout| panic!("{timeout}"));
-    proxy.pass_from_now();
+    proxy.resume();
     let recovered_at = Instant::now();
     fixture.await_up();
     // The hung attempt only times out after five seconds.
@@ -84,7 +84,7 @@ fn hung_connection_attempt_does_not_delay_recovery() {
 #[test]
 fn rejected_credentials_are_retried_with_backoff() {
     let site = TestServer::with_config("authorization { user: app, password: right }");
-    let proxy = Proxy::to(site.server.port());
+    let proxy = Proxy::start(site.server.port());
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
     settings.nats.user = "app".into();
@@ -102,7 +102,7 @@ fn rejected_credentials_are_retried_with_backoff() {
 #[test]
 fn oversized_messages_cause_few_connections() {
     let site = TestServer::new();
-    let proxy = Proxy::to(site.server.port());
+    let proxy = Proxy::start(site.server.port());
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
     let mut fixture = TestBroker::connected(settings);
@@ -118,12 +118,12 @@ fn oversized_messages_cause_few_connections() {
 #[test]
 fn oversized_message_fails_in_time_if_no_server_responds() {
     let site = TestServer::new();
-    let proxies = [(); 3].map(|()| Proxy::to(site.server.port()));
+    let proxies = [(); 3].map(|()| Proxy::start(site.server.port()));
     let mut settings = site.settings();
     settings.nats.urls = proxies.iter().map(Proxy::url).collect();
     settings.ack_wait = Duration::from_secs(1);
     let mut fixture = TestBroker::connected(settings);
-    proxies.iter().for_each(Proxy::swallow);
+    proxies.iter().for_each(Proxy::blackhole);
     let started = Instant::now();
     let result = fixture.send(1, message("a", "1", &"x".repeat(2 << 20)));
     assert_eq!(rejection(&result).0, ErrorClass::Event, "{result:?}");

@@ -10,7 +10,7 @@ use outboxd_lab::node::Node;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::support::{World, await_published, count, eventually, s};
+use super::support::{World, await_published, count_by_status, eventually, s};
 
 /// Returns the language and text of each code block in `docs/capture.md`.
 fn code_blocks() -> Vec<(String, String)> {
@@ -200,7 +200,7 @@ fn capture_survives_table_rebuild() {
     await_published(&nodes[0], 2, s(20));
     const NOTE: &str = "SELECT json_extract(payload_json, '$.data.note') FROM outbox_events WHERE aggregate_id = 'y'";
     assert_eq!(application::query_string(&nodes[0].database(), NOTE).expect("query event"), "new");
-    assert_eq!(count(&nodes[1], "published"), 1, "capture.restore is disabled on this node");
+    assert_eq!(count_by_status(&nodes[1], "published"), 1, "capture.restore is disabled on this node");
 
     let mut http = HttpClient::connect(&nodes[0].http_address().expect("HTTP address")).expect("connect");
     let mut await_metric = |expected: &str| {

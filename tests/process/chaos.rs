@@ -27,7 +27,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
 use super::support::proxy::Proxy;
-use super::support::{World, count, eventually, s, second};
+use super::support::{World, count_by_status, eventually, s, standby_node};
 use oracle::Oracle;
 
 /// Runs a fault or an operator action. Returns a description for the log, or `None` if it was not applicable.
@@ -106,10 +106,10 @@ fn random_faults_and_operator_actions_preserve_guarantees() {
 
 impl Chaos {
     fn new(seed: u64) -> Self {
-        let world = World::with("max_payload: 64KB");
+        let world = World::with_server_config("max_payload: 64KB");
         let proxies = [Proxy::to(world.nats.port()), Proxy::to(world.nats.port())];
         let first = world.node("plant-a");
-        let other = second(&world, &first);
+        let other = standby_node(&world, &first);
         let mut sides = [[first, other], receivers::prepare(&world)];
         for (side, proxy) in sides.iter_mut().zip(&proxies) {
             for node in side {
@@ -207,7 +207,7 @@ impl Chaos {
         operators::change_parts(self);
         eventually("all events to be published", s(60), || {
             operators::fix_failed_events(self);
-            match (count(&self.nodes[0], "pending"), count(&self.nodes[0], "failed")) {
+            match (count_by_status(&self.nodes[0], "pending"), count_by_status(&self.nodes[0], "failed")) {
                 (0, 0) => Ok(()),
                 (pending, failed) => Err(format!("{pending} pending, {failed} failed")),
             }
@@ -219,12 +219,12 @@ impl Chaos {
 
     fn verify(mut self) {
         let database = self.nodes[0].database();
-        self.oracle.resolve_unconfirmed_discards(&self.world.ledger, &database);
+        self.oracle.resolve_unconfirmed_discards(&self.world.expected, &database);
         let messages = self.oracle.with_purged(self.world.client().messages("EVENTS").expect("read stream"));
         let stored = messages.len();
         let mut violations = receivers::verify(&self, &messages);
-        violations.extend(self.oracle.verify(&self.world.ledger, messages));
-        println!("{} committed, {stored} in the stream, {}", self.world.ledger.count(), self.oracle);
+        violations.extend(self.oracle.verify(&self.world.expected, messages));
+        println!("{} committed, {stored} in the stream, {}", self.world.expected.count(), self.oracle);
         assert!(
             violations.is_empty(),
             "{} violations:\n{}",

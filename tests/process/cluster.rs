@@ -13,7 +13,7 @@ use outboxd_lab::server::NatsServer;
 use outboxd_lab::workdir::Workdir;
 use serde_json::Value;
 
-use super::support::report::Report;
+use super::support::report::DoctorReport;
 use super::support::{await_published, eventually, executable, s};
 
 #[test]
@@ -103,9 +103,9 @@ fn quorum_loss_is_reported_with_unreachable_servers() {
         }
         Err(e) => Err(e.to_string()),
     });
-    let doctor = Report::of(&node);
-    doctor.says("stream", "fail", "leader is missing", "restart nats-server on those hosts");
-    assert!(!doctor.bad().iter().any(|finding| finding["check"] == "publishing"), "{:?}", doctor.bad());
+    let doctor = DoctorReport::run(&node);
+    doctor.assert_finding("stream", "fail", "leader is missing", "restart nats-server on those hosts");
+    assert!(!doctor.problems().iter().any(|finding| finding["check"] == "publishing"), "{:?}", doctor.problems());
     servers[..2].iter_mut().for_each(|server| server.restart().expect("restart server"));
     await_published(&node, 100, s(60));
     eventually("the recovery in the log", s(30), || match node.log() {

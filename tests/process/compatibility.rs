@@ -10,7 +10,7 @@ use outboxd_lab::application;
 use outboxd_lab::node::{CommandOutput, Node};
 use rusqlite::Connection;
 
-use super::support::report::Report;
+use super::support::report::DoctorReport;
 use super::support::{World, await_published, eventually, s};
 
 const EMIT: &str =
@@ -46,7 +46,7 @@ fn init_and_doctor_recommend_framework_settings() {
             assert!(output.contains(part), "{part}: {output}");
         }
         assert!(!output.contains("UTF-16"), "{output}");
-        Report::of(&node).says("application settings", "ok", setting, "");
+        DoctorReport::run(&node).assert_finding("application settings", "ok", setting, "");
         assert!(run(&node, "explain compatibility").starts_with("Compatibility with the application\n"));
     }
 }
@@ -56,7 +56,7 @@ fn utf16_database_is_reported_and_exchanges_utf8_messages() {
     let world = World::new();
     let (mut node, output) = init(&world, "shop", "PRAGMA encoding = 'UTF-16le'; CREATE TABLE t (a)");
     assert!(output.contains("warning: the database's encoding is UTF-16le"), "{output}");
-    Report::of(&node).says("encoding", "ok", "UTF-16le", "");
+    DoctorReport::run(&node).assert_finding("encoding", "ok", "UTF-16le", "");
     node.set("inbox.enabled", true).set("inbox.own_events", "apply").add_handler("*", "store", "");
     node.start().expect("start daemon");
 

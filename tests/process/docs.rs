@@ -17,7 +17,7 @@ use outboxd_lab::server::NatsServer;
 use outboxd_lab::workdir::Workdir;
 use rustix::process::Signal;
 
-use super::support::{World, await_published, eventually, executable, processed, s};
+use super::support::{World, await_published, eventually, executable, processed_count, s};
 
 fn page(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
@@ -89,10 +89,10 @@ impl Operator {
     }
 
     /// Creates a database with failed events and dead letters, without starting the daemon.
-    pub(super) fn with_trouble() -> Self {
+    pub(super) fn with_failures() -> Self {
         let mut operator = Operator::new();
-        SETUP_COMMANDS[..2].iter().for_each(|command| drop(operator.types(command)));
-        operator.types("printf '[[inbox.handler]]\\nevent_type = \"*\"\\napply = \"store\"\\n' >> config.toml");
+        SETUP_COMMANDS[..2].iter().for_each(|command| drop(operator.run(command)));
+        operator.run("printf '[[inbox.handler]]\\nevent_type = \"*\"\\napply = \"store\"\\n' >> config.toml");
         const INSERT_EVENT: &str =
             "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
             schema_version, payload_json) VALUES";
@@ -111,7 +111,7 @@ impl Operator {
     pub(super) fn await_published(&mut self, asset: &str) {
         let list = format!("outboxd events list --aggregate asset/{asset} --json");
         eventually("published", s(20), || {
-            let output = self.types(&list);
+            let output = self.run(&list);
             if output.contains("pending") { Err(output) } else { Ok(()) }
         });
     }
@@ -141,7 +141,7 @@ impl Operator {
     /// Runs a command line and returns its standard output.
     ///
     /// The exit code must be 0, or 3 because `doctor` warns about the test's stream.
-    pub(super) fn types(&mut self, command: &str) -> String {
+    pub(super) fn run(&mut self, command: &str) -> String {
         match command.strip_prefix("systemctl ").map(|rest| rest.split(' ').next().unwrap_or_default()) {
             Some("start") => self.start(),
             Some("stop") => self.stop(),
@@ -195,7 +195,7 @@ impl Operator {
         let commands = commands(&page(name));
         assert!(!commands.is_empty(), "{name} has no commands");
         for command in commands {
-            self.types(&command);
+            self.run(&command);
         }
     }
 }
@@ -208,15 +208,15 @@ fn operations_guide_runs_from_setup_to_restore() {
     let mut operator = Operator::new();
     operator.run_page("docs/operations.md");
     // The backup was taken after the first event, so the restored database contains it.
-    let event = operator.types("outboxd events list --aggregate asset/pump-1 --json");
+    let event = operator.run("outboxd events list --aggregate asset/pump-1 --json");
     assert!(event.contains("asset.created"), "{event}");
-    assert!(operator.types("ls").contains("outboxd.db.replaced-"));
+    assert!(operator.run("ls").contains("outboxd.db.replaced-"));
 }
 
 #[test]
 fn upgrade_security_and_performance_commands_succeed() {
     let mut operator = Operator::new();
-    SETUP_COMMANDS.iter().for_each(|command| drop(operator.types(command)));
+    SETUP_COMMANDS.iter().for_each(|command| drop(operator.run(command)));
     for name in ["docs/upgrade.md", "docs/security.md", "docs/performance.md"] {
         operator.run_page(name);
     }
@@ -228,19 +228,19 @@ fn readme_commands_publish_an_event() {
     operator.location_var = ("OUTBOXD_DATABASE_PATH", operator.home().join("shop.db"));
     operator.run_page("README.md");
     eventually("the event is published", s(20), || {
-        let event = operator.types("outboxd events list --aggregate invoice/4711");
+        let event = operator.run("outboxd events list --aggregate invoice/4711");
         if event.contains("invoice.created  published") { Ok(()) } else { Err(event) }
     });
 }
 
 #[test]
 fn troubleshooting_commands_clear_failed_events_and_dead_letters() {
-    let mut operator = Operator::with_trouble();
-    operator.types("outboxd run");
+    let mut operator = Operator::with_failures();
+    operator.run("outboxd run");
     operator.run_page("docs/troubleshooting.md");
-    let status: serde_json::Value = serde_json::from_str(&operator.types("outboxd status --json")).expect("JSON");
+    let status: serde_json::Value = serde_json::from_str(&operator.run("outboxd status --json")).expect("JSON");
     assert_eq!((&status["outbox"]["failed"], &status["inbox"]["dead"]), (&0.into(), &0.into()), "{status}");
-    let audit = operator.types("outboxd audit --json");
+    let audit = operator.run("outboxd audit --json");
     assert!(audit.contains("created by a faulty import") && audit.contains("test message from another team"));
 }
 
@@ -255,7 +255,7 @@ fn block(page: &str, language: &str, needle: &str) -> String {
 fn documented_nats_permissions_are_sufficient_and_isolate_nodes() {
     let page = page("docs/security.md");
     let users = block(&page, "text", "authorization").replace("users: [", "users: [ { user: all, password: a },");
-    let world = World::with(&format!("no_auth_user: all\n{users}"));
+    let world = World::with_server_config(&format!("no_auth_user: all\n{users}"));
     let client = world.client();
     client.create_stream("EVENTS", &["events.>"], |c| c.allow_direct = true).expect("a stream");
     let mut node = world.node("plant-a");
@@ -276,7 +276,9 @@ fn documented_nats_permissions_are_sufficient_and_isolate_nodes() {
         let event = NewEvent::asset(&format!("e{version}"), "a", version, "n");
         world.application(node).commit(&[event]).expect("committed");
         await_published(node, usize::try_from(version).expect("small"), s(20));
-        eventually("applied", s(20), || if processed(node) == version { Ok(()) } else { Err(processed(node)) });
+        eventually("applied", s(20), || {
+            if processed_count(node) == version { Ok(()) } else { Err(processed_count(node)) }
+        });
     };
     node.start().expect("up");
     publish_and_apply(&node, 1);
@@ -284,11 +286,9 @@ fn documented_nats_permissions_are_sufficient_and_isolate_nodes() {
     node.kill().expect("killed");
     client.publish("events.other", &[], br#"{"event_id":"o","event_type":"t"}"#).expect("published");
     node.start().expect("up");
-    eventually(
-        "the other source's event",
-        s(20),
-        || if processed(&node) == 2 { Ok(()) } else { Err(processed(&node)) },
-    );
+    eventually("the other source's event", s(20), || {
+        if processed_count(&node) == 2 { Ok(()) } else { Err(processed_count(&node)) }
+    });
     node.cli(&["verify"]).expect("it ran").ok().expect("complete");
     assert!(!world.nats.log().contains("Violation"), "{}", world.nats.log());
 

@@ -11,7 +11,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
 use rustix::process::Signal;
 
-use super::support::report::Report;
+use super::support::report::DoctorReport;
 use super::support::{World, await_published, eventually, executable, s};
 
 fn execute(database: &Path, script: &str) {
@@ -39,11 +39,11 @@ fn healthy_node_passes_all_checks() {
     node.start().expect("start daemon");
     world.application(&node).commit(&[NewEvent::asset("e1", "a", 1, "n")]).expect("commit");
     await_published(&node, 1, s(20));
-    let report = Report::of(&node);
-    assert!(report.bad().is_empty(), "{:#?}", report.bad());
-    assert_eq!(report.code, Some(0));
-    report.says("publishing", "ok", "events.asset.a.created goes to EVENTS", "");
-    report.says("source", "ok", "plant-a", "");
+    let report = DoctorReport::run(&node);
+    assert!(report.problems().is_empty(), "{:#?}", report.problems());
+    assert_eq!(report.exit_code, Some(0));
+    report.assert_finding("publishing", "ok", "events.asset.a.created goes to EVENTS", "");
+    report.assert_finding("source", "ok", "plant-a", "");
     let text = node.cli(&["doctor"]).expect("run command").ok().expect("exit code 0");
     assert!(text.contains("ok    schema") && text.ends_with(" ok, 0 warn, 0 fail\n"), "{text}");
     assert_eq!(world.client().count("EVENTS").expect("read stream"), 1, "the test message was not stored");
@@ -54,47 +54,52 @@ fn invalid_configuration_is_reported_and_other_checks_run() {
     let (_dir, node) = offline_node("a");
     node.init(&[]).expect("db init");
     node.write_config_text(&format!("{}[relay.backoff]\ninitialy = 3\n", node.config_text())).expect("write config");
-    let report = Report::of(&node);
-    report.says("configuration", "fail", "unknown key \"initialy\"", "config.toml:");
-    report.says("schema", "ok", "version", "");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("configuration", "fail", "unknown key \"initialy\"", "config.toml:");
+    report.assert_finding("schema", "ok", "version", "");
     node.write_config_text("[relay\n").expect("write config");
-    Report::of(&node).says("configuration", "fail", "", "then run `outboxd config check`");
+    DoctorReport::run(&node).assert_finding("configuration", "fail", "", "then run `outboxd config check`");
 }
 
 #[test]
 fn schema_problems_are_reported_with_working_fixes() {
     let (_dir, node) = offline_node("a");
-    Report::of(&node).says("database", "fail", "there is no database", "outboxd db init");
+    DoctorReport::run(&node).assert_finding("database", "fail", "there is no database", "outboxd db init");
     assert!(!node.database().exists(), "doctor created the database");
     node.init(&[]).expect("db init");
 
     execute(&node.database(), "DROP TRIGGER outboxd_guard_insert; DROP INDEX outboxd_failed");
-    Report::of(&node).says("schema", "fail", "outboxd_guard_insert is missing", "outboxd db migrate");
+    DoctorReport::run(&node).assert_finding("schema", "fail", "outboxd_guard_insert is missing", "outboxd db migrate");
     node.cli(&["db", "migrate"]).expect("run command").ok().expect("apply fix");
-    Report::of(&node).says("schema", "ok", "version", "");
+    DoctorReport::run(&node).assert_finding("schema", "ok", "version", "");
 
     execute(&node.database(), "CREATE TRIGGER noisy AFTER UPDATE ON outbox_events BEGIN SELECT 1; END");
-    Report::of(&node).says("foreign triggers", "warn", "noisy", "DROP TRIGGER \"noisy\"");
+    DoctorReport::run(&node).assert_finding("foreign triggers", "warn", "noisy", "DROP TRIGGER \"noisy\"");
 
     execute(&node.database(), "CREATE TABLE orders (id INTEGER PRIMARY KEY, n)");
     node.cli(&["capture", "add", "orders"]).expect("run command").ok().expect("add capture");
     execute(&node.database(), "ALTER TABLE orders ADD COLUMN more");
-    Report::of(&node).says("captured tables", "fail", "orders", "outboxd capture refresh orders");
+    DoctorReport::run(&node).assert_finding("captured tables", "fail", "orders", "outboxd capture refresh orders");
     node.cli(&["capture", "refresh", "orders"]).expect("run command").ok().expect("apply fix");
-    Report::of(&node).says("captured tables", "ok", "orders", "");
+    DoctorReport::run(&node).assert_finding("captured tables", "ok", "orders", "");
 
     execute(&node.database(), "CREATE TABLE users (id INTEGER PRIMARY KEY, password)");
     node.cli(&["capture", "add", "users"]).expect("run command").ok().expect("add capture");
-    Report::of(&node).says("captured columns", "warn", "password", "capture add users --refresh --exclude password");
+    DoctorReport::run(&node).assert_finding(
+        "captured columns",
+        "warn",
+        "password",
+        "capture add users --refresh --exclude password",
+    );
     node.cli(&["capture", "remove", "users"]).expect("run command").ok().expect("apply fix");
 
     execute(&node.database(), "PRAGMA journal_mode = DELETE");
-    Report::of(&node).says("journal mode", "warn", "delete", "WAL");
+    DoctorReport::run(&node).assert_finding("journal mode", "warn", "delete", "WAL");
     for arguments in [&["db", "migrate", "--dry-run"][..], &["db", "migrate"]] {
         let output = node.cli(arguments).expect("run command").ok().expect("exit code 0");
         assert!(output.contains("will be converted to WAL mode") && output.contains("ATTACH"), "{output}");
     }
-    Report::of(&node).says("journal mode", "ok", "wal", "");
+    DoctorReport::run(&node).assert_finding("journal mode", "ok", "wal", "");
 }
 
 #[test]
@@ -105,7 +110,7 @@ fn application_tables_in_attached_database_are_reported() {
     std::fs::write(&orders, "").expect("create file");
     let application = application::open(&node.database()).expect("open database");
     execute_on(&application, &format!("ATTACH '{}' AS orders; CREATE TABLE orders.t (x)", orders.display()));
-    Report::of(&node).says("attached databases", "warn", "orders.db", "in one database file");
+    DoctorReport::run(&node).assert_finding("attached databases", "warn", "orders.db", "in one database file");
 }
 
 #[test]
@@ -125,11 +130,16 @@ fn events_that_need_an_operator_are_counted() {
             VALUES ('x', 's', '{{}}', '', 'dead', 'r', datetime('now'), 'd')"
         ),
     );
-    let report = Report::of(&node);
-    report.says("failed events", "warn", "1 failed, 1 aggregates blocked", "outboxd events retry ID");
-    report.says("inbound dead letters", "warn", "1 waiting to be retried or discarded", "outboxd inbox retry ID");
-    report.says("clock of applications", "warn", "event e2 is dated 1h 59m in the future", "omit created_at");
-    report.says("daemon", "warn", "no daemon is running", "systemctl start outboxd");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("failed events", "warn", "1 failed, 1 aggregates blocked", "outboxd events retry ID");
+    report.assert_finding(
+        "inbound dead letters",
+        "warn",
+        "1 waiting to be retried or discarded",
+        "outboxd inbox retry ID",
+    );
+    report.assert_finding("clock of applications", "warn", "event e2 is dated 1h 59m in the future", "omit created_at");
+    report.assert_finding("daemon", "warn", "no daemon is running", "systemctl start outboxd");
 }
 
 #[test]
@@ -146,12 +156,12 @@ fn bad_permissions_hard_links_and_corruption_are_reported() {
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::chown(&database, Some(4711), Some(4711)).expect("chown");
         }
-        Report::of(&node).says("owner and mode", "fail", "app.db-wal", "&& chmod 0600 ");
+        DoctorReport::run(&node).assert_finding("owner and mode", "fail", "app.db-wal", "&& chmod 0600 ");
         std::fs::set_permissions(&wal, std::fs::Permissions::from_mode(0o644)).expect("set permissions");
     }
     let link = database.with_file_name("twin.db");
     std::fs::hard_link(&database, &link).expect("create hard link");
-    Report::of(&node).says("database", "fail", "2 hard links", "under a single name");
+    DoctorReport::run(&node).assert_finding("database", "fail", "2 hard links", "under a single name");
     std::fs::remove_file(&link).expect("remove file");
 
     // Fill many pages, then overwrite some of them with random bytes while the database is closed.
@@ -165,7 +175,7 @@ fn bad_permissions_hard_links_and_corruption_are_reported() {
     let output =
         Command::new("dd").args(["if=/dev/urandom", &target, "bs=4096", "count=20", &seek, "conv=notrunc"]).output();
     assert!(output.expect("run dd").status.success());
-    Report::of(&node).says("integrity", "fail", "", "restore the latest backup");
+    DoctorReport::run(&node).assert_finding("integrity", "fail", "", "restore the latest backup");
 }
 
 #[test]
@@ -186,14 +196,14 @@ time.sleep(600)";
         other => Err(format!("{other:?}")),
     });
     let name = format!("python3 (pid {}, SQLite {version})", python.id());
-    let report = Report::of(&node);
+    let report = DoctorReport::run(&node);
     let found = report.findings.iter().find(|f| f["check"] == "other programs").expect("finding");
     assert!(found["detail"].as_str().is_some_and(|d| d.contains(&name)), "no {name} in {found}");
 
     // The reader's old snapshot prevents the WAL from restarting.
     execute(&node.database(), "CREATE TABLE big (x); INSERT INTO big VALUES (zeroblob(70000000))");
-    let report = Report::of(&node);
-    report.says("write-ahead log", "warn", "a reader holds an old snapshot", &name);
+    let report = DoctorReport::run(&node);
+    report.assert_finding("write-ahead log", "warn", "a reader holds an old snapshot", &name);
     python.kill().expect("kill");
 }
 
@@ -203,7 +213,7 @@ fn connection_permission_and_jetstream_failures_are_distinguished() {
 authorization { users: [ { user: all, password: a }, { user: few, password: f, permissions: {
     publish: [\"events.order.>\", \"$JS.API.>\"], subscribe: \"_INBOX.>\" } },
     { user: none, password: n, permissions: { publish: \"events.>\", subscribe: \"_INBOX.>\" } } ] }";
-    let mut world = World::with(USERS);
+    let mut world = World::with_server_config(USERS);
     let mut node = world.node("plant-a");
     node.add_handler("*", "store", "");
     let password = node.dir().join("password");
@@ -212,32 +222,37 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
         std::fs::write(&password, secret).expect("write file");
         node.set("nats.user", user).set("nats.password_file", "password");
         node.write_config().expect("write config");
-        Report::of(&node)
+        DoctorReport::run(&node)
     };
-    doctor_as("all", "a").says("publishing", "ok", "events.asset.doctor.examined goes to EVENTS", "");
-    doctor_as("all", "wrong").says("nats", "fail", "refuses the credentials", "set valid credentials in [nats]");
-    doctor_as("few", "f").says(
+    doctor_as("all", "a").assert_finding("publishing", "ok", "events.asset.doctor.examined goes to EVENTS", "");
+    doctor_as("all", "wrong").assert_finding(
+        "nats",
+        "fail",
+        "refuses the credentials",
+        "set valid credentials in [nats]",
+    );
+    doctor_as("few", "f").assert_finding(
         "publishing",
         "fail",
         "not permitted to publish to events.asset.doctor.examined",
         "permissions {",
     );
     let report = doctor_as("none", "n");
-    report.says(
+    report.assert_finding(
         "stream",
         "fail",
         "may not publish to $JS.API.STREAM.INFO.EVENTS",
         "docs/security.md lists what is required",
     );
-    report.says("inbox", "fail", "may not publish to $JS.API.STREAM.INFO.EVENTS", "docs/security.md");
+    report.assert_finding("inbox", "fail", "may not publish to $JS.API.STREAM.INFO.EVENTS", "docs/security.md");
     world.nats.freeze().expect("freeze");
-    doctor_as("all", "a").says("nats", "fail", "", "nats");
+    doctor_as("all", "a").assert_finding("nats", "fail", "", "nats");
     world.nats.thaw().expect("thaw");
     world.nats.stop().expect("stop");
-    doctor_as("all", "a").says("nats", "fail", "cannot connect", "start nats-server");
+    doctor_as("all", "a").assert_finding("nats", "fail", "cannot connect", "start nats-server");
     world.nats.set_extra(&format!("{USERS}\njetstream: off"));
     world.nats.restart().expect("restart server");
-    doctor_as("all", "a").says("stream", "fail", "no JetStream", "jetstream { }");
+    doctor_as("all", "a").assert_finding("stream", "fail", "no JetStream", "jetstream { }");
 }
 
 #[test]
@@ -247,7 +262,7 @@ fn unsafe_stream_settings_are_reported() {
     node.set("stream.manage", "check");
     node.write_config().expect("write config");
     let client = world.client();
-    Report::of(&node).says(
+    DoctorReport::run(&node).assert_finding(
         "stream",
         "fail",
         "stream EVENTS does not exist",
@@ -276,7 +291,7 @@ fn unsafe_stream_settings_are_reported() {
         if detail.starts_with("full") {
             client.publish("events.x", &[], b"{}").expect("publish");
         }
-        Report::of(&node).says("stream", level, detail, fix);
+        DoctorReport::run(&node).assert_finding("stream", level, detail, fix);
         client.delete_stream("EVENTS").expect("delete stream");
     }
 }
@@ -288,20 +303,25 @@ fn paused_misconfigured_or_unresponsive_daemon_is_reported() {
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
     let port = occupied.local_addr().expect("local address").to_string();
     node.set("http.listen", port.as_str()).start().expect("start daemon");
-    Report::of(&node).says("http", "warn", &port, "correct http.listen");
+    DoctorReport::run(&node).assert_finding("http", "warn", &port, "correct http.listen");
 
     node.cli(&["pause"]).expect("run command").ok().expect("pause");
-    Report::of(&node).says("daemon", "warn", "paused", "outboxd resume");
+    DoctorReport::run(&node).assert_finding("daemon", "warn", "paused", "outboxd resume");
     node.cli(&["resume"]).expect("run command").ok().expect("resume");
 
     node.set("relay.batch", 100).write_config().expect("write config");
-    Report::of(&node).says("running configuration", "warn", "has changed since", "outboxd reload --wait");
+    DoctorReport::run(&node).assert_finding(
+        "running configuration",
+        "warn",
+        "has changed since",
+        "outboxd reload --wait",
+    );
     node.set("source", "another").write_config().expect("write config");
     assert_eq!(node.cli(&["reload", "--wait"]).expect("run command").code, Some(78));
-    Report::of(&node).says("running configuration", "warn", "was rejected", "outboxd config check");
+    DoctorReport::run(&node).assert_finding("running configuration", "warn", "was rejected", "outboxd config check");
 
     node.signal(Signal::STOP).expect("send signal");
-    Report::of(&node).says("daemon", "fail", "is not responding", "check its log");
+    DoctorReport::run(&node).assert_finding("daemon", "fail", "is not responding", "check its log");
     node.signal(Signal::CONT).expect("send signal");
 }
 
@@ -317,7 +337,12 @@ fn clone_with_same_source_is_detected() {
     await_published(&original, 1, s(20));
     world.application(&clone).commit(&[NewEvent::asset("e2", "b", 1, "n")]).expect("commit");
     await_published(&clone, 1, s(20));
-    Report::of(&original).says("source", "warn", "1 of the newest 2 events of source plant-a", "source = \"NAME\"");
+    DoctorReport::run(&original).assert_finding(
+        "source",
+        "warn",
+        "1 of the newest 2 events of source plant-a",
+        "source = \"NAME\"",
+    );
 }
 
 #[test]
@@ -326,14 +351,14 @@ fn inbox_misconfiguration_and_short_retention_are_reported() {
     let mut node = world.node("plant-b");
     node.set("relay.enabled", false).add_handler("*", "store", "").set("retention.processed", "2d");
     node.write_config().expect("write config");
-    let report = Report::of(&node);
-    report.says("inbox", "warn", "stream EVENTS does not exist", "correct inbox.stream");
-    report.says("dedupe horizon", "warn", "applied twice", "to \"0s\" to keep the records forever");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("inbox", "warn", "stream EVENTS does not exist", "correct inbox.stream");
+    report.assert_finding("dedupe horizon", "warn", "applied twice", "to \"0s\" to keep the records forever");
     world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
-    Report::of(&node).says("inbox", "ok", "the daemon will create it", "");
+    DoctorReport::run(&node).assert_finding("inbox", "ok", "the daemon will create it", "");
     node.start().expect("start daemon");
     eventually("the durable consumer to exist", s(20), || {
-        let report = Report::of(&node);
+        let report = DoctorReport::run(&node);
         let found = report.findings.iter().find(|f| f["check"] == "inbox").cloned().unwrap_or_default();
         if found["detail"].as_str().is_some_and(|d| d.contains("0 messages behind")) {
             Ok(())
@@ -342,7 +367,7 @@ fn inbox_misconfiguration_and_short_retention_are_reported() {
         }
     });
     node.set("inbox.filter_subjects", vec!["events.order.>"]).write_config().expect("write config");
-    Report::of(&node).says("inbox", "fail", "inbox.filter_subjects is", "a new inbox.durable");
+    DoctorReport::run(&node).assert_finding("inbox", "fail", "inbox.filter_subjects is", "a new inbox.durable");
 }
 
 #[test]
@@ -371,7 +396,12 @@ fn messages_dropped_before_delivery_are_counted() {
     client.update_stream("EVENTS", |config| config.max_messages = 2).expect("update stream");
     node.start().expect("restart daemon");
     await_received(3);
-    Report::of(&node).says("inbound messages", "warn", "the stream dropped 3", "raise the stream's limits");
+    DoctorReport::run(&node).assert_finding(
+        "inbound messages",
+        "warn",
+        "the stream dropped 3",
+        "raise the stream's limits",
+    );
 }
 
 const EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
@@ -386,13 +416,13 @@ fn file_without_outbox_schema_is_identified() {
         an SQLite file",
     )
     .expect("execute");
-    Report::of(&node).says("database", "fail", "", "correct database.path");
+    DoctorReport::run(&node).assert_finding("database", "fail", "", "correct database.path");
     std::fs::remove_file(node.database()).expect("remove file");
     drop(rusqlite::Connection::open(node.database()).expect("open database").execute_batch("CREATE TABLE orders (id)"));
-    Report::of(&node).says("database", "fail", "", "outboxd db init");
+    DoctorReport::run(&node).assert_finding("database", "fail", "", "outboxd db init");
     let classic = outboxd_core::schema::ddl::CLASSIC_COLUMNS.map(|column| format!("{column} TEXT")).join(", ");
     execute(&node.database(), &format!("CREATE TABLE outbox_events ({classic})"));
-    Report::of(&node).says("database", "fail", "", "outboxd db migrate --dry-run");
+    DoctorReport::run(&node).assert_finding("database", "fail", "", "outboxd db migrate --dry-run");
 }
 
 #[test]
@@ -414,12 +444,22 @@ fn inconsistent_rows_are_counted() {
             UPDATE sqlite_sequence SET seq = 0 WHERE name = 'outbox_events'"
         ),
     );
-    let report = Report::of(&node);
-    report.says("foreign keys", "warn", "1 rows violate", "PRAGMA foreign_key_check");
-    report.says("failure reasons", "fail", "1 failed events have no reason", "outboxd events retry ID");
-    report.says("pending events", "fail", "1 pending events can never be published", "outboxd events discard ID");
-    report.says("published events", "warn", "1 published events cannot be verified", "stop the classic relay");
-    report.says("seq", "fail", "values would be reused", "UPDATE sqlite_sequence");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("foreign keys", "warn", "1 rows violate", "PRAGMA foreign_key_check");
+    report.assert_finding("failure reasons", "fail", "1 failed events have no reason", "outboxd events retry ID");
+    report.assert_finding(
+        "pending events",
+        "fail",
+        "1 pending events can never be published",
+        "outboxd events discard ID",
+    );
+    report.assert_finding(
+        "published events",
+        "warn",
+        "1 published events cannot be verified",
+        "stop the classic relay",
+    );
+    report.assert_finding("seq", "fail", "values would be reused", "UPDATE sqlite_sequence");
 }
 
 #[test]
@@ -433,11 +473,11 @@ fn world_readable_secrets_and_risky_settings_are_reported() {
     mode(0o644);
     node.set("nats.user", "ann").set("nats.password_file", "password").set("nats.ping_interval", "1m");
     node.write_config().expect("write config");
-    let report = Report::of(&node);
-    report.says("configuration", "warn", "frozen server", "correct ");
-    let fix = report.says("secrets", "warn", "every user on this machine can read", "chmod o= ");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("configuration", "warn", "frozen server", "correct ");
+    let fix = report.assert_finding("secrets", "warn", "every user on this machine can read", "chmod o= ");
     assert!(Command::new("sh").args(["-c", &fix]).status().expect("run sh").success(), "{fix}");
-    Report::of(&node).says("secrets", "ok", "", "");
+    DoctorReport::run(&node).assert_finding("secrets", "ok", "", "");
 }
 
 #[test]
@@ -445,7 +485,7 @@ fn causes_of_publishing_delays_are_reported() {
     const USERS: &str = "no_auth_user: all
 authorization { users: [ { user: all, password: a }, { user: few, password: f, permissions: {
     publish: [\"events.order.>\", \"$JS.API.>\"], subscribe: \"_INBOX.>\" } } ] }";
-    let world = World::with(USERS);
+    let world = World::with_server_config(USERS);
     let mut node = world.node("plant-a");
     std::fs::write(node.dir().join("password"), "f").expect("write file");
     node.set("nats.user", "few").set("nats.password_file", "password").start().expect("start daemon");
@@ -464,15 +504,20 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
         ),
     );
     eventually("the parked aggregate", s(30), || {
-        Report::of(&node).tells(
+        DoctorReport::run(&node).check_finding(
             "parked aggregates",
             "warn",
             "1 waiting to retry a rejected or unanswered subject: asset/1",
         )
     });
-    let report = Report::of(&node);
-    report.says("parked aggregates", "warn", "events.asset.1", "allow the NATS user to publish to the subject");
-    report.says("backlog", "warn", "the oldest due for 10m", "see `outboxd status` for the cause");
+    let report = DoctorReport::run(&node);
+    report.assert_finding(
+        "parked aggregates",
+        "warn",
+        "events.asset.1",
+        "allow the NATS user to publish to the subject",
+    );
+    report.assert_finding("backlog", "warn", "the oldest due for 10m", "see `outboxd status` for the cause");
 
     // Leave a write transaction open while an event becomes due.
     let other = application::open(&node.database()).expect("open database");
@@ -483,7 +528,12 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
         Some(seconds) if seconds > 5.0 => Ok(()),
         seconds => Err(format!("{seconds:?}")),
     });
-    Report::of(&node).says("write lock", "warn", "another process has held the write lock for", "fuser -v ");
+    DoctorReport::run(&node).assert_finding(
+        "write lock",
+        "warn",
+        "another process has held the write lock for",
+        "fuser -v ",
+    );
     other.execute_batch("ROLLBACK").expect("release write lock");
 }
 
@@ -507,7 +557,12 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
     assert!(built.expect("run cc").success());
     let output = node.command(&["doctor", "--json"]).env("LD_PRELOAD", &library).output().expect("run command");
-    Report::from(&output).says("clock", "warn", "differs from the NATS server's clock", "timedatectl set-ntp true");
+    DoctorReport::from_output(&output).assert_finding(
+        "clock",
+        "warn",
+        "differs from the NATS server's clock",
+        "timedatectl set-ntp true",
+    );
 }
 
 #[test]
@@ -520,7 +575,7 @@ fn unreachable_http_handler_is_reported() {
     node.write_config().expect("write config");
     node.init(&[]).expect("db init");
     let expected = format!("cannot connect to {address}");
-    Report::of(&node).says("application", "warn", &expected, "start the application");
+    DoctorReport::run(&node).assert_finding("application", "warn", &expected, "start the application");
 }
 
 #[test]
@@ -531,9 +586,9 @@ fn invalid_handler_fails_and_missing_table_warns() {
         .add_handler("b", "sql", "DELETE FROM orders")
         .write_config()
         .expect("write config");
-    let report = Report::of(&node);
-    report.says("inbox handler", "fail", "there is no parameter :id", "[[inbox.handler]]");
-    report.says("inbox handler", "warn", "no such table: orders", "run the application's migrations");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("inbox handler", "fail", "there is no parameter :id", "[[inbox.handler]]");
+    report.assert_finding("inbox handler", "warn", "no such table: orders", "run the application's migrations");
 }
 
 /// Extracts the check names from the source code and requires a test that expects a warning or failure for each.

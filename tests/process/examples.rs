@@ -2,19 +2,19 @@
 
 use std::process::Command;
 
-use super::support::orders::{assert_sent, example, order_of};
+use super::support::orders::{assert_published, example, run_producer};
 use super::support::{World, await_published, s};
 
 #[test]
 fn python_example_publishes_only_committed_events() {
     let world = World::new();
     let mut node = world.node("shop");
-    let python = || order_of(Command::new("python3").arg(example("python/orders.py")), &node.database());
+    let python = || run_producer(Command::new("python3").arg(example("python/orders.py")), &node.database());
     let first = python();
     let second = python();
     node.start().expect("start daemon");
     await_published(&node, 4, s(20));
-    assert_sent(&world.client().messages("EVENTS").expect("read stream"), &[first, second]);
+    assert_published(&world.client().messages("EVENTS").expect("read stream"), &[first, second]);
 }
 
 /// By default NATS clients stop reconnecting after a while, and a Node.js program then exits with code 0.

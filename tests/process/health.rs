@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use outboxd_lab::application::{self, EventGenerator};
 
-use super::support::{World, await_published, eventually, get, s};
+use super::support::{World, await_published, eventually, http_get, s};
 
 /// An application trigger that never finishes, so that the transaction that fires it hangs inside SQLite.
 const ENDLESS: &str = "CREATE TRIGGER endless AFTER INSERT ON outboxd_leases BEGIN SELECT count(*) FROM
@@ -33,7 +33,7 @@ fn stuck_writer_fails_all_health_checks_and_stops_watchdog_pings() {
     let mut events = EventGenerator::new("asset", 1);
     application.commit(&events.take(1)).expect("commit");
     await_published(&node, 1, s(20));
-    assert_eq!((get(&address, "/livez").0, get(&address, "/readyz").0), (200, 200));
+    assert_eq!((http_get(&address, "/livez").0, http_get(&address, "/readyz").0), (200, 200));
     let probe = || node.cli(&["status", "--check"]).expect("run command");
     let healthy = probe();
     assert_eq!((healthy.code, healthy.stdout.as_str()), (Some(0), "running; connected to NATS\n"));
@@ -45,7 +45,7 @@ fn stuck_writer_fails_all_health_checks_and_stops_watchdog_pings() {
     application.connection().execute_batch(ENDLESS).expect("create trigger");
     application.commit(&events.take(1)).expect("commit");
     let start = Instant::now();
-    let body = eventually("the liveness check to fail", s(30), || match get(&address, "/livez") {
+    let body = eventually("the liveness check to fail", s(30), || match http_get(&address, "/livez") {
         (503, body) => Ok(body),
         (status, body) => Err(format!("{status} {body}")),
     });
@@ -54,7 +54,7 @@ fn stuck_writer_fails_all_health_checks_and_stops_watchdog_pings() {
     assert!(body.contains("loop writer has made no progress"), "{body}");
     let stuck = probe();
     assert!(stuck.code == Some(69) && stuck.stdout.starts_with("loop writer has made no progress"), "{}", stuck.stdout);
-    let (ready, body) = get(&address, "/readyz");
+    let (ready, body) = http_get(&address, "/readyz");
     assert!(ready == 503 && body.contains("loop writer"), "{body}");
     eventually("the service manager to be notified", s(10), || {
         let messages = drain_notifications(&manager);
@@ -63,7 +63,7 @@ fn stuck_writer_fails_all_health_checks_and_stops_watchdog_pings() {
     // Only a fixed wait can show the absence of pings. This is three times the watchdog timeout.
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(drain_notifications(&manager).iter().filter(|m| m.contains("WATCHDOG=1")).count(), 0);
-    assert!(get(&address, "/metrics").1.contains("outboxd_loop_last_progress_timestamp_seconds{loop=\"writer\"}"));
+    assert!(http_get(&address, "/metrics").1.contains("outboxd_loop_last_progress_timestamp_seconds{loop=\"writer\"}"));
 
     // Kill the daemon as the watchdog would. No event may be lost.
     node.kill().expect("kill");
@@ -88,7 +88,7 @@ fn waiting_for_write_lock_does_not_count_as_stuck() {
     let pause = std::thread::scope(|scope| {
         let pause = scope.spawn(|| node.cli(&["pause", "--for", "1s"]));
         while start.elapsed() < s(9) {
-            let (status, body) = get(&address, "/livez");
+            let (status, body) = http_get(&address, "/livez");
             assert_eq!(status, 200, "after {:?}: {body}", start.elapsed());
             std::thread::sleep(Duration::from_millis(200));
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
-use super::support::{World, assert_proven, await_published, count, eventually, s};
+use super::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
 
 const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
     schema_version, payload_json) VALUES (?1, ?2, ?3, 1, ?4, 1, '{}')";
@@ -55,7 +55,9 @@ fn any_id_or_type_yields_valid_subject() {
     insert_oversized_id(&mut application);
     node.start().expect("start daemon");
     await_published(&node, values.len() * 3, s(30));
-    eventually("the oversized id to fail", s(10), || if count(&node, "failed") == 1 { Ok(()) } else { Err("not yet") });
+    eventually("the oversized id to fail", s(10), || {
+        if count_by_status(&node, "failed") == 1 { Ok(()) } else { Err("not yet") }
+    });
     let reason =
         application::query_string(&node.database(), "SELECT last_error FROM outbox_events WHERE status = 'failed'");
     assert!(reason.expect("read last_error").contains("subject"));
@@ -81,7 +83,7 @@ fn insert_oversized_id(application: &mut application::Application) {
 
 #[test]
 fn message_one_byte_over_max_payload_fails_until_limit_is_raised() {
-    let mut world = World::with("max_payload: 64KB");
+    let mut world = World::with_server_config("max_payload: 64KB");
     let mut node = world.node("plant-a");
     let mut application = world.application(&node);
     let event =
@@ -98,7 +100,7 @@ fn message_one_byte_over_max_payload_fails_until_limit_is_raised() {
         .expect("commit");
     await_published(&node, 3, s(20));
     eventually("both oversized events to fail", s(20), || {
-        if count(&node, "failed") == 2 { Ok(()) } else { Err("not yet") }
+        if count_by_status(&node, "failed") == 2 { Ok(()) } else { Err("not yet") }
     });
     let reason =
         application::query_string(&node.database(), "SELECT last_error FROM outbox_events WHERE event_id = 'evt-3'");
@@ -112,7 +114,7 @@ fn message_one_byte_over_max_payload_fails_until_limit_is_raised() {
     });
     node.cli(&["events", "retry", "evt-3", "evt-4"]).expect("run command").ok().expect("retry");
     await_published(&node, 5, s(20));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -127,7 +129,9 @@ fn message_over_stream_limit_fails_with_size_and_limit() {
     world.application(&node).commit(&events).expect("commit");
     node.start().expect("start daemon");
     await_published(&node, 1, s(20));
-    eventually("the large event to fail", s(20), || if count(&node, "failed") == 1 { Ok(()) } else { Err("not yet") });
+    eventually("the large event to fail", s(20), || {
+        if count_by_status(&node, "failed") == 1 { Ok(()) } else { Err("not yet") }
+    });
     let reason =
         application::query_string(&node.database(), "SELECT last_error FROM outbox_events WHERE status = 'failed'");
     let reason = reason.expect("read last_error");
@@ -153,7 +157,7 @@ fn invalid_rows_fail_once_and_do_not_block_others() {
     // Repeated log lines with the same cause are suppressed after the first few and summarized later.
     let lines = node.log().matches("event failed").count();
     assert!((1..=6).contains(&lines), "{lines} lines: {}", node.log());
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]

@@ -32,10 +32,10 @@ fn differences(documented: &Value, actual: &Value, path: &str, found: &mut Vec<S
 #[test]
 fn output_matches_the_documented_examples() {
     let page = include_str!("../../docs/reference/json.md");
-    let mut operator = Operator::with_trouble();
+    let mut operator = Operator::with_failures();
     operator.sql("CREATE TABLE orders (id INTEGER PRIMARY KEY, total REAL)");
-    operator.types("outboxd run");
-    operator.types("outboxd asset create pump-1 --name Pump --material S45C");
+    operator.run("outboxd run");
+    operator.run("outboxd asset create pump-1 --name Pump --material S45C");
     operator.await_published("pump-1");
     let mut checked = 0;
     for section in page.split("\n## `").skip(1) {
@@ -43,7 +43,7 @@ fn output_matches_the_documented_examples() {
         let Some((_, example)) = rest.split_once("```json\n") else { continue };
         let example = example.split("\n```").next().unwrap_or_default();
         let documented: Value = serde_json::from_str(example).unwrap_or_else(|e| panic!("{command}: {e}"));
-        let output = operator.types(command);
+        let output = operator.run(command);
         let actual: Value = serde_json::from_str(&output).unwrap_or_else(|e| panic!("{command}: {e}: {output}"));
         let mut found = Vec::new();
         differences(&documented, &actual, "", &mut found);

@@ -12,7 +12,7 @@ use outboxd_lab::wait;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::support::{World, assert_proven, await_published, eventually, s};
+use super::support::{World, assert_delivered, await_published, eventually, s};
 
 #[test]
 fn leases_of_killed_daemon_are_recovered_immediately() {
@@ -51,7 +51,7 @@ fn kill_with_leases(publishers: i64) {
         Ok(n) => Err(format!("{n} leases")),
         Err(e) => Err(e.to_string()),
     });
-    assert_proven(&world);
+    assert_delivered(&world);
 
     // Another daemon that starts on a backup from the time of the crash must not publish any event twice.
     node.stop(s(20)).expect("wait for exit");
@@ -63,7 +63,7 @@ fn kill_with_leases(publishers: i64) {
         Ok(n) => Err(format!("{n} published")),
         Err(e) => Err(e.to_string()),
     });
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 /// Each applied event inserts a row, so duplicates are visible.
@@ -168,7 +168,7 @@ fn twenty_kills_under_load(publishers: i64) {
         if effects(&receiver) > committed as i64 { Ok(()) } else { Err(effects(&receiver)) }
     });
 
-    assert_proven(&world);
+    assert_delivered(&world);
     assert_eq!(started_publishers(&sender), publishers);
     let distinct =
         application::query_i64(&receiver.database(), "SELECT count(DISTINCT event_id) FROM effects").expect("query");

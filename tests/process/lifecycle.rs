@@ -11,7 +11,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
-use super::support::{World, assert_proven, await_published, await_status, count, eventually, get, processed, s};
+use super::support::{
+    World, assert_delivered, await_published, await_status, count_by_status, eventually, http_get, processed_count, s,
+};
 
 /// Returns the number of leases in the database.
 fn leases(node: &Node) -> i64 {
@@ -41,13 +43,13 @@ fn signal_during_backlog_exits_0_and_releases_leases() {
         let exit = node.daemon().expect("started").wait(s(20)).expect("daemon exits within the grace period");
         assert_eq!(exit.code(), Some(0), "{}", node.log());
         assert_eq!(leases(&node), 0, "all leases are released");
-        assert_eq!(count(&node, "pending") + count(&node, "published"), 3_000);
+        assert_eq!(count_by_status(&node, "pending") + count_by_status(&node, "published"), 3_000);
         // The stream holds exactly the events that are marked as published.
-        assert_eq!(world.client().count("EVENTS").expect("counted"), count(&node, "published") as u64);
+        assert_eq!(world.client().count("EVENTS").expect("counted"), count_by_status(&node, "published") as u64);
     }
     node.start().expect("daemon starts");
     await_published(&node, 3_000, s(30));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 /// Returns a daemon that received SIGTERM while its server is frozen. It waits for acks until the 20 s grace period
@@ -93,7 +95,7 @@ fn second_signal_aborts_a_hanging_drain() {
     node.set("relay.lease", "3s").set("relay.ack_wait", "1s");
     node.start().expect("daemon restarts");
     await_published(&node, 20, s(30));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -234,8 +236,8 @@ fn shutdown_at_random_points_loses_and_duplicates_nothing() {
         // Each round stops the daemon at a random point, possibly before it has published anything.
         let progress = rng.random_range(0..EVENTS_PER_ROUND as i64);
         // The daemon may have published most of this round before the count is read.
-        let target = (count(&node, "published") + progress).min((round + 1) * EVENTS_PER_ROUND as i64);
-        eventually("some events published", s(20), || match count(&node, "published") {
+        let target = (count_by_status(&node, "published") + progress).min((round + 1) * EVENTS_PER_ROUND as i64);
+        eventually("some events published", s(20), || match count_by_status(&node, "published") {
             n if n >= target => Ok(()),
             n => Err(n),
         });
@@ -261,7 +263,7 @@ fn shutdown_at_random_points_loses_and_duplicates_nothing() {
         0,
         "a shutdown was counted as an attempt"
     );
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -283,7 +285,7 @@ fn graceful_restart_does_not_resend_published_events() {
     await_published(&node, 101, s(20));
     eventually("the last event received", s(10), || if subscription.count() > 0 { Ok(()) } else { Err("nothing") });
     assert_eq!(subscription.count(), 1, "{}", node.log());
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -304,7 +306,7 @@ fn unwritable_log_does_not_stop_the_daemon() {
         daemon.signal(Signal::TERM).expect("daemon is still running");
         assert_eq!(daemon.wait(s(20)).expect("daemon exits").code(), Some(0));
     }
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 /// The lock may belong to a program that uses `PRAGMA locking_mode = EXCLUSIVE`, or to a repair in progress.
@@ -334,7 +336,7 @@ fn startup_waits_for_a_locked_database() {
     node.wait_until_ready().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("a", 3).take(30)).expect("committed");
     await_published(&node, 30, s(20));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 /// The server first rejects the password, then denies the creation of the durable consumer, and finally allows it.
@@ -347,7 +349,7 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
         )
     };
     let deny_consumers = users("\"$JS.API.CONSUMER.CREATE.>\", \"$JS.API.CONSUMER.DURABLE.CREATE.>\"");
-    let mut world = World::with(&deny_consumers);
+    let mut world = World::with_server_config(&deny_consumers);
     let mut node = world.node("plant-a");
     let password = node.dir().join("password");
     std::fs::write(&password, "wrong").expect("written");
@@ -364,19 +366,23 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
     };
     await_status_text(&node, "nats", "uthori");
     std::thread::sleep(s(5));
-    assert_eq!(count(&node, "pending"), 30);
+    assert_eq!(count_by_status(&node, "pending"), 30);
 
     std::fs::write(&password, "right").expect("written");
     await_published(&node, 30, s(60));
     await_status_text(&node, "inbox", "the user in [nats] may not publish to $JS.API.CONSUMER.CREATE.EVENTS.outboxd");
     std::thread::sleep(s(5));
-    assert_eq!(processed(&node), 0);
+    assert_eq!(processed_count(&node), 0);
 
     world.nats.reconfigure(&users("")).expect("allowed");
-    eventually("all applied", s(60), || if processed(&node) == 30 { Ok(()) } else { Err(processed(&node)) });
-    let (_, metrics) = get(&node.http_address().expect("an HTTP address"), "/metrics");
+    eventually(
+        "all applied",
+        s(60),
+        || if processed_count(&node) == 30 { Ok(()) } else { Err(processed_count(&node)) },
+    );
+    let (_, metrics) = http_get(&node.http_address().expect("an HTTP address"), "/metrics");
     let crashes = metrics.lines().filter(|l| l.starts_with("outboxd_actor_restarts_total") && !l.ends_with(" 0"));
     assert_eq!(crashes.count(), 0, "no actor was restarted: {metrics}");
     assert!(node.log().lines().count() < 40, "state changes are logged, retries are not: {}", node.log());
-    assert_proven(&world);
+    assert_delivered(&world);
 }

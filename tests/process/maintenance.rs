@@ -12,7 +12,7 @@ use rusqlite::Connection;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::support::{World, assert_proven, await_published, await_status, eventually, get, s, second};
+use super::support::{World, assert_delivered, await_published, await_status, eventually, http_get, s, standby_node};
 
 /// A Prisma-style migration, which takes an exclusive lock and rebuilds the table.
 const MIGRATION: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA foreign_keys = OFF; BEGIN;
@@ -98,7 +98,7 @@ fn leader_and_standby_close_the_database_for_a_migration() {
     let mut node = node_with_orders(&world);
     node.start().expect("daemon starts");
     await_published(&node, 3, s(20));
-    let mut standby = second(&world, &node);
+    let mut standby = standby_node(&world, &node);
     standby.start().expect("daemon starts");
     assert!(sql(&node, MIGRATION).is_err(), "the daemons have the file open");
 
@@ -133,7 +133,10 @@ fn daemon_stays_responsive_during_maintenance() {
     let response = post(&node);
     assert_eq!((response.status, response.header("retry-after")), (503, "5"));
     assert!(response.body.contains("maintenance"), "{}", response.body);
-    assert_eq!([get(&address, "/livez").0, get(&address, "/readyz").0, get(&address, "/metrics").0], [200, 503, 200]);
+    assert_eq!(
+        [http_get(&address, "/livez").0, http_get(&address, "/readyz").0, http_get(&address, "/metrics").0],
+        [200, 503, 200]
+    );
     let holder = format!("`outboxd maintenance` (process {})", session.process.id());
     for command in [&["pause"][..], &["events", "list"], &["capture", "list"], &["maintenance", "--", "true"]] {
         let output = node.cli(command).expect("command runs");
@@ -276,7 +279,7 @@ fn repeated_maintenance_under_load_loses_nothing_and_leaks_no_descriptor() {
         await_state(&node, "running");
     }
     await_published(&node, 8_000, s(60));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -288,7 +291,7 @@ fn inbox_resumes_after_maintenance() {
     let (mut application, mut events) = (world.application(&sender), EventGenerator::new("asset", 3));
     let await_processed = |expected: i64| {
         eventually("processed", s(30), || {
-            Some(super::support::processed(&receiver)).filter(|n| *n == expected).ok_or("not yet")
+            Some(super::support::processed_count(&receiver)).filter(|n| *n == expected).ok_or("not yet")
         });
     };
     application.commit(&events.take(10)).expect("committed");
@@ -296,7 +299,7 @@ fn inbox_resumes_after_maintenance() {
     let session = Session::start(&receiver, &[]);
     application.commit(&events.take(10)).expect("committed");
     await_published(&sender, 20, s(20));
-    assert_eq!(super::support::processed(&receiver), 10);
+    assert_eq!(super::support::processed_count(&receiver), 10);
     session.finish_with(0);
     await_processed(20);
 }

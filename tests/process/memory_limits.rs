@@ -95,7 +95,7 @@ fn message_flood_uses_bounded_memory_and_events_keep_flowing() {
 /// Concurrent responses can each be as large as `max_payload`, so only two requests fit the budget here.
 #[test]
 fn concurrent_stream_reads_are_limited_by_memory_budget() {
-    let world = World::with("max_payload: 16MB");
+    let world = World::with_server_config("max_payload: 16MB");
     let mut node = world.node("plant-a");
     let (mut application, mut events) = (world.application(&node), EventGenerator::new("own", 3));
     node.start().expect("start daemon");
@@ -122,7 +122,7 @@ fn concurrent_stream_reads_are_limited_by_memory_budget() {
 
 #[test]
 fn oversized_jetstream_response_is_rejected_and_reported() {
-    let world = World::with("max_payload: 32MB");
+    let world = World::with_server_config("max_payload: 32MB");
     let mut node = world.node("plant-a");
     // Use a domain in which only the mock responds.
     node.set("stream.domain", "hub").set("stream.manage", "check");

@@ -2,7 +2,7 @@
 
 use outboxd_lab::application::{self, NewEvent};
 
-use super::support::{World, await_published, await_status, count, eventually, s};
+use super::support::{World, await_published, await_status, count_by_status, eventually, s};
 
 fn event(prefix: &str, asset: &str, version: i64, bytes: usize) -> NewEvent {
     NewEvent::asset(&format!("{prefix}-{asset}-{version}"), &format!("{prefix}-{asset}"), version, &"n".repeat(bytes))
@@ -10,7 +10,7 @@ fn event(prefix: &str, asset: &str, version: i64, bytes: usize) -> NewEvent {
 
 #[test]
 fn failed_event_blocks_only_its_aggregate_until_discarded() {
-    let world = World::with("max_payload: 64KB");
+    let world = World::with_server_config("max_payload: 64KB");
     let mut node = world.node("plant-a");
     let mut events = Vec::new();
     for version in 1..=5 {
@@ -21,12 +21,10 @@ fn failed_event_blocks_only_its_aggregate_until_discarded() {
     world.application(&node).commit(&events).expect("committed");
     node.start().expect("up");
     await_published(&node, 11, s(30));
-    eventually(
-        "the oversized event to fail",
-        s(10),
-        || if count(&node, "failed") == 1 { Ok(()) } else { Err("not yet") },
-    );
-    assert_eq!(count(&node, "pending"), 3, "its three successors are blocked");
+    eventually("the oversized event to fail", s(10), || {
+        if count_by_status(&node, "failed") == 1 { Ok(()) } else { Err("not yet") }
+    });
+    assert_eq!(count_by_status(&node, "pending"), 3, "its three successors are blocked");
     const REASON: &str = "SELECT last_error FROM outbox_events WHERE status = 'failed'";
     let reason = application::query_string(&node.database(), REASON).expect("a reason");
     assert!(!reason.is_empty() && reason.len() <= 500, "{reason:?}");
@@ -37,10 +35,10 @@ fn failed_event_blocks_only_its_aggregate_until_discarded() {
     let listed: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
     assert_eq!(listed[0]["event_id"], "hold-y-2");
     node.cli(&["events", "discard", "hold-y-2", "--reason", "too large"]).expect("it ran").ok().expect("discarded");
-    world.ledger.remove("hold-y-2");
+    world.expected.remove("hold-y-2");
     await_published(&node, 14, s(20));
-    assert_eq!((count(&node, "pending"), count(&node, "failed")), (0, 0));
-    let proof = world.proof();
+    assert_eq!((count_by_status(&node, "pending"), count_by_status(&node, "failed")), (0, 0));
+    let proof = world.check_delivery();
     assert!(proof.passed(), "{proof}");
     assert!(
         !world.nats.log().contains("Maximum Payload"),
@@ -51,16 +49,14 @@ fn failed_event_blocks_only_its_aggregate_until_discarded() {
 
 #[test]
 fn retried_event_is_published_before_its_successors() {
-    let world = World::with("max_payload: 64KB");
+    let world = World::with_server_config("max_payload: 64KB");
     let mut node = world.node("plant-a");
     let events = [event("r", "y", 1, 3), event("r", "y", 2, 90_000), event("r", "y", 3, 3)];
     world.application(&node).commit(&events).expect("committed");
     node.start().expect("up");
-    eventually(
-        "the oversized event to fail",
-        s(20),
-        || if count(&node, "failed") == 1 { Ok(()) } else { Err("not yet") },
-    );
+    eventually("the oversized event to fail", s(20), || {
+        if count_by_status(&node, "failed") == 1 { Ok(()) } else { Err("not yet") }
+    });
     // Restart the server with a higher limit.
     drop(world.client());
     let mut world = world;
@@ -76,7 +72,7 @@ fn retried_event_is_published_before_its_successors() {
     });
     node.cli(&["events", "retry", "r-y-2"]).expect("it ran").ok().expect("retried");
     await_published(&node, 3, s(20));
-    let proof = world.proof();
+    let proof = world.check_delivery();
     assert!(proof.passed(), "{proof}");
     const ATTEMPTS: &str = "SELECT attempt_count FROM outbox_events WHERE event_id = 'r-y-2'";
     assert_eq!(
@@ -98,7 +94,7 @@ fn uninstall_is_rejected_while_a_daemon_runs() {
         "{}",
         output.stderr
     );
-    assert_eq!(count(&node, "pending"), 0, "the table still exists");
+    assert_eq!(count_by_status(&node, "pending"), 0, "the table still exists");
     node.stop(s(20)).expect("stopped");
     let removed = node.cli(&["db", "uninstall", "--yes"]).expect("it ran").ok().expect("removed");
     assert!(removed.contains("removed: table outbox_events") && removed.contains("app.db.outboxd.lock"), "{removed}");

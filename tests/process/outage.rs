@@ -11,7 +11,7 @@ use outboxd_lab::producer::Producer;
 use rustix::process::Signal;
 
 use super::support::proxy::Proxy;
-use super::support::{World, assert_proven, await_published, count, eventually, s};
+use super::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
 
 fn await_connected(node: &Node, expected: bool) {
     eventually(&format!("nats.connected {expected}"), s(30), || match node.status() {
@@ -23,7 +23,7 @@ fn await_connected(node: &Node, expected: bool) {
 
 /// Asserts that no event has failed, and that the only attempts counted are the successful ones.
 fn assert_no_failed_attempts(node: &Node) {
-    assert_eq!(count(node, "failed"), 0);
+    assert_eq!(count_by_status(node, "failed"), 0);
     const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published' AND attempt_count <> 1
                         OR status = 'pending' AND attempt_count <> 0";
     assert_eq!(
@@ -48,11 +48,11 @@ fn daemon_waits_for_a_broker_that_starts_later() {
     world.nats.stop().expect("stopped");
     node.start().expect("daemon starts without a broker");
     await_connected(&node, false);
-    assert_eq!(count(&node, "pending"), 300);
+    assert_eq!(count_by_status(&node, "pending"), 300);
     world.nats.restart().expect("broker starts");
     await_published(&node, 300, s(30));
     assert_no_failed_attempts(&node);
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn restart_the_broker_under_load(publishers: i64) {
     let committed = producer.stop().expect("every commit succeeds");
     await_published(&node, committed, s(60));
     assert_no_failed_attempts(&node);
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn late_ack_causes_no_duplicate() {
     world.nats.thaw().expect("thawed");
     await_published(&node, 22, s(30));
     assert_no_failed_attempts(&node);
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 /// The connection survives the outage and nothing is left to send, because the in-flight events are found in the
@@ -147,7 +147,7 @@ fn each_outage_of_a_frozen_server_is_reported_separately() {
     let outages_logged = node.log().lines().filter(|line| line.contains("publishing is not possible")).count();
     assert_eq!(outages_logged, 2, "each outage is logged once: {}", node.log());
     assert_no_failed_attempts(&node);
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn lost_acks_are_detected_and_cause_no_duplicates() {
     proxy.pass();
     await_published(&node, 62, s(60));
     assert_no_failed_attempts(&node);
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn backlog_drains_over_a_slow_link_without_an_outage() {
     node.start().expect("daemon starts");
     await_published(&node, 400, s(40));
     assert!(!node.log().contains("publishing is not possible"), "{}", node.log());
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn deleted_stream_and_disabled_jetstream_are_outages() {
         Ok(status) => Err(status["nats"].to_string()),
         Err(e) => Err(e.to_string()),
     });
-    assert_eq!(count(&node, "pending"), 50);
+    assert_eq!(count_by_status(&node, "pending"), 50);
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("recreated");
     await_published(&node, 60, s(20));
     assert_no_failed_attempts(&node);
@@ -222,7 +222,11 @@ fn deleted_stream_and_disabled_jetstream_are_outages() {
     world.nats.restart().expect("broker restarts without JetStream");
     application.commit(&EventGenerator::new("third", 5).take(50)).expect("committed");
     std::thread::sleep(s(3));
-    assert_eq!((count(&node, "pending"), count(&node, "failed")), (50, 0), "events stay pending without JetStream");
+    assert_eq!(
+        (count_by_status(&node, "pending"), count_by_status(&node, "failed")),
+        (50, 0),
+        "events stay pending without JetStream"
+    );
     world.nats.stop().expect("stopped");
     world.nats.set_extra("");
     world.nats.restart().expect("broker restarts with JetStream");
@@ -266,5 +270,5 @@ fn shutdown_during_an_outage_exits_0_promptly() {
     node.start().expect("daemon starts");
     await_published(&node, committed, s(30));
     assert_no_failed_attempts(&node);
-    assert_proven(&world);
+    assert_delivered(&world);
 }

@@ -4,7 +4,7 @@ mod utf8;
 
 use outboxd_lab::application::NewEvent;
 
-use super::support::{World, await_published, count, eventually, s};
+use super::support::{World, await_published, count_by_status, eventually, s};
 
 fn event(prefix: &str, asset: &str, version: i64, bytes: usize) -> NewEvent {
     NewEvent::asset(&format!("{prefix}-{asset}-{version}"), &format!("{prefix}-{asset}"), version, &"n".repeat(bytes))
@@ -12,14 +12,14 @@ fn event(prefix: &str, asset: &str, version: i64, bytes: usize) -> NewEvent {
 
 #[test]
 fn on_failed_skip_publishes_the_successors_of_a_failed_event() {
-    let world = World::with("max_payload: 64KB");
+    let world = World::with_server_config("max_payload: 64KB");
     let mut node = world.node("plant-a");
     node.set("relay.on_failed", "skip");
     let events = [event("skip", "y", 1, 3), event("skip", "y", 2, 90_000), event("skip", "y", 3, 3)];
     world.application(&node).commit(&events).expect("committed");
     node.start().expect("daemon starts");
     await_published(&node, 2, s(20));
-    assert_eq!((count(&node, "pending"), count(&node, "failed")), (0, 1));
+    assert_eq!((count_by_status(&node, "pending"), count_by_status(&node, "failed")), (0, 1));
     assert_eq!(node.status().expect("status")["outbox"]["held_aggregates"], 0);
 }
 
@@ -40,7 +40,7 @@ fn invalid_headers_fail_their_event_and_keep_the_connection() {
     node.start().expect("daemon starts");
     await_published(&node, 1, s(20));
     eventually("nothing pending", s(20), || {
-        if count(&node, "pending") == 0 { Ok(()) } else { Err(count(&node, "pending")) }
+        if count_by_status(&node, "pending") == 0 { Ok(()) } else { Err(count_by_status(&node, "pending")) }
     });
     let messages = world.client().messages("EVENTS").expect("read");
     assert_eq!(messages.len(), 1, "{messages:?}");

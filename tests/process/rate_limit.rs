@@ -3,7 +3,7 @@
 use outboxd_lab::application::EventGenerator;
 use outboxd_lab::nats_client::StoredMessage;
 
-use super::support::{World, assert_proven, await_published, await_status, s};
+use super::support::{World, assert_delivered, await_published, await_status, s};
 
 /// Returns the seconds between the first and the last message, by the server's clock.
 fn seconds_between(messages: &[StoredMessage]) -> f64 {
@@ -36,5 +36,5 @@ fn rate_limit_is_enforced_and_reported_until_a_reload_removes_it() {
     await_relay_path("runs");
     world.application(&node).commit(&events.take(300)).expect("committed");
     await_published(&node, 360, s(14));
-    assert_proven(&world);
+    assert_delivered(&world);
 }

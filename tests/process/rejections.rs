@@ -6,7 +6,7 @@ mod size_limits;
 use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
-use super::support::{World, assert_proven, await_published, count, eventually, s};
+use super::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
 
 /// Returns the number of events that have failed or had a failed attempt counted.
 fn penalized_events(node: &Node) -> i64 {
@@ -26,7 +26,7 @@ fn users(denied: &str) -> String {
 
 #[test]
 fn denied_subject_delays_only_its_aggregate_until_allowed() {
-    let mut world = World::with(&users("events.asset.k-00001.>"));
+    let mut world = World::with_server_config(&users("events.asset.k-00001.>"));
     let mut node = world.node("plant-a");
     let password = node.dir().join("password");
     std::fs::write(&password, "s3cr3t\n").expect("written");
@@ -47,7 +47,7 @@ fn denied_subject_delays_only_its_aggregate_until_allowed() {
     world.nats.reconfigure(&users("events.asset.nobody.>")).expect("allowed");
     await_published(&node, 50, s(20));
     assert_eq!(penalized_events(&node), 0);
-    assert_proven(&world);
+    assert_delivered(&world);
     assert!(!node.log().contains("s3cr3t"));
 }
 
@@ -76,7 +76,10 @@ fn full_stream_leaves_events_pending_without_flooding_the_log() {
         std::thread::sleep(s(3));
         let stored = client.count("EVENTS").expect("readable") as i64;
         assert!((1..10).contains(&stored), "{stored} stored");
-        assert_eq!((count(&node, "published"), count(&node, "failed"), penalized_events(&node)), (stored, 0, 0));
+        assert_eq!(
+            (count_by_status(&node, "published"), count_by_status(&node, "failed"), penalized_events(&node)),
+            (stored, 0, 0)
+        );
         let log = node.log();
         let outages_logged = log.lines().filter(|line| line.contains("publishing is not possible")).count();
         assert!((1..=2).contains(&outages_logged), "state changes are logged, probes are not: {log}");
@@ -85,7 +88,7 @@ fn full_stream_leaves_events_pending_without_flooding_the_log() {
             .expect("limits removed");
         await_published(&node, 10, s(20));
         assert_eq!(penalized_events(&node), 0);
-        assert_proven(&world);
+        assert_delivered(&world);
     }
 }
 
@@ -97,7 +100,7 @@ fn order(id: &str) -> NewEvent {
 
 #[test]
 fn rejected_subjects_do_not_block_other_aggregates() {
-    let world = World::with(&users("events.order.>"));
+    let world = World::with_server_config(&users("events.order.>"));
     // Each subject holds one message. The third event of an asset is its second `updated`, so it is rejected.
     let one_per_subject = |config: &mut async_nats::jetstream::stream::Config| {
         config.discard = async_nats::jetstream::stream::DiscardPolicy::New;

@@ -9,7 +9,7 @@ use outboxd_lab::process::Process;
 use rustix::process::Signal;
 
 use super::support::proxy::Proxy;
-use super::support::{World, assert_proven, await_published, count, eventually, executable, s};
+use super::support::{World, assert_delivered, await_published, count_by_status, eventually, executable, s};
 
 const OLD_SUBJECT: &str = "events.{aggregate_type}.{aggregate_id}.{event}";
 const NEW_SUBJECT: &str = "events.v2.{aggregate_id}.{event}";
@@ -182,8 +182,8 @@ fn changing_nats_urls_under_load_loses_and_resends_nothing() {
     proxy.cut();
     application.commit(&events.take(10)).expect("committed");
     await_published(&node, 1_210, s(60));
-    assert_eq!(count(&node, "failed"), 0);
-    assert_proven(&world);
+    assert_eq!(count_by_status(&node, "failed"), 0);
+    assert_delivered(&world);
     eventually("all events received", s(10), || {
         if subscription.count() >= 1_210 { Ok(()) } else { Err(subscription.count()) }
     });
@@ -211,7 +211,7 @@ fn sighup_storm_under_load_loses_no_event() {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
     }
     await_published(&node, 1_000, s(60));
-    assert_proven(&world);
+    assert_delivered(&world);
     let last = node.cli(&["reload", "--wait"]).expect("command runs");
     assert_eq!(last.code, Some(0), "{last:?}");
     assert!(generation(&node) > 1, "at least one reload changed the configuration");
@@ -252,7 +252,7 @@ fn shutdown_cancels_a_reload_and_rejects_new_ones() {
     world.nats.thaw().expect("thawed");
     let status = node.daemon().expect("started").wait(s(30)).expect("daemon exits");
     assert!(status.success(), "{}", node.log());
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 /// Returns a node behind `proxy` with events that the server has stored but whose acks were lost. The node's next
@@ -279,8 +279,8 @@ fn node_with_in_doubt_events(world: &World, proxy: &Proxy, configure: impl FnOnc
 /// Asserts that no event has failed and that each is stored once and in order, whatever its subject and format.
 fn assert_stored_once(world: &World, node: &Node) {
     await_published(node, 102, s(60));
-    assert_eq!(count(node, "failed"), 0);
-    let proof = world.proof();
+    assert_eq!(count_by_status(node, "failed"), 0);
+    let proof = world.check_delivery();
     assert!(proof.lost.is_empty() && proof.duplicated.is_empty() && proof.out_of_order.is_empty(), "{proof}");
     let stored = world.client().messages("EVENTS").expect("read");
     let moved = stored.iter().filter(|message| message.subject.starts_with("events.v2.")).count();

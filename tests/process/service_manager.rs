@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use outboxd_lab::application::{self, EventGenerator};
 use rustix::process::Signal;
 
-use super::support::{World, assert_proven, await_published, eventually, s};
+use super::support::{World, assert_delivered, await_published, eventually, s};
 
 /// The watchdog timeout in these tests.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(2);
@@ -87,7 +87,7 @@ fn watchdog_and_status_continue_while_nats_is_frozen_and_the_database_locked() {
     assert!(node.daemon().expect("started").try_wait().is_none(), "the daemon is still running");
     lock.execute_batch("ROLLBACK").expect("released");
     await_published(&node, 60, s(60));
-    assert_proven(&world);
+    assert_delivered(&world);
     let silence = systemd.longest_silence(ready, Instant::now());
     assert!(silence < WATCHDOG_TIMEOUT, "{silence:?} without a ping");
     assert!(node.stop(s(30)).expect("daemon exits").success());

@@ -9,7 +9,9 @@ use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
 use rustix::process::Signal;
 
-use super::support::{World, assert_proven, await_published, count, eventually, freeze_without_the_lock, s, second};
+use super::support::{
+    World, assert_delivered, await_published, count_by_status, eventually, freeze_outside_transaction, s, standby_node,
+};
 
 fn await_role(node: &Node, expected: &str, timeout: Duration) {
     eventually(&format!("role {expected}"), timeout, || match node.status() {
@@ -25,7 +27,7 @@ fn standby_takes_over_when_the_leader_is_killed() {
     let mut first = world.node("plant-a");
     // The lease outlasts the test, so only the lock file can reveal that the leader is dead.
     first.set("relay.lease", "10m");
-    let mut standby = second(&world, &first);
+    let mut standby = standby_node(&world, &first);
     standby.set("relay.lease", "10m");
     first.start().expect("daemon starts");
     await_role(&first, "active", s(10));
@@ -34,14 +36,14 @@ fn standby_takes_over_when_the_leader_is_killed() {
 
     let producer =
         Producer::start(world.application(&first), EventGenerator::new("asset", 30), 5, Duration::from_millis(5));
-    eventually("some published", s(20), || match count(&first, "published") {
+    eventually("some published", s(20), || match count_by_status(&first, "published") {
         n if n > 200 => Ok(()),
         n => Err(n),
     });
     first.kill().expect("killed");
-    let published = count(&first, "published");
+    let published = count_by_status(&first, "published");
     let started = Instant::now();
-    eventually("the standby publishes", s(10), || match count(&first, "published") {
+    eventually("the standby publishes", s(10), || match count_by_status(&first, "published") {
         n if n > published + 50 => Ok(()),
         n => Err(n),
     });
@@ -53,7 +55,7 @@ fn standby_takes_over_when_the_leader_is_killed() {
     await_role(&first, "standby", s(10));
     let committed = producer.stop().expect("every commit succeeds");
     await_published(&first, committed, s(30));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 /// The pause is requested through the standby. It applies to the leader and to the leader's successor.
@@ -61,14 +63,14 @@ fn standby_takes_over_when_the_leader_is_killed() {
 fn pause_and_resume_apply_to_every_daemon_on_the_database() {
     let world = World::new();
     let mut first = world.node("plant-a");
-    let mut standby = second(&world, &first);
+    let mut standby = standby_node(&world, &first);
     first.start().expect("daemon starts");
     await_role(&first, "active", s(10));
     standby.start().expect("daemon starts");
     await_role(&standby, "standby", s(10));
     let producer =
         Producer::start(world.application(&first), EventGenerator::new("asset", 30), 5, Duration::from_millis(5));
-    eventually("some published", s(20), || match count(&first, "published") {
+    eventually("some published", s(20), || match count_by_status(&first, "published") {
         n if n > 200 => Ok(()),
         n => Err(n),
     });
@@ -97,7 +99,7 @@ fn pause_and_resume_apply_to_every_daemon_on_the_database() {
 
     first.cli(&["resume"]).expect("command runs").ok().expect("resumed");
     await_published(&first, committed, s(30));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -105,21 +107,21 @@ fn frozen_leader_loses_its_lease_and_is_fenced_when_it_resumes() {
     let world = World::new();
     let mut first = world.node("plant-a");
     first.set("relay.lease", "2s").set("relay.ack_wait", "500ms");
-    let mut standby = second(&world, &first);
+    let mut standby = standby_node(&world, &first);
     standby.set("relay.lease", "2s").set("relay.ack_wait", "500ms");
     first.start().expect("daemon starts");
     await_role(&first, "active", s(10));
     standby.start().expect("daemon starts");
     let producer =
         Producer::start(world.application(&first), EventGenerator::new("asset", 30), 5, Duration::from_millis(5));
-    eventually("some published", s(20), || match count(&first, "published") {
+    eventually("some published", s(20), || match count_by_status(&first, "published") {
         n if n > 200 => Ok(()),
         n => Err(n),
     });
     let database = first.database();
-    freeze_without_the_lock(&mut first, &database);
-    let published = count(&first, "published");
-    eventually("the standby publishes", s(30), || match count(&first, "published") {
+    freeze_outside_transaction(&mut first, &database);
+    let published = count_by_status(&first, "published");
+    eventually("the standby publishes", s(30), || match count_by_status(&first, "published") {
         n if n > published + 500 => Ok(()),
         n => Err(n),
     });
@@ -131,7 +133,7 @@ fn frozen_leader_loses_its_lease_and_is_fenced_when_it_resumes() {
     });
     let committed = producer.stop().expect("every commit succeeds");
     await_published(&first, committed, s(30));
-    assert_proven(&world);
+    assert_delivered(&world);
     await_role(&first, "standby", s(10));
     await_role(&standby, "active", s(10));
 }
@@ -147,7 +149,7 @@ fn publish_and_get_subject(world: &World, node: &Node, prefix: &str, total: usiz
 fn standby_reloads_on_takeover_and_keeps_its_config_if_rejected() {
     let world = World::new();
     let mut first = world.node("plant-a");
-    let mut standby = second(&world, &first);
+    let mut standby = standby_node(&world, &first);
     first.start().expect("daemon starts");
     await_role(&first, "active", s(10));
     standby.start().expect("daemon starts");
@@ -198,7 +200,7 @@ fn long_foreign_write_lock_counts_no_attempts() {
     await_published(&node, 205, s(20));
     const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
     assert_eq!(application::query_i64(&node.database(), EXTRA_ATTEMPTS).expect("readable"), 0);
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -224,7 +226,7 @@ fn blocked_checkpoint_and_vacuum_count_no_attempts() {
     await_published(&node, 1_500, s(20));
     const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
     assert_eq!(application::query_i64(&node.database(), EXTRA_ATTEMPTS).expect("readable"), 0);
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -248,5 +250,5 @@ fn application_can_commit_while_the_relay_waits_for_the_broker() {
     assert!(slowest < s(1), "a commit took {slowest:?}: the lock is held while the relay waits for the network");
     world.nats.thaw().expect("thawed");
     await_published(&node, 255, s(30));
-    assert_proven(&world);
+    assert_delivered(&world);
 }

@@ -13,7 +13,9 @@ use outboxd_lab::producer::Producer;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::support::{World, assert_proven, await_published, await_status, count, eventually, executable, get, s};
+use super::support::{
+    World, assert_delivered, await_published, await_status, count_by_status, eventually, executable, http_get, s,
+};
 
 const MIB: u64 = 1 << 20;
 
@@ -53,7 +55,7 @@ fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
     assert!(largest < 64 * MIB, "the WAL grew to {largest} bytes");
     await_published(&node, latencies.len(), s(30));
     assert!(!node.log().contains("ERROR"), "{}", node.log());
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -87,7 +89,7 @@ fn reader_that_pins_the_wal_is_reported_and_the_wal_shrinks_afterwards() {
         wal_bytes(status) < 16 * MIB && status["database"]["wal_kept"] == ""
     });
     assert_eq!(node.log().matches("the WAL keeps growing").count(), 1, "{}", node.log());
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -149,7 +151,7 @@ fn shutdown_is_quick_while_another_program_holds_the_write_lock() {
     assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
     node.start().expect("daemon starts");
     await_published(&node, 40, s(20));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 /// Overwrites a page with garbage, as a failing disk would. This process must have no connection open, because closing
@@ -179,7 +181,7 @@ fn corrupt_page_halts_the_daemon_and_is_not_published() {
 
     node.start().expect("daemon starts");
     await_status(&node, "halted", s(30), |status| status["state"] == "halted");
-    let (code, body) = get(&node.http_address().expect("an HTTP address"), "/readyz");
+    let (code, body) = http_get(&node.http_address().expect("an HTTP address"), "/readyz");
     assert!(code == 503 && body.contains("corrupt"), "{code} {body}");
     assert!(
         node.daemon().expect("started").try_wait().is_none(),
@@ -193,11 +195,11 @@ fn corrupt_page_halts_the_daemon_and_is_not_published() {
     node.cli(&["db", "restore", "backup.db"]).and_then(|a| a.ok()).expect("restored");
     node.start().expect("daemon starts");
     await_published(&node, 2_000, s(30));
-    assert_proven(&world);
+    assert_delivered(&world);
 
     // A file that is not a database needs an operator, so the exit code tells the service manager not to restart.
     node.stop(s(10)).expect("daemon exits");
-    assert_eq!(count(&node, "published"), 2_000);
+    assert_eq!(count_by_status(&node, "published"), 2_000);
     overwrite(&node.database(), 1, size);
     let output = node.cli(&["run"]).expect("command runs");
     assert_eq!(output.code, Some(78), "{output:?}");
@@ -218,7 +220,7 @@ fn moving_the_directory_under_load_stops_the_daemon_and_loses_nothing() {
     node.write_config().expect("written");
     node.init(&["--example"]).expect("db init");
     let application =
-        application::Application::open(&database, &node.dir().join("committed"), &world.ledger).expect("open");
+        application::Application::open(&database, &node.dir().join("committed"), &world.expected).expect("open");
     let producer = Producer::start(application, EventGenerator::new("asset", 30), 5, Duration::from_millis(10));
     let published = || application::count_by_status(&database, "published").unwrap_or(0);
     for _ in 0..4 {
@@ -240,7 +242,7 @@ fn moving_the_directory_under_load_stops_the_daemon_and_loses_nothing() {
         n => Err(n),
     });
     assert!(node.log().lines().count() < 200, "{}", node.log());
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -252,8 +254,8 @@ fn schema_changes_under_the_daemon_do_not_corrupt_events() {
         Producer::start(world.application(&node), EventGenerator::new("asset", 30), 3, Duration::from_millis(10));
     let other = application::open(&node.database()).expect("a connection");
     let await_progress = |what: &str| {
-        let before = count(&node, "published");
-        eventually(what, s(20), || match count(&node, "published") {
+        let before = count_by_status(&node, "published");
+        eventually(what, s(20), || match count_by_status(&node, "published") {
             n if n > before + 60 => Ok(()),
             n => Err(n),
         });
@@ -298,7 +300,7 @@ fn schema_changes_under_the_daemon_do_not_corrupt_events() {
     assert!(node.daemon().expect("started").try_wait().is_none());
     node.signal(Signal::TERM).expect("sent");
     assert_eq!(node.daemon().expect("started").wait(s(20)).expect("daemon exits").code(), Some(0));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]

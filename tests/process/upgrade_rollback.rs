@@ -3,7 +3,7 @@
 use outboxd_core::schema::ddl;
 use outboxd_lab::application::{self, EventGenerator};
 
-use super::support::{World, assert_proven, await_published, s};
+use super::support::{World, assert_delivered, await_published, s};
 
 #[test]
 fn suggested_restore_command_rolls_back_an_upgrade() {
@@ -45,5 +45,5 @@ fn suggested_restore_command_rolls_back_an_upgrade() {
     await_published(&node, 30, s(20));
     world.application(&node).commit(&events.take(10)).expect("committed");
     await_published(&node, 40, s(20));
-    assert_proven(&world);
+    assert_delivered(&world);
 }

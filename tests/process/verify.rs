@@ -6,8 +6,8 @@ use outboxd_lab::node::Node;
 use serde_json::Value;
 
 use super::support::raw::publish_block;
-use super::support::report::Report;
-use super::support::{World, await_published, count, eventually, s};
+use super::support::report::DoctorReport;
+use super::support::{World, await_published, count_by_status, eventually, s};
 
 /// Returns a stopped node that has published `total` events.
 fn node_with_published(world: &World, configure: impl FnOnce(&mut Node), total: usize) -> Node {
@@ -56,9 +56,9 @@ fn unparsable_messages_hide_nothing_from_verify_and_doctor() {
     assert_eq!(counts(&report, &["checked", "held", "missing"]), [40, 39, 1]);
     let stderr = node.cli(&["verify"]).expect("command runs").stderr;
     assert!(!stderr.contains("panicked"), "{stderr}");
-    let doctor = Report::of(&node);
-    doctor.says("publishing", "ok", "goes to EVENTS", "");
-    doctor.says("source", "ok", "plant-a", "");
+    let doctor = DoctorReport::run(&node);
+    doctor.assert_finding("publishing", "ok", "goes to EVENTS", "");
+    doctor.assert_finding("source", "ok", "plant-a", "");
 }
 
 #[test]
@@ -80,11 +80,11 @@ fn lost_messages_are_found_and_republished_once() {
     assert_eq!(code, Some(3), "{report}");
     assert_eq!(counts(&report, &["checked", "held", "missing", "expired"]), [30, 28, 2, 0]);
     assert_eq!(report["rows"][0]["event_id"], lost[0].header("ce-id"));
-    assert_eq!(count(&node, "pending"), 0, "verify without --repair changes nothing");
+    assert_eq!(count_by_status(&node, "pending"), 0, "verify without --repair changes nothing");
 
     let (code, report) = verify(&node, &["--repair"]);
     assert_eq!((code, counts(&report, &["missing", "repaired"])), (Some(3), vec![2, 2]), "{report}");
-    assert_eq!(count(&node, "pending"), 2);
+    assert_eq!(count_by_status(&node, "pending"), 2);
     node.start().expect("daemon starts");
     await_published(&node, 30, s(30));
     let (code, report) = verify(&node, &[]);
@@ -143,7 +143,7 @@ fn expired_messages_are_not_missing_and_moved_ones_are_recorded() {
     let (code, report) = verify(&node, &["--repair"]);
     assert_eq!(code, Some(3));
     assert_eq!(counts(&report, &["moved", "missing", "repaired"]), [9, 16, 25], "{report}");
-    assert_eq!(count(&node, "pending"), 16, "moved events are not republished");
+    assert_eq!(count_by_status(&node, "pending"), 16, "moved events are not republished");
     assert_eq!(counts(&verify(&node, &[]).1, &["checked", "held"]), [9, 9]);
 }
 
@@ -158,7 +158,7 @@ fn different_payload_is_reported_but_not_repaired() {
         .expect("changed");
     let (code, report) = verify(&node, &["--repair"]);
     assert_eq!((code, counts(&report, &["differs", "missing", "repaired"])), (Some(3), vec![1, 0, 0]), "{report}");
-    assert_eq!(count(&node, "published"), 6);
+    assert_eq!(count_by_status(&node, "published"), 6);
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn verify_without_a_server_changes_nothing() {
     let output = node.cli(&["verify", "--repair"]).expect("command runs");
     assert_eq!(output.code, Some(69), "{output:?}");
     assert!(output.stderr.contains("cannot connect") && output.stderr.contains("outboxd doctor"), "{output:?}");
-    assert_eq!(count(&node, "published"), 3);
+    assert_eq!(count_by_status(&node, "published"), 3);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn replay_within_the_duplicate_window_needs_a_new_msg_id() {
     assert_eq!((code, rows.len()), (Some(1), 9));
     assert!(rows[0]["detail"].as_str().is_some_and(|d| d.contains("--as-new-msg-id")), "{rows:?}");
     let (code, rows) = replay(&node, &["--as-new-msg-id", "--dry-run", "--subject", "events.asset.v-00001.>"]);
-    assert_eq!((code, rows.len(), count(&node, "pending")), (Some(0), 3, 0), "{rows:?}");
+    assert_eq!((code, rows.len(), count_by_status(&node, "pending")), (Some(0), 3, 0), "{rows:?}");
     assert_eq!(replay(&node, &["--to", "30m", "--as-new-msg-id"]).1.len(), 0);
 
     node.start().expect("daemon starts");
@@ -223,12 +223,14 @@ fn replay_after_the_duplicate_window_keeps_its_msg_id() {
 
 #[test]
 fn failed_events_are_retried_and_discarded_by_filter() {
-    let world = World::with("max_payload: 64KB");
+    let world = World::with_server_config("max_payload: 64KB");
     let mut node = world.node("plant-a");
     let large = |asset: &str| application::NewEvent::asset(&format!("big-{asset}"), asset, 1, &"n".repeat(90_000));
     world.application(&node).commit(&[large("x"), large("y"), large("z")]).expect("committed");
     node.start().expect("daemon starts");
-    eventually("all failed", s(20), || if count(&node, "failed") == 3 { Ok(()) } else { Err(count(&node, "failed")) });
+    eventually("all failed", s(20), || {
+        if count_by_status(&node, "failed") == 3 { Ok(()) } else { Err(count_by_status(&node, "failed")) }
+    });
     node.stop(s(20)).expect("stopped");
     let rows = |arguments: &[&str]| -> Vec<Value> {
         let output = node.cli(arguments).expect("command runs");
@@ -237,8 +239,8 @@ fn failed_events_are_retried_and_discarded_by_filter() {
     };
     assert_eq!(rows(&["events", "retry", "--aggregate", "asset/y", "--dry-run", "--json"]).len(), 1);
     assert_eq!(rows(&["events", "retry", "--older-than", "1h", "--json"]).len(), 0);
-    assert_eq!(count(&node, "failed"), 3);
+    assert_eq!(count_by_status(&node, "failed"), 3);
     assert_eq!(rows(&["events", "discard", "--aggregate", "asset/x", "--reason", "too large", "--json"]).len(), 1);
     assert_eq!(rows(&["events", "retry", "--all", "--json"]).len(), 2);
-    assert_eq!((count(&node, "failed"), count(&node, "pending")), (0, 2));
+    assert_eq!((count_by_status(&node, "failed"), count_by_status(&node, "pending")), (0, 2));
 }

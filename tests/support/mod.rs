@@ -53,33 +53,33 @@ pub const fn s(seconds: u64) -> Duration {
 /// The field order matters: the server must stop before its directory is removed.
 pub struct World {
     pub nats: NatsServer,
-    pub ledger: ExpectedEvents,
+    pub expected: ExpectedEvents,
     dir: Workdir,
 }
 
 impl World {
     pub fn new() -> Self {
-        Self::with("")
+        Self::with_server_config("")
     }
 
     /// Starts a server with `extra` appended to its configuration file.
-    pub fn with(extra: &str) -> Self {
-        Self::planned(ServerOptions { extra: extra.to_owned(), ..ServerOptions::default() })
+    pub fn with_server_config(extra: &str) -> Self {
+        Self::with_options(ServerOptions { extra: extra.to_owned(), ..ServerOptions::default() })
     }
 
     /// Starts a server with the given options.
-    pub fn planned(options: ServerOptions) -> Self {
-        Self::prepared(options, |_| ())
+    pub fn with_options(options: ServerOptions) -> Self {
+        Self::with_setup(options, |_| ())
     }
 
     /// Starts a server with the given options, after calling `prepare` on its directory.
-    pub fn prepared(options: ServerOptions, prepare: impl FnOnce(&Path)) -> Self {
+    pub fn with_setup(options: ServerOptions, prepare: impl FnOnce(&Path)) -> Self {
         let dir = Workdir::new("test").expect("create temp dir");
         let server_dir = dir.path().join("nats");
         std::fs::create_dir(&server_dir).expect("create server dir");
         prepare(&server_dir);
         let nats = NatsServer::start_with_options(&server_dir, options).expect("start nats-server");
-        Self { nats, ledger: ExpectedEvents::default(), dir }
+        Self { nats, expected: ExpectedEvents::default(), dir }
     }
 
     pub fn path(&self) -> &Path {
@@ -104,7 +104,7 @@ impl World {
     /// Opens an application that writes to the node's database and adds its commits to the expected events.
     pub fn application(&self, node: &Node) -> Application {
         let id_log = node.dir().join("committed");
-        Application::open(&node.database(), &id_log, &self.ledger).expect("open application")
+        Application::open(&node.database(), &id_log, &self.expected).expect("open application")
     }
 
     /// Connects a NATS client to the server.
@@ -113,8 +113,8 @@ impl World {
     }
 
     /// Compares the messages in the stream with the committed events.
-    pub fn proof(&self) -> DeliveryReport {
-        DeliveryReport::check(&self.ledger, &self.client().messages("EVENTS").expect("read stream"))
+    pub fn check_delivery(&self) -> DeliveryReport {
+        DeliveryReport::check(&self.expected, &self.client().messages("EVENTS").expect("read stream"))
     }
 }
 
@@ -127,31 +127,31 @@ pub fn await_published(node: &Node, expected: usize, timeout: Duration) {
 }
 
 /// Returns the number of outbox events with the given status.
-pub fn count(node: &Node, status: &str) -> i64 {
+pub fn count_by_status(node: &Node, status: &str) -> i64 {
     application::count_by_status(&node.database(), status).expect("query")
 }
 
 /// Returns the number of events that the inbox has processed.
-pub fn processed(node: &Node) -> i64 {
+pub fn processed_count(node: &Node) -> i64 {
     application::query_i64(&node.database(), "SELECT count(*) FROM processed_events").expect("query")
 }
 
 /// Sends a GET request to the daemon and returns the status code and body.
-pub fn get(address: &str, path: &str) -> (u16, String) {
+pub fn http_get(address: &str, path: &str) -> (u16, String) {
     let response =
         HttpClient::connect(address).and_then(|mut http| http.send("GET", path, &[], b"")).expect("send request");
     (response.status, response.body)
 }
 
 /// Asserts that the stream contains every committed event once, unaltered and in order.
-pub fn assert_proven(world: &World) -> DeliveryReport {
-    let report = world.proof();
+pub fn assert_delivered(world: &World) -> DeliveryReport {
+    let report = world.check_delivery();
     assert!(report.passed(), "{report}");
     report
 }
 
 /// Creates a second node on the database of `first`, with its own configuration, socket and log.
-pub fn second(world: &World, first: &Node) -> Node {
+pub fn standby_node(world: &World, first: &Node) -> Node {
     let source = first.dir().file_name().expect("directory name").to_string_lossy();
     let name = format!("{source}-standby");
     let mut node = Node::new(&executable(), world.path(), &name, &world.nats.url()).expect("create node");
@@ -165,7 +165,7 @@ pub fn second(world: &World, first: &Node) -> Node {
 /// Sends SIGSTOP to a daemon while it does not hold the write lock.
 ///
 /// A process that is stopped inside a transaction would block every other writer, including a new leader.
-pub fn freeze_without_the_lock(node: &mut Node, database: &Path) {
+pub fn freeze_outside_transaction(node: &mut Node, database: &Path) {
     let other = application::open(database).expect("open database");
     other.busy_timeout(Duration::from_secs(1)).expect("set busy timeout");
     eventually("the daemon to be stopped outside a transaction", s(20), || {

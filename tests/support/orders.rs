@@ -14,7 +14,7 @@ pub fn example(path: &str) -> PathBuf {
 }
 
 /// Runs a producer against `database`, checks its output, and returns the id of the order that it created.
-pub fn order_of(program: &mut Command, database: &Path) -> String {
+pub fn run_producer(program: &mut Command, database: &Path) -> String {
     let output = program.arg(database).stdin(Stdio::null()).output().expect("spawn");
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{program:?}: {stdout}{stderr}");
@@ -31,7 +31,7 @@ pub fn order_of(program: &mut Command, database: &Path) -> String {
 }
 
 /// Asserts that the stream contains the two events of each order, in order, and nothing else.
-pub fn assert_sent(messages: &[StoredMessage], orders: &[String]) {
+pub fn assert_published(messages: &[StoredMessage], orders: &[String]) {
     for order in orders {
         let order_messages = messages.iter().filter(|m| m.header("Outboxd-Aggregate-Id") == order);
         let events: Vec<String> = order_messages

@@ -28,7 +28,7 @@ struct Shared {
 
 impl Proxy {
     /// Starts a proxy that forwards to `127.0.0.1:target`.
-    pub fn to(target: u16) -> Self {
+    pub fn start(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
         let port = listener.local_addr().expect("local address").port();
         let (mode, bytes_per_second, accepted) = (AtomicU8::new(PASS), AtomicU64::new(0), AtomicU64::new(0));
@@ -51,7 +51,7 @@ impl Proxy {
     }
 
     /// Limits the throughput of each connection.
-    pub fn slow_down(&self, bytes_per_second: u64) {
+    pub fn throttle(&self, bytes_per_second: u64) {
         self.shared.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
@@ -61,13 +61,13 @@ impl Proxy {
     }
 
     /// Resumes forwarding and closes the existing connections, which would also be dead after a firewall outage.
-    pub fn pass(&self) {
+    pub fn reset(&self) {
         self.shared.mode.store(PASS, Ordering::Relaxed);
         self.close_all();
     }
 
     /// Resumes forwarding on the existing connections. Dropped data stays lost, so a pending request never completes.
-    pub fn pass_from_now(&self) {
+    pub fn resume(&self) {
         self.shared.mode.store(PASS, Ordering::Relaxed);
     }
 
@@ -78,12 +78,12 @@ impl Proxy {
     }
 
     /// Keeps connections open but drops all data in both directions.
-    pub fn swallow(&self) {
+    pub fn blackhole(&self) {
         self.shared.mode.store(DROP_ALL, Ordering::Relaxed);
     }
 
     /// Drops data from the server only, so that a message is stored but its ack is lost.
-    pub fn swallow_answers(&self) {
+    pub fn drop_responses(&self) {
         self.shared.mode.store(DROP_RESPONSES, Ordering::Relaxed);
     }
 

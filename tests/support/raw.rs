@@ -31,7 +31,7 @@ pub fn publish_all(port: u16, messages: impl IntoIterator<Item = (String, Vec<u8
 }
 
 /// Replies to every request on `subject` with `response` until the server stops.
-pub fn answer_all(port: u16, subject: &str, response: Vec<u8>) {
+pub fn respond_to_all(port: u16, subject: &str, response: Vec<u8>) {
     let mut socket = connect(port);
     write!(socket, "SUB {subject} 1\r\nPING\r\n").expect("send");
     let mut lines = BufReader::new(socket.try_clone().expect("clone socket"));

@@ -6,32 +6,32 @@ use outboxd_lab::node::Node;
 use serde_json::Value;
 
 /// The exit code and findings of one `doctor` run.
-pub struct Report {
-    pub code: Option<i32>,
+pub struct DoctorReport {
+    pub exit_code: Option<i32>,
     pub findings: Vec<Value>,
 }
 
-impl Report {
+impl DoctorReport {
     /// Runs `doctor` on a node.
-    pub fn of(node: &Node) -> Self {
+    pub fn run(node: &Node) -> Self {
         let output = node.cli(&["doctor", "--json"]).expect("run command");
         Self::parse(output.code, &output.stdout, &output.stderr)
     }
 
-    pub fn from(output: &Output) -> Self {
+    pub fn from_output(output: &Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Self::parse(output.status.code(), &text(&output.stdout), &text(&output.stderr))
     }
 
     fn parse(code: Option<i32>, stdout: &str, stderr: &str) -> Self {
         let findings = serde_json::from_str(stdout).unwrap_or_else(|e| panic!("{e}: {code:?} {stdout} {stderr}"));
-        Self { code, findings }
+        Self { exit_code: code, findings }
     }
 
     /// Asserts that there is a finding with this check and level whose detail and fix contain the given text, and that
     /// the exit code matches the worst finding. Returns the fix.
     #[track_caller]
-    pub fn says(&self, check: &str, level: &str, detail: &str, fix: &str) -> String {
+    pub fn assert_finding(&self, check: &str, level: &str, detail: &str, fix: &str) -> String {
         let has = |finding: &Value, field: &str, part: &str| finding[field].as_str().is_some_and(|t| t.contains(part));
         let finding = self
             .findings
@@ -47,12 +47,12 @@ impl Report {
         } else {
             0
         };
-        assert_eq!(self.code, Some(code));
+        assert_eq!(self.exit_code, Some(code));
         finding["fix"].as_str().unwrap_or_default().to_owned()
     }
 
     /// Looks for a matching finding without panicking, for use with `eventually`.
-    pub fn tells(&self, check: &str, level: &str, detail: &str) -> Result<(), String> {
+    pub fn check_finding(&self, check: &str, level: &str, detail: &str) -> Result<(), String> {
         let findings: Vec<&Value> = self.findings.iter().filter(|f| f["check"] == check).collect();
         let is_match =
             |f: &&&Value| f["level"] == level && f["detail"].as_str().is_some_and(|text| text.contains(detail));
@@ -60,7 +60,7 @@ impl Report {
     }
 
     /// Returns the warnings and failures.
-    pub fn bad(&self) -> Vec<&Value> {
+    pub fn problems(&self) -> Vec<&Value> {
         self.findings.iter().filter(|f| f["level"] != "ok").collect()
     }
 }

@@ -14,7 +14,7 @@ use outboxd_lab::process::write_script;
 use outboxd_lab::server_binary;
 
 use super::examples::packages;
-use super::http::said;
+use super::http::combined_output;
 use super::support::{eventually, executable, s};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
@@ -107,7 +107,7 @@ impl Engine {
         let id = self.podman(&[&["run", "--detach", "--network", "none"], arguments].concat());
         let id = id.lines().last().unwrap_or_default().to_owned();
         let code = self.wait_for_exit(&id);
-        let logs = said(&self.command("podman").args(["logs", &id]).output().unwrap());
+        let logs = combined_output(&self.command("podman").args(["logs", &id]).output().unwrap());
         (code, logs)
     }
 
@@ -132,7 +132,7 @@ impl Drop for Engine {
 /// Runs a command, asserts that it succeeded, and returns its standard output.
 fn run_checked(command: &mut Command) -> String {
     let output: Output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    assert!(output.status.success(), "{command:?}: {}", said(&output));
+    assert!(output.status.success(), "{command:?}: {}", combined_output(&output));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -163,7 +163,9 @@ fn compose_publishes_orders_and_stops_cleanly() {
 
     let address = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
     let address = engine.podman(&["inspect", &container("nats"), "--format", address]);
-    let logs = |service: &str| said(&engine.command("podman").args(["logs", &container(service)]).output().unwrap());
+    let logs = |service: &str| {
+        combined_output(&engine.command("podman").args(["logs", &container(service)]).output().unwrap())
+    };
     let order = eventually("an order", s(30), || {
         let output = logs("shop");
         output.lines().find_map(|line| line.strip_prefix("committed: ").map(str::to_owned)).ok_or(output)

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use outboxd_lab::node::Node;
 
-use super::http::said;
+use super::http::combined_output;
 use super::machine::{DATABASE, Machine, config};
 use super::storage::Tmpfs;
 use super::support::report::Report;
@@ -47,7 +47,7 @@ fn inaccessible_files_are_reported_with_a_working_fix() {
     apply_fix(machine, &run_doctor(machine).says("secrets", "fail", detail, "chgrp outboxd /etc/outboxd/config.toml"));
     run_doctor(machine).says("secrets", "ok", "", "");
 
-    machine.put("etc/outboxd/password", "s3cr3t");
+    machine.write("etc/outboxd/password", "s3cr3t");
     machine.run(&["chmod", "0600", "/etc/outboxd/password"]);
     let with_password = "[nats]\nuser = \"ann\"\npassword_file = \"password\"";
     machine.configure(&config(&unreachable_nats()).replace("[nats]", with_password));
@@ -79,13 +79,13 @@ fn unauthorized_user_and_old_sqlite_are_reported() {
     machine.run(&["chmod", "0700", "/root"]);
     let elsewhere =
         ["runuser", "-u", "stranger", "--", "env", "OUTBOXD_DATABASE_PATH=/root/app.db", "outboxd", "db", "check"];
-    let message = said(&machine.try_run(&elsewhere));
+    let message = combined_output(&machine.try_run(&elsewhere));
     assert!(message.contains("/root belongs to root:root with mode 0700, and stranger (uid "), "{message}");
 
     // The backup's path is relative to a working directory that the user cannot access.
     let restore =
         "cd /root && OUTBOXD_DATABASE_PATH=/tmp/a.db runuser -u stranger -- outboxd --config /etc/outboxd/config.toml";
-    let message = said(&machine.try_run(&["sh", "-c", &format!("{restore} db restore copy.db")]));
+    let message = combined_output(&machine.try_run(&["sh", "-c", &format!("{restore} db restore copy.db")]));
     assert!(message.contains("/root belongs to root:root with mode 0700"), "{message}");
 
     // Debian's sqlite3, which has the WAL-reset bug, stands in for a long-running application.
@@ -121,5 +121,5 @@ fn nearly_full_disk_is_reported() {
         .expect("the last block is used");
     // There is no space left even for the -shm file.
     let output = node.command(&["events", "list"]).output().expect("events list");
-    assert!(said(&output).contains("the disk is full") && output.status.code() == Some(69), "{output:?}");
+    assert!(combined_output(&output).contains("the disk is full") && output.status.code() == Some(69), "{output:?}");
 }

@@ -43,12 +43,12 @@ fn daemon_at(dir: &Path, listen: &str, token_file: &str) -> (Node, String) {
 }
 
 /// Returns standard output followed by standard error.
-pub(crate) fn said(output: &Output) -> String {
+pub(crate) fn combined_output(output: &Output) -> String {
     [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
 }
 
 /// Returns the commands in the page's `console` blocks, each with its expected output.
-pub(crate) fn commands(page: &str) -> Vec<(String, String)> {
+pub(crate) fn console_commands(page: &str) -> Vec<(String, String)> {
     let mut commands: Vec<(String, String)> = Vec::new();
     let mut heredoc_end: Option<String> = None;
     for block in page.split("```console\n").skip(1) {
@@ -94,16 +94,16 @@ fn http_reference_examples_print_the_documented_output() {
     let (_node, address, token) = daemon(dir.path());
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md"))
         .expect("docs/reference/http.md");
-    let commands = commands(&page);
+    let commands = console_commands(&page);
     assert!(commands.len() >= 11, "{commands:?}");
     for (command, expected) in commands {
         let command = command.replace("127.0.0.1:8787", &address);
         let mut shell = Command::new("sh");
         shell.args(["-c", &command]).env("TOKEN", &token).current_dir(dir.path()).stdin(Stdio::null());
         let output = shell.output().expect("sh");
-        assert!(output.status.success(), "{command}: {}", said(&output));
+        assert!(output.status.success(), "{command}: {}", combined_output(&output));
         let actual = String::from_utf8_lossy(&output.stdout);
-        assert_eq!(without_ids(&actual), without_ids(&expected), "{command}: {}", said(&output));
+        assert_eq!(without_ids(&actual), without_ids(&expected), "{command}: {}", combined_output(&output));
     }
 }
 
@@ -120,7 +120,7 @@ fn producing_guide_example_posts_an_event() {
         String::from_utf8_lossy(&output.stdout),
         "{\"event_id\":\"evt-0002\",\"result\":\"created\"}\n",
         "{}",
-        said(&output)
+        combined_output(&output)
     );
 }
 
@@ -150,7 +150,7 @@ fn documented_nginx_config_terminates_tls_for_the_unix_socket() {
     openssl.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]);
     openssl.args(["-subj", &names[0], "-addext", &names[1], "-out", &certificate, "-keyout", &key]);
     let output = openssl.stdin(Stdio::null()).output().expect("openssl");
-    assert!(output.status.success(), "{}", said(&output));
+    assert!(output.status.success(), "{}", combined_output(&output));
 
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md"))
         .expect("docs/reference/http.md");
@@ -183,7 +183,7 @@ fn documented_nginx_config_terminates_tls_for_the_unix_socket() {
         let mut curl = Command::new("curl");
         curl.args(["-s", "-w", "%{http_code}", "--cacert", &certificate, "--resolve", &format!("{address}:127.0.0.1")]);
         let output = curl.args(arguments).arg(format!("https://{address}{path}")).stdin(Stdio::null()).output();
-        said(&output.expect("curl"))
+        combined_output(&output.expect("curl"))
     };
     let alive = || match curl(&[], "/livez") {
         response if response.ends_with("200") => Ok(()),
@@ -227,8 +227,8 @@ fn schemathesis_finds_no_deviation_from_the_openapi_document() {
     command.args(["--url", &format!("http://{address}"), "--seed", "1", "--no-color"]);
     command.args(["--header", "Authorization: Bearer s3cret"]);
     let output = command.current_dir(dir.path()).stdin(Stdio::null()).output().expect("schemathesis");
-    assert!(output.status.success(), "{}", said(&output));
-    let report = said(&output);
+    assert!(output.status.success(), "{}", combined_output(&output));
+    let report = combined_output(&output);
     // Schemathesis skips the route of the document itself.
     assert!(report.contains("Tested: 18"), "every route was tested: {report}");
     let end = node.stop(std::time::Duration::from_secs(20)).expect("stop daemon");

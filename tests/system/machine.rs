@@ -21,13 +21,13 @@ impl Machine {
     /// Boots a machine and installs the binary, unit, user and directories as the package would. `nats` is the URL of a
     /// server outside the machine.
     pub(crate) fn boot(nats: &str) -> Self {
-        let machine = Self::bare();
+        let machine = Self::boot_bare();
         machine.install(nats);
         machine
     }
 
     /// Boots a machine without installing outboxd.
-    pub(crate) fn bare() -> Self {
+    pub(crate) fn boot_bare() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (work, units) = (dir.path().join("work"), dir.path().join("units"));
         fs::create_dir(&units).unwrap();
@@ -62,12 +62,12 @@ impl Machine {
     }
 
     fn install(&self, nats: &str) {
-        self.put_file("usr/bin/outboxd", Path::new(env!("CARGO_BIN_EXE_outboxd")));
+        self.copy_file("usr/bin/outboxd", Path::new(env!("CARGO_BIN_EXE_outboxd")));
         let systemd = Path::new(REPOSITORY).join("systemd");
-        self.put_file("run/systemd/system/outboxd.service", &systemd.join("outboxd.service"));
+        self.copy_file("run/systemd/system/outboxd.service", &systemd.join("outboxd.service"));
         self.run(&["systemctl", "daemon-reload"]);
-        self.put_file("usr/lib/sysusers.d/outboxd.conf", &systemd.join("sysusers.d/outboxd.conf"));
-        self.put_file("usr/lib/tmpfiles.d/outboxd.conf", &systemd.join("tmpfiles.d/outboxd.conf"));
+        self.copy_file("usr/lib/sysusers.d/outboxd.conf", &systemd.join("sysusers.d/outboxd.conf"));
+        self.copy_file("usr/lib/tmpfiles.d/outboxd.conf", &systemd.join("tmpfiles.d/outboxd.conf"));
         self.run(&["systemd-sysusers", "/usr/lib/sysusers.d/outboxd.conf"]);
         self.run(&["systemd-tmpfiles", "--create", "/usr/lib/tmpfiles.d/outboxd.conf"]);
         self.configure(&config(nats));
@@ -78,7 +78,7 @@ impl Machine {
         Path::new("/proc").join(&self.pid).join("root").join(inside.trim_start_matches('/'))
     }
 
-    pub(crate) fn put_file(&self, inside: &str, file: &Path) {
+    pub(crate) fn copy_file(&self, inside: &str, file: &Path) {
         let target = self.path(inside);
         fs::create_dir_all(target.parent().unwrap()).unwrap();
         fs::copy(file, &target).unwrap_or_else(|e| panic!("copy {} into the machine: {e}", file.display()));
@@ -88,7 +88,7 @@ impl Machine {
         fs::read_to_string(self.path(inside)).unwrap_or_else(|e| panic!("read {inside} in the machine: {e}"))
     }
 
-    pub(crate) fn put(&self, inside: &str, text: &str) {
+    pub(crate) fn write(&self, inside: &str, text: &str) {
         let target = self.path(inside);
         fs::create_dir_all(target.parent().unwrap()).unwrap();
         fs::write(&target, text).unwrap();
@@ -96,7 +96,7 @@ impl Machine {
 
     /// Writes the configuration file with the package's permissions: owned by root and readable by the service.
     pub(crate) fn configure(&self, text: &str) {
-        self.put("etc/outboxd/config.toml", text);
+        self.write("etc/outboxd/config.toml", text);
         self.run(&["chown", "root:outboxd", "/etc/outboxd/config.toml"]);
         self.run(&["chmod", "0640", "/etc/outboxd/config.toml"]);
     }

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use outboxd_lab::server::NatsServer;
 
-use super::http::{commands, said};
+use super::http::{combined_output, console_commands};
 use super::machine::{DATABASE, Machine};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
@@ -28,13 +28,13 @@ fn build_package(directory: &Path, page: &str, name: &str) -> PathBuf {
     command.args(["--compress-type", "gz", "--compress-system"]);
     command.arg("--output").arg(&file).current_dir(REPOSITORY).env("CARGO_TARGET_DIR", &target).stdin(Stdio::null());
     let result = command.output().unwrap();
-    assert!(result.status.success(), "this needs `cargo install cargo-deb --locked`: {}", said(&result));
+    assert!(result.status.success(), "this needs `cargo install cargo-deb --locked`: {}", combined_output(&result));
     file
 }
 
 fn stdout_of(program: &str, arguments: &[&str], file: &Path) -> String {
     let result = Command::new(program).args(arguments).arg(file).output().unwrap();
-    assert!(result.status.success(), "{program}: {}", said(&result));
+    assert!(result.status.success(), "{program}: {}", combined_output(&result));
     String::from_utf8_lossy(&result.stdout).into_owned()
 }
 
@@ -48,23 +48,23 @@ fn run_documented(machine: &Machine, command: &str) -> Output {
 fn documented_commands_install_upgrade_and_purge_the_package() {
     let directory = tempfile::tempdir().unwrap();
     let nats = NatsServer::start(&directory.path().join("nats")).unwrap();
-    let machine = Machine::bare();
+    let machine = Machine::boot_bare();
     let page = fs::read_to_string(Path::new(REPOSITORY).join("docs/install.md")).unwrap();
     let [first, next] = ["outboxd.deb", "outboxd-next.deb"].map(|name| build_package(directory.path(), &page, name));
     let listed = stdout_of("dpkg-deb", &["--contents"], &first);
     for file in ["/usr/bin/outboxd", "/outboxd.service", "/man1/outboxd.1.gz", "/man1/outboxd-events-retry.1.gz"] {
         assert!(listed.contains(file), "no {file} in {listed}");
     }
-    machine.put_file("root/outboxd.deb", &first);
-    machine.put_file("root/outboxd-next.deb", &next);
+    machine.copy_file("root/outboxd.deb", &first);
+    machine.copy_file("root/outboxd-next.deb", &next);
 
-    let commands: Vec<String> = commands(&page).into_iter().map(|(command, _)| command).collect();
+    let commands: Vec<String> = console_commands(&page).into_iter().map(|(command, _)| command).collect();
     let mut pid_before_upgrade = String::new();
     for command in &commands {
         let result = run_documented(&machine, command);
-        assert!(result.status.success(), "{command}: {}\n{}", said(&result), machine.journal());
+        assert!(result.status.success(), "{command}: {}\n{}", combined_output(&result), machine.journal());
         if command.contains("install ./outboxd.deb") {
-            assert!(said(&result).contains("outboxd is not running yet"), "{}", said(&result));
+            assert!(combined_output(&result).contains("outboxd is not running yet"), "{}", combined_output(&result));
             assert_eq!(machine.property("ActiveState"), "inactive", "installing does not start the service");
             let sections = stdout_of("readelf", &["--sections", "--wide"], &machine.path("usr/bin/outboxd"));
             assert!(![".debug_info", ".symtab"].iter().any(|section| sections.contains(section)), "it is stripped");
@@ -79,7 +79,11 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
         } else if command.contains("INSERT INTO") {
             machine.await_published(DATABASE, 1);
         } else if command.contains("events show") {
-            assert!(said(&result).contains("EVENTS"), "stream and sequence are shown: {}", said(&result));
+            assert!(
+                combined_output(&result).contains("EVENTS"),
+                "stream and sequence are shown: {}",
+                combined_output(&result)
+            );
             pid_before_upgrade = machine.property("MainPID");
         } else if command.contains("next.deb") {
             machine.await_property("MainPID", |pid| pid != pid_before_upgrade && pid != "0");
@@ -91,7 +95,11 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
             assert_eq!(machine.property("ActiveState"), "inactive");
             assert!(machine.path("etc/outboxd/config.toml").exists() && !machine.path("usr/bin/outboxd").exists());
         } else if command.contains("purge") {
-            assert!(said(&result).contains("keeping /var/lib/outboxd because"), "{}", said(&result));
+            assert!(
+                combined_output(&result).contains("keeping /var/lib/outboxd because"),
+                "{}",
+                combined_output(&result)
+            );
         }
     }
     assert!(commands.last().is_some_and(|last| last.contains("purge")), "{commands:?}");

@@ -14,7 +14,7 @@ use std::time::Duration;
 use outboxd_lab::application::{self, Application, EventGenerator};
 
 use super::fixture;
-use super::http::said;
+use super::http::combined_output;
 use super::machine::DATABASE;
 use super::support::{World, assert_proven, eventually, get, s};
 
@@ -129,7 +129,7 @@ fn init_reports_a_read_only_file_system() {
     let disk = Tmpfs::mount(dir.path().join("fixed"), "1m,ro");
     let mut init = Command::new(env!("CARGO_BIN_EXE_outboxd"));
     init.args(["db", "init"]).env("OUTBOXD_CONFIG", "/dev/null").env("OUTBOXD_DATABASE_PATH", disk.0.join("app.db"));
-    let output = said(&init.output().unwrap());
+    let output = combined_output(&init.output().unwrap());
     assert!(output.contains("fixed is on a read-only file system"), "{output}");
 }
 

@@ -118,7 +118,7 @@ fn slow_start_extends_the_start_timeout() {
     machine.run(&["sqlite3", DATABASE, "PRAGMA journal_mode = DELETE"]);
     let long_timeout = format!("path = \"{DATABASE}\"\nbusy_timeout = \"50s\"");
     machine.configure(&config(&fixture.url).replace(&format!("path = \"{DATABASE}\""), &long_timeout));
-    machine.put("run/systemd/system/outboxd.service.d/limit.conf", "[Service]\nTimeoutStartSec=3\n");
+    machine.write("run/systemd/system/outboxd.service.d/limit.conf", "[Service]\nTimeoutStartSec=3\n");
     machine.run(&["systemctl", "daemon-reload"]);
     let holder = format!("(echo 'BEGIN EXCLUSIVE;'; sleep 8) | sqlite3 {DATABASE}");
     machine.run(&["systemd-run", "--unit=holder", "sh", "-c", &holder]);
@@ -159,7 +159,7 @@ fn service_restarts_until_the_database_exists() {
 fn watchdog_restarts_a_hung_daemon() {
     let fixture = fixture(true);
     let machine = fixture.init();
-    machine.put("run/systemd/system/outboxd.service.d/watchdog.conf", "[Service]\nWatchdogSec=2\n");
+    machine.write("run/systemd/system/outboxd.service.d/watchdog.conf", "[Service]\nWatchdogSec=2\n");
     machine.run(&["systemctl", "daemon-reload"]);
     machine.run(&["systemctl", "start", "outboxd.service"]);
     let pid = machine.property("MainPID");
@@ -182,7 +182,7 @@ fn drop_in_gives_access_to_another_users_database() {
     machine.run(&["outboxd", "db", "init"]);
     machine.run(&["sh", "-c", "chown shop:shop /srv/shop/data/* && chmod 0660 /srv/shop/data/*"]);
     let example = include_str!("../../systemd/outboxd.service.d/database.conf.example");
-    machine.put("run/systemd/system/outboxd.service.d/database.conf", example);
+    machine.write("run/systemd/system/outboxd.service.d/database.conf", example);
     machine.run(&["systemctl", "daemon-reload"]);
     machine.run(&["systemctl", "start", "outboxd.service"]);
     machine.commit(database, 0, 3);
@@ -200,10 +200,10 @@ fn drop_in_gives_access_to_another_users_database() {
 fn secrets_are_read_from_systemd_credentials() {
     let fixture = fixture(true);
     let machine = fixture.init();
-    machine.put("etc/outboxd/token", "s3cr3t\n");
+    machine.write("etc/outboxd/token", "s3cr3t\n");
     let with_token = "token_file = \"/run/credentials/outboxd.service/token\"\n[http]";
     machine.configure(&config(&fixture.url).replace("[http]", with_token));
-    machine.put(
+    machine.write(
         "run/systemd/system/outboxd.service.d/secret.conf",
         "[Service]\nLoadCredential=token:/etc/outboxd/token\n",
     );
@@ -219,13 +219,13 @@ fn template_instances_serve_separate_databases() {
     let fixture = fixture(true);
     let machine = fixture.init();
     let systemd = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("systemd");
-    machine.put_file("run/systemd/system/outboxd@.service", &systemd.join("outboxd.service"));
+    machine.copy_file("run/systemd/system/outboxd@.service", &systemd.join("outboxd.service"));
     let drop_in = "outboxd@.service.d/instance.conf";
-    machine.put_file(&format!("run/systemd/system/{drop_in}"), &systemd.join(drop_in));
+    machine.copy_file(&format!("run/systemd/system/{drop_in}"), &systemd.join(drop_in));
     machine.run(&["systemctl", "daemon-reload"]);
     let databases = ["shop", "plant"].map(|name| {
         let (file, database) = (format!("/etc/outboxd/{name}.toml"), format!("/var/lib/outboxd/{name}.db"));
-        machine.put(&file, &config(&fixture.url).replace(DATABASE, &database).replace("machine", name));
+        machine.write(&file, &config(&fixture.url).replace(DATABASE, &database).replace("machine", name));
         machine.run(&["runuser", "-u", "outboxd", "--", "outboxd", "--config", &file, "db", "init"]);
         machine.run(&["systemctl", "start", &format!("outboxd@{name}.service")]);
         database

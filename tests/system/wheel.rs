@@ -3,14 +3,14 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-use super::http::said;
+use super::http::combined_output;
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 
 #[track_caller]
 fn run(command: &mut Command) -> Output {
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", said(&output));
+    assert!(output.status.success(), "{command:?}: {}", combined_output(&output));
     output
 }
 
@@ -26,11 +26,15 @@ fn installed_wheel_runs_the_demo_without_other_dependencies() {
     let install = ["install", &format!("{}[demo]", wheel.trim())];
     run(Command::new("python3").args(["-m", "pip", "--python"]).arg(directory.path().join("env")).args(install));
     let version = run(Command::new(bin_dir.join("python")).args(["-m", "outboxd", "version"]));
-    assert!(said(&version).starts_with(concat!("outboxd ", env!("CARGO_PKG_VERSION"), "\n")), "{}", said(&version));
+    assert!(
+        combined_output(&version).starts_with(concat!("outboxd ", env!("CARGO_PKG_VERSION"), "\n")),
+        "{}",
+        combined_output(&version)
+    );
 
     // With no `PATH`, the demo must find the nats-server next to the executable.
     let home = directory.path().join("home");
     let demo = run(Command::new(bin_dir.join("outboxd")).args(["demo", "--fast"]).env_clear().env("HOME", &home));
-    assert!(said(&demo).contains("all checks passed"), "{}", said(&demo));
+    assert!(combined_output(&demo).contains("all checks passed"), "{}", combined_output(&demo));
     assert!(!home.exists(), "the demo downloaded a server");
 }

@@ -94,12 +94,12 @@ impl TestDb {
             stream_created: "then".into(),
         };
         let Fenced::Applied(grant) = self.write(|tx| lease::lease(tx, &request).unwrap()) else { panic!("lost") };
-        let updates = vec![LeasedUpdate { token: grant.token, seq, update: update, in_doubt: true }];
+        let updates = vec![LeasedUpdate { token: grant.token, seq, update, in_doubt: true }];
         let request = RecordRequest {
             epoch,
             now: NOW,
             stream: "EVENTS".into(),
-            updates: updates,
+            updates,
             finished: vec![grant.token],
             ..RecordRequest::default()
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outboxd_lab::application;
 use rand::RngExt;
 
-use super::super::support::freeze_without_the_lock;
+use super::super::support::freeze_outside_transaction;
 use super::{Action, Chaos};
 
 pub(super) const ALL: &[(&str, Action)] = &[
@@ -40,7 +40,7 @@ fn freeze_daemon(chaos: &mut Chaos) -> Option<String> {
     if nodes[index].daemon().expect("daemon was started").try_wait().is_some() {
         return None; // An operator action killed it earlier in this round.
     }
-    freeze_without_the_lock(&mut nodes[index], &database);
+    freeze_outside_transaction(&mut nodes[index], &database);
     Some(format!("{index} of the {side}"))
 }
 

@@ -112,7 +112,7 @@ fn discard(chaos: &mut Chaos) -> Option<String> {
     };
     let confirmed_at = now_ns();
     for id in &discarded {
-        chaos.oracle.discard(&chaos.world.ledger, id, confirmed_at);
+        chaos.oracle.discard(&chaos.world.expected, id, confirmed_at);
     }
     Some(format!("{discarded:?} of {}", ids.len()))
 }
@@ -152,8 +152,8 @@ pub(super) fn fix_failed_events(chaos: &mut Chaos) -> Vec<String> {
         assert!(id.starts_with("poison") && error.contains("too large"), "{id} failed unexpectedly: {error}");
         let payload = NewEvent::asset(id, aggregate, 1, "fixed").payload;
         database.execute(FIX_PAYLOAD, (id, payload)).map_err(cannot("fix an event")).expect("fix payload");
-        chaos.world.ledger.remove(id);
-        chaos.world.ledger.import(&path, aggregate).expect("query");
+        chaos.world.expected.remove(id);
+        chaos.world.expected.import(&path, aggregate).expect("query");
     }
     let ids: Vec<&str> = failed.iter().map(|(id, ..)| id.as_str()).collect();
     if ids.is_empty() {
@@ -204,7 +204,7 @@ fn restore_with(chaos: &mut Chaos, replace: fn(&Node, &str)) -> Option<String> {
     for node in &mut chaos.nodes {
         node.stop(s(60)).expect("stop");
     }
-    let lost = chaos.oracle.record_restore(&chaos.world.ledger, &chaos.nodes[0].database(), Path::new(&backup));
+    let lost = chaos.oracle.record_restore(&chaos.world.expected, &chaos.nodes[0].database(), Path::new(&backup));
     replace(&chaos.nodes[0], &backup);
     start_after_restore(&mut chaos.nodes);
     chaos.start_producer();
@@ -286,5 +286,5 @@ pub(super) fn change_parts(chaos: &mut Chaos) {
 /// restore.
 pub(super) fn import_part_events(chaos: &Chaos) -> [usize; 3] {
     let path = chaos.nodes[0].database();
-    ["part-1", "part-2", "part-3"].map(|id| chaos.world.ledger.import(&path, id).expect("query"))
+    ["part-1", "part-2", "part-3"].map(|id| chaos.world.expected.import(&path, id).expect("query"))
 }

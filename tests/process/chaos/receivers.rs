@@ -13,7 +13,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 
-use super::super::support::{World, eventually, s, second};
+use super::super::support::{World, eventually, s, standby_node};
 use super::Chaos;
 use super::operators::start_after_restore;
 use super::oracle::query_column;
@@ -59,7 +59,7 @@ const TABLES: &str = "
 pub(super) fn prepare(world: &World) -> [Node; 2] {
     let mut first = world.node("plant-b");
     application::open(&first.database()).expect("open database").execute_batch(TABLES).expect("create tables");
-    let mut other = second(world, &first);
+    let mut other = standby_node(world, &first);
     let inboxes: toml::Table = INBOXES.parse().expect("parse TOML");
     for node in [&mut first, &mut other] {
         node.set("inbox", inboxes["inbox"].clone());
@@ -238,7 +238,7 @@ fn check_replicated_state(chaos: &Chaos, delivered: &HashSet<&str>) -> Vec<Strin
     let [from, to] = [&chaos.nodes, &chaos.receivers].map(|side| side[0].database());
     let received: HashSet<String> =
         [query_column(&to, ASSETS), query_column(&to, PARTS)].concat().into_iter().collect();
-    let entries = chaos.world.ledger.entries();
+    let entries = chaos.world.expected.entries();
     let is_new = |(id, event): &(&String, &CommittedEvent)| {
         event.committed_ns > chaos.oracle.restored_at && delivered.contains(id.as_str())
     };

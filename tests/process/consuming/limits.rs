@@ -11,7 +11,7 @@ use outboxd_lab::server::ServerOptions;
 use serde_json::{Value, json};
 
 use super::{assert_applied_once_and_drained, await_effects, consumer, publish};
-use crate::support::report::Report;
+use crate::support::report::DoctorReport;
 use crate::support::{World, await_status, eventually, s};
 
 const SECOND: u64 = 1_000_000_000;
@@ -80,7 +80,7 @@ fn lowest_of_server_account_and_stream_limits_applies() {
     let account = "accounts { A { jetstream { max_ack_pending: 50 }, users: [{ user: a }] } }\nno_auth_user: a";
     let server = "limits { max_ack_pending: 100, max_request_batch: 7 }";
     for (stream, max_ack_pending) in [(json!({}), 50), (json!({ "consumer_limits": { "max_ack_pending": 1 } }), 1)] {
-        let world = World::planned(ServerOptions {
+        let world = World::with_options(ServerOptions {
             extra: account.into(),
             jetstream: server.into(),
             ..ServerOptions::default()
@@ -91,7 +91,7 @@ fn lowest_of_server_account_and_stream_limits_applies() {
         node.start().expect("start daemon");
         assert_consumed(&world, &node, 120);
         let limits = format!("limits: max_ack_pending {max_ack_pending}, max_batch 7");
-        Report::of(&node).says("inbox", "ok", &limits, "");
+        DoctorReport::run(&node).assert_finding("inbox", "ok", &limits, "");
     }
 }
 
@@ -205,7 +205,9 @@ fn unexplained_pull_rejection_is_logged_and_consumer_is_updated() {
 
 #[test]
 fn account_consumer_limit_is_reported_in_log_status_and_doctor() {
-    let world = World::with("accounts { A { jetstream { max_consumers: 1 }, users: [{ user: a }] } }\nno_auth_user: a");
+    let world = World::with_server_config(
+        "accounts { A { jetstream { max_consumers: 1 }, users: [{ user: a }] } }\nno_auth_user: a",
+    );
     let (client, mut node) = (world.client(), consumer(&world));
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "durable_name": "other" }));
@@ -213,7 +215,7 @@ fn account_consumer_limit_is_reported_in_log_status_and_doctor() {
     node.start().expect("start daemon");
     let limit = "maximum consumers limit reached";
     await_status(&node, "the reason", s(20), |status| status["inbox"]["reason"].to_string().contains(limit));
-    Report::of(&node).says("inbox", "warn", limit, "");
+    DoctorReport::run(&node).assert_finding("inbox", "warn", limit, "");
     assert!(node.log().contains(limit), "{}", node.log());
     client.block_on(client.jetstream.delete_consumer_from_stream("other", "EVENTS")).expect("delete consumer");
     assert_applied_once_and_drained(&world, &node, 5);
@@ -236,7 +238,7 @@ fn consumer_pause_is_reported_and_survives_restarts() {
     let assert_paused = |node: &Node| {
         let status = await_status(node, "the pause", s(20), |status| status["troubles"].to_string().contains(&paused));
         assert_eq!(status["inbox"]["connected"], false);
-        Report::of(node).says("inbox", "warn", &paused, "nats consumer resume EVENTS outboxd");
+        DoctorReport::run(node).assert_finding("inbox", "warn", &paused, "nats consumer resume EVENTS outboxd");
         await_effects(node, 5, "nothing is applied during the pause");
     };
     assert_paused(&node);
@@ -260,7 +262,7 @@ fn consumer_pause_is_reported_and_survives_restarts() {
     api(&client, "CONSUMER.PAUSE.EVENTS.outboxd", &json!({}));
     assert_applied_once_and_drained(&world, &node, 10);
     await_pulling(&node);
-    Report::of(&node).says("inbox", "ok", "0 messages behind", "");
+    DoctorReport::run(&node).assert_finding("inbox", "ok", "0 messages behind", "");
 }
 
 #[test]

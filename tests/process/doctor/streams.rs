@@ -5,8 +5,8 @@ use async_nats::jetstream::stream::{PersistenceMode, Republish, RetentionPolicy,
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::nats_client::Client;
 
-use crate::support::report::Report;
-use crate::support::{World, await_published, eventually, processed, s};
+use crate::support::report::DoctorReport;
+use crate::support::{World, await_published, eventually, processed_count, s};
 
 fn add_consumer(client: &Client, config: pull::Config) {
     client.block_on(client.jetstream.create_consumer_on_stream(config, "EVENTS")).expect("create consumer");
@@ -16,7 +16,7 @@ fn durable(name: &str, filter: &str) -> pull::Config {
     pull::Config { durable_name: Some(name.into()), filter_subject: filter.into(), ..pull::Config::default() }
 }
 
-fn mentions(report: &Report, text: &str) -> bool {
+fn mentions(report: &DoctorReport, text: &str) -> bool {
     report.findings.iter().any(|finding| finding.to_string().contains(text))
 }
 
@@ -28,8 +28,8 @@ fn async_persistence_is_a_warning_in_doctor_and_log() {
     client
         .create_stream("EVENTS", &["events.>"], |c| c.persist_mode = Some(PersistenceMode::Async))
         .expect("create stream");
-    let report = Report::of(&node);
-    report.says("stream", "warn", "persist_mode is async", "even with sync_interval: always");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("stream", "warn", "persist_mode is async", "even with sync_interval: always");
     assert!(!mentions(&report, "loses power") && !mentions(&report, "--allow-batch"), "{:#?}", report.findings);
     node.start().expect("start daemon");
     eventually("the warning", s(20), || {
@@ -43,17 +43,17 @@ fn interest_retention_is_a_warning_while_a_subject_has_no_consumer() {
     let (client, node) = (world.client(), world.node("plant-a"));
     client.create_stream("EVENTS", &["events.>"], |c| c.retention = RetentionPolicy::Interest).expect("create stream");
     add_consumer(&client, durable("orders", "events.order.>"));
-    let report = Report::of(&node);
-    report.says("stream", "warn", "its consumers only cover events.order.>", "add a consumer");
-    report.says("publishing", "warn", "acknowledges and drops events.asset.", "add a consumer");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("stream", "warn", "its consumers only cover events.order.>", "add a consumer");
+    report.assert_finding("publishing", "warn", "acknowledges and drops events.asset.", "add a consumer");
 
     add_consumer(&client, durable("assets", "events.asset.>"));
-    let report = Report::of(&node);
-    report.says("stream", "warn", "only cover events.asset.>, events.order.>", "");
-    report.says("publishing", "ok", "goes to EVENTS", "");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("stream", "warn", "only cover events.asset.>, events.order.>", "");
+    report.assert_finding("publishing", "ok", "goes to EVENTS", "");
 
     add_consumer(&client, durable("all", ""));
-    let report = Report::of(&node);
+    let report = DoctorReport::run(&node);
     assert!(!mentions(&report, "only cover"), "{:#?}", report.findings);
 }
 
@@ -66,15 +66,20 @@ fn consumer_limits_that_block_inbox_or_lose_events_are_reported() {
         |c: &mut async_nats::jetstream::stream::Config| (c.retention, c.max_consumers) = (RetentionPolicy::Interest, 1);
     client.create_stream("EVENTS", &["events.>"], limited).expect("create stream");
     add_consumer(&client, pull::Config { inactive_threshold: s(600), ..durable("other", "events.>") });
-    Report::of(&node).says("inbox", "fail", "max_consumers of 1", "nats consumer ls EVENTS");
+    DoctorReport::run(&node).assert_finding("inbox", "fail", "max_consumers of 1", "nats consumer ls EVENTS");
     node.set("inbox.durable", "other").write_config().expect("write config");
-    Report::of(&node).says("inbox", "warn", "events are lost if the inbox is down for 10m", "inactive_threshold");
+    DoctorReport::run(&node).assert_finding(
+        "inbox",
+        "warn",
+        "events are lost if the inbox is down for 10m",
+        "inactive_threshold",
+    );
 }
 
 #[test]
 fn stream_in_another_account_is_not_a_failure() {
     for (allow_trace, detail) in [(false, "goes to account A"), (true, "goes to EVENTS")] {
-        let world = World::with(&format!(
+        let world = World::with_server_config(&format!(
             r#"no_auth_user: b
             accounts {{
               A {{ jetstream: enabled, exports: [
@@ -87,9 +92,9 @@ fn stream_in_another_account_is_not_a_failure() {
         node.set("stream.max_age", "30d").start().expect("start daemon");
         world.application(&node).commit(&EventGenerator::new("asset", 2).take(4)).expect("commit");
         await_published(&node, 4, s(20));
-        let report = Report::of(&node);
-        report.says("publishing", "ok", detail, "");
-        assert!(report.bad().is_empty(), "{:#?}", report.bad());
+        let report = DoctorReport::run(&node);
+        report.assert_finding("publishing", "ok", detail, "");
+        assert!(report.problems().is_empty(), "{:#?}", report.problems());
     }
 }
 
@@ -102,10 +107,10 @@ fn events_can_be_copied_by_sourcing_but_not_by_republish() {
     let republishing =
         |c: &mut async_nats::jetstream::stream::Config| (c.republish, c.allow_atomic_publish) = (Some(republish), true);
     client.create_stream("EVENTS", &["events.>"], republishing).expect("create stream");
-    assert!(!mentions(&Report::of(&node), "republish"), "plain subscribers are not affected");
+    assert!(!mentions(&DoctorReport::run(&node), "republish"), "plain subscribers are not affected");
 
     client.create_stream("COPY", &["copy.asset.>"], |_| ()).expect("create stream");
-    Report::of(&node).says("stream", "warn", "republish feeds the stream COPY", "--source=EVENTS");
+    DoctorReport::run(&node).assert_finding("stream", "warn", "republish feeds the stream COPY", "--source=EVENTS");
     let subscriber = client.subscribe("copy.>").expect("subscribe");
     world.application(&node).commit(&EventGenerator::new("asset", 2).take(40)).expect("commit");
     node.start().expect("start daemon");
@@ -131,7 +136,7 @@ fn events_can_be_copied_by_sourcing_but_not_by_republish() {
         .add_handler("*", "store", "")
         .start()
         .expect("start daemon");
-    eventually("the sourced events", s(20), || Some(processed(&reader)).filter(|n| *n == 40).ok_or("fewer"));
+    eventually("the sourced events", s(20), || Some(processed_count(&reader)).filter(|n| *n == 40).ok_or("fewer"));
     let from_relay = "SELECT count(*) FROM inbox_events WHERE state = 'stored' AND source = 'plant-a'";
     assert_eq!(application::query_i64(&reader.database(), from_relay).expect("query"), 40);
 }

@@ -7,7 +7,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::server::{NatsServer, ServerOptions};
 
 use super::Hub;
-use crate::support::{await_published, eventually, executable, processed, s};
+use crate::support::{await_published, eventually, executable, processed_count, s};
 
 /// Starts a leaf node with the default limits, and configures a daemon to use the hub's stream.
 fn site(hub: &Hub) -> (Node, NatsServer) {
@@ -73,7 +73,9 @@ fn doctor_and_inbox_restart_keep_the_leaf_connection_open() {
         let body = format!("{{\"x\":\"{}\"}}", "x".repeat(bytes));
         client.publish("events.big", &headers, body.as_bytes()).expect("published");
         node.start().expect("up");
-        eventually("the event is applied", s(60), || if processed(&node) == round { Ok(()) } else { Err(node.log()) });
+        eventually("the event is applied", s(60), || {
+            if processed_count(&node) == round { Ok(()) } else { Err(node.log()) }
+        });
         node.stop(s(20)).expect("stopped");
     }
     node.cli(&["doctor"]).expect("it ran");

@@ -11,7 +11,7 @@ fn each_row_records_its_own_sequence_when_messages_are_reordered() {
     const BACKLOG: usize = 600;
     const GROUP: usize = 30;
     // The server diverts orders to a subject outside the stream. The test forwards them, as a slow second route would.
-    let world = World::with(r#"mappings { "events.order.>": "detour.>" }"#);
+    let world = World::with_server_config(r#"mappings { "events.order.>": "detour.>" }"#);
     let client = world.client();
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");
     let (route, mut diverted, mut last) = client.block_on(async {

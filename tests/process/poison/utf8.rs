@@ -4,7 +4,7 @@ use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use serde_json::{Value, json};
 
-use crate::support::{World, await_published, await_status, count, s};
+use crate::support::{World, await_published, await_status, count_by_status, s};
 
 /// Returns an SQL expression for `before`, `Köln` in Latin-1, and `after`.
 fn latin1(before: &str, after: &str) -> String {
@@ -90,7 +90,7 @@ fn invalid_text_in_any_column_fails_its_event_until_it_is_discarded() {
     await_counts(&node, 4, 6);
     command(&node, &["events", "discard", "--all", "--reason", "Latin-1"]);
     await_published(&node, 7, s(20));
-    assert_eq!((count(&node, "failed"), world.client().count("EVENTS").expect("counted")), (0, 7));
+    assert_eq!((count_by_status(&node, "failed"), world.client().count("EVENTS").expect("counted")), (0, 7));
 
     const AUDITED_PAYLOAD: &str = "SELECT detail ->> 'payload_hex' FROM outboxd_audit WHERE target = 'payload_json-1' AND verb = 'events discard'";
     assert_eq!(
@@ -115,7 +115,7 @@ fn aggregate_with_invalid_id_is_found_by_its_displayed_id() {
         command(&node, &["events", "discard", "--aggregate", "town/K\u{fffd}ln", "--reason", "Latin-1"]);
         await_counts(&node, 0, failed);
     }
-    assert_eq!((count(&node, "failed"), count(&node, "published")), (0, 0));
+    assert_eq!((count_by_status(&node, "failed"), count_by_status(&node, "published")), (0, 0));
 }
 
 #[test]

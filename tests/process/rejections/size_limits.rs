@@ -3,7 +3,7 @@
 use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
-use crate::support::{World, await_published, count, eventually, s};
+use crate::support::{World, await_published, count_by_status, eventually, s};
 
 fn account_limit(size: &str) -> String {
     let account = format!("jetstream: enabled, users: [{{ user: app }}], limits {{ max_payload: {size} }}");
@@ -34,7 +34,7 @@ fn reload(world: &mut World, configuration: &str) {
 /// `limit`.
 fn assert_outcome(world: &World, node: &Node, published: usize, failed: &[&str], limit: &str) {
     await_published(node, published, s(60));
-    eventually("nothing pending", s(60), || match count(node, "pending") {
+    eventually("nothing pending", s(60), || match count_by_status(node, "pending") {
         0 => Ok(()),
         pending => Err(pending),
     });
@@ -44,7 +44,7 @@ fn assert_outcome(world: &World, node: &Node, published: usize, failed: &[&str],
         let reason = application::query_string(&node.database(), &sql).expect("a failed event");
         assert!(reason.contains(limit), "{reason}");
     }
-    assert_eq!(count(node, "failed"), failed.len() as i64);
+    assert_eq!(count_by_status(node, "failed"), failed.len() as i64);
     assert_eq!(
         number("SELECT count(*) FROM outbox_events WHERE attempt_count <> 1"),
         0,
@@ -56,7 +56,7 @@ fn assert_outcome(world: &World, node: &Node, published: usize, failed: &[&str],
 #[test]
 fn only_events_above_the_account_max_payload_fail() {
     for publishers in [1, 3] {
-        let world = World::with(&account_limit("64KB"));
+        let world = World::with_server_config(&account_limit("64KB"));
         let mut node = world.node("plant-a");
         node.set("relay.publishers", publishers);
         let special = [large("a", 900_000), large("fits", 60_000), large("b", 100_000), large("c", 66_000)];
@@ -70,7 +70,7 @@ fn only_events_above_the_account_max_payload_fail() {
 
 #[test]
 fn series_of_oversized_events_causes_no_reconnect_storm() {
-    let world = World::with(&account_limit("8KB"));
+    let world = World::with_server_config(&account_limit("8KB"));
     let mut node = world.node("plant-a");
     node.set("relay.on_failed", "skip");
     let ids: Vec<String> = (10..70).map(|version| format!("large-{version}")).collect();
@@ -85,7 +85,7 @@ fn series_of_oversized_events_causes_no_reconnect_storm() {
 #[test]
 fn relay_follows_max_payload_across_server_reloads() {
     for configuration in [account_limit, |size: &str| format!("max_payload: {size}")] {
-        let mut world = World::with(&configuration("512KB"));
+        let mut world = World::with_server_config(&configuration("512KB"));
         let mut node = world.node("plant-a");
         let mut application = world.application(&node);
         application.commit(&[large("before", 100_000)]).expect("committed");
@@ -104,7 +104,7 @@ fn relay_follows_max_payload_across_server_reloads() {
 
 #[test]
 fn only_the_event_above_max_control_line_fails() {
-    let world = World::with("max_control_line: 512");
+    let world = World::with_server_config("max_control_line: 512");
     let mut node = world.node("plant-a");
     let long = |id: &str, length: usize| NewEvent::asset(id, &"x".repeat(length), 1, "a pump");
     world

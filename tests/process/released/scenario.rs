@@ -73,7 +73,7 @@ fn tar(arguments: &[&str], archive: &Path, directory: &Path) {
 
 /// Writes `FIXTURE.tar.gz` and `FIXTURE.txt`.
 pub(super) fn record(executable: &Path, fixture: &Path) {
-    let mut world = World::with(SERVER_CONFIG);
+    let mut world = World::with_server_config(SERVER_CONFIG);
     let mut node = node(&world, executable);
     run(&node, "db init --example");
     run(&node, "db migrate --compat debezium");
@@ -143,7 +143,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
 /// Unpacks a fixture. The server runs on its store, and the node, which uses this build's executable, is not started.
 pub(super) fn unpack(fixture: &Path) -> (World, Node) {
     let world =
-        World::prepared(ServerOptions { extra: SERVER_CONFIG.into(), ..ServerOptions::default() }, |server_dir| {
+        World::with_setup(ServerOptions { extra: SERVER_CONFIG.into(), ..ServerOptions::default() }, |server_dir| {
             tar(&["-x", "--no-same-owner"], &fixture.with_extension("tar.gz"), server_dir.parent().expect("a parent"));
         });
     let node = node(&world, &executable());

@@ -7,7 +7,7 @@ use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use rusqlite::{Connection, ErrorCode};
 
-use crate::support::{World, assert_proven, await_published, eventually, s};
+use crate::support::{World, assert_delivered, await_published, eventually, s};
 
 const ROUNDS: usize = 40;
 /// A transaction that begins during one of the daemon's commits still fails. Without yielding, most rounds do.
@@ -58,7 +58,7 @@ fn leases_and_row_updates_do_not_fail_deferred_transactions() {
     let failed = failed.count();
     assert!(failed <= TOLERATED, "{failed} of {ROUNDS} transactions failed");
     await_published(&node, ROUNDS, s(20));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn continuous_readers_do_not_delay_the_relay() {
     latencies.sort_unstable();
     // Waiting for these readers would delay each event by 250 ms.
     assert!(latencies[ROUNDS / 2] < Duration::from_millis(200), "{latencies:?}");
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]
@@ -146,5 +146,5 @@ fn migration_with_back_to_back_deferred_transactions_completes() {
     }
     application.commit(&events.take(1)).expect("committed");
     await_published(&node, 2, s(20));
-    assert_proven(&world);
+    assert_delivered(&world);
 }

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 
-use super::said;
+use super::combined_output;
 use crate::examples::python_with;
 use crate::support::{World, await_published, eventually, s};
 
@@ -16,7 +16,7 @@ fn run_sdk(function: &str, arguments: &[&str]) {
     let mut python = Command::new(python_with("cloudevents", &PACKAGES).join("python"));
     python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/http/cloudevents_sdk.py"));
     let output = python.arg(function).args(arguments).stdin(Stdio::null()).output().expect("python");
-    assert!(output.status.success(), "{function}: {}", said(&output));
+    assert!(output.status.success(), "{function}: {}", combined_output(&output));
 }
 
 fn producer(world: &World, format: &str) -> (Node, String) {

@@ -235,10 +235,10 @@ proptest! {
         plain.execute_batch(TABLE).unwrap();
         let captured = TestDb::captured(TABLE, &wanted);
         let (known, renamed, indexed) = Default::default();
-        let mut twins = DatabasePair { captured, plain, image, by_name, is_current: true, known, renamed, indexed };
-        twins.follow();
+        let mut pair = DatabasePair { captured, plain, image, by_name, is_current: true, known, renamed, indexed };
+        pair.follow();
         for step in &steps {
-            twins.run(step);
+            pair.run(step);
         }
     }
 }

@@ -10,7 +10,7 @@ use proptest::test_runner::TestRunner;
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
-use super::{WAYS, count, fresh, good, insert, with};
+use super::{WAYS, count, insert, new_database, valid_row, with};
 
 fn column(conn: &Connection, name: &str) -> String {
     conn.query_row(&format!("SELECT CAST({name} AS TEXT) FROM outbox_events"), [], |r| r.get(0)).unwrap()
@@ -39,7 +39,7 @@ fn samples() -> Vec<String> {
 
 #[test]
 fn the_triggers_and_the_parser_implement_the_same_grammar() {
-    let (_dir, conn) = fresh();
+    let (_dir, conn) = new_database();
     conn.execute_batch("BEGIN").unwrap();
     let mut accepted = 0;
     for (i, form) in samples().into_iter().enumerate() {
@@ -67,7 +67,7 @@ for i, form in enumerate(json.load(sys.stdin)):
         stored.append(None)
 print(json.dumps(stored))
 ";
-    let (dir, _conn) = fresh();
+    let (dir, _conn) = new_database();
     let forms = samples();
     let mut python = Command::new("python3");
     python.args(["-c", PROGRAM]).arg(dir.path().join("app.db")).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -83,7 +83,7 @@ print(json.dumps(stored))
 #[test]
 fn times_as_drivers_bind_them_are_stored_as_the_same_instant() {
     let text = |text: &str| Value::Text(text.into());
-    let (_dir, conn) = fresh();
+    let (_dir, conn) = new_database();
     for (bound, stored) in [
         (text("2099-01-01 10:00:00"), "2099-01-01 10:00:00"),
         (text("2099-01-01T10:00:00.123456+00:00"), "2099-01-01 10:00:00.123456"),
@@ -124,7 +124,7 @@ fn times_as_drivers_bind_them_are_stored_as_the_same_instant() {
 
 #[test]
 fn an_unreadable_time_is_refused_whatever_the_conflict_clause() {
-    let (_dir, conn) = fresh();
+    let (_dir, conn) = new_database();
     for (how, tail) in WAYS {
         for name in ["available_at", "created_at"] {
             let error = insert(&conn, how, &with(name, "01/02/2099".to_owned()), tail).unwrap_err();
@@ -132,7 +132,7 @@ fn an_unreadable_time_is_refused_whatever_the_conflict_clause() {
             assert_eq!(count(&conn), 0);
         }
     }
-    insert(&conn, "", &good(), "").unwrap();
+    insert(&conn, "", &valid_row(), "").unwrap();
     let error = conn.execute("UPDATE OR IGNORE outbox_events SET available_at = 'tomorrow'", []).unwrap_err();
     assert!(error.to_string().contains("available_at must be"), "{error}");
 }
@@ -140,7 +140,7 @@ fn an_unreadable_time_is_refused_whatever_the_conflict_clause() {
 #[test]
 fn an_update_to_zero_or_the_empty_string_makes_an_event_due() {
     for now in ["0", "''", "created_at"] {
-        let (_dir, conn) = fresh();
+        let (_dir, conn) = new_database();
         insert(&conn, "", &with("available_at", "2099-01-01".to_owned()), "").unwrap();
         conn.execute("UPDATE outbox_events SET created_at = 'overwritten'", []).unwrap();
         conn.execute(&format!("UPDATE outbox_events SET available_at = {now}"), []).unwrap();
