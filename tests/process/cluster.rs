@@ -13,7 +13,7 @@ use outboxd_lab::server::NatsServer;
 use outboxd_lab::workdir::Workdir;
 use serde_json::Value;
 
-use super::support::report::DoctorReport;
+use super::support::doctor::DoctorReport;
 use super::support::{await_published, eventually, executable, s};
 
 #[test]

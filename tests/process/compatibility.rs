@@ -10,7 +10,7 @@ use outboxd_lab::application;
 use outboxd_lab::node::{CommandOutput, Node};
 use rusqlite::Connection;
 
-use super::support::report::DoctorReport;
+use super::support::doctor::DoctorReport;
 use super::support::{World, await_published, eventually, s};
 
 const EMIT: &str =

@@ -11,7 +11,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
 use rustix::process::Signal;
 
-use super::support::report::DoctorReport;
+use super::support::doctor::DoctorReport;
 use super::support::{World, await_published, eventually, executable, s};
 
 fn execute(database: &Path, script: &str) {

@@ -5,8 +5,8 @@ use outboxd_lab::nats_client::StoredMessage;
 use outboxd_lab::node::Node;
 use serde_json::Value;
 
+use super::support::doctor::DoctorReport;
 use super::support::raw::publish_block;
-use super::support::report::DoctorReport;
 use super::support::{World, await_published, count_by_status, eventually, s};
 
 /// Returns a stopped node that has published `total` events.

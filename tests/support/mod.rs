@@ -4,10 +4,10 @@
 //! conditions with [`eventually`]. Each test crate includes this module and uses only part of it.
 #![allow(dead_code, unreachable_pub)]
 
+pub mod doctor;
 pub mod orders;
 pub mod proxy;
 pub mod raw;
-pub mod report;
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};

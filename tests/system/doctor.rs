@@ -7,7 +7,7 @@ use outboxd_lab::node::Node;
 use super::http::combined_output;
 use super::machine::{DATABASE, Machine, config};
 use super::storage::Tmpfs;
-use super::support::report::Report;
+use super::support::doctor::Report;
 use super::support::{eventually, executable, s};
 use super::{fixture, unreachable_nats};
 

@@ -11,7 +11,7 @@ use outboxd_lab::server::ServerOptions;
 use serde_json::{Value, json};
 
 use super::{assert_applied_once_and_drained, await_effects, consumer, publish};
-use crate::support::report::DoctorReport;
+use crate::support::doctor::DoctorReport;
 use crate::support::{World, await_status, eventually, s};
 
 const SECOND: u64 = 1_000_000_000;

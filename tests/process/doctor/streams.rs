@@ -5,7 +5,7 @@ use async_nats::jetstream::stream::{PersistenceMode, Republish, RetentionPolicy,
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::nats_client::Client;
 
-use crate::support::report::DoctorReport;
+use crate::support::doctor::DoctorReport;
 use crate::support::{World, await_published, eventually, processed_count, s};
 
 fn add_consumer(client: &Client, config: pull::Config) {

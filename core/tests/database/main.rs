@@ -1,12 +1,12 @@
 //! Tests of the core crate against real SQLite databases. The simulation tests the relay as a whole.
 
 mod capture;
-mod guards;
 mod inbox_docs;
 mod lease;
 mod migrate;
 mod model;
-mod operate;
+mod operations;
 mod ordering;
 mod publisher;
 mod replay;
+mod validation;

@@ -3,10 +3,10 @@
 
 mod backfill;
 mod events;
-mod life;
+mod lifecycle;
 mod migrations;
 mod random_migrations;
-mod refusals;
+mod rejections;
 mod statements;
 
 use std::collections::BTreeMap;
