@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
-use outboxd_fuzz::config::{self, Loaded, MAX_PROBLEMS, Place, Problems};
+use outboxd_fuzz::config::{self, LoadedConfig, Location, MAX_PROBLEMS, Problems};
 
 const PATH: &str = "/nonexistent/config.toml";
 
@@ -31,7 +31,7 @@ fuzz_target!(|input: &str| {
 
 /// Checks that an accepted configuration converts to the daemon's settings, and that the output of `config show` parses
 /// to the same configuration.
-fn check_accepted(loaded: &Loaded) {
+fn check_accepted(loaded: &LoadedConfig) {
     let config = &loaded.config;
     // Each of these panics on a value that the parser should have rejected.
     let _ =
@@ -59,7 +59,7 @@ fn check_rejected(problems: &Problems, lines: usize) {
     assert!((1..=MAX_PROBLEMS + 1).contains(&problems.0.len()));
     for problem in &problems.0 {
         assert!(!problem.message.contains('\n') && problem.message.chars().count() < 1_000, "{problem}");
-        if let Place::File { line, .. } = problem.place {
+        if let Location::File { line, .. } = problem.location {
             assert!((1..=lines).contains(&line), "{problem}");
         }
     }

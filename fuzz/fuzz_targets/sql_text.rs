@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use libfuzzer_sys::fuzz_target;
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
-use sql_text::{mentions, name_parent_column, quote, tokens};
+use sql_text::{add_parent_column, mentions, quote, tokens};
 
 const TABLE: &str = "outbox_events";
 
@@ -79,7 +79,7 @@ fn check_references(db: &Connection, sql: &str) {
             column.get_or_insert_with(|| "event_id".to_owned());
         }
     }
-    let edited = name_parent_column(sql, TABLE, "event_id").unwrap_or_else(|| sql.to_owned());
+    let edited = add_parent_column(sql, TABLE, "event_id").unwrap_or_else(|| sql.to_owned());
     assert_eq!(references(db, &edited), Some(expected), "{sql:?} became {edited:?}");
 }
 

@@ -1,13 +1,13 @@
 //! Stubs of `demo` and `bench` for builds without the `lab` feature.
 
-use crate::cli::args::Bench;
+use crate::cli::args::BenchArgs;
 use crate::cli::{CliError, Exit};
 
 pub(super) fn demo(_fast: bool, _keep: bool) -> Result<Exit, CliError> {
     Err(not_included("demo"))
 }
 
-pub(super) fn bench(_options: Bench) -> Result<Exit, CliError> {
+pub(super) fn bench(_options: BenchArgs) -> Result<Exit, CliError> {
     Err(not_included("bench"))
 }
 

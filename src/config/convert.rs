@@ -45,7 +45,7 @@ impl Relay {
 }
 
 impl Config {
-    /// Returns the settings of every inbox that is enabled or has handlers, in file order. `is_first` is a placeholder,
+    /// Returns the settings of every inbox that is enabled or has handlers, in file order. `has_unprefixed_keys` is a placeholder,
     /// since it depends on what the database has recorded.
     pub fn inbox_settings(&self, source: &str) -> Vec<InboxSettings> {
         let is_used = |inbox: &&Inbox| inbox.enabled || !inbox.handler.is_empty();
@@ -76,7 +76,7 @@ impl Inbox {
         InboxSettings {
             durable: self.durable.clone(),
             name: self.name().to_owned(),
-            is_first: true,
+            has_unprefixed_keys: true,
             own_source: source.to_owned(),
             own_events: self.own_events,
             unmatched: self.unmatched,

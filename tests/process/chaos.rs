@@ -107,7 +107,7 @@ fn random_faults_and_operator_actions_preserve_guarantees() {
 impl Chaos {
     fn new(seed: u64) -> Self {
         let world = World::with_server_config("max_payload: 64KB");
-        let proxies = [Proxy::to(world.nats.port()), Proxy::to(world.nats.port())];
+        let proxies = [Proxy::start(world.nats.port()), Proxy::start(world.nats.port())];
         let first = world.node("plant-a");
         let other = standby_node(&world, &first);
         let mut sides = [[first, other], receivers::prepare(&world)];
@@ -176,7 +176,7 @@ impl Chaos {
         }
         self.heal_server();
         if let Some(index) = self.faulty_proxy.take() {
-            self.proxies[index].pass();
+            self.proxies[index].reset();
         }
         for node in self.nodes.iter_mut().chain(&mut self.receivers) {
             match node.daemon().expect("daemon was started").try_wait() {

@@ -63,7 +63,7 @@ impl Hub {
 
     /// Starts a site whose daemon uses the TOML in `settings`.
     fn site(&self, name: &str, settings: &str) -> Site {
-        let link = Proxy::to(self.leaf_port);
+        let link = Proxy::start(self.leaf_port);
         let remote = link.url().replace("nats://", "nats-leaf://");
         let plan = ServerOptions {
             extra: format!("leafnodes {{ remotes: [ {{ url: \"{remote}\" }} ] }}"),
@@ -106,7 +106,7 @@ impl Hub {
                 more => Err(more),
             });
             let accepted_before = link.accepted();
-            link.pass();
+            link.reset();
             eventually("the leaf node to reconnect", s(60), || {
                 if link.accepted() > accepted_before { Ok(()) } else { Err("no connection") }
             });

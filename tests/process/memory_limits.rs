@@ -108,7 +108,7 @@ fn concurrent_stream_reads_are_limited_by_memory_budget() {
     let stream = r#"{"config":{"name":"EVENTS","subjects":["events.>"],"retention":"limits","storage":"file","num_replicas":1,
         "duplicate_window":120000000000,"max_msgs":-1,"max_bytes":-1,"max_msg_size":-1,"max_msgs_per_subject":-1},
         "created":"2026-01-01T00:00:00Z","state":{"messages":1000,"first_seq":1,"last_seq":1000}}"#;
-    raw::answer_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", stream.into());
+    raw::respond_to_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", stream.into());
     let client = world.client();
     let requests = client.subscribe("$JS.hub.API.STREAM.MSG.GET.EVENTS").expect("subscribe");
     node.set("stream.domain", "hub").set("stream.manage", "check");
@@ -131,7 +131,7 @@ fn oversized_jetstream_response_is_rejected_and_reported() {
         r#"{{"config":{{"name":"EVENTS","subjects":[{subjects}"events.>"]}},"created":"2026-01-01T00:00:00Z","state":{{}}}}"#
     );
     let size = response.len();
-    raw::answer_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", response.into_bytes());
+    raw::respond_to_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", response.into_bytes());
     node.start().expect("start daemon");
     let reason = format!("invalid JetStream response to STREAM.INFO: too large ({size} bytes)");
     await_status(&node, "a reason", s(60), |status| {

@@ -153,14 +153,14 @@ fn each_outage_of_a_frozen_server_is_reported_separately() {
 #[test]
 fn lost_acks_are_detected_and_cause_no_duplicates() {
     let world = World::new();
-    let proxy = Proxy::to(world.nats.port());
+    let proxy = Proxy::start(world.nats.port());
     let mut node = node_without_retries(&world);
     node.set("nats.urls", vec![proxy.url()]).set("stream.duplicate_window", "8s");
     node.start().expect("daemon starts");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("warm", 2).take(2)).expect("committed");
     await_published(&node, 2, s(20));
-    proxy.swallow_answers();
+    proxy.drop_responses();
     application.commit(&EventGenerator::new("asset", 20).take(60)).expect("committed");
     // The server stores the events, but the acks never arrive.
     let client = world.client();
@@ -172,7 +172,7 @@ fn lost_acks_are_detected_and_cause_no_duplicates() {
     await_connected(&node, false);
     // Once the duplicate window has passed, the server no longer deduplicates these events.
     std::thread::sleep(s(9));
-    proxy.pass();
+    proxy.reset();
     await_published(&node, 62, s(60));
     assert_no_failed_attempts(&node);
     assert_delivered(&world);
@@ -181,8 +181,8 @@ fn lost_acks_are_detected_and_cause_no_duplicates() {
 #[test]
 fn backlog_drains_over_a_slow_link_without_an_outage() {
     let world = World::new();
-    let proxy = Proxy::to(world.nats.port());
-    proxy.slow_down(64 * 1_024);
+    let proxy = Proxy::start(world.nats.port());
+    proxy.throttle(64 * 1_024);
     let mut node = world.node("plant-a");
     node.set("nats.urls", vec![proxy.url()]).set("relay.ack_wait", "2s");
     // However it is batched, this backlog cannot cross the link within `ack_wait`.

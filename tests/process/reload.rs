@@ -157,7 +157,7 @@ fn unreachable_nats_url_rejects_the_whole_reload() {
 #[test]
 fn changing_nats_urls_under_load_loses_and_resends_nothing() {
     let world = World::new();
-    let proxy = Proxy::to(world.nats.port());
+    let proxy = Proxy::start(world.nats.port());
     let mut node = world.node("plant-a");
     // On a busy machine a slow ack must not be mistaken for a lost one.
     node.set("relay.ack_wait", "8s").set("relay.lease", "30s").set("nats.urls", vec![proxy.url()]);
@@ -222,8 +222,8 @@ fn sighup_storm_under_load_loses_no_event() {
 #[test]
 fn shutdown_cancels_a_reload_and_rejects_new_ones() {
     let mut world = World::new();
-    let proxy = Proxy::to(world.nats.port());
-    proxy.swallow();
+    let proxy = Proxy::start(world.nats.port());
+    proxy.blackhole();
     let mut node = world.node("plant-a");
     node.set("relay.ack_wait", "8s").set("relay.lease", "30s");
     node.start().expect("daemon starts");
@@ -264,7 +264,7 @@ fn node_with_in_doubt_events(world: &World, proxy: &Proxy, configure: impl FnOnc
     node.start().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("warm", 2).take(2)).expect("committed");
     await_published(&node, 2, s(20));
-    proxy.swallow_answers();
+    proxy.drop_responses();
     world.application(&node).commit(&EventGenerator::new("asset", 20).take(100)).expect("committed");
     let client = world.client();
     eventually("events stored without an ack", s(20), || match client.count("EVENTS") {
@@ -292,7 +292,7 @@ fn assert_stored_once(world: &World, node: &Node) {
 #[test]
 fn subject_change_with_in_doubt_events_stores_each_once() {
     let world = World::new();
-    let proxy = Proxy::to(world.nats.port());
+    let proxy = Proxy::start(world.nats.port());
     let node = node_with_in_doubt_events(&world, &proxy, |_| ());
     node.write_config().expect("written");
     let accepted = node.cli(&["reload", "--wait"]).expect("command runs");
@@ -303,7 +303,7 @@ fn subject_change_with_in_doubt_events_stores_each_once() {
 #[test]
 fn in_doubt_events_are_found_under_their_old_subject_and_format_after_a_crash() {
     let world = World::new();
-    let proxy = Proxy::to(world.nats.port());
+    let proxy = Proxy::start(world.nats.port());
     let mut node = node_with_in_doubt_events(&world, &proxy, |node| _ = node.set("stream.duplicate_window", "1s"));
     node.kill().expect("killed");
     // After the duplicate window, only a lookup in the stream can prevent duplicates.

@@ -230,8 +230,8 @@ fn reconciliation_works_over_a_slow_link() {
     node.stop(s(20)).expect("stopped");
     restore_manually(&node, &backup);
     // The first requests return half a megabyte, which this link cannot carry within their two-second timeout.
-    let proxy = Proxy::to(world.nats.port());
-    proxy.slow_down(128 * 1_024);
+    let proxy = Proxy::start(world.nats.port());
+    proxy.throttle(128 * 1_024);
     node.set("nats.urls", vec![proxy.url()]);
     node.start().expect("daemon starts");
     world.application(&node).commit(&[event(32)]).expect("committed");

@@ -6,11 +6,12 @@ use outboxd_lab::application::EventGenerator;
 use outboxd_lab::server::ServerOptions;
 
 use super::barrier::Trace;
-use super::support::{World, assert_proven, await_published, s};
+use super::support::{World, assert_delivered, await_published, s};
 
 #[test]
 fn aggregates_share_atomic_batches_when_the_server_syncs_every_message() {
-    let world = World::planned(ServerOptions { jetstream: "sync_interval: always".into(), ..ServerOptions::default() });
+    let world =
+        World::with_options(ServerOptions { jetstream: "sync_interval: always".into(), ..ServerOptions::default() });
     let mut node = world.node("plant-a");
     // An ack may have to wait for hundreds of syncs.
     node.set("relay.lease", "30s").set("relay.ack_wait", "5s");
@@ -22,7 +23,7 @@ fn aggregates_share_atomic_batches_when_the_server_syncs_every_message() {
     let _disk = Trace::attach(world.nats.id().expect("the server is running"), node.dir(), &slow);
     node.start().expect("up");
     await_published(&node, events.len(), s(90));
-    assert_proven(&world);
+    assert_delivered(&world);
 
     let mut batches: HashMap<String, Vec<String>> = HashMap::new();
     for message in world.client().messages("EVENTS").expect("the stream") {

@@ -7,12 +7,12 @@ use outboxd_lab::node::Node;
 use super::http::combined_output;
 use super::machine::{DATABASE, Machine, config};
 use super::storage::Tmpfs;
-use super::support::doctor::Report;
+use super::support::doctor::DoctorReport;
 use super::support::{eventually, executable, s};
 use super::{fixture, unreachable_nats};
 
-fn run_doctor(machine: &Machine) -> Report {
-    Report::from(&machine.try_run(&["outboxd", "doctor", "--json"]))
+fn run_doctor(machine: &Machine) -> DoctorReport {
+    DoctorReport::from_output(&machine.try_run(&["outboxd", "doctor", "--json"]))
 }
 
 /// Runs the shell command at the start of a suggested fix, ignoring the instructions that follow it.
@@ -25,41 +25,53 @@ fn inaccessible_files_are_reported_with_a_working_fix() {
     let fixture = fixture(false);
     let machine = fixture.init();
     let dir = Path::new(DATABASE).parent().and_then(Path::to_str).expect("a directory");
-    run_doctor(machine).says("owner and mode", "ok", "outboxd:outboxd", "");
-    run_doctor(machine).says("secrets", "ok", "none in files", "");
+    run_doctor(machine).assert_finding("owner and mode", "ok", "outboxd:outboxd", "");
+    run_doctor(machine).assert_finding("secrets", "ok", "none in files", "");
 
     machine.run(&["useradd", "--system", "--user-group", "shop"]);
     machine.run(&["sh", "-c", &format!("chown shop:shop {DATABASE}* && chmod 0600 {DATABASE}*")]);
     let detail = "the daemon's user outboxd cannot write /var/lib/outboxd/outboxd.db shop:shop 0600";
-    apply_fix(machine, &run_doctor(machine).says("owner and mode", "fail", detail, "usermod -aG shop outboxd"));
-    run_doctor(machine).says("owner and mode", "ok", "shop:shop 0660", "");
+    apply_fix(
+        machine,
+        &run_doctor(machine).assert_finding("owner and mode", "fail", detail, "usermod -aG shop outboxd"),
+    );
+    run_doctor(machine).assert_finding("owner and mode", "ok", "shop:shop 0660", "");
 
     machine.run(&["chmod", "2750", dir]);
     let detail = "the group shop can write";
-    apply_fix(machine, &run_doctor(machine).says("owner and mode", "warn", detail, "chmod 2770 /var/lib/outboxd"));
-    run_doctor(machine).says("owner and mode", "ok", "", "");
+    apply_fix(
+        machine,
+        &run_doctor(machine).assert_finding("owner and mode", "warn", detail, "chmod 2770 /var/lib/outboxd"),
+    );
+    run_doctor(machine).assert_finding("owner and mode", "ok", "", "");
 
     // An editor that recreates the file has this effect.
     machine.run(&["sh", "-c", "cd /etc/outboxd && chown root:root config.toml && chmod 0600 config.toml"]);
     let output = machine.try_run(&["runuser", "-u", "outboxd", "--", "outboxd", "doctor", "--json"]);
-    Report::from(&output).says("configuration", "fail", "Permission denied", "config.toml");
+    DoctorReport::from_output(&output).assert_finding("configuration", "fail", "Permission denied", "config.toml");
     let detail = "the daemon's user outboxd cannot read /etc/outboxd/config.toml";
-    apply_fix(machine, &run_doctor(machine).says("secrets", "fail", detail, "chgrp outboxd /etc/outboxd/config.toml"));
-    run_doctor(machine).says("secrets", "ok", "", "");
+    apply_fix(
+        machine,
+        &run_doctor(machine).assert_finding("secrets", "fail", detail, "chgrp outboxd /etc/outboxd/config.toml"),
+    );
+    run_doctor(machine).assert_finding("secrets", "ok", "", "");
 
     machine.write("etc/outboxd/password", "s3cr3t");
     machine.run(&["chmod", "0600", "/etc/outboxd/password"]);
     let with_password = "[nats]\nuser = \"ann\"\npassword_file = \"password\"";
     machine.configure(&config(&unreachable_nats()).replace("[nats]", with_password));
     let detail = "cannot read /etc/outboxd/password";
-    apply_fix(machine, &run_doctor(machine).says("secrets", "fail", detail, "chmod 0640 /etc/outboxd/password"));
-    run_doctor(machine).says("secrets", "ok", "", "");
+    apply_fix(
+        machine,
+        &run_doctor(machine).assert_finding("secrets", "fail", detail, "chmod 0640 /etc/outboxd/password"),
+    );
+    run_doctor(machine).assert_finding("secrets", "ok", "", "");
     machine.run(&["mv", "/etc/outboxd/password", "/root/password"]);
     machine.run(&["chmod", "0700", "/root"]);
     machine.configure(
         &config(&unreachable_nats()).replace("[nats]", &with_password.replace("\"password\"", "\"/root/password\"")),
     );
-    run_doctor(machine).says(
+    run_doctor(machine).assert_finding(
         "secrets",
         "fail",
         "/root is root:root 0700",
@@ -74,7 +86,12 @@ fn unauthorized_user_and_old_sqlite_are_reported() {
     machine.run(&["systemctl", "start", "outboxd.service"]);
     machine.run(&["useradd", "--system", "--groups", "outboxd", "stranger"]);
     let output = machine.try_run(&["runuser", "-u", "stranger", "--", "outboxd", "doctor", "--json"]);
-    Report::from(&output).says("daemon", "fail", "", "as root, as the daemon's user or as the owner of the database");
+    DoctorReport::from_output(&output).assert_finding(
+        "daemon",
+        "fail",
+        "",
+        "as root, as the daemon's user or as the owner of the database",
+    );
 
     machine.run(&["chmod", "0700", "/root"]);
     let elsewhere =
@@ -92,11 +109,11 @@ fn unauthorized_user_and_old_sqlite_are_reported() {
     let holder = format!("(echo 'SELECT count(*) FROM outbox_events;'; sleep 60) | sqlite3 {DATABASE}");
     machine.run(&["systemd-run", "--unit=holder", "sh", "-c", &holder]);
     let detail = "this SQLite version can lose commits when two processes checkpoint";
-    eventually("sqlite3 is reported", s(30), || run_doctor(machine).tells("other programs", "warn", detail));
+    eventually("sqlite3 is reported", s(30), || run_doctor(machine).check_finding("other programs", "warn", detail));
     let version = machine.run(&["sqlite3", "--version"]);
     let version = format!("SQLite {})", version.split(' ').next().expect("a version"));
-    run_doctor(machine).says("other programs", "warn", "sqlite3 (pid ", "upgrade to SQLite 3.51.3 or later");
-    run_doctor(machine).says("other programs", "warn", &version, "keep backups until then");
+    run_doctor(machine).assert_finding("other programs", "warn", "sqlite3 (pid ", "upgrade to SQLite 3.51.3 or later");
+    run_doctor(machine).assert_finding("other programs", "warn", &version, "keep backups until then");
 }
 
 #[test]
@@ -108,11 +125,11 @@ fn nearly_full_disk_is_reported() {
     node.init(&[]).expect("db init");
     let with_used_mib = |mib: usize| {
         std::fs::write(disk.0.join("ballast"), vec![1; mib << 20]).expect("written");
-        Report::of(&node)
+        DoctorReport::run(&node)
     };
-    with_used_mib(0).says("disk", "ok", " free, the database uses ", "");
-    with_used_mib(92).says("disk", "warn", " free, the database uses ", "or shorten retention.published");
-    with_used_mib(96).says("disk", "fail", " free, the database uses ", "free up space on the disk of ");
+    with_used_mib(0).assert_finding("disk", "ok", " free, the database uses ", "");
+    with_used_mib(92).assert_finding("disk", "warn", " free, the database uses ", "or shorten retention.published");
+    with_used_mib(96).assert_finding("disk", "fail", " free, the database uses ", "free up space on the disk of ");
     // A clean shutdown removes these files.
     ["-wal", "-shm"].iter().for_each(|suffix| drop(std::fs::remove_file(node.dir().join(format!("app.db{suffix}")))));
     std::fs::write(disk.0.join("ballast"), vec![1; 200 << 20]).expect_err("the disk is full");

@@ -11,7 +11,7 @@ use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::process::{Process, write_script};
 
-use super::support::orders::{assert_sent, example, order_of};
+use super::support::orders::{assert_published, example, run_producer};
 use super::support::{World, await_published, eventually, executable, s};
 
 /// Dependencies of the Python examples, pinned so that upgrades are deliberate.
@@ -120,16 +120,16 @@ fn example_producers_publish_and_consumers_apply_once() {
     shop.start().expect("start the daemon");
     let database = shop.database();
     let orders = [
-        order_of(Command::new("python3").arg(example("python/orders.py")), &database),
-        order_of(Command::new(&python).arg(example("python/orders_sqlalchemy.py")), &database),
-        order_of(Command::new("node").arg(node_programs.join("orders.js")), &database),
-        order_of(Command::new(go().join("go")).arg("run").arg(example("go/orders.go")), &database),
-        order_of(Command::new("sh").arg(example("shell/orders.sh")), &database),
+        run_producer(Command::new("python3").arg(example("python/orders.py")), &database),
+        run_producer(Command::new(&python).arg(example("python/orders_sqlalchemy.py")), &database),
+        run_producer(Command::new("node").arg(node_programs.join("orders.js")), &database),
+        run_producer(Command::new(go().join("go")).arg("run").arg(example("go/orders.go")), &database),
+        run_producer(Command::new("sh").arg(example("shell/orders.sh")), &database),
     ];
     await_published(&shop, 2 * orders.len(), s(20));
     let client = world.client();
     let messages = client.messages("EVENTS").expect("read the stream");
-    assert_sent(&messages, &orders);
+    assert_published(&messages, &orders);
 
     let consumer = |name: &str, command: &mut Command| {
         let database = world.path().join(name);
@@ -151,7 +151,7 @@ fn example_producers_publish_and_consumers_apply_once() {
     let headers: Vec<(&str, &str)> =
         first.headers.iter().filter(|(n, _)| *n != "Nats-Msg-Id").map(|(n, v)| (n.as_str(), v.as_str())).collect();
     client.publish(&first.subject, &headers, &first.payload).expect("republish the event");
-    order_of(Command::new("python3").arg(example("python/orders.py")), &database);
+    run_producer(Command::new("python3").arg(example("python/orders.py")), &database);
     for database in [&python_db, &node_db, &sql_node.database()] {
         await_orders(database, 5);
     }

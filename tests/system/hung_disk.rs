@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use outboxd_lab::application::{self, Application, EventGenerator};
 
-use super::support::{World, assert_proven, eventually, get, s};
+use super::support::{World, assert_delivered, eventually, http_get, s};
 
 fn run(command: &str, arguments: &[&Path]) {
     let mut words = command.split(' ');
@@ -74,12 +74,12 @@ fn hung_disk_fails_liveness_until_it_recovers() {
     node.start().expect("up");
     let address = node.http_address().expect("an HTTP address");
     let mut application =
-        Application::open(&database, &node.dir().join("committed"), &world.ledger).expect("an application");
+        Application::open(&database, &node.dir().join("committed"), &world.expected).expect("an application");
     let mut events = EventGenerator::new("asset", 10);
     application.commit(&events.take(100)).expect("committed");
     let published = || application::count_by_status(&database, "published").unwrap_or(0);
     eventually("published", s(20), || if published() == 100 { Ok(()) } else { Err(published()) });
-    assert_eq!(get(&address, "/livez").0, 200);
+    assert_eq!(http_get(&address, "/livez").0, 200);
 
     // These events become due after the disk is frozen.
     let due = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64 + 2_000;
@@ -90,7 +90,7 @@ fn hung_disk_fails_liveness_until_it_recovers() {
     let body = eventually("/livez fails", s(30), || {
         // Drain the socket. It queues only ten datagrams, and a blocked ping would arrive late.
         pings();
-        match get(&address, "/livez") {
+        match http_get(&address, "/livez") {
             (503, body) => Ok(body),
             (status, body) => Err(format!("{status} {body}")),
         }
@@ -107,14 +107,14 @@ fn hung_disk_fails_liveness_until_it_recovers() {
 
     drop(frozen);
     let application = blocked_commit.join().expect("no panic").expect("committed");
-    eventually("/livez succeeds again", s(30), || match get(&address, "/livez") {
+    eventually("/livez succeeds again", s(30), || match http_get(&address, "/livez") {
         (200, _) => Ok(()),
         (status, body) => Err(format!("{status} {body}")),
     });
     eventually("all published", s(30), || if published() == 200 { Ok(()) } else { Err(published()) });
     eventually("the watchdog is pinged again", s(10), || if pings() > 0 { Ok(()) } else { Err("no ping") });
     assert!(node.daemon().expect("started").try_wait().is_none(), "the daemon exited");
-    assert_proven(&world);
+    assert_delivered(&world);
     // Close the database before the disk is unmounted.
     drop(application);
     assert_eq!(node.stop(s(20)).expect("the daemon exits").code(), Some(0), "{}", node.log());

@@ -6,7 +6,7 @@ use std::process::Command;
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::server::ServerOptions;
 
-use super::support::{World, assert_proven, await_published, count, eventually, s};
+use super::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
 
 /// A small tmpfs that is unmounted on drop.
 struct Tmpfs(PathBuf);
@@ -29,7 +29,7 @@ impl Drop for Tmpfs {
 #[test]
 fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
     let mut disk = None;
-    let mut world = World::prepared(ServerOptions::default(), |dir| disk = Some(Tmpfs::mount(dir)));
+    let mut world = World::with_setup(ServerOptions::default(), |dir| disk = Some(Tmpfs::mount(dir)));
     let disk = disk.expect("mounted");
     let mut node = world.node("plant-a");
     node.set("relay.max_attempts", 1).set("relay.min_failing_for", "100ms").set("nats.ping_interval", "1s");
@@ -56,7 +56,7 @@ fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
     let log = node.log();
     let nats_lines = log.lines().filter(|line| line.contains("outboxd::nats")).count();
     assert!(nats_lines <= 12, "state changes should be logged, but not every probe: {log}");
-    assert_eq!(count(&node, "failed"), 0);
+    assert_eq!(count_by_status(&node, "failed"), 0);
 
     std::fs::remove_file(&ballast).expect("ballast removed");
     // A nats-server that runs out of space disables JetStream until it is restarted.
@@ -65,6 +65,6 @@ fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
     await_published(&node, 250, s(60));
     const RETRIED: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
     assert_eq!(application::query_i64(&node.database(), RETRIED).expect("readable"), 0);
-    assert_proven(&world);
+    assert_delivered(&world);
     drop(world);
 }

@@ -10,7 +10,7 @@ use outboxd_lab::server_binary;
 use outboxd_lab::workdir::Workdir;
 
 use super::support::proxy::Proxy;
-use super::support::{World, assert_proven, await_published, eventually, s};
+use super::support::{World, assert_delivered, await_published, eventually, s};
 
 /// pip requirements, one paragraph per version.
 const PINNED_SERVERS: &str = include_str!("../../lab/nats-older.txt");
@@ -24,8 +24,8 @@ fn pinned_server(version: &str) -> PathBuf {
 /// Publishes through lost acks, a daemon crash and a server crash. `atomic` is whether the server supports atomic
 /// batches.
 fn run_scenario(executable: PathBuf, atomic: bool) {
-    let mut world = World::planned(ServerOptions { executable: Some(executable), ..ServerOptions::default() });
-    let proxy = Proxy::to(world.nats.port());
+    let mut world = World::with_options(ServerOptions { executable: Some(executable), ..ServerOptions::default() });
+    let proxy = Proxy::start(world.nats.port());
     let mut node = world.node("plant-a");
     // The window is so short that resending without a lookup would store a duplicate.
     node.set("nats.urls", vec![proxy.url()]).set("stream.duplicate_window", "500ms");
@@ -38,7 +38,7 @@ fn run_scenario(executable: PathBuf, atomic: bool) {
     assert_eq!(path.contains("atomic"), atomic, "{path}");
 
     // The events are stored but their acks are lost, and then the daemon is killed.
-    proxy.swallow_answers();
+    proxy.drop_responses();
     application.commit(&EventGenerator::new("late", 20).take(60)).expect("committed");
     let client = world.client();
     eventually("events are stored without an ack", s(20), || match client.count("EVENTS") {
@@ -48,7 +48,7 @@ fn run_scenario(executable: PathBuf, atomic: bool) {
     });
     node.kill().expect("killed");
     std::thread::sleep(s(1));
-    proxy.pass();
+    proxy.reset();
     node.start().expect("restarted");
     await_published(&node, 2_560, s(60));
 
@@ -56,7 +56,7 @@ fn run_scenario(executable: PathBuf, atomic: bool) {
     application.commit(&EventGenerator::new("last", 20).take(100)).expect("committed");
     world.nats.restart().expect("restarted");
     await_published(&node, 2_660, s(60));
-    assert_proven(&world);
+    assert_delivered(&world);
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn spawn_handler() -> (String, Arc<AtomicUsize>) {
 
 #[test]
 fn daemon_drops_root_but_keeps_its_secrets_socket_and_low_port() {
-    let mut world = World::with(
+    let mut world = World::with_server_config(
         "authorization { users: [ { user: app, password: s3cr3t }, { user: admin, password: pw } ] }\nno_auth_user: admin",
     );
     chmod(world.path(), 0o711);

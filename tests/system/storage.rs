@@ -16,7 +16,7 @@ use outboxd_lab::application::{self, Application, EventGenerator};
 use super::fixture;
 use super::http::combined_output;
 use super::machine::DATABASE;
-use super::support::{World, assert_proven, eventually, get, s};
+use super::support::{World, assert_delivered, eventually, http_get, s};
 
 /// A small tmpfs that is unmounted on drop.
 pub(super) struct Tmpfs(pub(super) PathBuf);
@@ -80,10 +80,10 @@ fn full_disk_pauses_publishing_and_counts_no_attempts() {
     node.init(&["--example"]).expect("db init");
     node.start().expect("up");
     let address = node.http_address().expect("an HTTP address");
-    let ready = || get(&address, "/readyz");
+    let ready = || http_get(&address, "/readyz");
     let published = || application::count_by_status(&database, "published").unwrap_or(0);
     let mut application =
-        Application::open(&database, &node.dir().join("committed"), &world.ledger).expect("an application");
+        Application::open(&database, &node.dir().join("committed"), &world.expected).expect("an application");
     let mut events = EventGenerator::new("asset", 30).with_payload_size(1_000);
     application.commit(&events.take(100)).expect("committed");
     eventually("published", s(20), || if published() == 100 { Ok(()) } else { Err(published()) });
@@ -117,7 +117,7 @@ fn full_disk_pauses_publishing_and_counts_no_attempts() {
     });
     const RETRIED: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
     assert_eq!(application::query_i64(&database, RETRIED).expect("readable"), 0, "the full disk counted as an attempt");
-    assert_proven(&world);
+    assert_delivered(&world);
     // Close the database before the disk is unmounted.
     drop(application);
     assert_eq!(node.stop(s(20)).expect("the daemon exits").code(), Some(0), "{}", node.log());

@@ -102,7 +102,7 @@ impl Inbox {
 
     /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
     pub(crate) fn name(&self) -> &str {
-        if self.settings.is_first { "" } else { &self.settings.name }
+        if self.settings.has_unprefixed_keys { "" } else { &self.settings.name }
     }
 
     /// Returns an event's dedupe key in the given format.
@@ -121,7 +121,10 @@ impl Inboxes {
     pub fn new(conn: &Connection, settings: Vec<InboxSettings>, custom: &Handlers) -> Result<Self> {
         let unprefixed = position::unprefixed_inbox(conn, &settings)?;
         let inbox = |(index, settings)| {
-            Arc::new(Inbox::with_handlers(InboxSettings { is_first: unprefixed == Some(index), ..settings }, custom))
+            Arc::new(Inbox::with_handlers(
+                InboxSettings { has_unprefixed_keys: unprefixed == Some(index), ..settings },
+                custom,
+            ))
         };
         Ok(Self(settings.into_iter().enumerate().map(inbox).collect()))
     }
@@ -557,7 +560,7 @@ impl<'a> ApplyJob<'a> {
         let exists = |key: &str| self.tx.exists(OLDER, [key]).step("look up an older dedupe record");
         // The new record is kept even if an older one exists, because the two are equivalent.
         let is_older = needs_escaping(&event.source) && exists(&self.inbox.dedupe_key(event, unescaped_dedupe_key))?
-            || self.inbox.settings.is_first && !event.source.is_empty() && exists(&event.event_id)?;
+            || self.inbox.settings.has_unprefixed_keys && !event.source.is_empty() && exists(&event.event_id)?;
         Ok(!is_older)
     }
 

@@ -51,7 +51,7 @@ pub fn reset(tx: &Transaction<'_>, settings: &InboxSettings, position: &InboxPos
     let durable = &settings.durable;
     let InboxPosition { stream, stream_created, acked_seq, last_seen } = position;
     let (settled, seen_seq) = (sql_seq(*acked_seq), sql_seq(last_seen.stream_seq));
-    let row = (durable, stream, stream_created, settled, seen_seq, last_seen.stored_at, !settings.is_first);
+    let row = (durable, stream, stream_created, settled, seen_seq, last_seen.stored_at, !settings.has_unprefixed_keys);
     tx.execute(SQL, row).step("record the position of the inbox").map(drop)
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn advance(
         seen_at = iif(?5 > seen_seq, ?6, seen_at), seen_seq = max(seen_seq, ?5)
         WHERE durable = ?1 AND stream_created = ?2";
     let (settled, seen_seq) = (sql_seq(settled), sql_seq(seen.stream_seq));
-    let row = (&settings.durable, stream_created, settled, !settings.is_first, seen_seq, seen.stored_at);
+    let row = (&settings.durable, stream_created, settled, !settings.has_unprefixed_keys, seen_seq, seen.stored_at);
     tx.execute_cached(SQL, row).map(drop).step("advance the position of the inbox")
 }
 

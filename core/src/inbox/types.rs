@@ -102,7 +102,7 @@ pub struct InboxSettings {
     /// The name of the inbox, which stays the same when its durable consumer changes.
     pub name: String,
     /// Whether dedupe keys are unprefixed. All other inboxes prefix their keys with `name`.
-    pub is_first: bool,
+    pub has_unprefixed_keys: bool,
     /// The source of this database, as it appears in `ce-source`.
     pub own_source: String,
     pub own_events: OwnEventsPolicy,

@@ -142,10 +142,10 @@ impl PublishSession {
         &mut self,
         id: u64,
         seq: u64,
-        as_: DuplicateStatus,
+        status: DuplicateStatus,
         result: Result<MessageComparison, RequestError>,
     ) {
-        match result.map(|compared| compared.verify_ack(seq, as_, self.validator.highest_known_seq())) {
+        match result.map(|compared| compared.verify_ack(seq, status, self.validator.highest_known_seq())) {
             Ok(AckVerification::Stored(duplicate)) => self.on_stored(id, seq, duplicate, Instant::now()),
             Ok(AckVerification::Unconfirmed(duplicate)) => {
                 self.unconfirmed_acks.push(UnconfirmedAck { id, seq, duplicate, last_check: self.checks.last() })

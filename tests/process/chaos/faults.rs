@@ -59,7 +59,7 @@ fn cut_connection(chaos: &mut Chaos) -> Option<String> {
 /// The server stores messages, but its acks are lost.
 fn drop_responses(chaos: &mut Chaos) -> Option<String> {
     let index = chaos.rng.random_range(0..2);
-    chaos.proxies[index].swallow_answers();
+    chaos.proxies[index].drop_responses();
     chaos.faulty_proxy = Some(index);
     Some(format!("on proxy {index}"))
 }

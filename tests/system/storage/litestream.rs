@@ -11,7 +11,7 @@ use outboxd_lab::process::Process;
 use rusqlite::types::Value;
 use rustix::process::Signal;
 
-use crate::support::{World, assert_proven, await_published, eventually, s};
+use crate::support::{World, assert_delivered, await_published, eventually, s};
 
 const SINGLE_EVENTS: usize = 30;
 const BACKLOG: usize = 10_000;
@@ -93,5 +93,5 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     litestream.signal(Signal::TERM).expect("sent");
     assert!(litestream.wait(s(30)).expect("litestream exits").success());
     assert!(!node.log().contains("ERROR"), "{}", node.log());
-    assert_proven(&world);
+    assert_delivered(&world);
 }

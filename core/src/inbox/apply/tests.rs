@@ -25,7 +25,7 @@ fn inbox_settings(handlers: &[(&str, HandlerAction)]) -> InboxSettings {
     InboxSettings {
         durable: "hub".into(),
         name: "hub".into(),
-        is_first: true,
+        has_unprefixed_keys: true,
         own_source: "hub".into(),
         own_events: OwnEventsPolicy::Skip,
         unmatched: UnmatchedPolicy::Skip,
@@ -591,7 +591,7 @@ fn batch_from_another_stream_changes_nothing() {
 fn second_inbox_has_its_own_dedupe_records() {
     let mut second = inbox_settings(&[("*", HandlerAction::Store)]);
     // The inbox has a new durable consumer but keeps its name.
-    (second.is_first, second.durable) = (false, "hub-2".into());
+    (second.has_unprefixed_keys, second.durable) = (false, "hub-2".into());
     let mut fixture = Fixture::new(second);
     fixture.conn.execute("INSERT INTO processed_events (event_id) VALUES ('plant:e-a-1')", []).unwrap();
     assert_eq!(fixture.apply(vec![event(1, "a", 1)]), [Disposition::Stored]);
@@ -601,7 +601,7 @@ fn second_inbox_has_its_own_dedupe_records() {
 #[test]
 fn key_prefix_survives_removal_of_the_first_inbox() {
     let handlers = [("*", HandlerAction::Store)];
-    let mut fixture = Fixture::new(InboxSettings { is_first: false, ..inbox_settings(&handlers) });
+    let mut fixture = Fixture::new(InboxSettings { has_unprefixed_keys: false, ..inbox_settings(&handlers) });
     assert_eq!(fixture.apply(vec![event(1, "a", 1)]), [Disposition::Stored]);
     // The inbox is now the only one, and a new filter has given it a new durable consumer.
     let next = InboxSettings { durable: "hub-2".into(), ..inbox_settings(&handlers) };
@@ -870,7 +870,8 @@ fn dead_letter_of_a_removed_inbox_moves_with_its_blocked_events() {
     let mut fixture = Fixture::posting(true);
     let left = fixture.inbox.settings.clone();
     let retry = HandlerRetryPolicy::new(1);
-    fixture.inbox = Inbox::new(InboxSettings { name: "gone".into(), is_first: false, retry, ..left.clone() });
+    fixture.inbox =
+        Inbox::new(InboxSettings { name: "gone".into(), has_unprefixed_keys: false, retry, ..left.clone() });
     fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]);
     fixture.complete_delivery("e-a-1", Err("it answered 500"));
     fixture.conn.execute("UPDATE inbox_events SET durable = 'gone'", []).unwrap();
