@@ -38,7 +38,7 @@ fn check_accepted(loaded: &LoadedConfig) {
         (config.relay.retry_policy(), config.relay.template(), config.http.address(), config.inbox_settings("source"));
 
     let (mut shown, mut current) = (String::new(), String::new());
-    for line in loaded.shown() {
+    for line in loaded.effective_values() {
         let (table, name) = line.key.rsplit_once('.').unwrap_or(("", &line.key));
         if table != current {
             shown += &if table.starts_with("inbox") { "[[inbox]]\n".to_owned() } else { format!("[{table}]\n") };
