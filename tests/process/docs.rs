@@ -345,7 +345,7 @@ fn inline_commands_parse() {
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand,
         ErrorKind::MissingRequiredArgument,
     ];
-    const PLACEHOLDERS: [(&str, &str); 4] = [(" ID", " 1"), (" VERB", " run"), (" ROLE", " read"), ("...", "")];
+    const PLACEHOLDERS: [(&str, &str); 4] = [(" ID", " 1"), (" COMMAND", " run"), (" ROLE", " read"), ("...", "")];
 
     let top_level = ["README.md", "ARCHITECTURE.md", "llms.txt"].map(|name| (name.to_owned(), page(name)));
     let (mut checked, mut errors) = (0, Vec::new());
