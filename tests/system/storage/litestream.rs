@@ -55,11 +55,23 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
 
     let (replica, log) =
         (format!("file://{}", world.path().join("replica").display()), world.path().join("litestream.log"));
-    let mut command = Command::new("litestream");
-    let output = File::create(&log).expect("a log");
-    command.arg("replicate").arg(node.database()).arg(&replica).stdin(Stdio::null());
-    command.stdout(output.try_clone().expect("a log")).stderr(output);
-    let mut litestream = Process::spawn(&mut command, "litestream").expect("litestream is installed; see .ci/run");
+    let config = world.path().join("litestream.yml");
+    let replicate = |options: &str| {
+        let text = format!("dbs: [{{path: {:?}, replica: {{url: {replica:?}}}, {options}}}]", node.database());
+        std::fs::write(&config, text).expect("written");
+        let output = File::options().create(true).append(true).open(&log).expect("a log");
+        let mut command = Command::new("litestream");
+        command.args(["replicate", "-config"]).arg(&config).stdin(Stdio::null());
+        command.stdout(output.try_clone().expect("a log")).stderr(output);
+        Process::spawn(&mut command, "litestream").expect("litestream is installed; see .ci/run")
+    };
+    let stop = |mut litestream: Process| {
+        litestream.signal(Signal::TERM).expect("sent");
+        assert!(litestream.wait(s(30)).expect("litestream exits").success());
+    };
+    // The replica of Litestream 0.5.10 can lack a commit that was made at about the time of Litestream's own
+    // checkpoint, so the checkpoint is postponed until the writes are over.
+    let litestream = replicate("min-checkpoint-page-count: 100000, checkpoint-interval: 1h");
     let restored = world.path().join("restored.db");
     let await_restored = |what: &str| {
         eventually(what, s(60), || {
@@ -85,13 +97,19 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     }
     let total = 2 * SINGLE_EVENTS + BACKLOG;
     await_published(&node, total, s(60));
-    eventually("Litestream has run a checkpoint", s(90), || if size() > size_before { Ok(()) } else { Err(size()) });
+    await_restored("the backlog is replicated");
+    stop(litestream);
+    let litestream = replicate("min-checkpoint-page-count: 1000");
+    eventually("Litestream has run a checkpoint", s(90), || {
+        // Litestream checkpoints only after a change. This one touches no page of the outbox.
+        application.connection().execute_batch("PRAGMA user_version = 1").expect("set");
+        if size() > size_before { Ok(()) } else { Err(size()) }
+    });
     await_restored("every change is replicated");
 
     assert_eq!(application::query_string(&restored, "PRAGMA integrity_check").expect("readable"), "ok");
     assert_eq!(application::count_by_status(&restored, "published").expect("readable"), total as i64);
-    litestream.signal(Signal::TERM).expect("sent");
-    assert!(litestream.wait(s(30)).expect("litestream exits").success());
+    stop(litestream);
     assert!(!node.log().contains("ERROR"), "{}", node.log());
     assert_delivered(&world);
 }
