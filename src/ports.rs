@@ -1,8 +1,10 @@
-//! The interfaces between the actors and the outside world: the broker, inbound messages, time and randomness.
+//! The interfaces between the actors and the outside world: the broker, webhook endpoints, inbound messages, time and
+//! randomness.
 //!
 //! The relay reaches the broker only through [`Broker`]. The `nats` module implements it for NATS, and the tests use a
 //! fake. Nothing here depends on NATS, SQLite or the actors.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -12,6 +14,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::inbox::types::{AckAction, InboxPosition};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;
+use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 
 /// An encoded message.
 pub use outboxd_core::jetstream::message::WireMessage as Message;
@@ -54,6 +57,15 @@ pub trait PublishSender: Send + 'static {
     /// completes immediately as `NotSent`.
     fn send(&mut self, generation: u64, requests: Vec<PublishRequest>);
 }
+
+/// The HTTP endpoint of a webhook.
+pub trait WebhookEndpoint: Send + Sync + 'static {
+    /// Signs and posts a request at the system time `now`. Always completes, at the latest when it times out.
+    fn post(&self, request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult>;
+}
+
+/// The endpoints of the configured webhooks, by name.
+pub type WebhookEndpoints = BTreeMap<String, Arc<dyn WebhookEndpoint>>;
 
 /// The system clock, in milliseconds. Timers use Tokio's clock, so that tests can pause it.
 pub trait Clock: Send + Sync + 'static {

@@ -92,12 +92,18 @@ pub mod outbox;
 pub mod publisher;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
+pub mod rate_limiter;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
 pub mod schema;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod sqlite;
 #[doc(hidden)]
 pub mod text;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod webhook;
 
 pub use enqueue::{EnqueueError, Event, Receipt, Statement, Value};
 #[cfg(feature = "rusqlite")]

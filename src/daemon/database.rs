@@ -80,7 +80,8 @@ impl Database {
             retention: retention_policy(&config),
             relay: has_relay.then(|| RelayArgs {
                 context: context.clone(),
-                broker: gate.clone(),
+                broker: Some(gate.clone()),
+                endpoints: watch::channel(Default::default()).1,
                 rng: rand::random,
                 settings: Arc::new(relay_settings(&config, &source)),
                 partitioning: publisher_counts(&config),

@@ -9,7 +9,8 @@ use crate::database::retention_worker::RetentionPeriods;
 use crate::database::writer::Durability;
 use crate::nats::PublishSettings;
 use outboxd_core::maintenance::retention::RetentionClass;
-use outboxd_core::publisher::settings::{MaxRate, Partitioning, RelaySettings};
+use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
+use outboxd_core::rate_limiter::MaxRate;
 
 pub(super) fn durability(config: &Config) -> Durability {
     Durability { record_results: config.database.synchronous, barrier: config.relay.barrier }
@@ -28,6 +29,8 @@ pub(super) fn relay_settings(config: &Config, source: &str) -> RelaySettings {
         stream: config.stream.name.clone(),
         template: relay.template(),
         previous_templates: Vec::new(),
+        has_stream: true,
+        webhooks: Vec::new(),
         format: relay.format,
         ordered: relay.ordering == Ordering::Aggregate,
         block_on_failure: relay.on_failed == OnFailed::Hold,

@@ -16,7 +16,7 @@ use tokio::task::AbortHandle;
 use crate::database::pool::Store;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, forward_changes};
-use crate::ports::{ConnectionState, PublishSender};
+use crate::ports::{Broker, ConnectionState, PublishSender};
 use crate::relay::reporter::TelemetryReporter;
 use crate::relay::{RelayArgs, RelayMsg};
 use crate::telemetry::heartbeat::Heartbeat;
@@ -44,6 +44,7 @@ pub struct LastAck(AtomicI64);
 /// The dependencies of a publisher.
 pub struct PublisherArgs {
     pub machine: PublisherStateMachine,
+    pub broker: Arc<dyn Broker>,
     pub epoch: Epoch,
     pub last_ack: Arc<LastAck>,
     pub reporter: TelemetryReporter,
@@ -81,11 +82,11 @@ impl Actor for Publisher {
 
     async fn pre_start(&self, myself: ActorRef<PublisherMsg>, args: PublisherArgs) -> ActorResult<PublisherState> {
         let actor = myself.clone();
-        let sender = args.shared.broker.sender(Arc::new(move |completions| {
+        let sender = args.broker.sender(Arc::new(move |completions| {
             // If the publisher has stopped, its leases are recovered and these results are not needed.
             let _ = actor.cast(PublisherMsg::Input(PublisherInput::PublishCompleted(completions)));
         }));
-        let connection = args.shared.broker.connection_state();
+        let connection = args.broker.connection_state();
         tokio::spawn(forward_changes(connection.clone(), myself.clone(), |_| {
             PublisherMsg::Input(PublisherInput::Wake)
         }));
@@ -199,10 +200,10 @@ impl PublisherState {
             }
             PublisherEffect::Publish { generation, requests } => self.sender.send(generation, requests),
             PublisherEffect::LookUp { groups, lookups } => {
-                let broker = args.shared.broker.clone();
+                let broker = args.broker.clone();
                 self.spawn_input(async move { PublisherInput::LookupCompleted(groups, broker.look_up(lookups).await) });
             }
-            PublisherEffect::CheckStream => args.shared.broker.check_stream(),
+            PublisherEffect::CheckStream => args.broker.check_stream(),
             PublisherEffect::AdvanceLastAck(at) => {
                 args.last_ack.0.fetch_max(at, Ordering::Relaxed);
             }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
-use crate::ports::{Broker, RandomFn};
+use crate::ports::{Broker, RandomFn, WebhookEndpoints};
 use crate::relay::publisher::{LastAck, Publisher, PublisherArgs, PublisherMsg};
 use crate::relay::reporter::TelemetryReporter;
 use crate::telemetry::shared_status::RelayRole;
@@ -44,7 +44,10 @@ pub type ReloadFn = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 #[derive(Clone)]
 pub struct RelayArgs {
     pub context: DatabaseContext,
-    pub broker: Arc<dyn Broker>,
+    /// `None` if there is no stream.
+    pub broker: Option<Arc<dyn Broker>>,
+    /// Has an entry for each of [`RelaySettings::webhooks`]. A reload updates it before the settings.
+    pub endpoints: watch::Receiver<WebhookEndpoints>,
     pub rng: RandomFn,
     pub settings: Arc<RelaySettings>,
     pub partitioning: Partitioning,
@@ -192,7 +195,9 @@ impl SupervisorState {
                         tracing::info!("the database was migrated, emptied or restored; reading the outbox again");
                     }
                 }
-                self.args.broker.on_takeover(epoch);
+                if let Some(broker) = &self.args.broker {
+                    broker.on_takeover(epoch);
+                }
             }
             LeaderEffect::StartPublisher { publisher, epoch, machine, recovered_rows } => {
                 if let Some(rows) = recovered_rows {
@@ -201,6 +206,7 @@ impl SupervisorState {
                 }
                 let args = PublisherArgs {
                     machine: *machine,
+                    broker: self.args.broker.clone().ok_or("a publisher needs a broker")?,
                     epoch,
                     last_ack: self.last_ack.clone(),
                     reporter: TelemetryReporter::new(publisher, status.clone(), metrics.clone()),

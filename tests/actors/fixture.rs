@@ -26,7 +26,8 @@ use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::maintenance;
 use outboxd_core::maintenance::retention::RetentionClass;
 use outboxd_core::publisher::next_action::RetryPolicy;
-use outboxd_core::publisher::settings::{MaxRate, Partitioning, RelaySettings};
+use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
+use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::sqlite::connection::Synchronous;
 use tokio::sync::watch;
 
@@ -247,6 +248,8 @@ pub(crate) fn relay_settings(options: &Options) -> RelaySettings {
         stream: "EVENTS".into(),
         template: SubjectTemplate::parse("events.{aggregate_type}.{aggregate_id}.{event}").unwrap(),
         previous_templates: Vec::new(),
+        has_stream: true,
+        webhooks: Vec::new(),
         format: BodyFormat::Envelope,
         ordered: options.ordered,
         block_on_failure: options.block_on_failure,
@@ -294,7 +297,8 @@ impl Fixture {
             retention: RetentionClass::ALL.map(|class| (class, Duration::ZERO)),
             relay: Some(RelayArgs {
                 context,
-                broker: Arc::new(FakeBroker(server.clone())),
+                broker: Some(Arc::new(FakeBroker(server.clone()))),
+                endpoints: tokio::sync::watch::channel(Default::default()).1,
                 rng: || 0.5,
                 settings: Arc::new(settings),
                 partitioning: Partitioning { publishers: options.publishers, batches_per_fetch: options.batches },

@@ -15,6 +15,7 @@ const CORE_LAYERS: Layers = &[
     ("text", &[]),
     ("backoff", &[]),
     ("event", &["limits"]),
+    ("rate_limiter", &["event"]),
     ("jetstream", &["event", "limits", "text"]),
     ("sqlite", &["event", "limits"]),
     ("schema", &["event", "limits", "sqlite"]),
@@ -23,9 +24,10 @@ const CORE_LAYERS: Layers = &[
     ("capture", &["event", "limits", "outbox", "schema", "sqlite"]),
     ("example", &["event", "limits", "outbox", "schema", "sqlite"]),
     ("inbox", &["backoff", "event", "example", "jetstream", "limits", "outbox", "schema", "sqlite", "text"]),
-    ("publisher", &["backoff", "event", "jetstream", "limits", "outbox", "schema", "sqlite", "text"]),
-    ("leader", &["event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite"]),
-    ("maintenance", &["capture", "event", "example", "inbox", "jetstream", "leader", "limits", "outbox", "schema", "sqlite"]),
+    ("webhook", &["backoff", "event", "inbox", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "text"]),
+    ("publisher", &["backoff", "event", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "text", "webhook"]),
+    ("leader", &["event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),
+    ("maintenance", &["capture", "event", "example", "inbox", "jetstream", "leader", "limits", "outbox", "schema", "sqlite", "webhook"]),
     ("lib", &["enqueue", "maintenance", "sqlite"]),
 ];
 

@@ -35,7 +35,6 @@
 //! The other modules support this path:
 //!
 //! - `batch_tuner` measures whether atomic batches are faster than pipelined messages.
-//! - `rate_limiter` enforces `relay.max_rate`.
 //! - `stream_position` tracks the last sequence of the stream.
 //! - `jobs` defines the database transactions.
 //! - `settings` holds the validated configuration.
@@ -64,7 +63,6 @@ pub mod jobs;
 mod leases;
 pub mod next_action;
 pub mod queues;
-mod rate_limiter;
 mod result_buffer;
 mod send;
 pub mod settings;

@@ -193,7 +193,12 @@ impl PublisherStateMachine {
             }
             if let Some(request) = self.build_request(request_id, cx) {
                 aggregate_batches += usize::from(request.messages.len() > 1);
-                self.rate_limiter.consume(&request.messages, rate, self.partitioning, cx.now);
+                if !rate.is_unlimited() {
+                    // The publishers share the rate, so each pays for its messages once per publisher.
+                    let publishers = self.partitioning.publishers;
+                    let bytes: usize = request.messages.iter().map(|message| message.byte_len()).sum();
+                    self.rate_limiter.consume(request.messages.len() * publishers, bytes * publishers, rate, cx.now);
+                }
                 requests.push(request);
             }
         }

@@ -1,5 +1,6 @@
 //! The relay's validated settings, independent of the configuration file format.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::event::{Millis, PendingEvent};
@@ -7,6 +8,8 @@ use crate::jetstream::message::BodyFormat;
 use crate::jetstream::subject::{SubjectFields, SubjectTemplate};
 use crate::limits;
 use crate::publisher::next_action::RetryPolicy;
+use crate::rate_limiter::{BURST_WINDOW, MaxRate};
+use crate::webhook::settings::WebhookSettings;
 
 /// How the aggregates are divided among publishers.
 ///
@@ -28,12 +31,24 @@ impl Partitioning {
     }
 }
 
-/// The limit per second for all publishers together (`relay.max_rate`). Zero means unlimited.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MaxRate {
-    pub events: u64,
-    /// Counts subjects, headers and payloads.
-    pub bytes: u64,
+/// The publishers share `relay.max_rate` equally.
+impl MaxRate {
+    /// Returns how many events and bytes a publisher may send at once, at least one of each.
+    pub(super) fn burst(self, partitioning: Partitioning) -> (usize, usize) {
+        self.budget(BURST_WINDOW, partitioning)
+    }
+
+    /// Returns how many events and bytes a publisher may send in `time`, at least one of each.
+    pub(super) fn budget(self, time: Millis, partitioning: Partitioning) -> (usize, usize) {
+        let limit = |per_second: u64| match per_second {
+            0 => usize::MAX,
+            _ => {
+                let limit = per_second.saturating_mul(time.unsigned_abs()) / (1_000 * partitioning.publishers as u64);
+                usize::try_from(limit).unwrap_or(usize::MAX).max(1)
+            }
+        };
+        (limit(self.events), limit(self.bytes))
+    }
 }
 
 /// The settings of the publishers and the leader election.
@@ -41,6 +56,9 @@ pub struct MaxRate {
 pub struct RelaySettings {
     /// The identity used in `ce-source` and `Nats-Msg-Id`.
     pub source: String,
+    /// Whether events are published to a stream (`nats.enabled`). If not, no publisher runs.
+    pub has_stream: bool,
+    pub webhooks: Vec<Arc<WebhookSettings>>,
     /// The name of the stream (`stream.name`).
     pub stream: String,
     pub template: SubjectTemplate,
@@ -116,6 +134,8 @@ pub(crate) mod tests {
             stream: "EVENTS".into(),
             template: SubjectTemplate::parse(template).unwrap(),
             previous_templates: Vec::new(),
+            has_stream: true,
+            webhooks: Vec::new(),
             format: BodyFormat::Envelope,
             ordered: true,
             block_on_failure: true,
@@ -172,5 +192,12 @@ pub(crate) mod tests {
             .map(Partitioning::new)
             .map(|partitioning| (partitioning.publishers, partitioning.batches_per_fetch));
         assert_eq!(actual, [(1, 2), (2, 1), (5, 1), (64, 1)]);
+    }
+
+    #[test]
+    fn publishers_share_the_rate() {
+        let partitioning = Partitioning { publishers: 2, batches_per_fetch: 1 };
+        assert_eq!(MaxRate { events: 50, bytes: 0 }.budget(1_000, partitioning), (25, usize::MAX));
+        assert_eq!(MaxRate { events: 1, bytes: 9 }.burst(partitioning), (1, 1));
     }
 }

@@ -28,12 +28,12 @@ use crate::publisher::jobs::{
 };
 use crate::publisher::leases::Leases;
 use crate::publisher::queues::AggregateQueues;
-use crate::publisher::rate_limiter::RateLimiter;
 use crate::publisher::result_buffer::ResultBuffer;
 use crate::publisher::send::SharedBatches;
 use crate::publisher::settings::{Partitioning, RelaySettings};
 use crate::publisher::stream_position::{StreamChange, StreamPosition};
 use crate::publisher::telemetry::TelemetryEvent;
+use crate::rate_limiter::RateLimiter;
 use crate::sqlite::error::{Result, StoreError};
 
 /// An event or command for a publisher.

@@ -72,10 +72,10 @@ pub(crate) fn is_debezium_view(stored: &str) -> bool {
     DEBEZIUM_VIEW.matches(stored) || DEBEZIUM_VIEW.is_earlier_view(stored)
 }
 
-const fn table(sql: &'static str) -> SchemaObject {
+pub(super) const fn table(sql: &'static str) -> SchemaObject {
     SchemaObject::new("table", sql)
 }
-const fn index(sql: &'static str) -> SchemaObject {
+pub(super) const fn index(sql: &'static str) -> SchemaObject {
     SchemaObject::new("index", sql)
 }
 const fn trigger(sql: &'static str) -> SchemaObject {

@@ -13,6 +13,7 @@ pub(crate) mod portable;
 pub mod repair;
 mod time_triggers;
 pub mod versions;
+pub mod webhooks;
 
 use std::path::Path;
 

@@ -20,8 +20,9 @@ use outboxd_core::outbox::lease::{self, Epoch};
 use outboxd_core::outbox::rows;
 use outboxd_core::publisher::jobs::NextWrite;
 use outboxd_core::publisher::next_action::RetryPolicy;
-use outboxd_core::publisher::settings::{MaxRate, Partitioning, RelaySettings};
+use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
+use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use rusqlite::{Connection, Transaction, TransactionBehavior};
@@ -81,6 +82,8 @@ fn rules() -> Arc<RelaySettings> {
         stream: "EVENTS".into(),
         template: SubjectTemplate::parse("events.{aggregate_id}").unwrap(),
         previous_templates: Vec::new(),
+        has_stream: true,
+        webhooks: Vec::new(),
         format: BodyFormat::Envelope,
         ordered: true,
         block_on_failure: true,

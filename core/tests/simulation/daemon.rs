@@ -121,6 +121,8 @@ impl Configuration {
             stream: stream.into(),
             template: SubjectTemplate::parse(SUBJECTS[self.subject]).expect("a template"),
             previous_templates: Vec::new(),
+            has_stream: true,
+            webhooks: Vec::new(),
             format: self.format,
             ordered: true,
             block_on_failure: self.hold,

@@ -7,7 +7,7 @@ use std::fmt;
 
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::lease;
-use outboxd_core::publisher::settings::MaxRate;
+use outboxd_core::rate_limiter::MaxRate;
 
 use super::faults::Fault;
 use super::rng::Rng;

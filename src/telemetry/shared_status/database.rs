@@ -1,5 +1,6 @@
 //! The part of the live status that belongs to one database.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -76,6 +77,17 @@ pub struct ConsumerStatus {
     pub trouble: String,
 }
 
+/// What the leader knows about a webhook beyond what the database records.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LiveWebhookStatus {
+    /// Since when and why the endpoint takes no events.
+    pub outage: Option<(Millis, String)>,
+    /// When the last request ended, and its result, such as `HTTP 204`.
+    pub last_response: Option<(Millis, String)>,
+    /// The same for the last request that did not deliver its event.
+    pub last_error: Option<(Millis, String)>,
+}
+
 /// Descriptions of problems with the database. An empty string means that there is no such problem.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -114,6 +126,8 @@ pub struct LiveDatabaseStatus {
     pub parked_aggregates: Vec<u64>,
     /// The enabled inboxes, in configuration order.
     pub inboxes: Vec<ConsumerStatus>,
+    /// The webhooks that this daemon delivers to, by name. Empty unless it is the leader.
+    pub webhooks: BTreeMap<String, LiveWebhookStatus>,
     pub problems: DatabaseProblems,
     /// Since when another process has held the write lock.
     pub locked_since: Option<Millis>,

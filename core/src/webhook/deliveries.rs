@@ -1,0 +1,66 @@
+//! The rows of `outboxd_webhook_deliveries`, which form a queue for each webhook and aggregate.
+//!
+//! | `state` | Meaning | `blocks` | `due_at` |
+//! |---|---|---|---|
+//! | `pending` | waits for a request or a retry | 1 | set for the head of the queue |
+//! | `scheduled` | waits for the event's `available_at` | 0 | that time |
+//! | `failed` | waits for an operator | as `on_failed` | NULL |
+//! | `discarded` | discarded before the position reached it, and deleted when it does | 0 | NULL |
+//!
+//! The head of a queue is its first row with `blocks = 1`. Whoever changes a queue must call [`promote`] afterwards.
+
+use rusqlite::{Connection, Transaction};
+
+use crate::event::{AggregateKey, Millis, Seq};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "update the deliveries of a webhook";
+
+/// The queue of one aggregate at one webhook.
+#[derive(Clone, Copy, Debug)]
+pub struct Queue<'a> {
+    pub webhook: &'a str,
+    pub key: &'a AggregateKey,
+}
+
+/// Returns the `seq` of the head of the queue.
+pub fn head(conn: &Connection, queue: Queue<'_>) -> Result<Option<Seq>> {
+    const SQL: &str = "SELECT min(seq) FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_queue
+        WHERE webhook = ?1 AND aggregate_type = ?2 AND aggregate_id = ?3 AND blocks = 1";
+    conn.fetch_one(SQL, (queue.webhook, &*queue.key.kind, &*queue.key.id), |row| row.get(0))
+        .step("read the deliveries of a webhook")
+}
+
+/// Makes the head of the queue due, unless it has failed or already has a time.
+pub fn promote(tx: &Transaction<'_>, queue: Queue<'_>, now: Millis) -> Result<()> {
+    const SQL: &str = "UPDATE outboxd_webhook_deliveries SET due_at = ?3
+        WHERE webhook = ?1 AND seq = ?2 AND state = 'pending' AND due_at IS NULL";
+    if let Some(seq) = head(tx, queue)? {
+        tx.execute_cached(SQL, (queue.webhook, seq, now)).step(STEP)?;
+    }
+    Ok(())
+}
+
+/// Adds a pending delivery, or a scheduled one if `scheduled_at` is set. An existing row is kept.
+pub fn insert(tx: &Transaction<'_>, queue: Queue<'_>, seq: Seq, scheduled_at: Option<Millis>) -> Result<()> {
+    const SQL: &str = "INSERT INTO outboxd_webhook_deliveries
+            (webhook, seq, aggregate_type, aggregate_id, state, blocks, due_at)
+        VALUES (?1, ?2, ?3, ?4, iif(?5 IS NULL, 'pending', 'scheduled'), ?5 IS NULL, ?5)
+        ON CONFLICT (webhook, seq) DO NOTHING";
+    tx.execute_cached(SQL, (queue.webhook, seq, &*queue.key.kind, &*queue.key.id, scheduled_at)).map(drop).step(STEP)
+}
+
+/// Resets a delivery to pending, or to scheduled if `scheduled_at` is set, with no attempts.
+pub fn reset(tx: &Transaction<'_>, webhook: &str, seq: Seq, scheduled_at: Option<Millis>) -> Result<()> {
+    const SQL: &str = "UPDATE outboxd_webhook_deliveries SET state = iif(?3 IS NULL, 'pending', 'scheduled'),
+            blocks = ?3 IS NULL, due_at = ?3, attempts = 0, last_error = NULL, last_error_at = NULL
+        WHERE webhook = ?1 AND seq = ?2";
+    tx.execute_cached(SQL, (webhook, seq, scheduled_at)).map(drop).step(STEP)
+}
+
+/// Deletes a delivery, and returns whether it existed.
+pub fn delete(tx: &Transaction<'_>, webhook: &str, seq: Seq) -> Result<bool> {
+    const SQL: &str = "DELETE FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq = ?2";
+    Ok(tx.execute_cached(SQL, (webhook, seq)).step(STEP)? > 0)
+}

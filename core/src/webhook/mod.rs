@@ -1,0 +1,22 @@
+//! Delivery of events to HTTP endpoints: at least once, in order per aggregate, and concurrently across aggregates.
+//!
+//! Each webhook has a position in `outboxd_webhooks`, which is a `seq` of the outbox. Events that the position has
+//! passed without finishing them have a row in `outboxd_webhook_deliveries`. A healthy webhook therefore costs the
+//! application's INSERT nothing, and the daemon one small write per batch.
+//!
+//! # Invariants
+//!
+//! - W1: Every matching event up to the position was delivered, was discarded, or has a delivery row.
+//! - W2: An event is sent only after the delivery of its predecessor has been recorded, so a crash can repeat only the
+//!   last event of an aggregate.
+//! - W3: Attempts grow only through results that are specific to the event.
+//! - W4: A write without the current epoch changes nothing, and a replaced leader stops sending before its successor
+//!   starts.
+//! - W5: No event is sent before its scheduled time, or before its commit is on disk.
+//! - W6: Without a stream, `outbox_events.status` summarizes the webhooks.
+
+pub mod deliveries;
+pub mod settings;
+pub mod store;
+pub mod summary;
+pub mod types;

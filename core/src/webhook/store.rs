@@ -1,0 +1,150 @@
+//! The rows of `outboxd_webhooks`: registration, positions and pauses.
+
+use std::sync::Arc;
+
+use rusqlite::{Connection, Row, Transaction};
+
+use crate::event::{Millis, Seq};
+use crate::outbox::generation::highest_seq;
+use crate::schema::webhooks::{self, SUMMARY_MARKER};
+use crate::schema::{meta_get, meta_set};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::text;
+use crate::webhook::settings::WebhookSettings;
+
+/// The key in `outboxd_meta` that is present while the relay has no stream.
+const SUMMARY_KEY: &str = "webhooks_only";
+
+/// A row of `outboxd_webhooks`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredWebhook {
+    pub name: String,
+    /// Every event up to this `seq` is finished or has a delivery row.
+    pub position: Seq,
+    pub event_types: Vec<String>,
+    /// False if the leader's configuration no longer has this webhook.
+    pub is_configured: bool,
+    /// The end of the webhook's own pause, which is [`Millis::MAX`] if it is indefinite.
+    pub paused_until: Option<Millis>,
+    /// Set if the endpoint caused the pause.
+    pub pause_reason: Option<String>,
+    /// Grows with every change by an operator.
+    pub revision: i64,
+    /// Whether the leader has seen this revision, is paused and has no request in flight.
+    pub is_idle: bool,
+}
+
+const COLUMNS: &str = "name, position, event_types, configured, paused_until, pause_reason, revision,
+    idle_revision IS revision";
+
+fn read_webhook(row: &Row<'_>) -> rusqlite::Result<StoredWebhook> {
+    Ok(StoredWebhook {
+        name: row.get(0)?,
+        position: row.get(1)?,
+        event_types: serde_json::from_str(&text(row, 2)?).unwrap_or_else(|_| vec!["*".into()]),
+        is_configured: row.get(3)?,
+        paused_until: row.get(4)?,
+        pause_reason: row.get(5)?,
+        revision: row.get(6)?,
+        is_idle: row.get(7)?,
+    })
+}
+
+/// Returns all webhooks by name, or none if the tables do not exist.
+pub fn list(conn: &Connection) -> Result<Vec<StoredWebhook>> {
+    if !webhooks::exist(conn)? {
+        return Ok(Vec::new());
+    }
+    conn.fetch_all(&format!("SELECT {COLUMNS} FROM outboxd_webhooks ORDER BY name"), [], read_webhook)
+        .step("read the webhooks")
+}
+
+/// Returns one webhook. The tables must exist.
+pub fn get(conn: &Connection, name: &str) -> Result<Option<StoredWebhook>> {
+    conn.fetch_optional(&format!("SELECT {COLUMNS} FROM outboxd_webhooks WHERE name = ?1"), [name], read_webhook)
+        .step("read a webhook")
+}
+
+/// Returns whether the last leader had no stream, so that `outbox_events.status` summarizes the webhooks.
+pub fn is_summarizing(conn: &Connection) -> Result<bool> {
+    Ok(meta_get(conn, SUMMARY_KEY)?.is_some())
+}
+
+/// Records the leader's webhooks, and returns whether a table had to be created.
+///
+/// A new webhook starts at the oldest pending event. One that is no longer configured keeps its position and rows.
+pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_stream: bool) -> Result<bool> {
+    const UPSERT: &str = "INSERT INTO outboxd_webhooks (name, position, position_event_id, event_types)
+        VALUES (?1, ?2, (SELECT event_id FROM outbox_events WHERE seq = ?2), ?3)
+        ON CONFLICT (name) DO UPDATE SET event_types = excluded.event_types, configured = 1";
+    const OLDEST: &str = "SELECT min(seq) FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'";
+    const STEP: &str = "register the webhooks";
+    if configured.is_empty() && !webhooks::exist(tx)? {
+        return Ok(false);
+    }
+    let has_new_table = webhooks::create(tx)?;
+    set_summarizing(tx, !has_stream)?;
+    rewind_after_reset(tx)?;
+    let oldest: Option<Seq> = tx.fetch_one(OLDEST, [], |row| row.get(0)).step(STEP)?;
+    let start = oldest.map_or_else(|| highest_seq(tx), |seq| Ok(seq - 1))?;
+    tx.execute("UPDATE outboxd_webhooks SET configured = 0, idle_revision = NULL", []).step(STEP)?;
+    for webhook in configured {
+        let event_types = serde_json::Value::from(webhook.event_types.clone()).to_string();
+        tx.execute_cached(UPSERT, (&webhook.name, start, event_types)).step(STEP)?;
+    }
+    Ok(has_new_table)
+}
+
+/// Records whether the status summarizes the webhooks. When a stream is added, events that have only failed at a
+/// webhook become pending, so that they do not block their aggregates in the stream.
+fn set_summarizing(tx: &Transaction<'_>, summarizing: bool) -> Result<()> {
+    const UNBLOCK: &str = "UPDATE outbox_events INDEXED BY outboxd_failed
+        SET status = 'pending', stream = NULL, attempt_count = 0, last_error = NULL, holds = 1
+        WHERE status = 'failed' AND stream = ?1";
+    const STEP: &str = "record that the relay has a stream";
+    if summarizing {
+        return meta_set(tx, SUMMARY_KEY, 1);
+    }
+    if tx.execute("DELETE FROM outboxd_meta WHERE key = ?1", [SUMMARY_KEY]).step(STEP)? > 0 {
+        tx.execute(UNBLOCK, [SUMMARY_MARKER]).step(STEP)?;
+    }
+    Ok(())
+}
+
+/// Restarts the webhooks whose position refers to an earlier outbox. A test suite may empty `outbox_events` and reset
+/// its sequence, and new events would then be skipped.
+fn rewind_after_reset(tx: &Transaction<'_>) -> Result<()> {
+    const REWIND: &str = "UPDATE outboxd_webhooks SET position = 0, position_event_id = NULL
+        WHERE position > ?1
+            OR EXISTS (SELECT 1 FROM outbox_events WHERE seq = position AND event_id IS NOT position_event_id)
+        RETURNING name";
+    const STEP: &str = "check the positions of the webhooks";
+    let rewound: Vec<String> = tx.fetch_all(REWIND, [highest_seq(tx)?], |row| row.get(0)).step(STEP)?;
+    for name in rewound {
+        tx.execute("DELETE FROM outboxd_webhook_deliveries WHERE webhook = ?1", [name]).step(STEP)?;
+    }
+    Ok(())
+}
+
+/// Moves a webhook's position. Returns false, and changes nothing, if it is not at `from`.
+pub fn advance(tx: &Transaction<'_>, name: &str, from: Seq, to: Seq) -> Result<bool> {
+    const SQL: &str = "UPDATE outboxd_webhooks
+        SET position = ?3, position_event_id = (SELECT event_id FROM outbox_events WHERE seq = ?3)
+        WHERE name = ?1 AND position = ?2";
+    Ok(tx.execute_cached(SQL, (name, from, to)).step("move the position of a webhook")? == 1)
+}
+
+/// Pauses a webhook until the given time, or resumes it.
+pub fn set_pause(tx: &Transaction<'_>, name: &str, until: Option<Millis>, reason: Option<&str>) -> Result<()> {
+    const SQL: &str =
+        "UPDATE outboxd_webhooks SET paused_until = ?2, pause_reason = ?3, revision = revision + 1 WHERE name = ?1";
+    tx.execute_cached(SQL, (name, until, reason)).map(drop).step("pause or resume a webhook")
+}
+
+/// Records that the leader has stopped sending because of a pause that it saw at `revision`.
+pub fn mark_idle(tx: &Transaction<'_>, name: &str, revision: i64) -> Result<()> {
+    tx.execute_cached("UPDATE outboxd_webhooks SET idle_revision = ?2 WHERE name = ?1", (name, revision))
+        .map(drop)
+        .step("record that a webhook is idle")
+}

@@ -1,0 +1,77 @@
+//! The request to a webhook and its result.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+/// An unsigned request for one event.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WebhookRequest {
+    /// The value of `webhook-id`, which is the same for every delivery of the event.
+    pub id: String,
+    /// Headers that describe the event, including `content-type`. Names are lower case, and values are printable ASCII.
+    pub headers: Vec<(&'static str, String)>,
+    pub body: Bytes,
+}
+
+/// What a webhook's settings make of an event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Prepared {
+    Send(WebhookRequest),
+    /// The event does not match `event_types` or `filter`.
+    Skip,
+    /// No request can be built, for this reason. The event fails at this webhook.
+    Invalid(String),
+}
+
+/// The result of one request. Its text never contains a secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PostResult {
+    /// The status line has arrived.
+    Response {
+        status: u16,
+        /// The delay that `Retry-After` asks for.
+        retry_after: Option<Duration>,
+        /// For a status other than 2xx, the start of the body or a hint. May be empty.
+        detail: String,
+    },
+    /// Nothing was sent: the connection, DNS or TLS failed, or a file with credentials is unusable.
+    NotSent(String),
+    /// The request timed out, or the connection closed first. The receiver may have processed it.
+    NoResponse(String),
+}
+
+/// What a [`PostResult`] means for the delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResultClass {
+    Delivered,
+    /// The endpoint takes no events at the moment. No attempt is counted.
+    Outage,
+    /// The endpoint refuses this event. The attempt is counted.
+    Rejected,
+    /// Either the endpoint or the event is at fault. The attempt is counted only if other events succeed.
+    Ambiguous,
+    /// The endpoint wants no more events, so the webhook is paused.
+    Gone,
+}
+
+impl PostResult {
+    pub fn class(&self) -> ResultClass {
+        match self {
+            PostResult::Response { status: 200..=299, .. } => ResultClass::Delivered,
+            PostResult::Response { status: 429 | 503, .. } | PostResult::NotSent(_) => ResultClass::Outage,
+            PostResult::Response { status: 400 | 413 | 422, .. } => ResultClass::Rejected,
+            PostResult::Response { status: 410, .. } => ResultClass::Gone,
+            PostResult::Response { .. } | PostResult::NoResponse(_) => ResultClass::Ambiguous,
+        }
+    }
+
+    /// Describes the result in one line, for `last_error` and the log.
+    pub fn describe(&self) -> String {
+        match self {
+            PostResult::Response { status, detail, .. } if detail.is_empty() => format!("HTTP {status}"),
+            PostResult::Response { status, detail, .. } => format!("HTTP {status}: {detail}"),
+            PostResult::NotSent(reason) | PostResult::NoResponse(reason) => reason.clone(),
+        }
+    }
+}
