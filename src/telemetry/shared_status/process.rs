@@ -10,8 +10,11 @@ use outboxd_core::event::{Millis, time};
 use outboxd_core::jetstream::types::{ConnectionState, Outage};
 
 /// The state of the relay's NATS connection.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct NatsStatus {
+    /// False if the daemon runs without a broker. The other fields then keep their defaults.
+    pub enabled: bool,
     pub connected: bool,
     /// Why publishing is not possible. Empty if it is.
     pub reason: String,
@@ -19,6 +22,14 @@ pub struct NatsStatus {
     pub since: Option<String>,
     pub server: String,
     pub reconnects: u64,
+}
+
+impl Default for NatsStatus {
+    /// NATS is enabled by default, because the status of earlier releases has no such field.
+    fn default() -> Self {
+        let (reason, server) = Default::default();
+        Self { enabled: true, connected: false, reason, since: None, server, reconnects: 0 }
+    }
 }
 
 /// The running configuration and the result of the last reload.
