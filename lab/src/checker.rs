@@ -1,4 +1,4 @@
-//! Checks the contents of a stream against the events that the applications committed.
+//! Checks the contents of a stream, or the requests to a webhook, against the events that the applications committed.
 //!
 //! The checker shares no code with the product. It relies only on the wire format and the applications' own record.
 
@@ -8,53 +8,89 @@ use std::time::Duration;
 
 use crate::application::ExpectedEvents;
 use crate::nats_client::StoredMessage;
+use crate::receiver::Request;
 
-/// The result of a delivery check. All lists of event IDs must be empty for it to pass.
+/// The result of a delivery check. All lists of event IDs except `repeated` must be empty for it to pass.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DeliveryReport {
     pub committed: usize,
-    /// The number of committed events that are in the stream.
+    /// The number of committed events that arrived.
     pub stored: usize,
-    /// Committed events that are missing from the stream.
+    /// Committed events that did not arrive.
     pub lost: Vec<String>,
-    /// Second and later copies of an event.
+    /// Second and later copies of an event, other than those in `repeated`.
     pub duplicated: Vec<String>,
+    /// Copies that a webhook received before any later event of the aggregate, which at-least-once delivery allows.
+    pub repeated: Vec<String>,
     /// Events stored after a later version of their aggregate.
     pub out_of_order: Vec<String>,
     /// Messages that were never committed.
     pub unexpected: Vec<String>,
     /// Messages whose payload differs from the committed one.
     pub altered: Vec<String>,
-    /// The sorted times from the return of `COMMIT` until JetStream stored the event.
+    /// The sorted times from the return of `COMMIT` until JetStream stored the event or its request arrived.
     pub latencies: Vec<Duration>,
+}
+
+/// A message or request, as far as the check needs it.
+struct Arrival<'a> {
+    id: &'a str,
+    payload: &'a [u8],
+    /// The stream sequence or the number of the request.
+    position: u64,
+    time_ns: i128,
+    may_repeat: bool,
 }
 
 impl DeliveryReport {
     /// Compares `messages`, which must be in stream order, with the expected events.
     pub fn check(expected: &ExpectedEvents, messages: &[StoredMessage]) -> Self {
+        let arrivals = messages.iter().map(|message| Arrival {
+            id: message.header("ce-id"),
+            payload: &message.payload,
+            position: message.sequence,
+            time_ns: message.stored_ns,
+            may_repeat: false,
+        });
+        Self::check_arrivals(expected, arrivals)
+    }
+
+    /// Compares the requests that a webhook accepted, in order of arrival, with the expected events.
+    pub fn check_requests(expected: &ExpectedEvents, requests: &[Request]) -> Self {
+        let arrivals = requests.iter().zip(1..).map(|(request, position)| Arrival {
+            id: request.event_id(),
+            payload: &request.body,
+            position,
+            time_ns: request.received_ns,
+            may_repeat: true,
+        });
+        Self::check_arrivals(expected, arrivals)
+    }
+
+    fn check_arrivals<'a>(expected: &ExpectedEvents, arrivals: impl Iterator<Item = Arrival<'a>>) -> Self {
         let committed = expected.entries();
         let mut report = Self { committed: committed.len(), ..Self::default() };
         let mut seen: HashSet<&str> = HashSet::new();
         let mut newest: HashMap<&str, i64> = HashMap::new();
-        for message in messages {
-            let id = message.header("ce-id");
-            let Some((id, event)) = committed.get_key_value(id) else {
-                report.unexpected.push(format!("{id} at {}", message.sequence));
+        for arrival in arrivals {
+            let Some((id, event)) = committed.get_key_value(arrival.id) else {
+                report.unexpected.push(format!("{} at {}", arrival.id, arrival.position));
                 continue;
             };
-            if event.payload.as_bytes() != &message.payload[..] {
+            if event.payload.as_bytes() != arrival.payload {
                 report.altered.push(id.clone());
             }
+            let newest = newest.entry(&event.aggregate).or_insert(0);
             if !seen.insert(id) {
-                report.duplicated.push(id.clone());
+                let is_allowed = arrival.may_repeat && event.version == *newest;
+                if is_allowed { &mut report.repeated } else { &mut report.duplicated }.push(id.clone());
                 continue;
             }
-            let newest = newest.entry(&event.aggregate).or_insert(0);
             if event.version <= *newest {
                 report.out_of_order.push(id.clone());
             }
             *newest = event.version.max(*newest);
-            let latency = u64::try_from(message.stored_ns - event.committed_ns).unwrap_or(0);
+            let latency = u64::try_from(arrival.time_ns - event.committed_ns).unwrap_or(0);
             report.latencies.push(Duration::from_nanos(latency));
         }
         report.stored = seen.len();
@@ -168,6 +204,26 @@ mod tests {
         let unknown = stored(&NewEvent::asset("stranger", "x", 1, "x"), 5);
         assert_eq!(check_with(&|s| s.push(unknown.clone())).unexpected.len(), 1);
         assert!(!DeliveryReport::check(&ExpectedEvents::default(), &[]).passed(), "an empty run must not pass");
+    }
+
+    #[test]
+    fn webhook_may_repeat_only_the_newest_event_of_an_aggregate() {
+        let events = EventGenerator::new("a", 1).take(2);
+        let expected = commit_events(&events);
+        let request = |n: usize| Request {
+            method: hyper::Method::POST,
+            target: "/".to_owned(),
+            headers: [("ce-id".parse().expect("a name"), events[n].event_id.parse().expect("a value"))]
+                .into_iter()
+                .collect(),
+            body: events[n].payload.clone().into(),
+            received_ns: 0,
+            status: Some(204),
+        };
+        let report = DeliveryReport::check_requests(&expected, &[0, 0, 1, 1].map(request));
+        assert!(report.passed() && report.repeated.len() == 2, "{report}");
+        let report = DeliveryReport::check_requests(&expected, &[0, 1, 0].map(request));
+        assert!(!report.passed() && report.duplicated == [events[0].event_id.clone()], "{report}");
     }
 
     #[test]

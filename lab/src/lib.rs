@@ -1,5 +1,6 @@
 //! A harness that runs outboxd end to end, with a real nats-server, daemons as child processes, applications that write
-//! events and subscribers that read them. `outboxd demo`, `outboxd bench` and the integration tests are built on it.
+//! events, and subscribers and HTTP endpoints that receive them. `outboxd demo`, `outboxd bench` and the integration
+//! tests are built on it.
 //!
 //! Invariants:
 //!
@@ -21,6 +22,7 @@ pub mod nats_client;
 pub mod node;
 pub mod process;
 pub mod producer;
+pub mod receiver;
 pub mod server;
 pub mod server_binary;
 pub mod wait;

@@ -51,21 +51,31 @@ impl Node {
     /// Creates the directory `parent/name` and a configuration with `name` as the source. Does not create the database
     /// or start the daemon.
     pub fn new(executable: &Path, parent: &Path, name: &str, nats_url: &str) -> Result<Self, LabError> {
-        let dir = parent.join(name);
-        std::fs::create_dir_all(&dir).map_err(cannot(format!("create directory {}", dir.display())))?;
-        let mut node = Self {
-            executable: executable.to_owned(),
-            dir,
-            settings: toml::Table::new(),
-            environment: Vec::new(),
-            process: None,
-        };
-        node.set("source", name);
-        node.set("database.path", "app.db");
-        node.set("nats.urls", vec![nats_url]);
-        node.set("http.listen", "");
+        Self::create(executable, parent, name, ("nats.urls", vec![nats_url].into()))
+    }
+
+    /// Like [`Self::new`], with `nats.enabled = false`. The configuration is valid once it has a webhook.
+    pub fn without_nats(executable: &Path, parent: &Path, name: &str) -> Result<Self, LabError> {
+        Self::create(executable, parent, name, ("nats.enabled", false.into()))
+    }
+
+    /// Creates a node in `dir` with the same settings. Relative paths in them then refer to `dir`.
+    pub fn copy_to(&self, dir: &Path) -> Result<Self, LabError> {
+        let node = Self::in_directory(&self.executable, dir.to_owned(), self.settings.clone())?;
         node.write_config()?;
         Ok(node)
+    }
+
+    fn create(executable: &Path, parent: &Path, name: &str, nats: (&str, toml::Value)) -> Result<Self, LabError> {
+        let mut node = Self::in_directory(executable, parent.join(name), toml::Table::new())?;
+        node.set("source", name).set("database.path", "app.db").set(nats.0, nats.1).set("http.listen", "");
+        node.write_config()?;
+        Ok(node)
+    }
+
+    fn in_directory(executable: &Path, dir: PathBuf, settings: toml::Table) -> Result<Self, LabError> {
+        std::fs::create_dir_all(&dir).map_err(cannot(format!("create directory {}", dir.display())))?;
+        Ok(Self { executable: executable.to_owned(), dir, settings, environment: Vec::new(), process: None })
     }
 
     /// Sets a configuration key such as `relay.lease`. The file is updated by [`Self::write_config`] or
@@ -95,6 +105,36 @@ impl Node {
         let list = inbox.entry("handler").or_insert_with(|| toml::Value::Array(Vec::new()));
         list.as_array_mut().expect("created as an array").push(handler.into());
         self
+    }
+
+    /// Adds a `[[webhook]]` table.
+    pub fn add_webhook(&mut self, name: &str, url: &str) -> &mut Self {
+        self.set_webhook(name, "url", url)
+    }
+
+    /// Sets a key of the `[[webhook]]` table with this name, adding the table if there is none.
+    pub fn set_webhook(&mut self, name: &str, key: &str, value: impl Into<toml::Value>) -> &mut Self {
+        let webhooks = self.webhooks();
+        let index = webhooks.iter().position(|webhook| webhook["name"].as_str() == Some(name)).unwrap_or_else(|| {
+            webhooks.push(toml::Table::from_iter([("name".to_owned(), name.into())]).into());
+            webhooks.len() - 1
+        });
+        webhooks[index].as_table_mut().expect("created as a table").insert(key.to_owned(), value.into());
+        self
+    }
+
+    /// Removes the `[[webhook]]` table with this name.
+    pub fn remove_webhook(&mut self, name: &str) -> &mut Self {
+        self.webhooks().retain(|webhook| webhook["name"].as_str() != Some(name));
+        if self.webhooks().is_empty() {
+            self.settings.remove("webhook");
+        }
+        self
+    }
+
+    fn webhooks(&mut self) -> &mut Vec<toml::Value> {
+        let list = self.settings.entry("webhook").or_insert_with(|| toml::Value::Array(Vec::new()));
+        list.as_array_mut().expect("created as an array")
     }
 
     /// Sets an environment variable for the daemon.
@@ -204,6 +244,13 @@ impl Node {
     pub fn status(&self) -> Result<Value, LabError> {
         let text = self.cli(&["status", "--json"])?.ok()?;
         serde_json::from_str(&text).map_err(|e| LabError::failed(format!("the status is not valid JSON ({e}): {text}")))
+    }
+
+    /// Returns a webhook's entry in the status.
+    pub fn webhook_status(&self, name: &str) -> Result<Value, LabError> {
+        let status = self.status()?;
+        let webhook = status["webhooks"].as_array().into_iter().flatten().find(|webhook| webhook["name"] == name);
+        webhook.cloned().ok_or_else(|| LabError::failed(format!("the status has no webhook {name}: {status}")))
     }
 
     /// Returns the `state` field of the status.

@@ -41,3 +41,4 @@ mod shared_database;
 mod storage;
 mod upgrade_rollback;
 mod verify;
+mod webhooks;

@@ -8,6 +8,7 @@ pub mod doctor;
 pub mod orders;
 pub mod proxy;
 pub mod raw;
+pub mod webhooks;
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,9 @@
+//! Webhooks, tested against a real HTTPS server. The submodules share these imports through `use super::*`.
+#![allow(unused_imports)]
+
+use outboxd_lab::application::{EventGenerator, NewEvent};
+use outboxd_lab::node::Node;
+use outboxd_lab::receiver::{Receiver, Request, Response};
+
+use crate::support::webhooks::*;
+use crate::support::{World, await_status, eventually, s};
