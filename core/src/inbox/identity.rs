@@ -20,6 +20,7 @@ use bytes::Bytes;
 use crate::event::envelope::cloudevent::decode_header;
 use crate::event::envelope::json;
 use crate::jetstream::inbound::InboundMessage;
+use crate::jetstream::subject::escape;
 use crate::limits;
 use contents::{Contents, Declared};
 
@@ -151,6 +152,26 @@ pub fn identify(message: &InboundMessage) -> Result<InboundEvent<'_>, DeadLetter
         body,
         is_structured,
     })
+}
+
+/// Reads the payload of an outbox row as the inbox of a receiver would.
+pub(crate) fn read_body<'a>(payload: &'a [u8], event_id: &str) -> EventBody<'a> {
+    contents::read(payload, Declared { id: Some(event_id), has_type: true, is_structured: false }).body
+}
+
+/// Returns the `webhook-id` of an event: `{source}:{event_id}`, or only the id if the source is empty.
+///
+/// Everything but letters, digits, `-` and `_` is percent-encoded. A dot separates the signed fields, so a dot in the
+/// id would let two different requests have the same signature.
+pub fn webhook_id(source: &str, event_id: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    let mut id = String::with_capacity(source.len() + 1 + event_id.len());
+    if !source.is_empty() {
+        escape(source, is_plain, &mut id);
+        id.push(':');
+    }
+    escape(event_id, is_plain, &mut id);
+    id
 }
 
 /// Returns the raw value of a header. A repeated header is accepted if all its values are equal.

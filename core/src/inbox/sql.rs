@@ -93,13 +93,18 @@ fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem>
         (Ok(names), None) => names,
     };
     cleared.map_err(|e| problem(statement.line, e.to_string()))?;
+    let unknown = names.iter().find_map(|name| parameter_problem(name.as_deref()));
+    unknown.map_or(Ok(()), |what| Err(problem(statement.line, what)))
+}
+
+/// Returns why a statement may not have a parameter with this name, unless it is one of [`PARAMETERS`].
+pub(crate) fn parameter_problem(name: Option<&str>) -> Option<String> {
     let known = PARAMETERS.join(", ");
-    let unknown = names.into_iter().find_map(|name| match name {
-        Some(name) if PARAMETERS.contains(&name.as_str()) => None,
+    match name {
+        Some(name) if PARAMETERS.contains(&name) => None,
         Some(name) => Some(format!("there is no parameter {name}; use one of {known}")),
         None => Some(format!("parameters must be named; use {known}")),
-    });
-    unknown.map_or(Ok(()), |what| Err(problem(statement.line, what)))
+    }
 }
 
 const ONLY_DML: &str = "only SELECT, INSERT, UPDATE and DELETE are allowed";
@@ -181,7 +186,8 @@ impl Handler for SqlHandler {
             let mut prepared = tx.prepare_cached(&statement.sql).map_err(step)?;
             for index in 1..=prepared.parameter_count() {
                 let name = prepared.parameter_name(index).unwrap_or_default().to_owned();
-                prepared.raw_bind_parameter(index, parameter_value(&name, event)?).map_err(step)?;
+                let value = parameter_value(&name, event).map_err(HandlerError::Failed)?;
+                prepared.raw_bind_parameter(index, value).map_err(step)?;
             }
             writes |= !prepared.readonly();
             let mut rows = prepared.raw_query();
@@ -191,7 +197,8 @@ impl Handler for SqlHandler {
     }
 }
 
-fn parameter_value<'a>(name: &str, event: &'a InboundEvent<'_>) -> Result<Box<dyn ToSql + 'a>, HandlerError> {
+/// Returns the value of one of [`PARAMETERS`], or why the event has none.
+pub(crate) fn parameter_value<'a>(name: &str, event: &'a InboundEvent<'_>) -> Result<Box<dyn ToSql + 'a>, String> {
     Ok(match name {
         ":event_id" => Box::new(&*event.event_id),
         ":event_type" => Box::new(&*event.event_type),
@@ -201,14 +208,12 @@ fn parameter_value<'a>(name: &str, event: &'a InboundEvent<'_>) -> Result<Box<dy
         ":aggregate_version" => Box::new(event.aggregate_version),
         ":event" | ":data" => match &event.body {
             EventBody::Opaque(reason) => {
-                return Err(HandlerError::Failed(format!(
-                    "the statement needs {name}, but the body is unusable: {reason}"
-                )));
+                return Err(format!("the statement needs {name}, but the body is unusable: {reason}"));
             }
             EventBody::Json { event: whole, .. } if name == ":event" => Box::new(&**whole),
             EventBody::Json { data, .. } => Box::new(data.as_deref()),
         },
-        other => return Err(HandlerError::Failed(format!("there is no parameter {other}"))),
+        other => return Err(format!("there is no parameter {other}")),
     })
 }
 

@@ -6,7 +6,7 @@
 //! Header injection is impossible: [`MessageHead::push`] rejects names and values that could be parsed as anything but
 //! one header, and outboxd's own values are either encoded or known to be valid.
 
-use crate::jetstream::message::percent_encode_into;
+use crate::jetstream::message::{HeaderSink, percent_encode_into};
 
 /// The subject, followed by the message id, followed by `name: value\r\n` for each header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,24 +64,6 @@ impl MessageHead {
         Ok(())
     }
 
-    /// Appends a header with a percent-encoded value.
-    #[inline(always)]
-    pub(crate) fn push_encoded(&mut self, name: &'static str, value: &str) {
-        self.push_line(name, |text| percent_encode_into(value, text));
-    }
-
-    /// Appends a header with an integer value.
-    #[inline(always)]
-    pub(crate) fn push_number(&mut self, name: &'static str, value: i64) {
-        self.push_line(name, |text| text.push_str(itoa::Buffer::new().format(value)));
-    }
-
-    /// Appends a header whose value is known to be valid.
-    #[inline(always)]
-    pub(crate) fn push_plain(&mut self, name: &'static str, value: &str) {
-        self.push_line(name, |text| text.push_str(value));
-    }
-
     // Inlining turns the names into constants, which are copied without a call to memcpy.
     #[inline(always)]
     fn push_line(&mut self, name: &str, value: impl FnOnce(&mut String)) {
@@ -99,6 +81,18 @@ impl MessageHead {
     /// Iterates over the names and values in order.
     pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
         self.lines().split_terminator(CRLF).map(|line| line.split_once(": ").unwrap_or((line, "")))
+    }
+}
+
+impl HeaderSink for MessageHead {
+    #[inline(always)]
+    fn push_plain(&mut self, name: &'static str, value: &str) {
+        self.push_line(name, |text| text.push_str(value));
+    }
+
+    #[inline(always)]
+    fn push_encoded(&mut self, name: &'static str, value: &str) {
+        self.push_line(name, |text| percent_encode_into(value, text));
     }
 }
 

@@ -82,14 +82,7 @@ pub fn build_message(
     template: &SubjectTemplate,
     format: BodyFormat,
 ) -> Result<WireMessage, InvalidEvent> {
-    for (name, version) in [("aggregate_version", event.aggregate_version), ("schema_version", event.schema_version)] {
-        if version <= 0 {
-            return Err(InvalidEvent::Version(name));
-        }
-    }
-    if let Some(column) = event.invalid_utf8 {
-        return Err(InvalidEvent::TextNotUtf8(column));
-    }
+    check_columns(event)?;
     let subject = template.render(&SubjectFields::from_event(event, source))?;
     let msg_id = msg_id_of(event, source);
     if has_control(&msg_id) || msg_id.trim() != msg_id {
@@ -100,19 +93,8 @@ pub fn build_message(
         Some(index) => Cow::Owned(extra.remove(index).1),
         None => Cow::Borrowed(JSON),
     };
-    // JSON must be UTF-8 (RFC 8259, section 8.1). A body that the application declares as something else is opaque.
-    if let Err(error) = std::str::from_utf8(&event.payload)
-        && (format == BodyFormat::CloudEvents || given_type.to_ascii_lowercase().contains("json"))
-    {
-        return Err(InvalidEvent::PayloadNotUtf8(error.valid_up_to()));
-    }
     let time = to_rfc3339(&event.created_at);
-    let (content_type, payload) = match format {
-        BodyFormat::Envelope => (given_type, event.payload.clone()),
-        BodyFormat::CloudEvents => {
-            (Cow::Borrowed(STRUCTURED), structured_body(event, source, time.as_deref(), &given_type)?.into())
-        }
-    };
+    let (content_type, payload) = encode_body(event, source, format, time.as_deref(), &given_type)?;
 
     let variable_len =
         event.event_id.len() + source.len() + event.event_type.len() + 2 * (event.key.kind.len() + event.key.id.len());
@@ -121,24 +103,84 @@ pub fn build_message(
         &msg_id,
         FIXED_HEADER_BYTES + variable_len + event.headers_json.as_ref().map_or(0, String::len),
     );
-    head.push_plain("ce-specversion", SPEC_VERSION);
-    head.push_encoded("ce-id", &event.event_id);
-    head.push_encoded("ce-source", source);
-    head.push_encoded("ce-type", &event.event_type);
-    head.push_encoded("ce-subject", &event.key.id);
-    if let Some(time) = time {
-        head.push_plain("ce-time", &time);
-    }
-    head.push(CONTENT_TYPE, &content_type)?;
-    head.push_encoded("Outboxd-Aggregate-Type", &event.key.kind);
-    head.push_encoded("Outboxd-Aggregate-Id", &event.key.id);
-    head.push_number("Outboxd-Aggregate-Version", event.aggregate_version);
-    head.push_number("Outboxd-Schema-Version", event.schema_version);
-    head.push_number("Outboxd-Seq", event.seq);
+    describe(event, source, time.as_deref(), content_type, &mut head);
     for (name, value) in &extra {
         head.push(name, value)?;
     }
     Ok(WireMessage { head, payload, event: event.payload.clone() })
+}
+
+/// Checks the columns that every destination needs.
+pub(crate) fn check_columns(event: &PendingEvent) -> Result<(), InvalidEvent> {
+    for (name, version) in [("aggregate_version", event.aggregate_version), ("schema_version", event.schema_version)] {
+        if version <= 0 {
+            return Err(InvalidEvent::Version(name));
+        }
+    }
+    if let Some(column) = event.invalid_utf8 {
+        return Err(InvalidEvent::TextNotUtf8(column));
+    }
+    Ok(())
+}
+
+/// Returns the content type and the body in the given format. `data_type` is the content type of the payload.
+pub(crate) fn encode_body<'a>(
+    event: &PendingEvent,
+    source: &str,
+    format: BodyFormat,
+    time: Option<&str>,
+    data_type: &'a str,
+) -> Result<(&'a str, Bytes), InvalidEvent> {
+    // JSON must be UTF-8 (RFC 8259, section 8.1). A body that the application declares as something else is opaque.
+    if let Err(error) = std::str::from_utf8(&event.payload)
+        && (format == BodyFormat::CloudEvents || data_type.to_ascii_lowercase().contains("json"))
+    {
+        return Err(InvalidEvent::PayloadNotUtf8(error.valid_up_to()));
+    }
+    Ok(match format {
+        BodyFormat::Envelope => (data_type, event.payload.clone()),
+        BodyFormat::CloudEvents => (STRUCTURED, structured_body(event, source, time, data_type)?.into()),
+    })
+}
+
+/// Receives the headers that describe an event.
+pub(crate) trait HeaderSink {
+    /// Appends a header whose value is known to be valid.
+    fn push_plain(&mut self, name: &'static str, value: &str);
+
+    /// Appends a header with a percent-encoded value.
+    fn push_encoded(&mut self, name: &'static str, value: &str);
+
+    /// Appends a header with an integer value.
+    #[inline(always)]
+    fn push_number(&mut self, name: &'static str, value: i64) {
+        self.push_plain(name, itoa::Buffer::new().format(value));
+    }
+}
+
+/// Writes the headers that describe an event, which are the same for the stream and for webhooks. `content_type` must
+/// be a valid header value.
+pub(crate) fn describe(
+    event: &PendingEvent,
+    source: &str,
+    time: Option<&str>,
+    content_type: &str,
+    headers: &mut impl HeaderSink,
+) {
+    headers.push_plain("ce-specversion", SPEC_VERSION);
+    headers.push_encoded("ce-id", &event.event_id);
+    headers.push_encoded("ce-source", source);
+    headers.push_encoded("ce-type", &event.event_type);
+    headers.push_encoded("ce-subject", &event.key.id);
+    if let Some(time) = time {
+        headers.push_plain("ce-time", time);
+    }
+    headers.push_plain(CONTENT_TYPE, content_type);
+    headers.push_encoded("Outboxd-Aggregate-Type", &event.key.kind);
+    headers.push_encoded("Outboxd-Aggregate-Id", &event.key.id);
+    headers.push_number("Outboxd-Aggregate-Version", event.aggregate_version);
+    headers.push_number("Outboxd-Schema-Version", event.schema_version);
+    headers.push_number("Outboxd-Seq", event.seq);
 }
 
 /// Returns an upper bound on the size of the event's message, including headers, in either format.
@@ -188,7 +230,7 @@ const FIXED_HEADER_BYTES: usize = 352;
 
 const SPEC_VERSION: &str = "1.0";
 const CONTENT_TYPE: &str = "Content-Type";
-const JSON: &str = "application/json";
+pub(crate) const JSON: &str = "application/json";
 const STRUCTURED: &str = "application/cloudevents+json";
 
 /// Serializes the event as a structured CloudEvent. Extension attributes have lower-case names without separators

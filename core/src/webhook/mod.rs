@@ -16,6 +16,8 @@
 //! - W6: Without a stream, `outbox_events.status` summarizes the webhooks.
 
 pub mod deliveries;
+pub mod expression;
+pub mod request;
 pub mod settings;
 pub mod store;
 pub mod summary;

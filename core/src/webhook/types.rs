@@ -9,7 +9,7 @@ use bytes::Bytes;
 pub struct WebhookRequest {
     /// The value of `webhook-id`, which is the same for every delivery of the event.
     pub id: String,
-    /// Headers that describe the event, including `content-type`. Names are lower case, and values are printable ASCII.
+    /// Headers that describe the event, named as in its stream message. Values are printable ASCII.
     pub headers: Vec<(&'static str, String)>,
     pub body: Bytes,
 }

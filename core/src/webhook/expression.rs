@@ -1,0 +1,201 @@
+//! Evaluates `filter` and `body`, which are SQL expressions with the parameters of inbox SQL handlers.
+//!
+//! Each expression has a private in-memory connection without tables, so it cannot read or change the application's
+//! data and takes no locks. It is limited in time and in the size of its values.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rusqlite::config::DbConfig;
+use rusqlite::limits::Limit;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, ErrorCode};
+use serde::de::IgnoredAny;
+
+use crate::inbox::identity::InboundEvent;
+use crate::inbox::sql::{parameter_problem, parameter_value};
+use crate::jetstream::message::JSON;
+use crate::sqlite::math;
+use crate::sqlite::sql_text::tokens;
+
+/// How long one evaluation may take.
+pub const TIME_LIMIT: Duration = Duration::from_secs(1);
+
+/// The maximum size of a parameter, an intermediate value or the result.
+pub const VALUE_BYTES: usize = 16 * 1_024 * 1_024;
+
+/// The number of VM instructions between clock checks. It is low, because one instruction can copy megabytes.
+const INSTRUCTIONS: i32 = 100;
+
+/// Checks an expression without evaluating it.
+///
+/// # Errors
+/// The text is not a single valid expression, or it names a table or an unknown parameter.
+pub fn check(sql: &str) -> Result<(), String> {
+    Compiled::new(sql, Role::Body).map(drop)
+}
+
+/// A `filter`.
+pub(super) struct Filter(Expression);
+
+impl Filter {
+    pub(super) fn new(sql: &str) -> Self {
+        Self(Expression::new(sql, Role::Filter))
+    }
+
+    /// Returns whether the expression is true, as in a `WHERE` clause. NULL is not true.
+    pub(super) fn matches(&self, event: &InboundEvent<'_>) -> Result<bool, String> {
+        self.0.evaluate(event, |value| Ok(value == ValueRef::Integer(1))).map_err(|reason| format!("filter: {reason}"))
+    }
+}
+
+/// A `body`.
+pub(super) struct BodyTemplate(Expression);
+
+impl BodyTemplate {
+    pub(super) fn new(sql: &str) -> Self {
+        Self(Expression::new(sql, Role::Body))
+    }
+
+    /// Returns the content type and the body.
+    pub(super) fn render(&self, event: &InboundEvent<'_>) -> Result<(&'static str, Bytes), String> {
+        self.0.evaluate(event, to_body).map_err(|reason| format!("body: {reason}"))
+    }
+}
+
+fn to_body(value: ValueRef<'_>) -> Result<(&'static str, Bytes), String> {
+    match value {
+        // Sending nothing would lose the event without a trace, and is almost always the result of a missing member.
+        ValueRef::Null => Err("the result is NULL, as is any text joined to a missing value with ||; use coalesce() \
+             or concat(), or leave the event out with filter"
+            .into()),
+        ValueRef::Integer(number) => Ok((JSON, number.to_string().into())),
+        ValueRef::Real(number) => match serde_json::Number::from_f64(number) {
+            Some(number) => Ok((JSON, number.to_string().into())),
+            None => Err("the result is an infinite number, which JSON cannot represent".into()),
+        },
+        ValueRef::Text(bytes) => {
+            let text = std::str::from_utf8(bytes)
+                .map_err(|_| "the result is text that is not valid UTF-8; cast it to BLOB to send it as it is")?;
+            let is_json = serde_json::from_str::<IgnoredAny>(text).is_ok();
+            Ok((if is_json { JSON } else { "text/plain; charset=utf-8" }, Bytes::copy_from_slice(bytes)))
+        }
+        ValueRef::Blob(bytes) => Ok(("application/octet-stream", Bytes::copy_from_slice(bytes))),
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Role {
+    Filter,
+    Body,
+}
+
+/// An expression that is compiled on first use, so that a failure to do so is reported for the event.
+struct Expression {
+    sql: String,
+    role: Role,
+    compiled: Mutex<Option<Compiled>>,
+}
+
+impl Expression {
+    fn new(sql: &str, role: Role) -> Self {
+        Self { sql: sql.to_owned(), role, compiled: Mutex::new(None) }
+    }
+
+    fn evaluate<T>(
+        &self,
+        event: &InboundEvent<'_>,
+        convert: impl FnOnce(ValueRef<'_>) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let mut slot = self.compiled.lock().unwrap_or_else(PoisonError::into_inner);
+        let Compiled { conn, query, parameters } = match &mut *slot {
+            Some(compiled) => compiled,
+            empty => empty.insert(Compiled::new(&self.sql, self.role)?),
+        };
+        let mut statement = conn.prepare_cached(query).map_err(describe)?;
+        for (index, name) in (1usize..).zip(parameters.iter()) {
+            statement.raw_bind_parameter(index, parameter_value(name, event)?).map_err(describe)?;
+        }
+        let deadline = Instant::now() + TIME_LIMIT;
+        conn.progress_handler(INSTRUCTIONS, Some(move || Instant::now() > deadline)).map_err(describe)?;
+        let mut rows = statement.raw_query();
+        let row = rows.next().map_err(describe)?.ok_or("there is no result")?;
+        convert(row.get_ref(0).map_err(describe)?)
+    }
+}
+
+/// A connection whose statement cache holds the query for an expression.
+struct Compiled {
+    conn: Connection,
+    query: String,
+    parameters: Vec<String>,
+}
+
+impl Compiled {
+    fn new(sql: &str, role: Role) -> Result<Self, String> {
+        let expression = single_expression(sql)?;
+        let query = match role {
+            Role::Filter => format!("SELECT ({expression}) IS TRUE"),
+            Role::Body => format!("SELECT ({expression})"),
+        };
+        let conn = open().map_err(describe)?;
+        let statement = conn.prepare_cached(&query).map_err(|error| with_advice(describe(error)))?;
+        let names = (1..=statement.parameter_count()).map(|index| statement.parameter_name(index));
+        let checked = |name: Option<&str>| parameter_problem(name).map_or(Ok(name.unwrap_or_default().into()), Err);
+        let parameters = names.map(checked).collect::<Result<_, _>>()?;
+        drop(statement);
+        Ok(Self { conn, query, parameters })
+    }
+}
+
+fn open() -> rusqlite::Result<Connection> {
+    let conn = Connection::open_in_memory()?;
+    math::register(&conn)?;
+    conn.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES as i32)?;
+    conn.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
+    // SQLite would otherwise read a misspelled "name" as a string.
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
+    Ok(conn)
+}
+
+/// Returns the text without trailing comments and semicolons, provided that it cannot escape from parentheses around
+/// it. Everything that SQLite accepts between them is then an expression or a subquery.
+fn single_expression(sql: &str) -> Result<&str, String> {
+    let tokens = tokens(sql);
+    let last = tokens.iter().rposition(|token| token.text != ";").ok_or("there is no expression")?;
+    let mut depth = 0usize;
+    for token in &tokens[..=last] {
+        match token.text {
+            ";" => return Err("only one expression is allowed; remove the semicolon and what follows it".into()),
+            "(" => depth += 1,
+            ")" => depth = depth.checked_sub(1).ok_or("there is a ) without a matching (")?,
+            text if text.starts_with('\'') && text.matches('\'').count() % 2 == 1 => {
+                return Err("a string has no closing quote".into());
+            }
+            _ => {}
+        }
+    }
+    if depth > 0 { Err("there is a ( without a matching )".into()) } else { Ok(&sql[..tokens[last].end]) }
+}
+
+fn describe(error: rusqlite::Error) -> String {
+    match (error.sqlite_error_code(), error) {
+        (_, rusqlite::Error::SqlInputError { msg, .. }) => msg,
+        (Some(ErrorCode::OperationInterrupted), _) => {
+            format!("the expression ran for more than {} s; simplify it", TIME_LIMIT.as_secs())
+        }
+        (Some(ErrorCode::TooBig), _) => format!("a value exceeds the limit of {} MiB", VALUE_BYTES >> 20),
+        (_, other) => other.to_string(),
+    }
+}
+
+fn with_advice(message: String) -> String {
+    if message.starts_with("no such table") {
+        format!("{message}; an expression cannot read tables, so put the value into the event")
+    } else if message.starts_with("no such column") {
+        format!("{message}; write text in single quotes, and a member of the event as json_extract(:data, '$.name')")
+    } else {
+        message
+    }
+}

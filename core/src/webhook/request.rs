@@ -1,0 +1,129 @@
+//! Builds the request for an event from a webhook's settings.
+//!
+//! The request has the same descriptive headers as the event's message in the stream. Their values are
+//! percent-encoded, so the text of an event never becomes a header line. Of `headers_json` only [`FORWARDED`] is sent,
+//! because a producer must not be able to set headers such as `Authorization` or `Host`.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::event::time::to_rfc3339;
+use crate::event::{PendingEvent, headers};
+use crate::inbox::identity::{InboundEvent, read_body, webhook_id};
+use crate::jetstream::head::all_bytes;
+use crate::jetstream::message::{self, HeaderSink, JSON, percent_encode_into};
+use crate::limits;
+use crate::webhook::expression::{BodyTemplate, Filter};
+use crate::webhook::settings::{WebhookSettings, matches_event_type};
+use crate::webhook::types::{Prepared, WebhookRequest};
+
+/// The headers of an event that are passed on to an HTTP endpoint.
+pub const FORWARDED: [&str; 3] = ["content-type", "traceparent", "tracestate"];
+
+/// Turns events into the requests of one webhook.
+pub struct RequestBuilder {
+    settings: Arc<WebhookSettings>,
+    source: String,
+    filter: Option<Filter>,
+    body: Option<BodyTemplate>,
+}
+
+impl RequestBuilder {
+    /// Creates a builder. `source` identifies this database.
+    pub fn new(settings: Arc<WebhookSettings>, source: &str) -> Self {
+        let filter = settings.filter.as_deref().map(Filter::new);
+        let body = settings.body.as_deref().map(BodyTemplate::new);
+        Self { settings, source: source.to_owned(), filter, body }
+    }
+
+    /// Returns whether [`Self::prepare`] evaluates SQL, and so may block until the time limit of an expression.
+    pub fn runs_sql(&self) -> bool {
+        self.filter.is_some() || self.body.is_some()
+    }
+
+    /// Decides whether the event is sent, and builds its request.
+    pub fn prepare(&self, event: &PendingEvent) -> Prepared {
+        if !matches_event_type(&self.settings.event_types, &event.event_type) {
+            return Prepared::Skip;
+        }
+        self.build(event).unwrap_or_else(Prepared::Invalid)
+    }
+
+    fn build(&self, event: &PendingEvent) -> Result<Prepared, String> {
+        if let Some(bytes) = event.oversize {
+            return Err(format!(
+                "payload_json has {bytes} bytes, but at most {} MiB can be sent; shorten it and run `outboxd events \
+                 retry`, or remove this event with `outboxd events discard`",
+                limits::PAYLOAD_BYTES >> 20
+            ));
+        }
+        let parameters = self.runs_sql().then(|| self.parameters(event));
+        if let Some((filter, parameters)) = self.filter.as_ref().zip(parameters.as_ref())
+            && !filter.matches(parameters)?
+        {
+            return Ok(Prepared::Skip);
+        }
+        message::check_columns(event).map_err(|error| error.to_string())?;
+
+        let [data_type, traceparent, tracestate] = forwarded_headers(event);
+        let time = to_rfc3339(&event.created_at);
+        let (content_type, body) = match self.body.as_ref().zip(parameters.as_ref()) {
+            Some((template, parameters)) => template.render(parameters)?,
+            None => {
+                let data_type = data_type.as_deref().unwrap_or(JSON);
+                message::encode_body(event, &self.source, self.settings.format, time.as_deref(), data_type)
+                    .map_err(|error| error.to_string())?
+            }
+        };
+        let mut request =
+            WebhookRequest { id: webhook_id(&self.source, &event.event_id), headers: Vec::with_capacity(14), body };
+        message::describe(event, &self.source, time.as_deref(), content_type, &mut request);
+        request.headers.extend(traceparent.map(|value| ("traceparent", value)));
+        request.headers.extend(tracestate.map(|value| ("tracestate", value)));
+        Ok(Prepared::Send(request))
+    }
+
+    /// Returns the event as the SQL handler of an inbox would see it.
+    fn parameters<'a>(&'a self, event: &'a PendingEvent) -> InboundEvent<'a> {
+        InboundEvent {
+            source: self.source.as_str().into(),
+            event_id: event.event_id.as_str().into(),
+            event_type: event.event_type.as_str().into(),
+            aggregate_type: Some(event.key.kind.as_str().into()),
+            aggregate_id: Some(event.key.id.as_str().into()),
+            aggregate_version: Some(event.aggregate_version),
+            body: read_body(&event.payload, &event.event_id),
+            is_structured: false,
+        }
+    }
+}
+
+impl fmt::Debug for RequestBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RequestBuilder").field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
+/// Returns the values of [`FORWARDED`]. An invalid one is left out, because the event is useful without it.
+fn forwarded_headers(event: &PendingEvent) -> [Option<String>; 3] {
+    let given = event.headers_json.as_deref().and_then(|json| headers::parse(json).ok()).unwrap_or_default();
+    FORWARDED.map(|wanted| {
+        let value = given.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted))?.1.trim();
+        (!value.is_empty() && all_bytes(value, |byte| matches!(byte, b' '..=b'~'))).then(|| value.to_owned())
+    })
+}
+
+impl HeaderSink for WebhookRequest {
+    fn push_plain(&mut self, name: &'static str, value: &str) {
+        self.headers.push((name, value.to_owned()));
+    }
+
+    fn push_encoded(&mut self, name: &'static str, value: &str) {
+        let mut encoded = String::with_capacity(value.len());
+        percent_encode_into(value, &mut encoded);
+        self.headers.push((name, encoded));
+    }
+}
+
+#[cfg(test)]
+mod tests;

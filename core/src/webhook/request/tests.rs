@@ -1,0 +1,192 @@
+//! Tests for requests and for the SQL expressions that shape them.
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::event::AggregateKey;
+use crate::jetstream::message::{BodyFormat, build_message};
+use crate::jetstream::subject::SubjectTemplate;
+use crate::webhook::expression::check;
+
+const PAYLOAD: &str = r#"{"event_id":"evt-1", "data":{"total":150,"items":[{"sku":"a"},{"sku":"b"}]}}"#;
+
+fn event() -> PendingEvent {
+    PendingEvent {
+        seq: 17,
+        key: AggregateKey::new("order", "4711"),
+        event_id: "evt-1".into(),
+        aggregate_version: 8,
+        event_type: "order.paid".into(),
+        schema_version: 2,
+        payload: PAYLOAD.into(),
+        oversize: None,
+        invalid_utf8: None,
+        headers_json: None,
+        created_at: "2026-10-07 01:20:00.125".into(),
+        created: None,
+        due_at: None,
+        attempt_count: 0,
+        failing_since: None,
+        crashes: 0,
+        in_doubt: None,
+        replay: 0,
+    }
+}
+
+fn builder(change: impl FnOnce(&mut WebhookSettings)) -> RequestBuilder {
+    let mut settings = WebhookSettings::new("billing");
+    change(&mut settings);
+    RequestBuilder::new(Arc::new(settings), "shop")
+}
+
+fn with_filter(sql: &str) -> RequestBuilder {
+    builder(|settings| settings.filter = Some(sql.into()))
+}
+
+fn with_body(sql: &str) -> RequestBuilder {
+    builder(|settings| settings.body = Some(sql.into()))
+}
+
+#[track_caller]
+fn sent(prepared: Prepared) -> WebhookRequest {
+    let Prepared::Send(request) = prepared else { panic!("{prepared:?}") };
+    request
+}
+
+#[track_caller]
+fn assert_invalid(prepared: Prepared, expected: &str) {
+    assert!(matches!(&prepared, Prepared::Invalid(reason) if reason.contains(expected)), "{prepared:?}");
+}
+
+fn header<'a>(request: &'a WebhookRequest, name: &str) -> Option<&'a str> {
+    request.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+}
+
+#[test]
+fn request_has_the_headers_and_body_of_the_streams_message() {
+    let event = PendingEvent { key: AggregateKey::new("order", "ä\r\nHost: x"), ..event() };
+    for format in [BodyFormat::Envelope, BodyFormat::CloudEvents] {
+        let request = sent(builder(|settings| settings.format = format).prepare(&event));
+        let message =
+            build_message(&event, "shop", &SubjectTemplate::parse("events.{event}").unwrap(), format).unwrap();
+        assert!(request.headers.iter().map(|(name, value)| (*name, value.as_str())).eq(message.head.headers()));
+        assert_eq!(header(&request, "ce-subject"), Some("%C3%A4%0D%0AHost:%20x"));
+        assert_eq!(request.body, message.payload);
+    }
+}
+
+#[test]
+fn id_is_unambiguous_and_survives_a_replay() {
+    assert_eq!(sent(builder(|_| {}).prepare(&PendingEvent { replay: 3, ..event() })).id, "shop:evt-1");
+    assert_eq!(webhook_id("urn:plant.a", "e:1.7"), "urn%3Aplant%2Ea:e%3A1%2E7");
+    assert_eq!(webhook_id("", "é\n"), "%C3%A9%0A");
+}
+
+#[test]
+fn only_valid_descriptive_custom_headers_are_forwarded() {
+    let request =
+        |json: &str| sent(builder(|_| {}).prepare(&PendingEvent { headers_json: Some(json.into()), ..event() }));
+    let given = request(r#"{"Authorization":"x","Content-Type":"text/csv","TraceParent":"00-1","tracestate":"ä"}"#);
+    let values = ["authorization", "content-type", "traceparent", "tracestate"].map(|name| header(&given, name));
+    assert_eq!(values, [None, Some("text/csv"), Some("00-1"), None]);
+    assert_eq!(request(r#"{"traceparent":"a\r\nHost: x"}"#), request("{}"));
+}
+
+#[test]
+fn unsendable_event_is_invalid_unless_its_type_is_not_wanted() {
+    for (event, expected) in [
+        (PendingEvent { oversize: Some(70_000_000), ..event() }, "70000000 bytes, but at most 64 MiB"),
+        (PendingEvent { invalid_utf8: Some("aggregate_id"), ..event() }, "aggregate_id is not valid UTF-8; correct"),
+        (PendingEvent { payload: Bytes::from_static(b"\"\xE4\""), ..event() }, "not valid UTF-8 at byte 1"),
+    ] {
+        assert_invalid(builder(|_| {}).prepare(&event), expected);
+        assert_eq!(builder(|settings| settings.event_types = vec!["user.*".into()]).prepare(&event), Prepared::Skip);
+    }
+}
+
+#[test]
+fn filter_selects_like_a_where_clause() {
+    for (sql, is_sent) in [
+        ("json_extract(:data, '$.total') > 100", true),
+        (":data ->> 'total' > 200", false),
+        (":data ->> 'missing' > 100", false),
+        (":data ->> 'total' -- not zero", true),
+        ("'text'", false),
+        ("EXISTS (SELECT 1 FROM json_each(:data, '$.items') WHERE value ->> 'sku' = 'b');", true),
+        ("sqrt(:aggregate_version + 1) = 3", true),
+    ] {
+        assert_eq!(matches!(with_filter(sql).prepare(&event()), Prepared::Send(_)), is_sent, "{sql}");
+    }
+    assert!(with_filter("1").runs_sql() && with_body("1").runs_sql() && !builder(|_| {}).runs_sql());
+}
+
+#[test]
+fn parameters_are_bound_as_in_inbox_handlers() {
+    let all = with_body(
+        "json_array(:event_id, :event_type, :aggregate_type, :aggregate_id, :aggregate_version, :source, :event, :data)",
+    );
+    let values = |event: &PendingEvent| serde_json::from_slice::<Value>(&sent(all.prepare(event)).body).unwrap();
+    let data = r#"{"total":150,"items":[{"sku":"a"},{"sku":"b"}]}"#;
+    assert_eq!(values(&event()), json!(["evt-1", "order.paid", "order", "4711", 8, "shop", PAYLOAD, data]));
+    let bare = PendingEvent { payload: "[1]".into(), key: AggregateKey::new("order", "'); --"), ..event() };
+    assert_eq!(values(&bare), json!(["evt-1", "order.paid", "order", "'); --", 8, "shop", "[1]", "[1]"]));
+
+    let opaque = PendingEvent { payload: "a,b".into(), ..event() };
+    assert_invalid(all.prepare(&opaque), "body: the statement needs :event");
+    assert_eq!(sent(with_filter(":aggregate_version = 8").prepare(&opaque)).body, "a,b");
+}
+
+#[test]
+fn content_type_follows_the_value_of_the_body() {
+    for (sql, content_type, body) in [
+        ("json_object('text', 'Order ' || :aggregate_id)", JSON, &br#"{"text":"Order 4711"}"#[..]),
+        ("'Order ' || :aggregate_id", "text/plain; charset=utf-8", b"Order 4711"),
+        ("''", "text/plain; charset=utf-8", b""),
+        (":aggregate_version", JSON, b"8"),
+        ("1.5", JSON, b"1.5"),
+        ("x'00ff'", "application/octet-stream", b"\x00\xff"),
+    ] {
+        let request = sent(with_body(sql).prepare(&event()));
+        assert_eq!((header(&request, "content-type"), &request.body[..]), (Some(content_type), body), "{sql}");
+    }
+}
+
+#[test]
+fn error_in_an_expression_makes_only_that_event_invalid() {
+    for (sql, expected) in [
+        ("'Order ' || (:data ->> 'missing')", "body: the result is NULL"),
+        ("json('{')", "body: malformed JSON"),
+        ("9e999", "infinite"),
+        ("CAST(x'ff' AS TEXT)", "not valid UTF-8"),
+        ("zeroblob(20000000)", "exceeds the limit of 16 MiB"),
+        ("load_extension('x')", "not authorized"),
+        ("(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n)", "more than 1 s"),
+    ] {
+        let builder = with_body(&format!("CASE :aggregate_version WHEN 8 THEN {sql} ELSE 'fine' END"));
+        assert_invalid(builder.prepare(&event()), expected);
+        assert_eq!(sent(builder.prepare(&PendingEvent { aggregate_version: 9, ..event() })).body, "fine");
+    }
+}
+
+#[test]
+fn check_accepts_only_a_single_expression_without_tables() {
+    assert_eq!(check("SELECT ';)' || :event_id; -- a subquery is an expression"), Ok(()));
+    for (sql, expected) in [
+        (" -- nothing", "there is no expression"),
+        ("1; ATTACH 'x' AS y", "only one expression"),
+        ("1) UNION SELECT (2", "a ) without"),
+        ("json_object('a', 1", "a ( without"),
+        (":event_type = 'a", "no closing quote"),
+        ("1, 2", "row value misused"),
+        ("DELETE FROM t", "syntax error"),
+        ("(SELECT count(*) FROM outbox_events)", "cannot read tables"),
+        ("total > 100", "json_extract(:data"),
+        (":event_type = \"order.paid\"", "single quotes"),
+        (":id = 1", "there is no parameter :id; use one of :event_id"),
+        ("? = 1", "parameters must be named"),
+        ("nothing_like_it(1)", "no such function"),
+    ] {
+        assert!(check(sql).is_err_and(|error| error.contains(expected)), "{sql}: {:?}", check(sql));
+    }
+}
