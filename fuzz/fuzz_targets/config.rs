@@ -37,21 +37,15 @@ fn check_accepted(loaded: &LoadedConfig) {
     let _ =
         (config.relay.retry_policy(), config.relay.template(), config.http.address(), config.inbox_settings("source"));
 
-    let (mut shown, mut current) = (String::new(), String::new());
-    for line in loaded.effective_values() {
-        let (table, name) = line.key.rsplit_once('.').unwrap_or(("", &line.key));
-        if table != current {
-            shown += &if table.starts_with("inbox") { "[[inbox]]\n".to_owned() } else { format!("[{table}]\n") };
-            table.clone_into(&mut current);
-        }
-        shown += &format!("{name} = {}\n", line.value);
-    }
+    config.webhooks.iter().for_each(|webhook| drop(webhook.settings()));
+
+    let shown = loaded.to_toml();
     shown.parse::<toml::Table>().unwrap();
-    let mut reparsed =
-        config::parse(Path::new(PATH), &shown, &[]).unwrap_or_else(|why| panic!("{why}\n{shown}")).config;
-    // The user name is masked.
-    reparsed.nats.user.clone_from(&config.nats.user);
-    assert_eq!(config::diff(config, &reparsed).changed, []);
+    let reparsed = config::parse(Path::new(PATH), &shown, &[]).unwrap_or_else(|why| panic!("{why}\n{shown}")).config;
+    // Only the masked parts of a value may differ.
+    for change in config::diff(config, &reparsed).changed {
+        assert!(change.old == change.new && change.old.contains("***"), "{change}");
+    }
 }
 
 /// Checks that a rejected configuration yields a bounded number of short errors, each with a valid line number.

@@ -39,19 +39,7 @@ fn load(options: &LoadOptions) -> Option<LoadedConfig> {
 
 /// Formats the configuration as TOML, with each value's origin as a comment.
 fn listing_text(loaded: &LoadedConfig) -> String {
-    let mut text = format!("# {}\n# digest {}\n", loaded.display_path(), loaded.digest);
-    let mut table = String::new();
-    for shown in loaded.effective_values() {
-        let (key_table, name) = shown.key.rsplit_once('.').unwrap_or(("", &shown.key));
-        if key_table != table {
-            // Multiple inboxes are written as an array of tables.
-            let is_list = key_table.starts_with("inbox") && !loaded.config.more_inboxes.is_empty();
-            text.push_str(&if is_list { "\n[[inbox]]\n".to_owned() } else { format!("\n[{key_table}]\n") });
-            key_table.clone_into(&mut table);
-        }
-        text.push_str(&format!("{name} = {}  # {}\n", shown.value, shown.origin));
-    }
-    text
+    format!("# {}\n# digest {}\n{}", loaded.display_path(), loaded.digest, loaded.to_toml())
 }
 
 /// Converts a value from TOML text to JSON.

@@ -6,10 +6,10 @@ use std::net::Ipv6Addr;
 use toml::Spanned;
 use toml::de::DeValue;
 
-use crate::config::keys::ValueKind;
+use crate::config::keys::{Attribute, ValueKind};
 use crate::config::problem::did_you_mean;
-use crate::config::value::{Apply, Field, Value, names, parse_duration, parse_size, quoted};
-use crate::config::{normalize, validate};
+use crate::config::value::{Field, Value, parse_duration, parse_size, quoted};
+use crate::config::{endpoint_url, normalize};
 
 /// Wraps text that did not come from the TOML parser.
 pub(super) fn string(text: &str) -> Spanned<DeValue<'_>> {
@@ -25,7 +25,7 @@ pub(super) fn parse_env_value<'a>(kind: &ValueKind, text: &'a str) -> Spanned<De
             let quoted = DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
             quoted.unwrap_or_else(|| string(text))
         }
-        ValueKind::TextList { .. } => {
+        ValueKind::TextList { .. } | ValueKind::DurationList { .. } => {
             let list = DeValue::parse(unquoted).ok().filter(|value| value.get_ref().is_array());
             let quoted = || DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
             list.or_else(quoted).unwrap_or_else(|| string(text))
@@ -38,25 +38,26 @@ pub(super) fn parse_env_value<'a>(kind: &ValueKind, text: &'a str) -> Spanned<De
     }
 }
 
-/// Returns a field set to its key's default.
+/// Returns a field set to its key's default. A required key has none.
 ///
 /// # Panics
 /// Panics if the default is not a valid value. A test parses every default.
-pub(super) fn default_field<T: Field + Default>(kind: &ValueKind, default: &str) -> T {
-    let default = DeValue::parse(default).expect("defaults are valid TOML");
-    let value = match default.get_ref() {
-        DeValue::Array(_) if matches!(kind, ValueKind::Handlers) => Value::Handlers(Vec::new()),
-        DeValue::Array(texts) => {
-            Value::List(texts.iter().filter_map(|text| text.get_ref().as_str()).map(str::to_owned).collect())
-        }
-        value => scalar(kind, value).expect("defaults are valid values"),
-    };
+pub(super) fn default_field<T: Field + Default>(kind: &ValueKind, default: &str, attribute: Attribute) -> T {
     let mut field = T::default();
-    field.set(value);
+    let default = DeValue::parse(default).expect("defaults are valid TOML");
+    match (kind, default.get_ref()) {
+        _ if attribute == Attribute::Required => {}
+        (ValueKind::Handlers, _) => {}
+        (ValueKind::TextList { .. }, DeValue::Array(texts)) => {
+            field
+                .set(Value::List(texts.iter().filter_map(|text| text.get_ref().as_str()).map(str::to_owned).collect()));
+        }
+        (_, value) => field.set(scalar(kind, value).expect("defaults are valid values")),
+    }
     field
 }
 
-/// Converts a value that is neither a list nor a table. The error is the text that follows "must be {description}".
+/// Converts a value that is reported as a whole. The error is the text that follows "must be {description}".
 pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, String> {
     let mismatch = || format!(", not {}", describe_value(value));
     match kind {
@@ -86,6 +87,14 @@ pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, Str
             let text = value.as_str().ok_or_else(mismatch)?;
             parse_duration(text, *allow_zero).map(Value::Duration).map_err(|reason| format!(": {reason}"))
         }
+        ValueKind::DurationList { max_len } => {
+            let texts = duration_texts(value)?;
+            if texts.len() > *max_len {
+                return Err(format!(", not {} of them", texts.len()));
+            }
+            let durations = texts.into_iter().map(|text| parse_duration(text, true));
+            durations.collect::<Result<_, _>>().map(Value::Durations).map_err(|reason| format!(": {reason}"))
+        }
         ValueKind::Factor => {
             let number = match value {
                 DeValue::Float(float) => float.as_str().parse().ok(),
@@ -107,6 +116,15 @@ pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, Str
             if texts.len() < *min_len { Err(", not an empty list".into()) } else { Ok(Value::List(texts)) }
         }
         ValueKind::Handlers => Err(mismatch()),
+    }
+}
+
+/// Returns the items of a list of durations, which is a TOML list or one comma-separated string.
+pub(super) fn duration_texts<'a>(value: &'a DeValue<'_>) -> Result<Vec<&'a str>, String> {
+    let text = |value: &'a DeValue<'_>| value.as_str().ok_or_else(|| format!(", not {}", describe_value(value)));
+    match value {
+        DeValue::Array(items) => items.iter().map(|item| text(item.get_ref())).collect(),
+        other => text(other).map(normalize::split_list),
     }
 }
 
@@ -152,30 +170,10 @@ fn integer(value: &DeValue<'_>) -> Option<u64> {
     u64::from_str_radix(integer.as_str(), integer.radix()).ok()
 }
 
-/// Converts the value of an `[[inbox.handler]]` key. The error is the text that follows "must be".
-pub(super) fn handler_text(name: &str, value: &DeValue<'_>) -> Result<String, String> {
-    let raw = value.as_str().ok_or_else(|| format!("a string, not {}", describe_value(value)))?;
-    let (allowed, checked) = match name {
-        "event_type" => {
-            let allowed = "an event type, a prefix followed by '*', or \"*\"";
-            (allowed.to_owned(), text(raw, normalize::trim, validate::event_pattern))
-        }
-        "url" if !raw.trim().is_empty() => {
-            let allowed = "a loopback URL such as \"http://127.0.0.1:3000/outbox\"";
-            (allowed.to_owned(), text(raw, normalize::http_url, validate::application_url))
-        }
-        "apply" => {
-            let kind = ValueKind::Choice(names::<Apply>);
-            (kind.describe(), scalar(&kind, value).map(|_| normalize::lowercase(raw)))
-        }
-        _ => return Ok(raw.to_owned()),
-    };
-    checked.map_err(|reason| format!("{allowed}{reason}"))
-}
-
 /// Describes a TOML value for an error message.
 pub(super) fn describe_value(value: &DeValue<'_>) -> String {
     match value {
+        DeValue::String(text) if text.contains("://") => format!("the URL {}", quoted(&endpoint_url::mask(text))),
         DeValue::String(text) => format!("the string {}", quoted(text)),
         DeValue::Integer(n) => n.to_string(),
         DeValue::Float(x) => x.to_string(),

@@ -5,13 +5,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::config::keys::{self, Config, Http, Inbox, MaxRate, Relay};
-use crate::config::validate;
-use crate::config::value::{Apply, Handler, OnFailed};
+use crate::config::keys::{self, Config, Handler, Http, Inbox, MaxRate, Relay, Webhook};
+use crate::config::value::{Apply, OnFailed};
+use crate::config::{endpoint_url, validate};
 use outboxd_core::backoff::Backoff;
 use outboxd_core::inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings};
 use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::publisher::next_action::RetryPolicy;
+use outboxd_core::rate_limiter;
+use outboxd_core::webhook::settings::WebhookSettings;
 
 impl MaxRate {
     /// Describes the limit for `status`. Returns an empty string if there is none.
@@ -44,6 +46,24 @@ impl Relay {
     }
 }
 
+impl Webhook {
+    /// Returns the settings that decide what is sent and when.
+    pub fn settings(&self) -> WebhookSettings {
+        let expression = |text: &String| (!text.is_empty()).then(|| text.clone());
+        WebhookSettings {
+            name: self.name.clone(),
+            event_types: self.event_types.clone(),
+            filter: expression(&self.filter),
+            body: expression(&self.body),
+            format: self.format,
+            concurrency: self.concurrency,
+            retry_schedule: self.retry_schedule.clone(),
+            block_on_failure: self.on_failed == OnFailed::Hold,
+            max_rate: rate_limiter::MaxRate { events: self.max_rate.events.into(), bytes: self.max_rate.bytes },
+        }
+    }
+}
+
 impl Config {
     /// Returns the settings of every inbox that is enabled or has handlers, in file order. `has_unprefixed_keys` is a placeholder,
     /// since it depends on what the database has recorded.
@@ -69,9 +89,15 @@ impl Inbox {
             Apply::Assets => HandlerAction::Assets,
             Apply::Store => HandlerAction::Store,
             Apply::Sql => HandlerAction::Sql(handler.sql.clone()),
-            Apply::Http => {
-                HandlerAction::Http(HttpTarget { url: handler.url.clone(), secret_file: handler.secret_file.clone() })
-            }
+            Apply::Http => HandlerAction::Http(HttpTarget {
+                url: handler.url.clone(),
+                secret_file: handler.secret_file.clone(),
+                headers_file: handler.headers_file.clone(),
+                ca_file: handler.ca_file.clone(),
+                cert_file: handler.cert_file.clone(),
+                key_file: handler.key_file.clone(),
+                proxy: (!handler.proxy.is_empty()).then(|| handler.proxy.clone()),
+            }),
         };
         InboxSettings {
             durable: self.durable.clone(),
@@ -91,7 +117,7 @@ impl Inbox {
 impl Handler {
     /// Returns `host:port` of the application that an HTTP handler posts to, or `None` for other handlers.
     pub fn http_authority(&self) -> Option<String> {
-        (self.apply == Apply::Http).then(|| validate::host_and_port(&self.url))
+        endpoint_url::host_and_port(&self.url).filter(|_| self.apply == Apply::Http)
     }
 }
 

@@ -2,8 +2,8 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::config::keys::{KEYS, Key, ReloadClass, ValueKind, tables};
-use crate::config::value::{Apply, names};
+use crate::config::keys::{Attribute, HANDLER_KEYS, KEYS, Key, ReloadClass, ValueKind, tables};
+use crate::config::tables::{REPEATED_TABLES, RepeatedTable, shorthand};
 
 const HEADER: &str = "\
 # outboxd configuration, with every key set to its default. Omitted keys keep their defaults; unknown keys are errors.
@@ -16,41 +16,41 @@ const HEADER: &str = "\
 # connection. Changing a key marked [restart] makes the whole reload fail; restart the daemon instead.
 ";
 
-const HANDLER_EXAMPLE: &str = "\
-# [[inbox.handler]]
-# event_type = \"asset.*\"  # An exact type, a prefix followed by *, or \"*\".
-# apply = \"assets\"        # \"assets\" updates the example table, \"store\" saves the event in inbox_events, \"sql\" runs
-#                         # the statements below, and \"http\" posts it to a local application at least once.
-# sql = \"\"                # For \"sql\": statements to run in the deduplication transaction. Parameters: :event_id,
-#                         # :event_type, :aggregate_type, :aggregate_id, :aggregate_version, :source, :event (JSON)
-#                         # and :data (JSON).
-# url = \"\"                # For \"http\": the application's endpoint, such as \"http://127.0.0.1:3000/outbox\".
-# secret_file = \"\"        # For \"http\": file with the signing secret. docs/consuming.md shows how to create one.
-";
-
-/// Returns the default `config.toml`, which lists every key with its default and description.
+/// Returns the default `config.toml`, which lists every key with its default and description. Tables that are absent by
+/// default are commented out.
 pub fn default_file() -> String {
     let mut text = HEADER.to_owned();
     for table in tables() {
-        text.push('\n');
-        if !table.is_empty() {
-            text.push_str(&format!("[{table}]\n"));
-        }
+        let optional = RepeatedTable::of(table).filter(|repeated| repeated.is_optional());
+        let prefix = if optional.is_some() { "# " } else { "" };
+        text.push_str(&match optional {
+            Some(repeated) if repeated.name == table => format!("\n# [[{table}]]\n"),
+            _ if table.is_empty() => "\n".to_owned(),
+            _ => format!("\n{prefix}[{table}]\n"),
+        });
         for key in KEYS.iter().filter(|key| key.split().0 == table) {
-            let class = match key.class {
-                ReloadClass::Hot => String::new(),
-                ReloadClass::Reconnect | ReloadClass::Restart => format!(" [{}]", key.class.as_str()),
-            };
-            for line in wrap(&format!("{}{class}", key.doc), 116) {
-                text.push_str(&format!("# {line}\n"));
-            }
-            match key.kind {
-                ValueKind::Handlers => text.push_str(HANDLER_EXAMPLE),
-                _ => text.push_str(&format!("{} = {}\n", key.split().1, key.default)),
-            }
+            push_key(&mut text, key, prefix);
         }
     }
     text
+}
+
+/// Appends the description and the default of a key, starting each line with `prefix`.
+fn push_key<T>(text: &mut String, key: &Key<T>, prefix: &str) {
+    let note = match (key.class, key.attribute) {
+        (_, Attribute::Required) => " [required]".to_owned(),
+        (ReloadClass::Hot, _) => String::new(),
+        (ReloadClass::Reconnect | ReloadClass::Restart, _) => format!(" [{}]", key.class.as_str()),
+    };
+    for line in wrap(&format!("{}{note}", key.doc), 116) {
+        text.push_str(&format!("{prefix}# {line}\n"));
+    }
+    if matches!(key.kind, ValueKind::Handlers) {
+        text.push_str(&format!("# [[{}]]\n", key.path));
+        HANDLER_KEYS.iter().for_each(|key| push_key(text, key, "# "));
+    } else {
+        text.push_str(&format!("{prefix}{} = {}\n", key.split().1, key.default));
+    }
 }
 
 /// Wraps text at spaces into lines of at most `width` characters. A longer word gets a line of its own.
@@ -72,8 +72,7 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
 pub fn schema() -> Json {
     let mut root = object("outboxd configuration");
     root["$schema"] = json!("https://json-schema.org/draft/2020-12/schema");
-    for key in KEYS {
-        let (table, name) = key.split();
+    for table in tables() {
         let mut node = &mut root;
         for part in table.split('.').filter(|part| !part.is_empty()) {
             node = &mut node["properties"][part];
@@ -81,20 +80,42 @@ pub fn schema() -> Json {
                 *node = object(part);
             }
         }
-        node["properties"][name] = property(key);
+        add_properties(node, KEYS.iter().filter(|key| key.split().0 == table));
+        if let Some(key) = shorthand(table) {
+            // Each keyword applies only to values of its own type.
+            let plain = property(key);
+            node["type"] = json!(["object", plain["type"]]);
+            node["minimum"] = plain["minimum"].clone();
+            node["maximum"] = plain["maximum"].clone();
+        }
     }
-    // `inbox` is either one table or an array of such tables.
-    let inbox = &mut root["properties"]["inbox"];
-    inbox["items"] = inbox.clone();
-    inbox["type"] = json!(["object", "array"]);
+    for table in REPEATED_TABLES {
+        let node = &mut root["properties"][table.name];
+        node["items"] = node.clone();
+        node["type"] = json!(["object", "array"]);
+        if table.max < usize::MAX {
+            node["maxItems"] = table.max.into();
+        }
+    }
     root
+}
+
+fn add_properties<'a, T: 'a>(object: &mut Json, keys: impl Iterator<Item = &'a Key<T>>) {
+    let mut required = Vec::new();
+    for key in keys {
+        object["properties"][key.split().1] = property(key);
+        required.extend((key.attribute == Attribute::Required).then_some(key.split().1));
+    }
+    if !required.is_empty() {
+        object["required"] = required.into();
+    }
 }
 
 fn object(title: &str) -> Json {
     json!({ "title": title, "type": "object", "additionalProperties": false, "properties": {} })
 }
 
-fn property(key: &Key) -> Json {
+fn property<T>(key: &Key<T>) -> Json {
     const DURATION: &str = r"^\s*([0-9]+(\.[0-9]+)?\s*[A-Za-zµ]+\s*)+$";
     const SIZE: &str = r"^\s*[0-9]+(\.[0-9]+)?\s*([kKmMgGtT][iI]?)?[bB]?\s*$";
     let mut property = match &key.kind {
@@ -107,26 +128,27 @@ fn property(key: &Key) -> Json {
             { "type": "string", "pattern": SIZE },
         ] }),
         ValueKind::Duration { .. } => json!({ "type": "string", "pattern": DURATION }),
+        ValueKind::DurationList { max_len } => {
+            json!({ "type": "array", "maxItems": max_len, "items": { "type": "string", "pattern": DURATION } })
+        }
         ValueKind::Factor => json!({ "type": "number", "minimum": 1 }),
         ValueKind::Choice(names) => json!({ "enum": names() }),
         ValueKind::TextList { min_len: 0, .. } => json!({ "type": "array", "items": { "type": "string" } }),
         ValueKind::TextList { min_len, .. } => {
             json!({ "type": "array", "minItems": min_len, "items": { "type": "string" } })
         }
-        ValueKind::Handlers => json!({ "type": "array", "items": {
-            "type": "object",
-            "additionalProperties": false,
-            "required": ["event_type", "apply"],
-            "properties": {
-                "event_type": { "type": "string", "pattern": r"^([^*]+\*?|\*)$" },
-                "apply": { "enum": names::<Apply>() },
-                "sql": { "type": "string" },
-                "url": { "type": "string" },
-                "secret_file": { "type": "string" },
-            },
-        } }),
+        ValueKind::Handlers => {
+            let mut handler = object("handler");
+            add_properties(&mut handler, HANDLER_KEYS.iter());
+            handler["properties"]["event_type"]["pattern"] = r"^([^*]+\*?|\*)$".into();
+            json!({ "type": "array", "items": handler })
+        }
     };
-    property["default"] = json!(key.default.parse::<toml::Value>().expect("defaults are valid TOML"));
+    let default = json!(key.default.parse::<toml::Value>().expect("defaults are valid TOML"));
+    match key.attribute {
+        Attribute::Required => property["examples"] = json!([default]),
+        Attribute::None | Attribute::Secret | Attribute::Url => property["default"] = default,
+    }
     let description = format!("{}\nMust be {}. On reload: {}.", key.doc, key.kind.describe(), key.class.as_str());
     property["description"] = description.into();
     property

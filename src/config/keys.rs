@@ -11,8 +11,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::config::coerce::default_field;
-use crate::config::value::{Checkpoint, Deliver, Field, Handler, LogFormat, Manage, OnFailed, OnGap, Ordering, names};
-use crate::config::{normalize, validate};
+use crate::config::value::{
+    Apply, Checkpoint, Deliver, Field, LogFormat, Manage, OnFailed, OnGap, Ordering, Value, names,
+};
+use crate::config::{endpoint_url, normalize, tables, validate};
 use outboxd_core::backoff::Jitter;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::jetstream::message::BodyFormat;
@@ -55,6 +57,8 @@ pub enum ValueKind {
     Size { min: u64 },
     /// A duration in `humantime` syntax.
     Duration { allow_zero: bool },
+    /// A list of at most `max_len` durations, which may be zero.
+    DurationList { max_len: usize },
     /// A finite number of at least 1.
     Factor,
     /// One of a fixed set of names.
@@ -66,7 +70,7 @@ pub enum ValueKind {
         normalize: fn(&str) -> String,
         check: fn(&str) -> Result<(), String>,
     },
-    /// `[[inbox.handler]]`.
+    /// `[[inbox.handler]]` tables, whose keys are [`HANDLER_KEYS`].
     Handlers,
 }
 
@@ -84,6 +88,9 @@ impl ValueKind {
                 "a duration greater than zero, such as \"30s\" or \"5m\"".into()
             }
             ValueKind::Duration { allow_zero: true } => "a duration such as \"30s\" or \"7d\", or \"0s\"".into(),
+            ValueKind::DurationList { max_len } => {
+                format!("a list of at most {max_len} durations, such as [\"5s\", \"1m\"]")
+            }
             ValueKind::Factor => "a number of at least 1".into(),
             ValueKind::Choice(names) => {
                 let quoted: Vec<String> = names().iter().map(|n| format!("\"{n}\"")).collect();
@@ -100,23 +107,47 @@ impl ValueKind {
     }
 }
 
-/// The definition of a configuration key.
-pub struct Key {
+/// What is special about a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attribute {
+    None,
+    /// Each table must set the key, and its `default` is only an example.
+    Required,
+    /// The value is masked in output.
+    Secret,
+    /// Output shows only the scheme, host and port of the value.
+    Url,
+}
+
+/// The definition of a configuration key, whose value is stored in a `T`.
+pub struct Key<T = Config> {
     /// The dotted path, such as `relay.batch`.
     pub path: &'static str,
     pub kind: ValueKind,
     /// The default value as TOML.
     pub default: &'static str,
     pub class: ReloadClass,
-    /// Whether the value is masked in output.
-    pub secret: bool,
+    pub attribute: Attribute,
     /// The description shown in `config.toml`, the JSON Schema and the reference page.
     pub doc: &'static str,
-    /// Returns the field that stores the value.
-    pub field: fn(&mut Config) -> &mut dyn Field,
+    /// Returns the field that stores the value. The index selects one of the [repeated tables](tables), which must
+    /// exist.
+    pub field: fn(&mut T, usize) -> &mut dyn Field,
 }
 
-impl Key {
+impl<T> Key<T> {
+    /// Formats a value of this key as TOML, without its secrets.
+    pub fn masked(&self, value: &Value) -> String {
+        match (self.attribute, value) {
+            (Attribute::Secret, Value::Text(text)) if !text.is_empty() => Value::Text("***".into()).to_string(),
+            (Attribute::Url, Value::Text(text)) if !text.is_empty() => {
+                Value::Text(endpoint_url::mask(text)).to_string()
+            }
+            (_, Value::Handlers(handlers)) => Handler::to_toml(handlers, Key::masked),
+            _ => value.to_string(),
+        }
+    }
+
     /// Returns the key's table (empty for the top level) and its name in that table.
     pub fn split(&self) -> (&'static str, &'static str) {
         self.path.rsplit_once('.').unwrap_or(("", self.path))
@@ -146,26 +177,39 @@ pub fn tables() -> Vec<&'static str> {
     tables
 }
 
-/// Builds one entry of [`KEYS`]. The path and the field come from the same tokens, so they cannot disagree.
+/// Builds one [`Key`]. The path and the field come from the same tokens, so they cannot disagree.
 macro_rules! key {
-    ([$($table:ident).*] $name:ident, $($what:ident: $value:expr),*) => {
-        Key {
-            path: concat!($(stringify!($table), ".",)* stringify!($name)),
-            field: |config| &mut config.$($table.)*$name,
-            $($what: $value),*
-        }
+    ([$($table:ident).*] $name:ident, $($rest:tt)*) => {
+        key!(@ [$($table)*] $name, field: |config, _| &mut config.$($table.)*$name, $($rest)*)
+    };
+    ([[$repeated:ident] $(.$table:ident)*] $name:ident, $($rest:tt)*) => {
+        key!(
+            @ [$repeated $($table)*] $name,
+            field: |config, index| &mut tables::$repeated(config, index).$($table.)*$name,
+            $($rest)*
+        )
+    };
+    (($($table:ident).*) $name:ident, $($rest:tt)*) => {
+        key!(@ [$($table)*] $name, field: |item, _| &mut item.$name, $($rest)*)
+    };
+    (@ [$($table:ident)*] $name:ident, $($what:ident: $value:expr),*) => {
+        Key { path: concat!($(stringify!($table), ".",)* stringify!($name)), $($what: $value),* }
     };
 }
 
-/// Declares a struct for each TOML table and a [`KEYS`] entry for each of its fields:
+/// Declares a struct for each TOML table, and a constant with a [`Key`] for each of their fields:
 ///
 /// `name: type, kind, default as TOML, reload class, description;`
 ///
-/// See [`ValueKind`] and [`ReloadClass`]. `name(secret)` masks the value in output, and `+ name: Struct;` declares a
-/// nested table.
+/// See [`ValueKind`] and [`ReloadClass`]. `name(Secret)` sets an [`Attribute`], and `+ name: Struct;` declares a field
+/// that holds nested tables. A struct's header says where its table is:
+///
+/// - `[relay.backoff]` is a plain table.
+/// - `[[webhook]]` is a [repeated table](tables), and `[[webhook].max_rate]` is nested in each of those.
+/// - `(inbox.handler)` is an item of a list that is the value of a single key.
 macro_rules! keys {
-    ($($at:tt $Table:ident {
-        $($name:ident $(($secret:ident))?: $type:ty, $kind:expr, $default:literal, $class:ident, $doc:literal;)*
+    ($(#[$meta:meta])* const $KEYS:ident: [$Key:ty]; $($at:tt $Table:ident {
+        $($name:ident $(($attribute:ident))?: $type:ty, $kind:expr, $default:literal, $class:ident, $doc:literal;)*
         $(+ $inner:ident: $Inner:ty;)*
     })*) => {
         $(
@@ -178,26 +222,26 @@ macro_rules! keys {
             impl Default for $Table {
                 fn default() -> Self {
                     Self {
-                        $($name: default_field::<$type>(&$kind, $default),)*
+                        $($name: default_field(&$kind, $default, [$(Attribute::$attribute,)? Attribute::None][0]),)*
                         $($inner: <$Inner>::default(),)*
                     }
                 }
             }
         )*
 
-        /// All keys, in file order.
-        pub const KEYS: &[Key] = &[$($(key!(
+        $(#[$meta])*
+        pub const $KEYS: &[$Key] = &[$($(key!(
             $at $name,
             kind: $kind,
             default: $default,
             class: ReloadClass::$class,
-            secret: !concat!($(stringify!($secret))?).is_empty(),
+            attribute: [$(Attribute::$attribute,)? Attribute::None][0],
             doc: $doc
         ),)*)*];
     };
 }
 
-use ValueKind::{Bool, Choice, Count, Factor, Handlers, Path, Size, Text, TextList};
+use ValueKind::{Bool, Choice, Count, DurationList, Factor, Handlers, Path, Size, Text, TextList};
 
 const OPTIONAL_PATH: ValueKind = Path { required: false };
 const POSITIVE_DURATION: ValueKind = ValueKind::Duration { allow_zero: false };
@@ -221,8 +265,23 @@ const FILTERS: ValueKind = TextList {
     check: validate::filter,
 };
 const ATTEMPTS: ValueKind = Count { min: 1, max: 1_000_000 };
+const ENDPOINT_URL: ValueKind = Text {
+    description: "a URL such as \"https://example.com/events\"",
+    normalize: normalize::http_url,
+    check: validate::endpoint,
+};
+const PROXY_URL: ValueKind = Text {
+    description: "a URL such as \"http://proxy.example:3128\", \"env\", or \"\" for none",
+    normalize: normalize::proxy,
+    check: validate::proxy,
+};
+const EXPRESSION: ValueKind =
+    Text { description: "an SQL expression, or \"\" for none", normalize: normalize::sql, check: validate::expression };
 
 keys! {
+    /// All keys, in file order.
+    const KEYS: [Key];
+
     // The root table. In a loaded configuration, every key and every relation between keys is valid.
     [] Config {
         source: String,
@@ -234,6 +293,7 @@ keys! {
         + nats: Nats;
         + stream: Stream;
         + relay: Relay;
+        + webhooks: Vec<Webhook>;
         // `[inbox]`, or the first `[[inbox]]` table.
         + inbox: Inbox;
         // The remaining `[[inbox]]` tables.
@@ -263,6 +323,9 @@ keys! {
     }
 
     [nats] Nats {
+        enabled: bool, Bool, "true", Restart,
+            "Connect to NATS. If false, events go only to the webhooks, and [stream] and the rest of this table are \
+             ignored.";
         urls: Vec<String>,
             TextList {
                 min_len: 1,
@@ -272,7 +335,7 @@ keys! {
             },
             "[\"nats://127.0.0.1:4222\"]", Reconnect,
             "Servers of one NATS cluster, tried in turn. URLs are logged, so they must not contain credentials.";
-        user(secret): String,
+        user(Secret): String,
             Text { description: "a user name, or \"\" for none", normalize: normalize::trim, check: |_| Ok(()) },
             "\"\"", Reconnect,
             "User name. Requires password_file.";
@@ -407,7 +470,75 @@ keys! {
              or slow links.";
     }
 
-    [inbox] Inbox {
+    [[webhook]] Webhook {
+        name(Required): String,
+            Text {
+                description: "a name of at most 64 letters, digits, '-', '_' and '.' that starts with a letter or digit",
+                normalize: normalize::trim,
+                check: validate::webhook_name,
+            },
+            "\"billing\"", Hot,
+            "Identifies the webhook in commands, logs and metrics. The database stores its progress under this name, \
+             so a renamed webhook is a new one. For several webhooks, repeat the table as [[webhook]].";
+        url(Url): String, ENDPOINT_URL, "\"\"", Hot,
+            "The HTTP or HTTPS endpoint to which events are posted. Set either url or url_file.";
+        url_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "File that contains the URL, for endpoints whose URL is a secret.";
+        secret_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "File with the secret for Standard Webhooks signatures, or with one secret per line during a rotation. \
+             If empty, requests are not signed.";
+        headers_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "File of additional request headers, such as Authorization, with one \"Name: value\" per line.";
+        event_types: Vec<String>,
+            TextList {
+                min_len: 1,
+                description: "event types or patterns such as \"order.*\"",
+                normalize: normalize::trim,
+                check: validate::event_type_pattern,
+            },
+            "[\"*\"]", Hot,
+            "The event types to send. In a pattern, * matches any text, including dots.";
+        filter: String, EXPRESSION, "\"\"", Hot,
+            "Sends only the events for which this expression is true, such as json_extract(:data, '$.total') > 100. \
+             It has the parameters of an inbox's SQL handler and cannot read tables.";
+        body: String, EXPRESSION, "\"\"", Hot,
+            "Computes the request body, such as json_object('text', 'Order ' || :aggregate_id || ' paid'). It has \
+             the same parameters as filter. If empty, format decides.";
+        format: BodyFormat, Choice(names::<BodyFormat>), "\"envelope\"", Hot,
+            "Request body. \"envelope\" sends payload_json unchanged, and \"cloudevents\" wraps it in a structured \
+             CloudEvent.";
+        concurrency: usize, Count { min: 1, max: 256 }, "16", Hot,
+            "Maximum number of requests in flight. Each aggregate has at most one.";
+        timeout: Duration, POSITIVE_DURATION, "\"15s\"", Hot,
+            "How long to wait for the response to a request.";
+        retry_schedule: Vec<Duration>, DurationList { max_len: 100 },
+            "[\"5s\", \"1m\", \"5m\", \"30m\", \"2h\", \"5h\", \"10h\"]", Hot,
+            "The waits between the attempts of a rejected event. After the last attempt, the event has failed at \
+             this webhook. With [], the first rejection is final. Attempts during an outage do not count.";
+        on_failed: OnFailed, Choice(names::<OnFailed>), "\"hold\"", Hot,
+            "\"hold\" blocks the later events of an aggregate at this webhook until its failed event is retried or \
+             discarded. \"skip\" sends them anyway.";
+        ca_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "PEM file of the CA that signed the endpoint's certificate. If empty, the system's root certificates are \
+             used.";
+        cert_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "PEM file of the client certificate for mutual TLS. Requires key_file.";
+        key_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "PEM file of the client certificate's private key.";
+        proxy(Url): String, PROXY_URL, "\"\"", Hot,
+            "HTTP proxy for the requests. The URL may contain a user name and a password. \"env\" uses HTTPS_PROXY, \
+             HTTP_PROXY, ALL_PROXY and NO_PROXY, which are otherwise ignored.";
+        + max_rate: WebhookMaxRate;
+    }
+
+    [[webhook].max_rate] WebhookMaxRate {
+        events: u32, Count { min: 0, max: 1_000_000 }, "0", Hot,
+            "Maximum requests per second, or 0 for no limit. max_rate = 10 is short for max_rate.events = 10.";
+        bytes: u64, Size { min: 0 }, "0", Hot,
+            "Maximum bytes of request bodies per second, or 0 for no limit.";
+    }
+
+    [[inbox]] Inbox {
         enabled: bool, Bool, "false", Restart,
             "Consume events into this database. Requires at least one handler. For several inboxes, repeat the table \
              as [[inbox]] with a different durable in each. Environment variables apply to the first.";
@@ -539,16 +670,56 @@ keys! {
     }
 }
 
+keys! {
+    /// The keys of an `[[inbox.handler]]` table.
+    const HANDLER_KEYS: [Key<Handler>];
+
+    (inbox.handler) Handler {
+        event_type(Required): String,
+            Text {
+                description: "an event type, a prefix followed by '*', or \"*\"",
+                normalize: normalize::trim,
+                check: validate::event_pattern,
+            },
+            "\"asset.*\"", Hot,
+            "The events that this handler applies: an exact type, a prefix followed by *, or \"*\".";
+        apply(Required): Apply, Choice(names::<Apply>), "\"assets\"", Hot,
+            "\"assets\" updates the example table, \"store\" saves the event in inbox_events, \"sql\" runs \
+             statements, and \"http\" posts the event to an application at least once.";
+        sql: String, Text { description: "SQL statements", normalize: normalize::sql, check: |_| Ok(()) }, "\"\"", Hot,
+            "For \"sql\": statements to run in the deduplication transaction. Parameters: :event_id, :event_type, \
+             :aggregate_type, :aggregate_id, :aggregate_version, :source, :event (JSON) and :data (JSON).";
+        url(Url): String, ENDPOINT_URL, "\"\"", Hot,
+            "For \"http\": the application's HTTP or HTTPS endpoint, such as \"http://127.0.0.1:3000/outbox\".";
+        secret_file: PathBuf, OPTIONAL_PATH, "\"\"", Hot,
+            "For \"http\": file with the signing secret. docs/consuming.md shows how to create one.";
+        headers_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "For \"http\": file of additional request headers, with one \"Name: value\" per line.";
+        ca_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "For \"http\": PEM file of the CA that signed the application's certificate. If empty, the system's root \
+             certificates are used.";
+        cert_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "For \"http\": PEM file of the client certificate for mutual TLS. Requires key_file.";
+        key_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
+            "For \"http\": PEM file of the client certificate's private key.";
+        proxy(Url): String, PROXY_URL, "\"\"", Hot,
+            "For \"http\": HTTP proxy for the requests, as for a webhook.";
+    }
+}
+
 impl Config {
     /// Returns all inboxes in file order, including disabled ones.
     pub fn inboxes(&self) -> impl Iterator<Item = &Inbox> {
         std::iter::once(&self.inbox).chain(&self.more_inboxes)
     }
 
-    /// Returns one copy of the configuration per inbox, each with that inbox as its only one.
-    pub(super) fn per_inbox(&self) -> impl Iterator<Item = Config> {
-        let shared = Config { more_inboxes: Vec::new(), ..self.clone() };
-        self.inboxes().map(move |inbox| Config { inbox: inbox.clone(), ..shared.clone() })
+    pub fn webhook(&self, name: &str) -> Option<&Webhook> {
+        self.webhooks.iter().find(|webhook| webhook.name == name)
+    }
+
+    /// Returns whether the relay publishes to a JetStream stream.
+    pub fn has_stream(&self) -> bool {
+        self.relay.enabled && self.nats.enabled
     }
 }
 
@@ -571,13 +742,14 @@ mod tests {
         assert_eq!(find("relay.backoff.cap").unwrap().env_var(), "OUTBOXD_RELAY_BACKOFF_CAP");
         let mut config = Config::default();
         let key = find("relay.batch").unwrap();
-        (key.field)(&mut config).set(crate::config::value::Value::Count(7));
+        (key.field)(&mut config, 0).set(Value::Count(7));
         assert_eq!(config.relay.batch, 7);
     }
 
     #[test]
-    fn only_the_nats_user_is_secret() {
-        let secret: Vec<&str> = KEYS.iter().filter(|key| key.secret).map(|key| key.path).collect();
-        assert_eq!(secret, ["nats.user"]);
+    fn key_of_a_repeated_table_addresses_the_table_at_its_index() {
+        let mut config = Config { webhooks: vec![Webhook::default(); 2], ..Config::default() };
+        (find("webhook.max_rate.events").unwrap().field)(&mut config, 1).set(Value::Count(7));
+        assert_eq!((config.webhooks[0].max_rate.events, config.webhooks[1].max_rate.events), (0, 7));
     }
 }

@@ -6,21 +6,18 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::config::keys::{Config, Key, ValueKind};
-use crate::config::parser::{ConfigParser, KeyStates, ValueSource};
+use crate::config::files::{self, FileFingerprint};
+use crate::config::keys::Config;
+use crate::config::parser::{ConfigParser, DATABASE_PATH, KeyStates, ValueSource};
 use crate::config::paths::{PathOrigin, PathResolver};
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem, Problems};
 use crate::config::relations;
-use crate::config::reload::{KeyEntry, entries};
-use crate::config::value::Value;
+use crate::config::tables::{KeyEntry, RepeatedTable, entries};
 use outboxd_core::event::fnv1a;
 use outboxd_core::text::{self, DecodeError};
 
 /// The maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 1 << 20;
-
-/// How much of a credentials or certificate file is fingerprinted.
-const MAX_FINGERPRINT_BYTES: usize = 4 << 20;
 
 /// The inputs of [`load`].
 #[derive(Clone, Debug, Default)]
@@ -29,6 +26,10 @@ pub struct LoadOptions {
     pub path: Option<PathBuf>,
     /// `--database`, which overrides the file and the environment.
     pub database: Option<PathBuf>,
+    /// `--webhook`: the URL of the webhook named `default`. It disables NATS, unless NATS is configured.
+    pub webhook: Option<String>,
+    /// `--webhook-secret-file`: the `secret_file` of that webhook.
+    pub webhook_secret_file: Option<PathBuf>,
     /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.
     pub environment: Vec<(String, String)>,
     /// Paths to try if neither `--config` nor `OUTBOXD_CONFIG` is set. Only the first existing file is read.
@@ -74,14 +75,14 @@ pub struct LoadedConfig {
     pub config: Config,
     /// The absolute path of the file.
     pub path: PathBuf,
-    /// Where each key was set. Keys that are absent have their defaults.
-    pub origins: BTreeMap<&'static str, Location>,
-    /// The origins for each `[[inbox]]` table after the first.
-    pub extra_inbox_origins: Vec<BTreeMap<&'static str, Location>>,
+    /// Where each key was set, by its [name in output](EffectiveValue::key). Keys that are absent have their defaults.
+    pub origins: BTreeMap<String, Location>,
+    /// Whether NATS is disabled only because `--webhook` was passed, and not by `nats.enabled = false`.
+    pub is_nats_implicitly_disabled: bool,
     pub warnings: Vec<Problem>,
     /// A hash of the effective values as 16 hex digits, used to detect changes.
     pub digest: String,
-    /// Fingerprints of the files named in `[nats]`, taken at load time.
+    /// Fingerprints of the files of NATS and the webhooks, taken at load time.
     pub(super) fingerprints: Vec<FileFingerprint>,
 }
 
@@ -98,22 +99,40 @@ impl LoadedConfig {
 
     /// Returns every key with its effective value and origin, in file order.
     pub fn effective_values(&self) -> Vec<EffectiveValue> {
-        let shown = |entry: KeyEntry| {
-            let mut origins = std::iter::once(&self.origins).chain(&self.extra_inbox_origins);
-            let place = origins.nth(entry.inbox_index).and_then(|origins| origins.get(entry.key.path));
-            let origin = place.map_or("default".into(), ToString::to_string);
-            EffectiveValue { value: entry.text(), key: entry.name, origin }
-        };
+        let shown =
+            |entry: KeyEntry| EffectiveValue { value: entry.text(), origin: self.origin(&entry), key: entry.name };
         entries(&self.config).into_iter().map(shown).collect()
+    }
+
+    /// Formats the effective values as TOML, with secrets masked and each value's origin as a comment.
+    pub fn to_toml(&self) -> String {
+        let (mut text, mut current) = (String::new(), ("", 0));
+        for entry in entries(&self.config) {
+            let (table, name) = entry.key.split();
+            if (table, entry.index) != current {
+                let is_list = RepeatedTable::of(table).is_some_and(|repeated| {
+                    repeated.name == table && (repeated.is_optional() || (repeated.len)(&self.config) > 1)
+                });
+                text.push_str(&if is_list { format!("\n[[{table}]]\n") } else { format!("\n[{table}]\n") });
+                current = (table, entry.index);
+            }
+            text.push_str(&format!("{name} = {}  # {}\n", entry.text(), self.origin(&entry)));
+        }
+        text
+    }
+
+    fn origin(&self, entry: &KeyEntry) -> String {
+        self.origins.get(&entry.name).map_or("default".into(), ToString::to_string)
     }
 }
 
 /// One line of `config show`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EffectiveValue {
-    /// The dotted path. `inbox[1].batch` belongs to the second `[[inbox]]` table.
+    /// The dotted path. `inbox[1].batch` belongs to the second `[[inbox]]` table, and `webhook[billing].timeout` to the
+    /// webhook named `billing`.
     pub key: String,
-    /// The value as TOML, masked if the key is secret.
+    /// The value as TOML, with secrets masked.
     pub value: String,
     /// Where it was set, or `default`.
     pub origin: String,
@@ -134,12 +153,11 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
         },
     };
     let mut loaded = parse_and_validate(&path, &text, options)?;
-    loaded.fingerprints = fingerprint_files(&loaded.config);
+    loaded.fingerprints = files::fingerprints(&loaded.config);
     for stamp in &loaded.fingerprints {
-        if let Err(reason) = &stamp.hash {
-            let location =
-                loaded.origins.get(stamp.key).cloned().unwrap_or_else(|| Location::WholeFile(loaded.path.clone()));
-            let message = format!("{}: cannot read {}: {reason}", stamp.key, stamp.path.display());
+        if let Some(message) = stamp.error() {
+            let location = loaded.origins.get(&stamp.key).cloned();
+            let location = location.unwrap_or_else(|| Location::WholeFile(loaded.path.clone()));
             loaded.warnings.push(Problem { location, message });
         }
     }
@@ -156,7 +174,7 @@ pub(super) fn exists(path: &Path) -> bool {
 }
 
 /// Reads at most `limit` bytes. The file may be a pipe or a device, whose size is unknown.
-fn read_prefix(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+pub(super) fn read_prefix(path: &Path, limit: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(limit as u64).read_to_end(&mut bytes)?;
     Ok(bytes)
@@ -193,29 +211,6 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<String, Problems> {
     })
 }
 
-/// A fingerprint of a credentials, key or certificate file. It lets a reload detect new contents at the same path.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct FileFingerprint {
-    pub(super) key: &'static str,
-    pub(super) path: PathBuf,
-    /// The hash of its bytes, or why it could not be read.
-    pub(super) hash: Result<u64, String>,
-}
-
-/// Fingerprints every file named in `[nats]`. The files are opened read-only.
-fn fingerprint_files(config: &Config) -> Vec<FileFingerprint> {
-    let is_file = |key: &Key| key.path.starts_with("nats.") && matches!(key.kind, ValueKind::Path { .. });
-    let stamp = |entry: KeyEntry| match entry.value {
-        Value::Text(path) if is_file(entry.key) && !path.is_empty() => {
-            let hash =
-                read_prefix(Path::new(&path), MAX_FINGERPRINT_BYTES).map(fnv1a).map_err(|error| error.to_string());
-            Some(FileFingerprint { key: entry.key.path, path: path.into(), hash })
-        }
-        _ => None,
-    };
-    entries(config).into_iter().filter_map(stamp).collect()
-}
-
 /// Parses `text` as the configuration file at the absolute `path`, which need not exist.
 pub fn parse(path: &Path, text: &str, environment: &[(String, String)]) -> Result<LoadedConfig, Problems> {
     parse_and_validate(path, text, &LoadOptions { environment: environment.to_vec(), ..LoadOptions::default() })
@@ -228,7 +223,7 @@ fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<
     if is_toml {
         relations::validate(&mut reading, options.has_custom_handlers);
     }
-    let ConfigParser { config, path, mut problems, mut warnings, keys, extra_inbox_keys, .. } = reading;
+    let ConfigParser { config, path, mut problems, mut warnings, keys, is_nats_implicitly_disabled, .. } = reading;
     problems.iter_mut().chain(&mut warnings).for_each(Problem::shorten);
     if !problems.is_empty() {
         problems.sort();
@@ -241,19 +236,15 @@ fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<
         return Err(Problems(problems));
     }
     warnings.sort();
-    // Passwords and tokens are stored in separate files, so they are not part of the digest.
-    let values: String = entries(&config).iter().map(|entry| format!("{} = {}\n", entry.name, entry.value)).collect();
-    let digest = format!("{:016x}", fnv1a(values.bytes()));
-    let extra_inbox_origins = extra_inbox_keys.into_iter().map(|keys| keys.locations).collect();
-    Ok(LoadedConfig {
-        config,
-        path,
-        origins: keys.locations,
-        extra_inbox_origins,
-        warnings,
-        digest,
-        fingerprints: Vec::new(),
-    })
+    let entries = entries(&config);
+    // Passwords and tokens are stored in separate files, so they are not part of the digest. The lines are sorted,
+    // because the order of the webhooks has no effect.
+    let mut lines: Vec<String> = entries.iter().map(|entry| format!("{} = {}\n", entry.name, entry.value)).collect();
+    lines.sort();
+    let digest = format!("{:016x}", fnv1a(lines.concat().bytes()));
+    let origin = |entry: KeyEntry| Some((entry.name, keys.locations.get(&(entry.key.path, entry.index))?.clone()));
+    let origins = entries.into_iter().filter_map(origin).collect();
+    Ok(LoadedConfig { config, path, origins, is_nats_implicitly_disabled, warnings, digest, fingerprints: Vec::new() })
 }
 
 /// Returns the readable part of a configuration that [`load`] rejects, or `None` if it does not name a database.
@@ -266,7 +257,7 @@ pub fn load_lenient(options: &LoadOptions) -> Option<Config> {
     reading.read_file(&text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)));
     reading.read_overrides(options);
     let KeyStates { locations, invalid } = reading.keys;
-    (locations.contains_key("database.path") && !invalid.contains("database.path")).then_some(reading.config)
+    (locations.contains_key(&(DATABASE_PATH, 0)) && !invalid.contains(&(DATABASE_PATH, 0))).then_some(reading.config)
 }
 
 /// Returns the file to read, or `None` if there is none and an override names the database.

@@ -7,25 +7,30 @@
 mod coerce;
 mod connection_string;
 mod convert;
+pub mod endpoint_url;
+mod files;
 mod generate;
 pub mod keys;
 mod load;
 mod normalize;
+mod overrides;
 mod parser;
 mod paths;
 mod problem;
 mod relations;
 mod reload;
+pub mod tables;
 mod validate;
 pub mod value;
 
 pub use generate::{default_file, schema};
-pub use keys::{Config, Http, Inbox, Nats, Stream};
+pub use keys::{Config, Handler, Http, Inbox, Nats, Stream, Webhook};
 pub use load::{EffectiveValue, LoadOptions, LoadedConfig, MAX_FILE_BYTES, load, load_lenient, parse};
 pub use outboxd_core::sqlite::connection::Synchronous;
+pub use overrides::DEFAULT_WEBHOOK;
 pub use problem::{Location, MAX_PROBLEMS, Problem, Problems};
 pub use reload::{KeyChange, ReloadPlan, diff, plan};
-pub use value::{Apply, Checkpoint, Deliver, Handler, LogFormat, Manage, OnFailed, Ordering};
+pub use value::{Apply, Checkpoint, Deliver, LogFormat, Manage, OnFailed, Ordering};
 
 /// The prefix of an `http.listen` value that names a Unix socket.
 pub const UNIX_PREFIX: &str = "unix:";

@@ -5,17 +5,28 @@ pub(super) fn trim(text: &str) -> String {
     text.trim().to_owned()
 }
 
+/// Treats blank SQL as none. Other text is kept, because a line break may end a comment.
+pub(super) fn sql(text: &str) -> String {
+    if text.trim().is_empty() { String::new() } else { text.to_owned() }
+}
+
 /// For values in which case has no meaning: choices, host names and NATS URLs.
 pub(super) fn lowercase(text: &str) -> String {
     text.trim().to_ascii_lowercase()
 }
 
-/// Lowercases the scheme and the host. The path is case-sensitive.
+/// Lowercases the scheme and the host. The user information and the path are case-sensitive.
 pub(super) fn http_url(text: &str) -> String {
     let text = text.trim();
     let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
-    let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    format!("{}://{}{path}", scheme.to_ascii_lowercase(), authority.to_ascii_lowercase())
+    let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let (user, host) = authority.split_at(authority.rfind('@').unwrap_or(0));
+    format!("{}://{user}{}{path}", scheme.to_ascii_lowercase(), host.to_ascii_lowercase())
+}
+
+/// Normalizes the URL of a proxy, or the word `env`.
+pub(super) fn proxy(text: &str) -> String {
+    if text.contains("://") { http_url(text) } else { lowercase(text) }
 }
 
 /// Lowercases a listen address, except for the path of a Unix socket.

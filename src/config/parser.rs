@@ -1,5 +1,4 @@
-//! The configuration parser. It reads TOML and overrides into a [`Config`] and collects every problem with its
-//! location.
+//! The configuration parser. It reads TOML into a [`Config`] and collects every problem with its location.
 //!
 //! Every key that is set has an entry in `locations`. A key with a rejected value keeps its default and is listed in
 //! `invalid`, so that relations involving it are not checked.
@@ -9,16 +8,17 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use toml::Spanned;
-use toml::de::{DeArray, DeTable, DeValue};
+use toml::de::{DeTable, DeValue};
 
-use crate::config::coerce::{describe_value, handler_text, list_item, parse_env_value, scalar, string};
-use crate::config::keys::{self, Config, ENV_PREFIX, KEYS, Key, RESERVED_ENV_VARS, ValueKind};
+use crate::config::coerce::{describe_value, duration_texts, list_item, scalar};
+use crate::config::keys::{self, Attribute, Config, HANDLER_KEYS, Handler, KEYS, Key, ValueKind};
 use crate::config::load::LoadOptions;
 use crate::config::paths::{self, PathOrigin, PathResolver};
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem, did_you_mean};
-use crate::config::value::{Apply, Choice, Field, Handler, Value, months_warning, quoted};
+use crate::config::tables::{RepeatedTable, shorthand};
+use crate::config::value::{Apply, Field, Value, months_warning, quoted};
 
-const DATABASE_PATH: &str = "database.path";
+pub(super) const DATABASE_PATH: &str = "database.path";
 
 /// How many syntax errors are shown for a file that has more than [`MAX_PROBLEMS`].
 const WRONG_FILE_SAMPLE: usize = 3;
@@ -32,17 +32,17 @@ pub(super) struct ConfigParser {
     pub(super) problems: Vec<Problem>,
     pub(super) warnings: Vec<Problem>,
     pub(super) keys: KeyStates,
-    /// The key states of each `[[inbox]]` table after the first.
-    pub(super) extra_inbox_keys: Vec<KeyStates>,
+    pub(super) is_nats_implicitly_disabled: bool,
     /// The value of `HOME`.
     home: Option<String>,
 }
 
-/// Where each key was set, and which values were rejected.
+/// Where each key was set, and which values were rejected. A key is identified by its path and the index of its table.
 #[derive(Default)]
 pub(super) struct KeyStates {
-    pub(super) locations: BTreeMap<&'static str, Location>,
-    pub(super) invalid: BTreeSet<&'static str>,
+    /// Also has the start of each repeated table, under the table's name.
+    pub(super) locations: BTreeMap<(&'static str, usize), Location>,
+    pub(super) invalid: BTreeSet<(&'static str, usize)>,
 }
 
 /// Where a value is being read from.
@@ -86,7 +86,7 @@ impl ConfigParser {
         let (path, text) = (self.path.clone(), &normalize_file(text));
         let source = ValueSource::File { path: &path, text };
         let (table, mut errors) = DeTable::parse_recoverable(text);
-        self.read_table(&source, table.get_ref(), "");
+        self.read_table(&source, table.get_ref(), "", 0);
         if errors.is_empty() {
             return true;
         }
@@ -107,58 +107,25 @@ impl ConfigParser {
         false
     }
 
-    /// Applies the environment variables and `--database`, which override the file.
-    pub(super) fn read_overrides(&mut self, options: &LoadOptions) {
-        self.read_environment(options);
-        let Some(database) = &options.database else { return };
-        let source = ValueSource::Argument("--database");
-        let key = keys::find(DATABASE_PATH).expect("the key exists");
-        match database.to_str() {
-            Some(text) => self.read_key(&source, key, &string(text)),
-            None => {
-                self.config.database.path = std::path::absolute(database).unwrap_or_else(|_| database.clone());
-                self.keys.locations.insert(key.path, source.location(0..0));
-                self.keys.invalid.remove(key.path);
-            }
-        }
-    }
-
-    /// Applies the variables that have the `OUTBOXD_` prefix.
-    fn read_environment(&mut self, options: &LoadOptions) {
-        for (name, text) in options.variables() {
-            if !name.starts_with(ENV_PREFIX) || RESERVED_ENV_VARS.contains(&name) {
-                continue;
-            }
-            let source = ValueSource::Variable(name);
-            let Some(key) = KEYS.iter().find(|key| key.env_var() == name) else {
-                let known: Vec<String> = KEYS.iter().map(Key::env_var).collect();
-                let hint = did_you_mean(name, known.iter().map(String::as_str).chain(RESERVED_ENV_VARS));
-                self.warn(&source, 0..0, format!("ignored because it matches no configuration key{hint}"));
-                continue;
-            };
-            if text.contains(char::REPLACEMENT_CHARACTER) {
-                self.add_problem(&source, 0..0, "the value is not UTF-8".into());
-                self.keys.invalid.insert(key.path);
-                continue;
-            }
-            self.read_key(&source, key, &parse_env_value(&key.kind, text));
-        }
-    }
-
-    fn read_table(&mut self, source: &ValueSource<'_>, table: &DeTable<'_>, prefix: &str) {
+    /// Reads the table at the path `prefix`. `index` selects the repeated table that it is or lies in.
+    fn read_table(&mut self, source: &ValueSource<'_>, table: &DeTable<'_>, prefix: &str, index: usize) {
         // Visit the entries in file order, so that the first problems are the ones reported.
         let mut entries: Vec<_> = table.iter().collect();
         entries.sort_by_key(|(name, _)| name.span().start);
         for (name, value) in entries {
             let path =
                 if prefix.is_empty() { name.get_ref().to_string() } else { format!("{prefix}.{}", name.get_ref()) };
-            if let Some(key) = keys::find(&path) {
-                self.read_key(source, key, value);
-            } else if keys::tables().contains(&path.as_str()) {
-                match value.get_ref() {
-                    DeValue::Table(inner) => self.read_table(source, inner, &path),
-                    DeValue::Array(items) if path == "inbox" => self.read_inboxes(source, items),
-                    other => {
+            // A quoted name such as "webhook.url" could address a table that does not exist.
+            let is_reachable = RepeatedTable::of(&path).is_none_or(|table| index < (table.len)(&self.config));
+            if let Some(key) = keys::find(&path).filter(|_| is_reachable) {
+                self.read_key(source, key, index, value);
+            } else if let Some(repeated) = RepeatedTable::of(&path).filter(|table| table.name == path) {
+                self.read_repeated(source, repeated, value);
+            } else if is_reachable && keys::tables().contains(&path.as_str()) {
+                match (value.get_ref(), shorthand(&path)) {
+                    (DeValue::Table(inner), _) => self.read_table(source, inner, &path, index),
+                    (_, Some(key)) => self.read_key(source, key, index, value),
+                    (other, None) => {
                         let message =
                             format!("{path} must be a table, written as [{path}], not {}", describe_value(other));
                         self.add_problem(source, value.span(), message);
@@ -170,43 +137,66 @@ impl ConfigParser {
         }
     }
 
-    /// Reads the `[[inbox]]` tables. Keys always address the first inbox, so each later table is swapped into its place
-    /// while it is read.
-    fn read_inboxes(&mut self, source: &ValueSource<'_>, items: &DeArray<'_>) {
-        for (index, item) in items.iter().enumerate() {
+    /// Reads a single `[name]` table or all `[[name]]` tables.
+    fn read_repeated(&mut self, source: &ValueSource<'_>, repeated: &RepeatedTable, value: &Spanned<DeValue<'_>>) {
+        let name = repeated.name;
+        let items = value.get_ref().as_array().map_or(std::slice::from_ref(value), |items| &items[..]);
+        let mut index = 0;
+        for item in items {
             let DeValue::Table(table) = item.get_ref() else {
-                let message = format!(
-                    "inbox must be a table, written as [inbox] or [[inbox]], not {}",
-                    describe_value(item.get_ref())
-                );
+                let found = describe_value(item.get_ref());
+                let message = format!("{name} must be a table, written as [{name}] or [[{name}]], not {found}");
                 self.add_problem(source, item.span(), message);
                 continue;
             };
-            if index == 0 {
-                self.read_table(source, table, "inbox");
-                continue;
+            if !self.open_table(source, item.span(), repeated, index) {
+                return;
             }
-            let first = std::mem::take(&mut self.config.inbox);
-            let marks = std::mem::take(&mut self.keys);
-            self.read_table(source, table, "inbox");
-            self.config.more_inboxes.push(std::mem::replace(&mut self.config.inbox, first));
-            self.extra_inbox_keys.push(std::mem::replace(&mut self.keys, marks));
+            self.read_table(source, table, name, index);
+            index += 1;
         }
     }
 
-    fn read_key(&mut self, source: &ValueSource<'_>, key: &'static Key, value: &Spanned<DeValue<'_>>) {
-        self.keys.locations.insert(key.path, source.location(value.span()));
-        self.keys.invalid.remove(key.path);
+    /// Starts the table at `index`, which exists or is the next one. Returns `false` if there are too many.
+    pub(super) fn open_table(
+        &mut self,
+        source: &ValueSource<'_>,
+        span: Range<usize>,
+        repeated: &RepeatedTable,
+        index: usize,
+    ) -> bool {
+        let RepeatedTable { name, max, len, push, .. } = *repeated;
+        if index >= max {
+            let message = format!("there are more than {max} [[{name}]] tables, which is the limit; remove some");
+            self.add_problem(source, span, message);
+            return false;
+        }
+        if index == len(&self.config) {
+            push(&mut self.config);
+        }
+        self.keys.locations.insert((name, index), source.location(span));
+        true
+    }
+
+    pub(super) fn read_key(
+        &mut self,
+        source: &ValueSource<'_>,
+        key: &'static Key,
+        index: usize,
+        value: &Spanned<DeValue<'_>>,
+    ) {
+        self.keys.locations.insert((key.path, index), source.location(value.span()));
+        self.keys.invalid.remove(&(key.path, index));
         match self.convert(source, key, value) {
-            Some(value) => (key.field)(&mut self.config).set(value),
+            Some(value) => (key.field)(&mut self.config, index).set(value),
             None => {
-                self.keys.invalid.insert(key.path);
+                self.keys.invalid.insert((key.path, index));
             }
         }
     }
 
     /// Converts the value of a key. Records the problems and returns `None` if it is invalid.
-    fn convert(&mut self, source: &ValueSource<'_>, key: &Key, value: &Spanned<DeValue<'_>>) -> Option<Value> {
+    fn convert<T>(&mut self, source: &ValueSource<'_>, key: &Key<T>, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         let inner = value.get_ref();
         let converted = match (&key.kind, inner) {
             (ValueKind::TextList { min_len, .. }, DeValue::Array(items)) if items.len() < *min_len => {
@@ -231,8 +221,8 @@ impl ConfigParser {
                 let path = self.resolve(source, value.span(), key.path, text);
                 path.map(|path| Value::Text(path.display().to_string())).map_err(|reason| format!(": {reason}"))
             }
-            (ValueKind::Duration { .. }, DeValue::String(text)) => {
-                if let Some(warning) = months_warning(text) {
+            (ValueKind::Duration { .. } | ValueKind::DurationList { .. }, _) => {
+                if let Some(warning) = duration_texts(inner).into_iter().flatten().find_map(months_warning) {
                     self.warn(source, value.span(), format!("{}: {warning}", key.path));
                 }
                 scalar(&key.kind, inner)
@@ -257,6 +247,9 @@ impl ConfigParser {
         };
         let resolver = PathResolver { origin, home: self.home.as_deref() };
         let resolved = if key == DATABASE_PATH { resolver.database(text) } else { resolver.file(text) }?;
+        if key != DATABASE_PATH {
+            paths::reject_inline_secret(text, &resolved.path)?;
+        }
         if let Some(warning) = resolved.warning {
             self.warn(source, span, format!("{key}: {warning}"));
         }
@@ -265,8 +258,7 @@ impl ConfigParser {
 
     /// Reads one `[[inbox.handler]]` table.
     fn read_handler(&mut self, source: &ValueSource<'_>, item: &Spanned<DeValue<'_>>) -> Option<Handler> {
-        const NAMES: [&str; 5] = ["event_type", "apply", "sql", "url", "secret_file"];
-        /// Keys that are required by one kind of handler and not allowed in the others.
+        /// The keys that one kind of handler requires, and how an error asks for them.
         const REQUIRED_KEYS: [(Apply, &str, &str); 3] = [
             (Apply::Sql, "sql", "statements in sql"),
             (Apply::Http, "url", "url, the application's endpoint"),
@@ -285,69 +277,58 @@ impl ConfigParser {
             self.add_problem(source, item.span(), message);
             return None;
         };
-        let mut texts = HashMap::new();
-        for (key, value) in table.iter() {
-            let name: &str = key.get_ref();
-            if !NAMES.contains(&name) {
-                self.add_problem(source, key.span(), unknown_key(name, "in [[inbox.handler]]", &NAMES));
+        let names: Vec<&str> = HANDLER_KEYS.iter().map(|key| key.split().1).collect();
+        for name in table.keys().filter(|name| !names.contains(&name.get_ref().as_ref())) {
+            self.add_problem(source, name.span(), unknown_key(name.get_ref(), "in [[inbox.handler]]", &names));
+        }
+        // The positions of the values that are valid and not empty.
+        let (mut handler, mut spans) = (Handler::default(), HashMap::new());
+        for (key, name) in HANDLER_KEYS.iter().zip(names) {
+            let Some(written) = table.get(name) else {
+                if key.attribute == Attribute::Required {
+                    self.add_problem(source, item.span(), format!("this [[inbox.handler]] is missing {name}"));
+                }
                 continue;
-            }
-            match handler_text(name, value.get_ref()) {
-                Ok(text) => {
-                    texts.insert(name, (text, value.span()));
-                }
-                Err(reason) => self.add_problem(source, value.span(), format!("inbox.handler.{name} must be {reason}")),
+            };
+            if let Some(value) = self.convert(source, key, written).filter(|v| *v != Value::Text(String::new())) {
+                (key.field)(&mut handler, 0).set(value);
+                spans.insert(name, written.span());
             }
         }
-        for required in &NAMES[..2] {
-            if !table.contains_key(*required) {
-                self.add_problem(source, item.span(), format!("this [[inbox.handler]] is missing {required}"));
-            }
-        }
-        let (event_type, (apply, apply_span)) = (texts.remove("event_type"), texts.remove("apply")?);
-        let (_, apply) = *Apply::CHOICES.iter().find(|(name, _)| *name == apply)?;
-        texts.retain(|_, (text, _)| !text.trim().is_empty());
+        let (apply, apply_span) = (handler.apply, spans.remove("apply")?);
         // A key with an invalid value has been reported already, so it is not also reported as missing.
-        let is_valid = self.problems.len() == before;
-        for (required_by, name, needed) in REQUIRED_KEYS {
-            match texts.get(name) {
-                None if required_by == apply && is_valid => {
-                    self.add_problem(source, apply_span.clone(), format!("apply = {} needs {needed}", apply.value()));
-                }
-                Some((_, span)) if required_by != apply => {
-                    let (required_by, apply) = (required_by.value(), apply.value());
-                    let message = format!("{name} is only valid with apply = {required_by}, but apply is {apply}");
-                    self.add_problem(source, span.clone(), message);
-                }
-                Some(_) | None => {}
+        if self.problems.len() == before {
+            for (_, _, needed) in REQUIRED_KEYS.iter().filter(|(by, name, _)| *by == apply && !spans.contains_key(name))
+            {
+                self.add_problem(source, apply_span.clone(), format!("apply = {} needs {needed}", apply.value()));
+            }
+            if handler.cert_file.is_some() != handler.key_file.is_some() && apply == Apply::Http {
+                let span = spans.get("cert_file").or(spans.get("key_file")).cloned().unwrap_or(apply_span);
+                self.add_problem(source, span, "cert_file and key_file must be set together".into());
             }
         }
-        if self.problems.len() > before {
-            return None;
-        }
-        let secret_file = match texts.remove("secret_file") {
-            None => PathBuf::new(),
-            Some((text, span)) => {
-                let path = self.resolve(source, span.clone(), "inbox.handler.secret_file", &text);
-                path.map_err(|reason| self.add_problem(source, span, format!("inbox.handler.secret_file: {reason}")))
-                    .ok()?
+        for (name, span) in spans.into_iter().filter(|(name, _)| *name != "event_type") {
+            let valid_for = if name == "sql" { Apply::Sql } else { Apply::Http };
+            if valid_for != apply {
+                let (valid_for, apply) = (valid_for.value(), apply.value());
+                let message = format!("{name} is only valid with apply = {valid_for}, but apply is {apply}");
+                self.add_problem(source, span, message);
             }
-        };
-        let mut text = |name: &str| texts.remove(name).map(|(text, _)| text).unwrap_or_default();
-        Some(Handler { event_type: event_type?.0, apply, sql: text("sql"), url: text("url"), secret_file })
+        }
+        (self.problems.len() == before).then_some(handler)
     }
 
-    fn reject_value(&mut self, source: &ValueSource<'_>, span: Range<usize>, key: &Key, reason: &str) {
+    fn reject_value<T>(&mut self, source: &ValueSource<'_>, span: Range<usize>, key: &Key<T>, reason: &str) {
         self.add_problem(source, span, format!("{} must be {}{reason}", key.path, key.kind.describe()));
     }
 
-    fn add_problem(&mut self, source: &ValueSource<'_>, span: Range<usize>, message: String) {
+    pub(super) fn add_problem(&mut self, source: &ValueSource<'_>, span: Range<usize>, message: String) {
         if !self.is_full() {
             self.problems.push(Problem { location: source.location(span), message });
         }
     }
 
-    fn warn(&mut self, source: &ValueSource<'_>, span: Range<usize>, message: String) {
+    pub(super) fn warn(&mut self, source: &ValueSource<'_>, span: Range<usize>, message: String) {
         self.warnings.push(Problem { location: source.location(span), message });
     }
 
@@ -374,7 +355,9 @@ fn normalize_file(text: &str) -> String {
 
 /// Returns the message for an unknown key or table, with a suggestion if there is one.
 fn unknown_name(table: &str, name: &str, value: &DeValue<'_>) -> String {
-    if value.is_table() {
+    if value.is_table()
+        || value.as_array().and_then(|items| items.first()).is_some_and(|item| item.get_ref().is_table())
+    {
         let path = if table.is_empty() { name.to_owned() } else { format!("{table}.{name}") };
         let known: Vec<&str> = keys::tables().into_iter().filter(|t| !t.is_empty()).collect();
         let hint = did_you_mean(&path, known.iter().copied());
@@ -395,23 +378,31 @@ fn unknown_name(table: &str, name: &str, value: &DeValue<'_>) -> String {
 }
 
 fn unknown_key(name: &str, place: &str, known: &[&str]) -> String {
-    let hint = did_you_mean(name, known.iter().copied());
+    let hint = match known.iter().find(|key| key.strip_suffix("_file") == Some(name)) {
+        Some(key) => format!("; put the value in a file and set {key} to its path"),
+        None => did_you_mean(name, known.iter().copied()),
+    };
     format!("unknown key \"{name}\" {place}{hint} (known keys: {})", known.join(", "))
 }
 
-/// Converts a TOML syntax error to a problem, quoting the offending text if it is short.
+/// Converts a TOML syntax error to a problem, quoting the offending text if it is short and cannot be part of a secret.
 fn syntax_problem(source: &ValueSource<'_>, text: &str, error: &toml::de::Error) -> Problem {
     let span = error.span().unwrap_or(0..0);
     let cause = text.get(span.clone()).filter(|t| !t.trim().is_empty() && t.len() <= 40 && !t.contains('\n'));
+    let line = line_at(text, span.start).unwrap_or_default();
+    let cause = cause.filter(|_| !["://", "url", "proxy", "secret", "headers"].iter().any(|word| line.contains(word)));
     let cause = cause.map_or(String::new(), |t| format!(" at {}", quoted(t)));
-    let hint = syntax_hint(text, span.start).map_or(String::new(), |hint| format!("; {hint}"));
+    let hint = syntax_hint(text, line).map_or(String::new(), |hint| format!("; {hint}"));
     Problem { location: source.location(span), message: format!("not valid TOML: {}{cause}{hint}", error.message()) }
 }
 
-/// Names a likely cause of the syntax error at `offset` that is hard to see in the parser's message.
-fn syntax_hint(text: &str, offset: usize) -> Option<&'static str> {
+fn line_at(text: &str, offset: usize) -> Option<&str> {
     let line_start = text.get(..offset)?.rfind('\n').map_or(0, |newline| newline + 1);
-    let line = text[line_start..].lines().next()?;
+    text[line_start..].lines().next()
+}
+
+/// Names a likely cause of the syntax error in `line` that is hard to see in the parser's message.
+fn syntax_hint(text: &str, line: &str) -> Option<&'static str> {
     if text.trim_start().starts_with('{') {
         Some("the file looks like JSON")
     } else if line.contains(['\u{a0}', '\u{200b}', '\u{202f}', '\u{3000}', '\u{feff}']) {

@@ -124,6 +124,18 @@ impl PathResolver<'_> {
     }
 }
 
+/// Rejects a URL, a signing secret or a header that was written in place of the path of the file that should contain
+/// it. As a path, it would appear in errors and in `config show`.
+pub(super) fn reject_inline_secret(text: &str, path: &Path) -> Result<(), String> {
+    let text = clean(text);
+    let is_secret = text.strip_prefix("whsec_").is_some_and(|rest| rest.len() >= 24 && !rest.contains(['.', '_', '-']));
+    let is_header = text.split_once(": ").is_some_and(|(name, _)| !name.contains(['/', ' ']));
+    if (is_secret || is_header || text.contains("://")) && !exists(path) {
+        return Err("it looks like the contents of the file; save them in a file and name that file here".into());
+    }
+    Ok(())
+}
+
 /// Removes the white space and the quotes around a path.
 pub(super) fn clean(text: &str) -> &str {
     unquote(text.trim()).trim()

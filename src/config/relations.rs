@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
-use crate::config::keys::Config;
+use crate::config::keys::{Attribute, Config, Handler, Inbox, KEYS, Webhook};
 use crate::config::parser::ConfigParser;
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem};
-use crate::config::validate;
-use crate::config::value::{Handler, Manage, OnGap, format_duration};
+use crate::config::tables::{REPEATED_TABLES, RepeatedTable};
+use crate::config::value::{Manage, OnGap, format_duration};
+use crate::config::{endpoint_url, validate};
 use outboxd_core::jetstream::subject::{SubjectTemplate, overlap};
 
 /// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.
@@ -17,39 +18,72 @@ type Violation = (&'static [&'static str], String);
 
 /// Checks all relations and adds the errors and warnings to the parser.
 pub(super) fn validate(parser: &mut ConfigParser, brings_handlers: bool) {
-    let first = &parser.keys;
-    // Each `[[inbox]]` table is checked as if it were the only one. Violations that involve no inbox key are reported
-    // for the first table only.
-    let tables = parser.config.per_inbox().zip(std::iter::once(first).chain(&parser.extra_inbox_keys));
-    for (index, (config, marks)) in tables.enumerate() {
+    let config = &parser.config.clone();
+    report_missing_keys(parser);
+    report(parser, 0, errors(config), warnings(config));
+    for (index, webhook) in config.webhooks.iter().enumerate() {
+        report(parser, index, webhook_errors(webhook, &config.webhooks[..index]), webhook_warnings(webhook));
+    }
+    let mut taken = Vec::new();
+    for (index, inbox) in config.inboxes().enumerate() {
         if parser.problems.len() > MAX_PROBLEMS {
             break;
         }
-        let others: Vec<&str> =
-            parser.config.inboxes().take(index).flat_map(|inbox| [inbox.durable.as_str(), inbox.name()]).collect();
-        for (findings, list) in [
-            (errors(&config, &others, brings_handlers), &mut parser.problems),
-            (warnings(&config), &mut parser.warnings),
-        ] {
-            for (keys, message) in findings {
-                let is_duplicate = index > 0 && !keys.iter().any(|key| key.starts_with("inbox."));
-                if is_duplicate || keys.iter().any(|key| marks.invalid.contains(key) || first.invalid.contains(key)) {
-                    continue;
+        report(parser, index, inbox_errors(config, inbox, &taken, brings_handlers), inbox_warnings(config, inbox));
+        taken.extend([inbox.durable.as_str(), inbox.name()]);
+    }
+}
+
+/// Adds violations to the parser. Keys of a repeated table refer to the table at `index`.
+fn report(parser: &mut ConfigParser, index: usize, errors: Vec<Violation>, warnings: Vec<Violation>) {
+    for (violations, problems) in [(errors, &mut parser.problems), (warnings, &mut parser.warnings)] {
+        for (keys, message) in violations {
+            let ids = keys.iter().map(|key| (*key, if RepeatedTable::of(key).is_some() { index } else { 0 }));
+            if ids.clone().any(|id| parser.keys.invalid.contains(&id)) {
+                continue;
+            }
+            let header = RepeatedTable::of(keys[0]).map(|table| (table.name, index));
+            let location = ids.chain(header).find_map(|id| parser.keys.locations.get(&id)).cloned();
+            let location = location.unwrap_or_else(|| Location::WholeFile(parser.path.clone()));
+            problems.push(Problem { location, message });
+        }
+    }
+}
+
+/// Reports each repeated table that lacks a required key, and marks the key as invalid.
+fn report_missing_keys(parser: &mut ConfigParser) {
+    for table in REPEATED_TABLES {
+        let required = KEYS.iter().filter(|key| key.attribute == Attribute::Required && key.split().0 == table.name);
+        for key in required {
+            for index in 0..(table.len)(&parser.config) {
+                let locations = &parser.keys.locations;
+                if let (Some(header), None) = (locations.get(&(table.name, index)), locations.get(&(key.path, index))) {
+                    let name = key.split().1;
+                    let message =
+                        format!("this [[{}]] is missing {name}, such as {name} = {}", table.name, key.default);
+                    parser.problems.push(Problem { location: header.clone(), message });
+                    parser.keys.invalid.insert((key.path, index));
                 }
-                let location =
-                    keys.iter().find_map(|key| marks.locations.get(key).or_else(|| first.locations.get(key)));
-                let location = location.cloned().unwrap_or_else(|| Location::WholeFile(parser.path.clone()));
-                list.push(Problem { location, message });
             }
         }
     }
 }
 
-/// Returns the combinations that cannot work. `others` holds the durables and names of the preceding inboxes.
-fn errors(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Violation> {
-    let Config { source, stream, relay, inbox, http, .. } = config;
+/// Returns the combinations that cannot work, apart from those within one webhook or inbox.
+fn errors(config: &Config) -> Vec<Violation> {
+    let Config { source, nats, stream, relay, webhooks, http, .. } = config;
     let mut violations: Vec<Violation> = Vec::new();
-    if relay.ack_wait >= relay.lease {
+    if relay.enabled && !nats.enabled && webhooks.is_empty() {
+        let message = "nats.enabled is false and there is no webhook, so events have no destination; add a [[webhook]] \
+                       with a name and a url, or enable NATS";
+        violations.push((&["nats.enabled", "relay.enabled"], message.into()));
+    }
+    if !relay.enabled && !webhooks.is_empty() {
+        let message = "relay.enabled is false, so the webhooks would receive nothing; set it to true, and set \
+                       nats.enabled = false if there is no broker";
+        violations.push((&["relay.enabled"], message.into()));
+    }
+    if nats.enabled && relay.ack_wait >= relay.lease {
         let (ack_wait, lease) = (format_duration(relay.ack_wait), format_duration(relay.lease));
         let message = format!(
             "relay.ack_wait ({ack_wait}) must be shorter than relay.lease ({lease}), so that acknowledgements arrive \
@@ -62,7 +96,9 @@ fn errors(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Violat
         let message = format!("relay.backoff.initial ({initial}) must not exceed relay.backoff.cap ({cap})");
         violations.push((&["relay.backoff.initial", "relay.backoff.cap"], message));
     }
-    if relay.enabled && SubjectTemplate::parse(&relay.subject).is_ok_and(|t| !t.covered_by(&stream.subjects, source)) {
+    if config.has_stream()
+        && SubjectTemplate::parse(&relay.subject).is_ok_and(|t| !t.covered_by(&stream.subjects, source))
+    {
         let unknown = source.is_empty() && relay.subject.contains("{source}");
         let message = format!(
             "relay.subject ({}) can produce subjects that stream.subjects ({}) does not cover, so no stream would \
@@ -83,6 +119,65 @@ fn errors(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Violat
             http.listen
         );
         violations.push((&["http.listen", "http.tokens", "http.token_file"], message));
+    }
+    violations
+}
+
+/// Returns the errors of one webhook. `earlier` holds the preceding ones.
+fn webhook_errors(webhook: &Webhook, earlier: &[Webhook]) -> Vec<Violation> {
+    let mut violations: Vec<Violation> = Vec::new();
+    let subject = describe_webhook(webhook);
+    if earlier.iter().any(|other| other.name == webhook.name) {
+        let message = format!(
+            "two webhooks are named \"{}\"; each needs its own name, because its progress is stored under it",
+            webhook.name
+        );
+        violations.push((&["webhook.name"], message));
+    }
+    if webhook.url.is_empty() == webhook.url_file.is_none() {
+        let message = match webhook.url_file {
+            Some(_) => format!("{subject} has both url and url_file; remove one of them"),
+            None => format!("{subject} needs url, such as \"https://example.com/events\", or url_file"),
+        };
+        violations.push((&["webhook.url", "webhook.url_file"], message));
+    }
+    if webhook.cert_file.is_some() != webhook.key_file.is_some() {
+        let message = format!("{subject}: cert_file and key_file must be set together");
+        violations.push((&["webhook.cert_file", "webhook.key_file"], message));
+    }
+    violations
+}
+
+fn webhook_warnings(webhook: &Webhook) -> Vec<Violation> {
+    let has_tls_files = webhook.ca_file.is_some() || webhook.cert_file.is_some();
+    let warning = plain_http_warning(&webhook.url, has_tls_files);
+    let violation = |warning| -> Violation { (&["webhook.url"], format!("{}: {warning}", describe_webhook(webhook))) };
+    warning.map(violation).into_iter().collect()
+}
+
+/// Names a webhook in a message. Its name is empty if it is missing or invalid.
+fn describe_webhook(webhook: &Webhook) -> String {
+    if webhook.name.is_empty() { "this webhook".into() } else { format!("webhook \"{}\"", webhook.name) }
+}
+
+/// Returns a warning if an endpoint uses plain HTTP although it is on another machine or has TLS settings.
+fn plain_http_warning(endpoint: &str, has_tls_files: bool) -> Option<String> {
+    let url = endpoint_url::parse(endpoint).ok().filter(|url| url.scheme() == "http")?;
+    let consequence = if endpoint_url::is_plaintext_remote(&url) {
+        "events and headers cross the network unencrypted"
+    } else {
+        has_tls_files.then_some("the certificate files are not used")?
+    };
+    Some(format!("{} is plain HTTP, so {consequence}; use https://", endpoint_url::origin(&url)))
+}
+
+/// Returns the errors of one inbox. `others` holds the durables and names of the preceding ones.
+fn inbox_errors(config: &Config, inbox: &Inbox, others: &[&str], brings_handlers: bool) -> Vec<Violation> {
+    let mut violations: Vec<Violation> = Vec::new();
+    if inbox.enabled && !config.nats.enabled {
+        let message =
+            "inbox.enabled needs NATS to consume from, but nats.enabled is false; enable NATS or disable the inbox";
+        violations.push((&["inbox.enabled", "nats.enabled"], message.into()));
     }
     if inbox.enabled && inbox.handler.is_empty() && !brings_handlers {
         let message =
@@ -111,9 +206,10 @@ fn errors(config: &Config, others: &[&str], brings_handlers: bool) -> Vec<Violat
 /// Returns the questionable combinations. The daemon logs them and starts anyway.
 fn warnings(config: &Config) -> Vec<Violation> {
     let mut violations = Vec::new();
-    stream_warnings(config, &mut violations);
-    inbox_warnings(config, &mut violations);
-    nats_warnings(config, &mut violations);
+    if config.nats.enabled {
+        stream_warnings(config, &mut violations);
+        nats_warnings(config, &mut violations);
+    }
     retention_warnings(config, &mut violations);
     http_warnings(config, &mut violations);
     if config.relay.enabled && !validate::is_uri_reference(&config.source) {
@@ -167,8 +263,9 @@ fn stream_warnings(config: &Config, violations: &mut Vec<Violation>) {
     }
 }
 
-fn inbox_warnings(config: &Config, violations: &mut Vec<Violation>) {
-    let Config { stream, inbox, .. } = config;
+fn inbox_warnings(config: &Config, inbox: &Inbox) -> Vec<Violation> {
+    let stream = &config.stream;
+    let mut violations: Vec<Violation> = Vec::new();
     if !inbox.enabled && !inbox.handler.is_empty() {
         violations
             .push((&["inbox.enabled", "inbox.handler"], "handlers are configured, but inbox.enabled is false".into()));
@@ -199,7 +296,13 @@ fn inbox_warnings(config: &Config, violations: &mut Vec<Violation>) {
             );
             violations.push((&["inbox.handler"], message));
         }
+        if let Some(warning) =
+            plain_http_warning(&handler.url, handler.ca_file.is_some() || handler.cert_file.is_some())
+        {
+            violations.push((&["inbox.handler"], format!("the handler for \"{}\": {warning}", handler.event_type)));
+        }
     }
+    violations
 }
 
 fn nats_warnings(config: &Config, violations: &mut Vec<Violation>) {
@@ -252,7 +355,7 @@ const MIN_PROCESSED_RETENTION: Duration = Duration::from_secs(86_400);
 
 fn retention_warnings(config: &Config, violations: &mut Vec<Violation>) {
     let retention = &config.retention;
-    if !retention.published.is_zero() && retention.published < MIN_PUBLISHED_RETENTION {
+    if config.nats.enabled && !retention.published.is_zero() && retention.published < MIN_PUBLISHED_RETENTION {
         let message = format!(
             "retention.published = {}: keep published events for at least 10m, so that they can be republished if \
              the server loses them",
@@ -260,7 +363,10 @@ fn retention_warnings(config: &Config, violations: &mut Vec<Violation>) {
         );
         violations.push((&["retention.published"], message));
     }
-    if config.inbox.enabled && !retention.processed.is_zero() && retention.processed < MIN_PROCESSED_RETENTION {
+    if config.inboxes().any(|inbox| inbox.enabled)
+        && !retention.processed.is_zero()
+        && retention.processed < MIN_PROCESSED_RETENTION
+    {
         let message = format!(
             "retention.processed = {}: an event that is republished after this time is applied twice",
             format_duration(retention.processed)

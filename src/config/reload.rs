@@ -1,17 +1,21 @@
 //! Compares two configurations and determines what a reload must do.
 
+use std::collections::HashMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::config::keys::{Config, KEYS, Key, ReloadClass};
+use crate::config::keys::{Config, ReloadClass};
 use crate::config::load::LoadedConfig;
-use crate::config::value::Value;
+use crate::config::tables::{REPEATED_TABLES, RepeatedTable, WEBHOOK, entries};
 
 /// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyChange {
-    /// The dotted path, such as `relay.batch`. `inbox[1].batch` belongs to the second `[[inbox]]` table.
+    /// The dotted path, such as `relay.batch`. `inbox[1].batch` belongs to the second `[[inbox]]` table, and
+    /// `webhook[billing].timeout` to the webhook named `billing`. If it was added or removed, the key is
+    /// `webhook[billing]`.
     pub key: String,
-    /// The old value as TOML, masked if the key is secret. `new` has the same format.
+    /// The old value as TOML, with secrets masked. `new` has the same format.
     pub old: String,
     pub new: String,
     pub class: ReloadClass,
@@ -47,6 +51,17 @@ impl ReloadPlan {
         self.changed.iter().any(|change| change.key == key || (key.ends_with('.') && change.key.starts_with(key)))
     }
 
+    /// Returns whether any webhook was added, changed or removed.
+    pub fn affects_webhooks(&self) -> bool {
+        self.changed.iter().any(|change| change.key.starts_with(WEBHOOK.name))
+    }
+
+    /// Returns whether this webhook was added or removed, or one of its keys or files has changed.
+    pub fn affects_webhook(&self, name: &str) -> bool {
+        let table = format!("{}[{name}]", WEBHOOK.name);
+        self.changed.iter().any(|change| change.key.starts_with(&table))
+    }
+
     /// Returns why the reload must be rejected, or `None` if it can be applied. The reason names every key that
     /// requires a restart and every unreadable file.
     pub fn rejection_reason(&self) -> Option<String> {
@@ -65,21 +80,17 @@ impl ReloadPlan {
     }
 }
 
-/// Compares the running configuration with a new one, including the contents of the files named in `[nats]`. A new
-/// password at the same path counts as a change.
+/// Compares the running configuration with a new one, including the contents of the files of NATS and the webhooks. A
+/// new password at the same path counts as a change.
 pub fn plan(running: &LoadedConfig, next: &LoadedConfig) -> ReloadPlan {
     let mut plan = diff(&running.config, &next.config);
     for stamp in &next.fingerprints {
         let before = running.fingerprints.iter().find(|old| old.key == stamp.key && old.path == stamp.path);
-        match &stamp.hash {
-            Err(reason) => {
-                plan.unreadable.push(format!("{}: cannot read {}: {reason}", stamp.key, stamp.path.display()))
-            }
-            Ok(content) if before.is_some_and(|old| old.hash.as_ref() != Ok(content)) => {
-                let (old, new) = ("(old content)".to_owned(), "(new content)".to_owned());
-                plan.changed.push(KeyChange { key: stamp.key.to_owned(), old, new, class: ReloadClass::Reconnect });
-            }
-            Ok(_) => {}
+        if let Some(error) = stamp.error() {
+            plan.unreadable.push(error);
+        } else if before.is_some_and(|old| old.hash != stamp.hash) {
+            let (old, new) = ("(old content)".to_owned(), "(new content)".to_owned());
+            plan.changed.push(KeyChange { key: stamp.key.clone(), old, new, class: stamp.class });
         }
     }
     plan
@@ -87,52 +98,27 @@ pub fn plan(running: &LoadedConfig, next: &LoadedConfig) -> ReloadPlan {
 
 /// Compares the values of two configurations.
 pub fn diff(running: &Config, next: &Config) -> ReloadPlan {
-    let pairs = entries(running).into_iter().zip(entries(next)).filter(|(old, new)| old.value != new.value);
-    let mut changed: Vec<KeyChange> = pairs
-        .map(|(old, new)| KeyChange { old: old.text(), new: new.text(), class: old.key.class, key: old.name })
-        .collect();
-    let (old, new) = (running.inboxes().count(), next.inboxes().count());
-    if old != new {
-        let tables = |n: usize| format!("{n} {}", if n == 1 { "table" } else { "tables" });
-        changed.push(KeyChange {
-            key: "inbox".into(),
-            old: tables(old),
-            new: tables(new),
-            class: ReloadClass::Restart,
-        });
-    }
-    ReloadPlan { changed, unreadable: Vec::new() }
+    let before: HashMap<_, _> = entries(running).into_iter().map(|entry| (entry.name.clone(), entry)).collect();
+    let changed_keys = entries(next).into_iter().filter_map(|new| {
+        let old = before.get(&new.name).filter(|old| old.value != new.value)?;
+        Some(KeyChange { old: old.text(), new: new.text(), class: new.key.class, key: new.name })
+    });
+    let changed_tables = REPEATED_TABLES.into_iter().flat_map(|table| added_and_removed(table, running, next));
+    ReloadPlan { changed: changed_keys.chain(changed_tables).collect(), unreadable: Vec::new() }
 }
 
-/// A key and its value in one configuration.
-pub(super) struct KeyEntry {
-    /// The dotted path. `inbox[1].batch` belongs to the second `[[inbox]]` table.
-    pub(super) name: String,
-    pub(super) key: &'static Key,
-    /// The index of the key's `[[inbox]]` table, or 0 for keys in other tables.
-    pub(super) inbox_index: usize,
-    pub(super) value: Value,
-}
-
-impl KeyEntry {
-    /// Returns the value as TOML, masked if it is secret and not empty.
-    pub(super) fn text(&self) -> String {
-        let is_empty = matches!(&self.value, Value::Text(text) if text.is_empty());
-        if self.key.secret && !is_empty { "\"***\"".into() } else { self.value.to_string() }
+/// Returns the changes for the tables that only one of the configurations has.
+fn added_and_removed(table: &RepeatedTable, running: &Config, next: &Config) -> Vec<KeyChange> {
+    let (before, after) = (table.display_names(running), table.display_names(next));
+    let change =
+        |key: &str, old: &str, new: &str, class| KeyChange { key: key.into(), old: old.into(), new: new.into(), class };
+    if table.label.is_some() {
+        let removed = before.iter().filter(|name| !after.contains(name));
+        let added = after.iter().filter(|name| !before.contains(name));
+        let removed = removed.map(|name| change(name, "(configured)", "(absent)", ReloadClass::Hot));
+        return removed.chain(added.map(|name| change(name, "(absent)", "(configured)", ReloadClass::Hot))).collect();
     }
-}
-
-/// Returns all keys in file order, followed by the keys of each `[[inbox]]` table after the first.
-pub(super) fn entries(config: &Config) -> Vec<KeyEntry> {
-    let mut entries = Vec::with_capacity(KEYS.len());
-    for (inbox_index, mut config) in config.per_inbox().enumerate() {
-        for key in KEYS.iter().filter(|key| inbox_index == 0 || key.path.starts_with("inbox.")) {
-            let name = match inbox_index {
-                0 => key.path.to_owned(),
-                _ => key.path.replacen("inbox", &format!("inbox[{inbox_index}]"), 1),
-            };
-            entries.push(KeyEntry { name, key, inbox_index, value: (key.field)(&mut config).value() });
-        }
-    }
-    entries
+    let tables = |n: usize| format!("{n} {}", if n == 1 { "table" } else { "tables" });
+    let (old, new) = (tables(before.len()), tables(after.len()));
+    if old == new { Vec::new() } else { vec![change(table.name, &old, &new, ReloadClass::Restart)] }
 }

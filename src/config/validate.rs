@@ -4,8 +4,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use crate::config::endpoint_url;
 use crate::limits::SOCKET_PATH;
 use outboxd_core::jetstream::subject::{SubjectTemplate, check_filter};
+use outboxd_core::webhook::expression;
 
 /// Validates `source`. It is part of the message ID header, which loses control characters and surrounding white space.
 pub(super) fn source(text: &str) -> Result<(), String> {
@@ -199,25 +201,40 @@ pub(super) fn level(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Validates a handler URL, `http://host[:port][/path]`. Events are posted unencrypted, so the host must be a loopback
-/// address.
-pub(super) fn application_url(text: &str) -> Result<(), String> {
-    let rest = text.strip_prefix("http://").ok_or("it must start with http://")?;
-    if let Some(bad) = rest.chars().find(|c| !c.is_ascii_graphic() || "#@\"<>\\^`{|}".contains(*c)) {
-        return Err(format!("it contains {bad:?}"));
-    }
-    let host = host_and_port(text);
-    match address(&host) {
-        Ok(Some(address)) if !host.starts_with(':') && address.ip().is_loopback() && address.port() > 0 => Ok(()),
-        _ => Err(format!("{host:?} is not a loopback address; use localhost, 127.0.0.1 or [::1] with a port")),
+/// Validates the name of a webhook, which is used as a command-line argument, in URLs and as a metric label.
+pub(super) fn webhook_name(text: &str) -> Result<(), String> {
+    match text.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_.".contains(*c)) {
+        Some(bad) => Err(format!("it contains {bad:?}")),
+        None if text.is_empty() => Err("it is empty".into()),
+        None if text.starts_with(['-', '_', '.']) => Err(format!("it starts with '{}'", &text[..1])),
+        None if text.len() > 64 => Err(format!("it has {} characters", text.len())),
+        None => Ok(()),
     }
 }
 
-/// Returns `host:port` of a URL accepted by [`application_url`].
-pub(super) fn host_and_port(url: &str) -> String {
-    let host = url.trim_start_matches("http://").split(['/', '?']).next().unwrap_or_default();
-    let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
-    if has_port || host.is_empty() { host.to_owned() } else { format!("{host}:80") }
+/// Validates an entry of a webhook's `event_types`.
+pub(super) fn event_type_pattern(text: &str) -> Result<(), String> {
+    match text {
+        "" => Err("an entry is empty".into()),
+        _ if text == ">" || text.ends_with(".>") => Err("'>' is a wildcard only in NATS subjects; use '*'".into()),
+        _ if text.contains(',') => Err("an entry contains a comma".into()),
+        _ => Ok(()),
+    }
+}
+
+/// Validates a webhook's `filter` or `body`, which may be empty.
+pub(super) fn expression(text: &str) -> Result<(), String> {
+    if text.is_empty() { Ok(()) } else { expression::check(text) }
+}
+
+/// Validates the URL of a webhook or an HTTP handler. Whether it may be empty depends on other keys.
+pub(super) fn endpoint(text: &str) -> Result<(), String> {
+    if text.is_empty() { Ok(()) } else { endpoint_url::parse(text).map(drop) }
+}
+
+/// Validates a proxy, which may be empty.
+pub(super) fn proxy(text: &str) -> Result<(), String> {
+    if text.is_empty() { Ok(()) } else { endpoint_url::check_proxy(text) }
 }
 
 /// Validates a handler's `event_type`: an exact type, a prefix followed by `*`, or `*`.
@@ -296,42 +313,6 @@ mod tests {
         for bad in ["8787", "127.0.0.1", "host:80", "127.0.0.1:http", "127.0.0.1:65536", "unix:", "unix:sock", &long] {
             assert!(address(bad).is_err(), "{bad}");
         }
-    }
-
-    #[test]
-    fn handler_url_must_be_loopback() {
-        for good in [
-            "http://127.0.0.1:3000/outbox",
-            "http://localhost:3000",
-            "http://[::1]:3000/a?b=c",
-            "http://127.1.2.3/",
-            "http://localhost",
-            "http://[::1]",
-        ] {
-            assert_eq!(application_url(good), Ok(()), "{good}");
-        }
-        for bad in [
-            "",
-            "127.0.0.1:3000",
-            "https://127.0.0.1:3000",
-            "http://",
-            "http://:3000/",
-            "http://shop:3000/",
-            "http://10.0.0.7:3000/",
-            "http://0.0.0.0:3000/",
-            "http://[2001:db8::1]:3000/",
-            "http://169.254.169.254/",
-            "http://127.0.0.1.example/",
-            "http://127.0.0.1:0/",
-            "http://127.0.0.1:x/",
-            "http://a@127.0.0.1:3000/",
-            "http://127.0.0.1:3000/a b",
-            "http://127.0.0.1:3000/#a",
-        ] {
-            assert!(application_url(bad).is_err(), "{bad}");
-        }
-        let hosts = ["http://[::1]:3000/a?b=c", "http://[::1]/", "http://localhost"].map(host_and_port);
-        assert_eq!(hosts, ["[::1]:3000", "[::1]:80", "localhost:80"]);
     }
 
     #[test]

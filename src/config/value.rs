@@ -6,6 +6,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::config::keys::{HANDLER_KEYS, Handler, Key};
 use outboxd_core::backoff::Jitter;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::jetstream::message::BodyFormat;
@@ -21,21 +22,8 @@ pub enum Value {
     Float(f64),
     Duration(Duration),
     List(Vec<String>),
+    Durations(Vec<Duration>),
     Handlers(Vec<Handler>),
-}
-
-/// One `[[inbox.handler]]`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Handler {
-    /// An exact type, a prefix followed by `*`, or `*`.
-    pub event_type: String,
-    pub apply: Apply,
-    /// The statements of an [`Apply::Sql`] handler, otherwise empty.
-    pub sql: String,
-    /// The loopback URL of an [`Apply::Http`] handler, otherwise empty.
-    pub url: String,
-    /// The file with the secret that signs HTTP requests.
-    pub secret_file: PathBuf,
 }
 
 impl fmt::Display for Value {
@@ -52,20 +40,27 @@ impl fmt::Display for Value {
                 let items: Vec<String> = items.iter().map(|item| quoted(item)).collect();
                 write!(f, "[{}]", items.join(", "))
             }
-            Value::Handlers(handlers) => {
-                let inline_table = |h: &Handler| {
-                    let secret_file = h.secret_file.display().to_string();
-                    let optional = [("sql", &h.sql), ("url", &h.url), ("secret_file", &secret_file)];
-                    let optional = optional.iter().filter(|(_, text)| !text.is_empty());
-                    let optional: String =
-                        optional.map(|(name, text)| format!(", {name} = {}", quoted(text))).collect();
-                    let (event_type, apply) = (quoted(&h.event_type), h.apply.value());
-                    format!("{{ event_type = {event_type}, apply = {apply}{optional} }}")
-                };
-                let items: Vec<String> = handlers.iter().map(inline_table).collect();
-                write!(f, "[{}]", items.join(", "))
-            }
+            Value::Durations(items) => Value::List(items.iter().copied().map(format_duration).collect()).fmt(f),
+            Value::Handlers(handlers) => f.write_str(&Handler::to_toml(handlers, |_, value| value.to_string())),
         }
+    }
+}
+
+impl Handler {
+    /// Returns the keys that are not empty, with their values.
+    pub(super) fn values(&self) -> Vec<(&'static Key<Self>, Value)> {
+        let mut handler = self.clone();
+        let values = HANDLER_KEYS.iter().map(|key| (key, (key.field)(&mut handler, 0).value()));
+        values.filter(|(_, value)| *value != Value::Text(String::new())).collect()
+    }
+
+    /// Formats handlers as a list of inline tables. `show` formats each value.
+    pub(super) fn to_toml(handlers: &[Self], show: fn(&Key<Self>, &Value) -> String) -> String {
+        let inline_table = |handler: &Self| {
+            let pair = |(key, value): (&Key<Self>, Value)| format!("{} = {}", key.split().1, show(key, &value));
+            format!("{{ {} }}", handler.values().into_iter().map(pair).collect::<Vec<_>>().join(", "))
+        };
+        format!("[{}]", handlers.iter().map(inline_table).collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -231,6 +226,7 @@ field!(u64, Bytes, v => v, this => *this);
 field!(f64, Float, v => v, this => *this);
 field!(Duration, Duration, v => v, this => *this);
 field!(Vec<String>, List, v => v, this => this.clone());
+field!(Vec<Duration>, Durations, v => v, this => this.clone());
 field!(Vec<Handler>, Handlers, v => v, this => this.clone());
 
 /// An enum whose variants have names in the configuration file.

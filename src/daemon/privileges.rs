@@ -19,9 +19,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Gid, Uid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
-use crate::config::keys::{KEYS, ValueKind};
-use crate::config::value::Value;
-use crate::config::{Apply, Config};
+use crate::config::Config;
 use crate::control::server;
 use crate::control::socket::PreboundSockets;
 use crate::http;
@@ -87,7 +85,7 @@ impl DaemonUser {
     /// Returns the startup configuration, with files that are no longer readable replaced by their in-memory copies.
     pub(super) fn with_readable_files(&self, config: &Config) -> Config {
         let mut config = config.clone();
-        visit_files(&mut config, |_, path| {
+        config.visit_files(|_, path| {
             let (_, copy) = self.copies.iter().find(|(original, _)| original == path)?;
             Some(format!("/proc/self/fd/{}", copy.as_raw_fd()).into())
         });
@@ -112,32 +110,13 @@ impl DaemonUser {
 }
 
 /// Returns the key and path of each file in the configuration.
-fn configured_files(config: &Config) -> Vec<(&'static str, PathBuf)> {
+fn configured_files(config: &Config) -> Vec<(String, PathBuf)> {
     let mut found = Vec::new();
-    visit_files(&mut config.clone(), |key, path| {
-        found.push((key, path.to_path_buf()));
+    config.clone().visit_files(|key, path| {
+        found.push((key.to_owned(), path.to_path_buf()));
         None
     });
     found
-}
-
-/// Calls `visit` for each file in the configuration except the database. A returned path replaces the configured one.
-fn visit_files(config: &mut Config, mut visit: impl FnMut(&'static str, &Path) -> Option<PathBuf>) {
-    for key in KEYS.iter().filter(|key| matches!(key.kind, ValueKind::Path { required: false })) {
-        let field = (key.field)(config);
-        if let Value::Text(path) = field.value()
-            && !path.is_empty()
-            && let Some(replacement) = visit(key.path, Path::new(&path))
-        {
-            field.set(Value::Text(replacement.display().to_string()));
-        }
-    }
-    let inboxes = std::iter::once(&mut config.inbox).chain(&mut config.more_inboxes);
-    for handler in inboxes.flat_map(|inbox| &mut inbox.handler).filter(|handler| handler.apply == Apply::Http) {
-        if let Some(replacement) = visit("secret_file", &handler.secret_file) {
-            handler.secret_file = replacement;
-        }
-    }
 }
 
 /// Opens a file as root, unless its path contains another user's symbolic link. That user could otherwise have any file
@@ -218,7 +197,7 @@ fn supplementary_groups(uid: u32) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Handler;
+    use crate::config::{Apply, Handler, Webhook};
 
     #[test]
     fn known_user_gets_its_primary_group_and_unknown_uid_gets_none() {
@@ -249,11 +228,19 @@ mod tests {
         let mut config = Config::default();
         config.nats.tls.key_file = Some("/etc/key".into());
         config.http.tokens = Some("/etc/tokens".into());
-        let (sql, url, secret_file) = (String::new(), "http://127.0.0.1:3000".into(), "/etc/secret".into());
-        let handler = Handler { event_type: "*".into(), apply: Apply::Http, sql, url, secret_file };
+        config.webhooks = vec![Webhook { name: "crm".into(), url_file: Some("/etc/url".into()), ..Webhook::default() }];
+        let (secret_file, ca_file) = ("/etc/secret".into(), Some("/etc/ca".into()));
+        let handler = Handler { apply: Apply::Http, secret_file, ca_file, ..Handler::default() };
         config.more_inboxes = vec![crate::config::Inbox { handler: vec![handler], ..config.inbox.clone() }];
         let found: Vec<_> =
             configured_files(&config).iter().map(|(key, path)| format!("{key} {}", path.display())).collect();
-        assert_eq!(found, ["nats.tls.key_file /etc/key", "http.tokens /etc/tokens", "secret_file /etc/secret"]);
+        let expected = [
+            "nats.tls.key_file /etc/key",
+            "webhook[crm].url_file /etc/url",
+            "inbox[1].handler.secret_file /etc/secret",
+            "inbox[1].handler.ca_file /etc/ca",
+            "http.tokens /etc/tokens",
+        ];
+        assert_eq!(found, expected);
     }
 }

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
     use crate::config::keys::{KEYS, Key, ReloadClass, ValueKind};
     use crate::config::value::Value;
-    use crate::config::{Apply, Handler};
+    use crate::config::{Apply, Handler, Webhook};
     use crate::daemon::inboxes::pull_settings;
 
     /// Formats all settings that a reload passes to the components.
@@ -111,10 +111,9 @@ mod tests {
             (Value::Float(old), _) => Value::Float(old + 1.0),
             (Value::Duration(old), _) => Value::Duration(old * 2 + std::time::Duration::from_secs(1)),
             (Value::List(old), _) => Value::List([old, vec!["x.>".into()]].concat()),
+            (Value::Durations(old), _) => Value::Durations(old[1..].to_vec()),
             (Value::Handlers(_), _) => {
-                let (sql, url, secret_file) = Default::default();
-                let handler = Handler { event_type: "*".into(), apply: Apply::Store, sql, url, secret_file };
-                Value::Handlers(vec![handler])
+                Value::Handlers(vec![Handler { event_type: "*".into(), apply: Apply::Store, ..Handler::default() }])
             }
         }
     }
@@ -123,9 +122,9 @@ mod tests {
     fn every_reloadable_key_reaches_a_component() {
         let is_ignored = |key: &Key| ["inbox.on_gap", "inbox.gap_wait"].contains(&key.path);
         for key in KEYS.iter().filter(|key| key.class != ReloadClass::Restart && !is_ignored(key)) {
-            let mut config = Config::default();
+            let mut config = Config { webhooks: vec![Webhook::default()], ..Config::default() };
             let before = component_settings(&config);
-            let field = (key.field)(&mut config);
+            let field = (key.field)(&mut config, 0);
             let value = different(key, field.value());
             field.set(value);
             assert_ne!(

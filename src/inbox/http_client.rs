@@ -231,7 +231,11 @@ mod tests {
     async fn request_has_only_descriptive_and_signature_headers() {
         let dir = tempfile::tempdir().unwrap();
         let secret_file = dir.path().join("secret");
-        let target = HttpTarget { url: "http://127.0.0.1:3000/outbox?a=b".into(), secret_file: secret_file.clone() };
+        let target = HttpTarget {
+            url: "http://127.0.0.1:3000/outbox?a=b".into(),
+            secret_file: secret_file.clone(),
+            ..Default::default()
+        };
         let message = message("shop", "e-1");
         let event = identify(&message).unwrap();
         let error = build_request(&target, &message, &event, 1_000).await.unwrap_err();
@@ -252,7 +256,11 @@ mod tests {
         const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
         const EVENT: &str = r#"{"specversion":"1.0","id":"1","source":"shop","type":"t"}"#;
         let dir = tempfile::tempdir().unwrap();
-        let target = HttpTarget { url: "http://127.0.0.1:3000/".into(), secret_file: dir.path().join("secret") };
+        let target = HttpTarget {
+            url: "http://127.0.0.1:3000/".into(),
+            secret_file: dir.path().join("secret"),
+            ..Default::default()
+        };
         let message = InboundMessage { payload: format!("\u{feff}{EVENT}").into(), ..InboundMessage::default() };
         let marked = format!("\u{feff}{SECRET} \r\n");
         let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();

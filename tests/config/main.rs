@@ -115,7 +115,7 @@ fn config_toml_contains_the_defaults() {
 #[test]
 fn config_toml_sets_every_key_except_handlers() {
     let loaded = parse(&checked_in_file()).unwrap();
-    let set: BTreeSet<&str> = loaded.origins.keys().copied().collect();
+    let set: BTreeSet<&str> = loaded.origins.keys().map(String::as_str).collect();
     let all: BTreeSet<&str> = KEYS.iter().map(|key| key.path).filter(|path| *path != "inbox.handler").collect();
     assert_eq!(set, all);
 }

@@ -72,8 +72,7 @@ pub const RECORD_EFFECT: &str =
     "INSERT INTO effects (event_id, aggregate_id, version) VALUES (:event_id, :aggregate_id, :aggregate_version)";
 
 pub fn handler(event_type: &str, sql: &str) -> config::Handler {
-    let (url, secret_file) = Default::default();
-    config::Handler { event_type: event_type.into(), apply: config::Apply::Sql, sql: sql.into(), url, secret_file }
+    config::Handler { event_type: event_type.into(), apply: config::Apply::Sql, sql: sql.into(), ..Default::default() }
 }
 
 /// The database of a hub.

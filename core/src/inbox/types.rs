@@ -86,12 +86,17 @@ pub enum HandlerAction {
 }
 
 /// The endpoint of an HTTP handler.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HttpTarget {
-    /// A loopback URL.
     pub url: String,
     /// The file with the secrets that sign the requests.
     pub secret_file: PathBuf,
+    pub headers_file: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
+    pub cert_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
+    /// The URL of a proxy, or `env` for the one that the environment names.
+    pub proxy: Option<String>,
 }
 
 /// The settings of one inbox.

@@ -768,7 +768,7 @@ fn full_database_counts_no_failure() {
 impl Fixture {
     /// Creates an inbox with an HTTP handler for asset events and `max_deliver = 2`.
     fn posting(block_on_dead: bool) -> Self {
-        let target = HttpTarget { url: "http://127.0.0.1:3000".into(), secret_file: "secret".into() };
+        let target = HttpTarget { url: "http://127.0.0.1:3000".into(), ..HttpTarget::default() };
         let stock = sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)");
         let inbox_settings = inbox_settings(&[("asset.*", HandlerAction::Http(target)), ("*", stock)]);
         Self::new(InboxSettings { block_on_dead, retry: HandlerRetryPolicy::new(2), ..inbox_settings })

@@ -1,0 +1,84 @@
+//! The files that a configuration names: credentials, keys, certificates and secret URLs.
+
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+use crate::config::keys::{Config, HANDLER_KEYS, Key, ReloadClass, ValueKind};
+use crate::config::load::read_prefix;
+use crate::config::tables::entries;
+use crate::config::value::Value;
+use outboxd_core::event::fnv1a;
+
+/// How much of a file is fingerprinted.
+const MAX_FINGERPRINT_BYTES: usize = 4 << 20;
+
+/// Returns the path in the value of a key that names a file other than the database.
+fn named_file<'a, T>(key: &Key<T>, value: &'a Value) -> Option<&'a Path> {
+    match (key.kind, value) {
+        (ValueKind::Path { required: false }, Value::Text(path)) if !path.is_empty() => Some(Path::new(path)),
+        _ => None,
+    }
+}
+
+impl Config {
+    /// Calls `visit` with the key and path of each file except the database. A returned path replaces the configured
+    /// one.
+    pub fn visit_files(&mut self, mut visit: impl FnMut(&str, &Path) -> Option<PathBuf>) {
+        let mut replace = |name: &str, path: &Path| Some(Value::Text(visit(name, path)?.display().to_string()));
+        for entry in entries(self) {
+            let field = (entry.key.field)(self, entry.index);
+            if let Value::Handlers(mut handlers) = entry.value {
+                for handler in &mut handlers {
+                    for key in HANDLER_KEYS {
+                        let (name, field) = (format!("{}.{}", entry.name, key.split().1), (key.field)(handler, 0));
+                        if let Some(path) = named_file(key, &field.value()).and_then(|path| replace(&name, path)) {
+                            field.set(path);
+                        }
+                    }
+                }
+                field.set(Value::Handlers(handlers));
+            } else if let Some(path) = named_file(entry.key, &entry.value).and_then(|path| replace(&entry.name, path)) {
+                field.set(path);
+            }
+        }
+    }
+}
+
+/// A fingerprint of a file. It lets a reload detect new contents at the same path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct FileFingerprint {
+    /// The key's name in output, such as `webhook[billing].secret_file`.
+    pub(super) key: String,
+    pub(super) class: ReloadClass,
+    pub(super) path: PathBuf,
+    /// The hash of its bytes, or why it could not be read.
+    pub(super) hash: Result<u64, String>,
+}
+
+impl FileFingerprint {
+    /// Returns an error message if the file could not be read.
+    pub(super) fn error(&self) -> Option<String> {
+        let reason = self.hash.as_ref().err()?;
+        Some(format!("{}: cannot read {}: {reason}", self.key, self.path.display()))
+    }
+}
+
+/// Fingerprints the files of the webhooks and, if NATS is enabled, those in `[nats]`.
+pub(super) fn fingerprints(config: &Config) -> Vec<FileFingerprint> {
+    let is_used =
+        |key: &Key| key.path.starts_with("webhook.") || (config.nats.enabled && key.path.starts_with("nats."));
+    let used = entries(config).into_iter().filter(|entry| is_used(entry.key));
+    used.filter_map(|entry| {
+        let path = named_file(entry.key, &entry.value)?.to_owned();
+        Some(FileFingerprint { key: entry.name, class: entry.key.class, hash: hash(&path), path })
+    })
+    .collect()
+}
+
+fn hash(path: &Path) -> Result<u64, String> {
+    // Opening a pipe can block, and reading it would leave nothing for the client.
+    if std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
+        return Err("it is a pipe, which can be read only once; use a regular file".into());
+    }
+    read_prefix(path, MAX_FINGERPRINT_BYTES).map(fnv1a).map_err(|error| error.to_string())
+}

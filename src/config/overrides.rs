@@ -1,0 +1,122 @@
+//! Applies the environment variables and the command-line flags, which override the file.
+
+use std::path::Path;
+
+use crate::config::coerce::{parse_env_value, string};
+use crate::config::keys::{self, ENV_PREFIX, KEYS, Key, RESERVED_ENV_VARS};
+use crate::config::load::LoadOptions;
+use crate::config::normalize;
+use crate::config::parser::{ConfigParser, DATABASE_PATH, ValueSource};
+use crate::config::problem::{Problem, did_you_mean};
+use crate::config::tables::WEBHOOK;
+
+/// The name of the webhook that `--webhook` adds.
+pub const DEFAULT_WEBHOOK: &str = "default";
+
+fn key(path: &str) -> &'static Key {
+    keys::find(path).expect("the key exists")
+}
+
+impl ConfigParser {
+    pub(super) fn read_overrides(&mut self, options: &LoadOptions) {
+        // The flag's webhook is added first, so that the variables apply to it and not to one from the file.
+        let flag = ValueSource::Argument("--webhook");
+        let mut webhook = self.config.webhooks.iter().position(|webhook| webhook.name == DEFAULT_WEBHOOK);
+        if options.webhook.is_some() {
+            webhook = webhook.or_else(|| self.add_default_webhook(&flag));
+        }
+        self.read_environment(options, webhook.or((!self.config.webhooks.is_empty()).then_some(0)));
+        if let Some(database) = &options.database {
+            self.read_database_flag(database);
+        }
+        let Some((url, index)) = options.webhook.as_ref().zip(webhook) else { return };
+        self.read_key(&flag, key("webhook.url_file"), index, &string(""));
+        self.read_key(&flag, key("webhook.url"), index, &string(url));
+        if url.trim().is_empty() {
+            self.add_problem(&flag, 0..0, "the URL is empty; pass one such as https://example.com/events".into());
+            self.keys.invalid.insert(("webhook.url", index));
+        }
+        if let Some(path) = &options.webhook_secret_file {
+            let source = ValueSource::Argument("--webhook-secret-file");
+            self.read_key(&source, key("webhook.secret_file"), index, &string(&path.to_string_lossy()));
+        }
+        self.disable_unconfigured_nats(&flag);
+    }
+
+    fn read_database_flag(&mut self, database: &Path) {
+        let source = ValueSource::Argument("--database");
+        match database.to_str() {
+            Some(text) => self.read_key(&source, key(DATABASE_PATH), 0, &string(text)),
+            None => {
+                self.config.database.path = std::path::absolute(database).unwrap_or_else(|_| database.to_owned());
+                self.keys.locations.insert((DATABASE_PATH, 0), source.location(0..0));
+                self.keys.invalid.remove(&(DATABASE_PATH, 0));
+            }
+        }
+    }
+
+    /// Applies the variables that have the `OUTBOXD_` prefix. Those of webhook keys apply to the table at `webhook`,
+    /// or to a new one.
+    fn read_environment(&mut self, options: &LoadOptions, mut webhook: Option<usize>) {
+        for (name, text) in options.variables() {
+            if !name.starts_with(ENV_PREFIX) || RESERVED_ENV_VARS.contains(&name) {
+                continue;
+            }
+            let source = ValueSource::Variable(name);
+            let Some(key) = KEYS.iter().find(|key| key.env_var() == name) else {
+                let known: Vec<String> = KEYS.iter().map(Key::env_var).collect();
+                let hint = did_you_mean(name, known.iter().map(String::as_str).chain(RESERVED_ENV_VARS));
+                self.warn(&source, 0..0, format!("ignored because it matches no configuration key{hint}"));
+                continue;
+            };
+            let is_webhook_key = key.path.starts_with("webhook.");
+            // Templates leave unused variables blank, which must not add a webhook.
+            if is_webhook_key && webhook.is_none() && !normalize::unquote(text.trim()).is_empty() {
+                webhook = self.add_default_webhook(&source);
+            }
+            let Some(index) = (if is_webhook_key { webhook } else { Some(0) }) else { continue };
+            if text.contains(char::REPLACEMENT_CHARACTER) {
+                self.add_problem(&source, 0..0, "the value is not UTF-8".into());
+                self.keys.invalid.insert((key.path, index));
+                continue;
+            }
+            self.read_key(&source, key, index, &parse_env_value(&key.kind, text));
+        }
+    }
+
+    /// Returns the index of the new webhook, or `None` if there are too many.
+    fn add_default_webhook(&mut self, source: &ValueSource<'_>) -> Option<usize> {
+        let index = self.config.webhooks.len();
+        self.open_table(source, 0..0, &WEBHOOK, index).then(|| {
+            self.read_key(source, key("webhook.name"), index, &string(DEFAULT_WEBHOOK));
+            index
+        })
+    }
+
+    /// Turns NATS off for `--webhook`, unless the file or the environment shows that it is in use.
+    fn disable_unconfigured_nats(&mut self, flag: &ValueSource<'_>) {
+        let (enabled, locations) = (key("nats.enabled"), &self.keys.locations);
+        if locations.contains_key(&(enabled.path, 0)) {
+            return;
+        }
+        let uses_nats = |path: &str, index: usize| match path {
+            "inbox.enabled" => self.config.inboxes().nth(index).is_some_and(|inbox| inbox.enabled),
+            _ => path.starts_with("nats.") || path.starts_with("stream."),
+        };
+        match locations.iter().find(|((path, index), _)| uses_nats(path, *index)) {
+            Some(((path, _), location)) => {
+                let message = format!(
+                    "{path} is set, so NATS stays enabled next to --webhook; set nats.enabled (or {}) to false to run \
+                     without a broker, or to true to silence this warning",
+                    enabled.env_var()
+                );
+                self.warnings.push(Problem { location: location.clone(), message });
+            }
+            None => {
+                self.config.nats.enabled = false;
+                self.keys.locations.insert((enabled.path, 0), flag.location(0..0));
+                self.is_nats_implicitly_disabled = true;
+            }
+        }
+    }
+}
