@@ -276,11 +276,15 @@ pub fn prune(path: &Path, keep: RetentionPeriods, json: bool) -> Result<Exit, Cl
 
 /// Runs `db uninstall`, which lists outboxd's objects and removes them if `yes` is set.
 pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit, CliError> {
-    let UninstallPlan { removes, keeps, blockers, unpublished, done } = uninstall::uninstall(path, yes, force)?;
+    let UninstallPlan { removes, keeps, blockers, unpublished, undelivered, done } =
+        uninstall::uninstall(path, yes, force)?;
     if json {
         let removes: Vec<Value> = removes.iter().map(|(kind, name)| json!({"kind": kind, "name": name})).collect();
+        let undelivered: Vec<Value> =
+            undelivered.iter().map(|(name, events)| json!({"webhook": name, "events": events})).collect();
         return render::json(&json!({
-            "removes": removes, "keeps": keeps, "blockers": blockers, "unpublished": unpublished, "done": done,
+            "removes": removes, "keeps": keeps, "blockers": blockers, "unpublished": unpublished,
+            "undelivered": undelivered, "done": done,
         }));
     }
     let action = if done { "removed" } else { "would remove" };
@@ -291,6 +295,9 @@ pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit
         if unpublished > 0 {
             lines.push(format!("blocked by: {unpublished} unpublished events (use --force to override)"));
         }
+        lines.extend(undelivered.iter().map(|(name, events)| {
+            format!("blocked by: {events} events not delivered to the webhook {name} (use --force to override)")
+        }));
         lines
             .push("nothing was changed; make a backup with `outboxd db backup FILE`, then run again with --yes".into());
     }

@@ -43,6 +43,7 @@ pub struct RetentionWorkerState {
     /// The table being scanned, as an index into [`RetentionPeriods`].
     class_index: usize,
     cursor: i64,
+    backlog: UndeliveredBacklog,
     error_logged: bool,
 }
 
@@ -93,6 +94,41 @@ impl RetentionClock {
     }
 }
 
+/// Lets rounds skip a long backlog of old events that are queued or have failed at a webhook.
+///
+/// Such events can stay for weeks, and reading them every minute would be wasted. Rows among them that become deletable
+/// wait for the next full round.
+#[derive(Debug)]
+struct UndeliveredBacklog {
+    /// How many were found since the last full round began, and the last of them.
+    rows: usize,
+    last: i64,
+    full_round_at: Instant,
+}
+
+impl UndeliveredBacklog {
+    /// A shorter backlog is scanned in every round.
+    const MIN_ROWS: usize = 10 * SCAN_ROWS;
+    const FULL_ROUND_INTERVAL: Duration = Duration::from_secs(3_600);
+
+    fn new(now: Instant) -> Self {
+        Self { rows: 0, last: 0, full_round_at: now }
+    }
+
+    fn record(&mut self, undelivered: &[i64]) {
+        self.rows += undelivered.len();
+        self.last = undelivered.last().copied().unwrap_or(self.last);
+    }
+
+    /// Returns the cursor at which a new round starts to scan the outbox.
+    fn start_round(&mut self, now: Instant) -> i64 {
+        if self.rows < Self::MIN_ROWS || now.duration_since(self.full_round_at) >= Self::FULL_ROUND_INTERVAL {
+            *self = Self::new(now);
+        }
+        self.last
+    }
+}
+
 impl Actor for RetentionWorker {
     type Msg = RetentionMsg;
     type State = RetentionWorkerState;
@@ -111,6 +147,7 @@ impl Actor for RetentionWorker {
             time_saved_at: Instant::now(),
             class_index: 0,
             cursor: 0,
+            backlog: UndeliveredBacklog::new(Instant::now()),
             error_logged: false,
         })
     }
@@ -180,6 +217,9 @@ impl RetentionWorkerState {
 
     /// Deletes the rows older than `period_ms` from the next chunk of the table. Returns whether more chunks remain.
     async fn prune(&mut self, class: RetentionClass, period_ms: Millis) -> Result<bool, StoreError> {
+        if class == RetentionClass::Published && self.cursor == 0 {
+            self.cursor = self.backlog.start_round(Instant::now());
+        }
         let (before, after) = (self.trusted_now().await? - period_ms, self.cursor);
         let started = Instant::now();
         let DatabaseContext { store, writer, metrics, .. } = &self.context;
@@ -210,6 +250,7 @@ impl RetentionWorkerState {
             // Pause for as long as the transaction took, so that the application is not starved of the lock.
             tokio::time::sleep(started.elapsed().clamp(MIN_PAUSE, MAX_PAUSE)).await;
         }
+        self.backlog.record(&expired.undelivered);
         self.cursor = expired.cursor;
         Ok(expired.more)
     }
@@ -223,6 +264,21 @@ impl RetentionWorkerState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_webhook_backlog_is_scanned_once_an_hour() {
+        let start = Instant::now();
+        let after = |minutes: u64| start + Duration::from_secs(minutes * 60);
+        let mut backlog = UndeliveredBacklog::new(start);
+        backlog.record(&[3, 4]);
+        assert_eq!(backlog.start_round(after(1)), 0, "a short backlog is not skipped");
+        backlog.record(&Vec::from_iter(1..=20_000));
+        backlog.record(&[]);
+        assert_eq!(backlog.start_round(after(2)), 20_000);
+        backlog.record(&[20_500]);
+        assert_eq!(backlog.start_round(after(60)), 20_500);
+        assert_eq!((backlog.start_round(after(61)), backlog.start_round(after(62))), (0, 0));
+    }
 
     #[test]
     fn forward_clock_jump_is_trusted_only_after_a_day() {

@@ -1,4 +1,4 @@
-//! Read-only database checks for `db check` and `doctor`: integrity, our schema, captures and invalid rows.
+//! Read-only database checks for `db check` and `doctor`: integrity, our schema, captures, webhooks and invalid rows.
 //!
 //! A check that reaches its time limit says so, and never claims that unread data is intact.
 
@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::capture;
 use crate::maintenance::direct;
-use crate::schema::{self, SchemaLayout, ddl, dependents, migration_tools};
+use crate::schema::{self, SchemaLayout, ddl, dependents, migration_tools, webhooks};
 use crate::sqlite::connection::with_time_limit;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::integrity::{self, CheckDepth, InconsistentTable};
@@ -86,13 +86,19 @@ pub fn run_checks(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec
     findings
         .extend(migration_tools::find(conn)?.into_iter().map(|tool| Finding::ok("migration tool", tool.to_string())));
     findings.push(foreign_keys(conn, time_limit)?);
-    for rule in ROW_CHECKS {
+    // The schema check has reported webhook tables that are missing or lack a column.
+    let webhook_checks = if can_read_webhooks(conn)? { WEBHOOK_CHECKS } else { &[] };
+    for rule in ROW_CHECKS.iter().chain(webhook_checks) {
         findings.push(rule.run(conn, time_limit)?);
     }
     Ok(findings)
 }
 
 const STEP: &str = "check the database";
+
+fn can_read_webhooks(conn: &Connection) -> Result<bool> {
+    Ok(webhooks::exist(conn)? && WEBHOOK_CHECKS.iter().all(|rule| conn.prepare(rule.sql).is_ok()))
+}
 
 fn not_finished(check: &'static str, time_limit: Option<Duration>) -> Finding {
     let seconds = time_limit.unwrap_or_default().as_secs_f64();
@@ -250,6 +256,7 @@ const ROW_CHECKS: &[RowCheck] = &[
         level: Level::Warn,
         // Ignores rows that were published before the classic table was converted.
         sql: "SELECT count(*) FROM outbox_events WHERE status = 'published' AND stream_seq IS NULL
+            AND stream IS NOT '<webhooks>'
             AND published_at > (SELECT value FROM outboxd_meta WHERE key = 'created_at')",
         description: "published events cannot be verified: another program published them, so their stream sequence is unknown",
         fix: "stop the classic relay that is running alongside outboxd",
@@ -261,6 +268,47 @@ const ROW_CHECKS: &[RowCheck] = &[
             > coalesce((SELECT seq FROM sqlite_sequence WHERE name = 'outbox_events'), 0)",
         description: "the AUTOINCREMENT counter is lower than the highest seq, so values would be reused",
         fix: "UPDATE sqlite_sequence SET seq = (SELECT max(seq) FROM outbox_events) WHERE name = 'outbox_events'",
+    },
+];
+
+/// Each check is one statement, and tests only what every transaction preserves, so it holds beside a running daemon and
+/// after a crash. What the daemon catches up on in the background is not reported: deliveries of deleted events, and
+/// pending events that no webhook is owed.
+const WEBHOOK_CHECKS: &[RowCheck] = &[
+    RowCheck {
+        check: "webhook deliveries",
+        level: Level::Fail,
+        sql: "SELECT count(*) FROM outboxd_webhook_deliveries WHERE CASE state
+            WHEN 'pending' THEN blocks IS NOT 1
+            WHEN 'scheduled' THEN blocks IS NOT 0 OR due_at IS NULL
+            WHEN 'failed' THEN due_at IS NOT NULL
+            WHEN 'discarded' THEN blocks IS NOT 0 OR due_at IS NOT NULL
+            ELSE 1 END",
+        description: "deliveries have an invalid state: another program changed outboxd_webhook_deliveries",
+        fix: "undo that change, or restore the latest backup: outboxd db restore BACKUP",
+    },
+    RowCheck {
+        check: "webhook queues",
+        level: Level::Fail,
+        // With min(), SQLite takes the other columns from the row that has the minimum.
+        sql: "SELECT count(*) FROM (SELECT min(seq), state, due_at FROM outboxd_webhook_deliveries WHERE blocks = 1
+            GROUP BY webhook, aggregate_type, aggregate_id) WHERE state = 'pending' AND due_at IS NULL",
+        description: "aggregates are stuck at a webhook, because their next delivery has no due time",
+        fix: "stop the daemon, then: UPDATE outboxd_webhook_deliveries SET due_at = 0 WHERE state = 'pending' AND \
+            due_at IS NULL AND (webhook, seq) IN (SELECT webhook, min(seq) FROM outboxd_webhook_deliveries WHERE \
+            blocks = 1 GROUP BY webhook, aggregate_type, aggregate_id)",
+    },
+    RowCheck {
+        check: "webhook summary",
+        level: Level::Warn,
+        sql: "SELECT iif(EXISTS (SELECT 1 FROM outboxd_meta WHERE key = 'webhooks_only'),
+            (SELECT count(DISTINCT e.seq) FROM outboxd_webhook_deliveries d CROSS JOIN outbox_events e ON e.seq = d.seq
+                WHERE d.state <> 'discarded' AND e.status = 'published' AND e.stream = '<webhooks>')
+            + (SELECT count(*) FROM outbox_events e WHERE status = 'failed' AND stream = '<webhooks>'
+                AND NOT EXISTS (SELECT 1 FROM outboxd_webhooks w CROSS JOIN outboxd_webhook_deliveries d
+                    WHERE d.webhook = w.name AND d.seq = e.seq AND d.state = 'failed')), 0)",
+        description: "events have a status that contradicts their deliveries to webhooks",
+        fix: "compare `outboxd events list --status failed` with and without --webhook NAME, then retry or discard them",
     },
 ];
 

@@ -10,7 +10,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture;
 use crate::outbox::{audit, reconcile};
-use crate::schema::{self, ddl, portable, repair};
+use crate::schema::{self, ddl, portable, repair, webhooks};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
@@ -19,7 +19,7 @@ use crate::sqlite::statements::CachedStatements;
 pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
     const SQL: &str = "SELECT lower(name) FROM sqlite_master WHERE type = 'table'";
     let existing: Vec<String> = conn.fetch_all(SQL, [], |r| r.get(0)).step("read the schema")?;
-    let tables = ddl::objects().filter(|object| object.kind == "table");
+    let tables = ddl::objects().chain(webhooks::expected(conn)?).filter(|object| object.kind == "table");
     Ok(tables.map(|object| object.name).filter(|name| !existing.iter().any(|t| t == name)).collect())
 }
 
@@ -65,6 +65,10 @@ pub(crate) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) ->
              outboxd_meta, then run `outboxd db migrate`",
             different.join("; ")
         )));
+    }
+    if is_dropped && webhooks::exist(tx)? {
+        // The `seq` of the new outbox starts at 1 again.
+        webhooks::rewind(tx, 0)?;
     }
     schema::write_meta(tx, source, "init")?;
     reconcile::mark_as_backup(tx)?;

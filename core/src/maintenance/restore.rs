@@ -19,8 +19,8 @@ use rustix::fs::OFlags;
 use crate::event::Millis;
 use crate::event::time;
 use crate::maintenance::direct;
-use crate::maintenance::{backup, upgrade};
-use crate::outbox::pause::{self, Pause};
+use crate::maintenance::{backup, upgrade, webhooks};
+use crate::outbox::pause;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file::LeaderLock;
@@ -36,7 +36,7 @@ pub struct PreparedRestore {
     pub file: PathBuf,
     /// The number of events in the backup.
     pub events: u64,
-    /// See [`backup::BackupReport::notes`].
+    /// See [`backup::BackupReport::notes`]. They also say what the restore means for the webhooks.
     pub notes: Vec<String>,
     lock: LeaderLock,
 }
@@ -63,16 +63,15 @@ impl PreparedRestore {
         })?;
         let file = sidecar(&database, &format!(".restore-{}", std::process::id()));
         let backup::BackupReport { events, notes, .. } = backup::copy_backup(backup, &file)?;
-        let candidate = Self { database, file, events, notes, lock };
+        let mut candidate = Self { database, file, events, notes, lock };
         let mut opened = connection::open(&candidate.file, Access::Write, &ConnectionSettings::default())?;
         upgrade::upgrade_without_backup(&mut opened.conn, backup)?;
-        // Keep the database's current pause, not the backup's. An empty file is not opened, because SQLite would delete
-        // its WAL.
-        if std::fs::metadata(&candidate.database).is_ok_and(|found| found.len() > 0)
-            && let Ok(pause) = read_pause(&candidate.database)
-        {
+        let replaced = open_replaced(&candidate.database);
+        // Keep the database's current pause, not the backup's.
+        if let Some(Ok(pause)) = replaced.as_ref().map(pause::read) {
             direct::write(&candidate.file, |tx| pause::replace(tx, pause))?;
         }
+        candidate.notes.extend(webhooks::prepare_restore(&candidate.file, replaced.as_ref())?);
         Ok(candidate)
     }
 
@@ -136,10 +135,12 @@ fn ensure_unused(database: &Path) -> Result<()> {
     )))
 }
 
-/// Reads the pause without checking the schema version, which is newer than ours during a downgrade.
-fn read_pause(database: &Path) -> Result<Option<Pause>> {
+/// Opens the database that is about to be replaced, without checking the schema version, which is newer than ours during
+/// a downgrade. An empty file is not opened, because SQLite would delete its WAL.
+fn open_replaced(database: &Path) -> Option<Connection> {
+    std::fs::metadata(database).ok().filter(|found| found.len() > 0)?;
     // See `checkpoint` for why this avoids `connection::open`.
-    pause::read(&Connection::open(connection::uri(database, Access::Read)).step("read the pause")?)
+    Connection::open(connection::uri(database, Access::Read)).ok()
 }
 
 /// Checkpoints and truncates the WAL, so that the database file is self-contained.
@@ -212,6 +213,7 @@ mod tests {
 
     use super::*;
     use crate::maintenance;
+    use crate::outbox::pause::Pause;
     use crate::sqlite::lock_file;
 
     use crate::schema;

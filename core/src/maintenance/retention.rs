@@ -5,7 +5,9 @@
 //!
 //! # Invariants
 //!
-//! - An event is deleted only if it is published and its stream sequence is known.
+//! - An event is deleted only if outboxd has marked it as published, which its stream sequence or
+//!   [`SUMMARY_MARKER`](webhooks::SUMMARY_MARKER) shows.
+//! - An event is kept until every webhook is done with it, including webhooks that are no longer configured.
 //! - A row that another table references is kept.
 
 use std::path::Path;
@@ -17,7 +19,7 @@ use crate::event::Millis;
 use crate::maintenance::upgrade;
 use crate::outbox::audit;
 use crate::outbox::rows::timestamp;
-use crate::schema::{meta_get, meta_set};
+use crate::schema::{meta_get, meta_set, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 
@@ -53,6 +55,28 @@ pub fn record_start(tx: &Transaction<'_>, wall: Millis, today: Option<Millis>) -
     Ok(earlier)
 }
 
+/// The condition for an event that outboxd has published, to a stream or to the webhooks alone.
+macro_rules! is_published {
+    () => {
+        "status = 'published' AND (stream_seq IS NOT NULL OR stream IS '<webhooks>')"
+    };
+}
+
+/// The condition for an event that every webhook's position has passed.
+macro_rules! is_passed {
+    () => {
+        "seq <= (SELECT coalesce(min(position), 9223372036854775807) FROM outboxd_webhooks)"
+    };
+}
+
+/// The condition for an event that is waiting or has failed at a webhook.
+macro_rules! has_delivery {
+    () => {
+        "EXISTS (SELECT 1 FROM outboxd_webhooks w CROSS JOIN outboxd_webhook_deliveries d
+            WHERE d.webhook = w.name AND d.seq = outbox_events.seq)"
+    };
+}
+
 /// A kind of row with its own retention period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetentionClass {
@@ -74,23 +98,54 @@ impl RetentionClass {
         self.queries().table
     }
 
+    /// Returns the queries that apply to this database.
+    fn queries_for(self, conn: &Connection) -> Result<RetentionQueries> {
+        if self != RetentionClass::Published || !webhooks::exist_unless_dropped(conn)? {
+            return Ok(self.queries());
+        }
+        // The scan ends at the lowest position, so the backlog of an endpoint that is down is never read.
+        Ok(RetentionQueries {
+            scan: concat!(
+                "SELECT seq, published_at, created_at, ",
+                is_published!(),
+                ", ",
+                has_delivery!(),
+                " FROM outbox_events WHERE seq > ?1 AND ",
+                is_passed!(),
+                " ORDER BY seq LIMIT ?2"
+            ),
+            delete: concat!(
+                "DELETE FROM outbox_events WHERE seq = ?1 AND ",
+                is_published!(),
+                " AND ",
+                is_passed!(),
+                " AND NOT ",
+                has_delivery!()
+            ),
+            ..self.queries()
+        })
+    }
+
     fn queries(self) -> RetentionQueries {
         match self {
             RetentionClass::Published => RetentionQueries {
                 table: "outbox_events",
-                scan: "SELECT seq, published_at, created_at, status = 'published' AND stream_seq IS NOT NULL
-                    FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2",
+                scan: concat!(
+                    "SELECT seq, published_at, created_at, ",
+                    is_published!(),
+                    ", 0 FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2"
+                ),
                 prefetch: "SELECT count(*), sum(length(o.payload_json || '')) FROM outbox_events o
                     CROSS JOIN outbox_events i ON i.event_id = o.event_id
                     CROSS JOIN outbox_events v ON v.aggregate_type = o.aggregate_type
                         AND v.aggregate_id = o.aggregate_id AND v.aggregate_version = o.aggregate_version
                     WHERE o.seq = ?1",
-                delete: "DELETE FROM outbox_events WHERE seq = ?1 AND status = 'published' AND stream_seq IS NOT NULL",
+                delete: concat!("DELETE FROM outbox_events WHERE seq = ?1 AND ", is_published!()),
             },
             // Uses `_rowid_` because the application's table may have a column named `rowid`.
             RetentionClass::Processed => RetentionQueries {
                 table: "processed_events",
-                scan: "SELECT _rowid_, processed_at, processed_at, 1 FROM processed_events
+                scan: "SELECT _rowid_, processed_at, processed_at, 1, 0 FROM processed_events
                     WHERE _rowid_ > ?1 ORDER BY _rowid_ LIMIT ?2",
                 prefetch: "SELECT count(*) FROM processed_events p
                     CROSS JOIN processed_events i ON i.event_id = p.event_id WHERE p._rowid_ = ?1",
@@ -98,14 +153,14 @@ impl RetentionClass {
             },
             RetentionClass::Inbox => RetentionQueries {
                 table: "inbox_events",
-                scan: "SELECT id, coalesce(done_at, received_at), received_at, 1 FROM inbox_events
+                scan: "SELECT id, coalesce(done_at, received_at), received_at, 1, 0 FROM inbox_events
                     WHERE state = 'done' AND id > ?1 ORDER BY id LIMIT ?2",
                 prefetch: "SELECT sum(length(payload || '')) FROM inbox_events WHERE id = ?1",
                 delete: "DELETE FROM inbox_events WHERE id = ?1 AND state = 'done'",
             },
             RetentionClass::Audit => RetentionQueries {
                 table: "outboxd_audit",
-                scan: "SELECT id, at, at, 1 FROM outboxd_audit WHERE id > ?1 ORDER BY id LIMIT ?2",
+                scan: "SELECT id, at, at, 1, 0 FROM outboxd_audit WHERE id > ?1 ORDER BY id LIMIT ?2",
                 prefetch: "SELECT count(*) FROM outboxd_audit WHERE id = ?1",
                 delete: "DELETE FROM outboxd_audit WHERE id = ?1",
             },
@@ -117,7 +172,7 @@ impl RetentionClass {
 struct RetentionQueries {
     table: &'static str,
     /// Selects up to `?2` rows after ID `?1`. Returns the ID, the time from which the age counts, the insertion time,
-    /// and whether the row may be deleted at all.
+    /// whether the row may be deleted at all, and whether a webhook still needs it.
     scan: &'static str,
     /// Reads the pages needed to delete row `?1`: its unique index entries and its overflow pages.
     prefetch: &'static str,
@@ -133,6 +188,8 @@ pub struct ExpiredRows {
     pub cursor: i64,
     /// Whether there may be more expired rows after the cursor.
     pub more: bool,
+    /// Old rows that are kept because they are waiting or have failed at a webhook, ascending.
+    pub undelivered: Vec<i64>,
 }
 
 /// Scans up to `limit` rows after `after` for those older than `before`.
@@ -149,7 +206,7 @@ pub fn find_expired(
     const STEP: &str = "find expired rows";
     let mut found = ExpiredRows { cursor: after, ..ExpiredRows::default() };
     let (mut seen, mut has_new) = (0, false);
-    let mut statement = match conn.prepare_cached(class.queries().scan) {
+    let mut statement = match conn.prepare_cached(class.queries_for(conn)?.scan) {
         Ok(statement) => statement,
         // A classic `processed_events` table that is WITHOUT ROWID has no insertion order, so its rows are kept.
         Err(_) if class == RetentionClass::Processed => return Ok(found),
@@ -159,11 +216,14 @@ pub fn find_expired(
     while let Some(row) = rows.next().step(STEP)? {
         seen += 1;
         found.cursor = row.get(0).step(STEP)?;
-        let is_deletable: bool = row.get(3).step(STEP)?;
-        if is_deletable && timestamp(row, 1).step(STEP)?.is_some_and(|at| at < before) {
+        let (is_deletable, is_undelivered): (bool, bool) = (row.get(3).step(STEP)?, row.get(4).step(STEP)?);
+        let is_new = timestamp(row, 2).step(STEP)?.is_some_and(|written| written >= before);
+        if is_undelivered {
+            found.undelivered.extend((!is_new).then_some(found.cursor));
+        } else if is_deletable && timestamp(row, 1).step(STEP)?.is_some_and(|at| at < before) {
             found.ids.push(found.cursor);
         }
-        has_new |= timestamp(row, 2).step(STEP)?.is_some_and(|written| written >= before);
+        has_new |= is_new;
     }
     found.more = seen == limit && (!found.ids.is_empty() || !has_new);
     Ok(found)
@@ -207,7 +267,7 @@ impl DeleteResult {
 /// Deletes the first of these rows if they are still eligible. Stops after [`MAX_HOLD`], because a row can be megabytes
 /// in size.
 pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Result<DeleteResult> {
-    let mut statement = tx.prepare_cached(class.queries().delete).step("delete expired rows")?;
+    let mut statement = tx.prepare_cached(class.queries_for(tx)?.delete).step("delete expired rows")?;
     let (started, mut removed) = (Instant::now(), DeleteResult::default());
     for id in ids {
         if removed.processed > 0 && started.elapsed() >= MAX_HOLD {

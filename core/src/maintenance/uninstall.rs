@@ -7,11 +7,12 @@ use rusqlite::Connection;
 use crate::maintenance;
 use crate::maintenance::upgrade;
 use crate::schema::dependents::{self, Dependents};
-use crate::schema::{self, ddl};
+use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
+use crate::webhook::store;
 
 /// What an uninstall removes and keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,10 +21,12 @@ pub struct UninstallPlan {
     pub removes: Vec<(String, String)>,
     /// What is kept, with the reason.
     pub keeps: Vec<String>,
-    /// The reasons why the uninstall cannot proceed. `--force` does not override these, only the check for unpublished
-    /// events.
+    /// The reasons why the uninstall cannot proceed. `--force` does not override these, only the checks for unpublished
+    /// and undelivered events.
     pub blockers: Vec<String>,
     pub unpublished: u64,
+    /// The webhooks that are still owed events, each with their number.
+    pub undelivered: Vec<(String, u64)>,
     pub done: bool,
 }
 
@@ -51,7 +54,10 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     let unpublished = (plan.unpublished > 0 && !force).then(|| {
         format!("{} events are not published yet; drain or discard them first, or use --force", plan.unpublished)
     });
-    let reasons: Vec<String> = plan.blockers.iter().cloned().chain(unpublished).collect();
+    let undelivered = plan.undelivered.iter().filter(|_| !force).map(|(name, events)| {
+        format!("{events} events are not delivered to the webhook {name} yet; deliver them first, or use --force")
+    });
+    let reasons: Vec<String> = plan.blockers.iter().cloned().chain(unpublished).chain(undelivered).collect();
     if !reasons.is_empty() {
         return Err(StoreError::Refused(format!("nothing was removed: {}", reasons.join("; "))));
     }
@@ -86,7 +92,7 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
             remove("table", table);
         }
     }
-    for object in ddl::objects().rev() {
+    for object in ddl::objects().chain(webhooks::OBJECTS).rev() {
         let classic = [ddl::OUTBOX.name, ddl::PROCESSED.name].contains(&object.name);
         if schema::stored_sql(conn, object.name)?.is_some() && !(classic && was_converted) {
             remove(object.kind, object.name);
@@ -114,6 +120,10 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         .query_row("SELECT count(*) FROM outbox_events WHERE status = 'pending'", [], |r| r.get::<_, i64>(0))
         .map(i64::unsigned_abs)
         .step("count the events")?;
+    for webhook in store::list(conn)? {
+        let owed = maintenance::webhooks::count_owed(conn, &webhook)?;
+        plan.undelivered.extend((owed > 0).then_some((webhook.name, owed)));
+    }
     Ok(plan)
 }
 

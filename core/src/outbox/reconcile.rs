@@ -24,6 +24,7 @@ use crate::jetstream::stored_event::{StoredEvent, StoredEventPage};
 use crate::limits;
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::{audit, generation};
+use crate::schema::webhooks::{SUMMARY_KEY, SUMMARY_MARKER};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -56,16 +57,24 @@ pub fn mark_as_backup(conn: &Connection) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_meta (key, value)
         SELECT ?1, coalesce((SELECT seq FROM sqlite_sequence WHERE name = 'outbox_events'), 0)
             || coalesce(' ' || (SELECT value FROM outboxd_meta WHERE key = ?2),
-                ' ' || (SELECT stream FROM outbox_events WHERE stream IS NOT NULL ORDER BY seq DESC LIMIT 1), '') WHERE TRUE
+                ' ' || (SELECT stream FROM outbox_events WHERE stream <> ?3 ORDER BY seq DESC LIMIT 1), '') WHERE TRUE
         ON CONFLICT (key) DO NOTHING";
     // Backfills restart, because consumers may have seen later states of the rows than the backup has.
     const RESET: &str = "DELETE FROM outboxd_meta WHERE key = 'epoch' OR key GLOB 'backfill*'";
-    conn.execute(SQL, [BACKUP_KEY, STREAM_KEY]).and_then(|_| conn.execute(RESET, [])).step("mark the backup")?;
+    conn.execute(SQL, [BACKUP_KEY, STREAM_KEY, SUMMARY_MARKER])
+        .and_then(|_| conn.execute(RESET, []))
+        .step("mark the backup")?;
     lease::close_open_leases(conn)
 }
 
 /// Returns whether this is a backup that has not been reconciled. Its pending events may be in the stream or in flight.
+///
+/// A relay without a stream has nothing to reconcile with. The mark stays, and applies again if a stream is added.
 pub(crate) fn is_unreconciled_backup(conn: &Connection) -> Result<bool> {
+    Ok(is_marked(conn)? && schema::meta_get(conn, SUMMARY_KEY)?.is_none())
+}
+
+fn is_marked(conn: &Connection) -> Result<bool> {
     Ok(schema::meta_get(conn, BACKUP_KEY)?.is_some())
 }
 
@@ -217,7 +226,7 @@ impl Reconciliation {
     pub fn process_page(mut self, tx: &Transaction<'_>, page: &StoredEventPage, actor: &str) -> Result<Self> {
         let is_displaced =
             self.epoch.map_or(Ok(false), |epoch| lease::is_current_epoch(tx, epoch).map(|owns| !owns))?;
-        if is_displaced || reconciled_up_to(tx)? != self.reconciled || self.is_backup && !is_unreconciled_backup(tx)? {
+        if is_displaced || reconciled_up_to(tx)? != self.reconciled || self.is_backup && !is_marked(tx)? {
             // Another daemon is reconciling this database or already has, so the events written since are correct.
             return Ok(Self { is_backup: false, into_lost: LostEvents::default(), done: true, ..self });
         }
@@ -279,8 +288,6 @@ impl Reconciliation {
     }
 
     fn finish(&mut self, tx: &Transaction<'_>, stream: &str, actor: &str) -> Result<()> {
-        const ASSETS: &str = "UPDATE assets SET version = v.version FROM outboxd_versions AS v
-            WHERE v.aggregate_type = 'asset' AND v.aggregate_id = asset_id AND v.version > assets.version";
         advance_seq(tx, self.into_lost.highest)?;
         let behind = std::mem::take(&mut self.into_lost.stale_aggregates);
         if !behind.is_empty() {
@@ -292,9 +299,8 @@ impl Reconciliation {
             }
             tx.execute_batch(ddl::GUARD_UPDATE.sql).step(STEP)?;
         }
-        // An error means that `assets` is the application's own table.
-        if self.into_lost.events > 0 && schema::has_assets(tx).unwrap_or(false) {
-            tx.execute(ASSETS, []).step(STEP)?;
+        if self.into_lost.events > 0 {
+            advance_assets(tx)?;
         }
         // A file that was restored by hand still has its backfill cursors, which `mark_as_backup` removes from a
         // backup.
@@ -329,8 +335,19 @@ fn mark_in_doubt(tx: &Transaction<'_>, created: &str, (seq, stream_seq, subject)
     tx.execute_cached(UPSERT, row).map(drop).step(STEP)
 }
 
+/// Raises the versions in the example's table to their counters.
+pub(crate) fn advance_assets(tx: &Transaction<'_>) -> Result<()> {
+    const SQL: &str = "UPDATE assets SET version = v.version FROM outboxd_versions AS v
+        WHERE v.aggregate_type = 'asset' AND v.aggregate_id = asset_id AND v.version > assets.version";
+    // An error means that `assets` is the application's own table.
+    if schema::has_assets(tx).unwrap_or(false) {
+        tx.execute(SQL, []).step(STEP)?;
+    }
+    Ok(())
+}
+
 /// Ensures that the next event gets a `seq` above `highest`.
-fn advance_seq(tx: &Transaction<'_>, highest: Seq) -> Result<()> {
+pub(crate) fn advance_seq(tx: &Transaction<'_>, highest: Seq) -> Result<()> {
     const CREATE: &str = "INSERT INTO sqlite_sequence (name, seq) SELECT 'outbox_events', 0
         WHERE NOT EXISTS (SELECT 1 FROM sqlite_sequence WHERE name = 'outbox_events')";
     const ADVANCE: &str = "UPDATE sqlite_sequence SET seq = max(seq, ?1) WHERE name = 'outbox_events'";

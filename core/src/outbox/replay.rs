@@ -17,6 +17,7 @@ use crate::event::time;
 use crate::event::{Millis, Seq};
 use crate::outbox::operations::{self, OperationResult};
 use crate::outbox::{lease, rows};
+use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
@@ -33,7 +34,8 @@ pub struct OutboxRecord {
     pub schema_version: i64,
     pub created_at: String,
     pub published_at: Option<String>,
-    /// The stream that stored it. `None` if another program published it.
+    /// The stream that stored it. `None` if another program published it, and [`SUMMARY_MARKER`] if it went only to
+    /// webhooks.
     pub stream: Option<String>,
     pub stream_seq: Option<u64>,
     /// Empty unless the query reads payloads.
@@ -138,12 +140,13 @@ fn payload(row: &Row<'_>) -> rusqlite::Result<Bytes> {
     })
 }
 
-/// Counts the published rows with and without a stream sequence. Scans the whole table.
+/// Counts the published rows with and without a stream sequence, except those that went only to webhooks. Scans the
+/// whole table.
 pub fn count_published(conn: &Connection) -> Result<(u64, u64)> {
-    const SQL: &str =
-        "SELECT count(stream_seq), count(*) - count(stream_seq) FROM outbox_events WHERE status = 'published'";
+    const SQL: &str = "SELECT count(stream_seq), count(*) - count(stream_seq) FROM outbox_events
+        WHERE status = 'published' AND stream IS NOT ?1";
     let read = |r: &Row<'_>| Ok((r.get::<_, i64>(0)?.unsigned_abs(), r.get::<_, i64>(1)?.unsigned_abs()));
-    conn.query_row(SQL, [], read).step("count published events")
+    conn.query_row(SQL, [SUMMARY_MARKER], read).step("count published events")
 }
 
 /// Options for a replay.

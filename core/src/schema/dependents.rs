@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 
 use rusqlite::{Connection, Row};
 
-use crate::schema::{self, ddl};
+use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{add_parent_column, mentions, quote};
 use crate::sqlite::statements::CachedStatements;
@@ -76,7 +76,7 @@ pub(crate) fn is_ours(name: &str) -> bool {
     let on_demand = [&ddl::DEBEZIUM_INSERT, &ddl::DEBEZIUM_DELETE];
     name.starts_with(crate::schema::CAPTURE_TRIGGER_PREFIX)
         || ddl::OPTIONAL_TABLES.contains(&name)
-        || ddl::objects().chain(on_demand).any(|o| o.name == name)
+        || ddl::objects().chain(on_demand).chain(webhooks::OBJECTS).any(|o| o.name == name)
 }
 
 /// The result of each probe: SQLite's error, or the number of foreign key violations.
@@ -210,6 +210,7 @@ mod tests {
     #[test]
     fn optional_tables_are_ours_but_outbox_is_not() {
         assert!(is_ours("outboxd_idempotency") && is_ours("outboxd_asset_versions"));
+        assert!(is_ours("outboxd_webhooks") && is_ours("outboxd_webhook_due"));
         assert!(!is_ours("outbox"));
     }
 }

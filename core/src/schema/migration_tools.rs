@@ -5,7 +5,7 @@ use std::fmt;
 
 use rusqlite::Connection;
 
-use crate::schema::{self, ddl};
+use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -60,10 +60,21 @@ pub fn find(conn: &Connection) -> Result<Vec<MigrationTool>> {
     Ok(found)
 }
 
-/// Returns the advice for Prisma, which lists every table because Prisma does not support patterns.
+/// Returns what to log when the webhook tables were created, if a migration tool has a list of our tables.
+pub fn webhook_tables_hint(conn: &Connection) -> Result<Option<String>> {
+    let (webhooks, deliveries) = (webhooks::WEBHOOKS.name, webhooks::DELIVERIES.name);
+    let tool = find(conn)?.into_iter().find(MigrationTool::lists_tables);
+    Ok(tool.map(|tool| format!("the tables {webhooks} and {deliveries} are new; update the list for {tool}")))
+}
+
+/// Returns the advice for Prisma, which lists every table because Prisma does not support patterns. The webhook tables
+/// are listed before they exist, so that the list stays valid when a webhook is added.
 fn prisma(conn: &Connection) -> Result<String> {
-    let mut tables: Vec<&str> =
-        ddl::objects().filter(|object| object.kind == "table").map(|object| object.name).collect();
+    let mut tables: Vec<&str> = ddl::objects()
+        .chain(webhooks::OBJECTS)
+        .filter(|object| object.kind == "table")
+        .map(|object| object.name)
+        .collect();
     for optional in ddl::OPTIONAL_TABLES {
         if schema::stored_sql(conn, optional)?.is_some() {
             tables.push(optional);
@@ -85,5 +96,17 @@ mod tests {
         let found = find(&conn).unwrap();
         assert_eq!(found.iter().map(|tool| tool.name).collect::<Vec<_>>(), ["Alembic", "Prisma"]);
         assert!(found[1].advice.contains("\"outboxd_meta\""), "{found:?}");
+    }
+
+    #[test]
+    fn only_prisma_needs_to_hear_of_the_webhook_tables() {
+        let conn = Connection::open_in_memory().unwrap();
+        conn.execute_batch("CREATE TABLE alembic_version (x); CREATE TABLE __drizzle_migrations (x)").unwrap();
+        assert_eq!(webhook_tables_hint(&conn).unwrap(), None);
+        conn.execute_batch("CREATE TABLE _prisma_migrations (x)").unwrap();
+        let hint = webhook_tables_hint(&conn).unwrap().unwrap();
+        for table in ["outbox_events", "outboxd_webhooks", "outboxd_webhook_deliveries"] {
+            assert!(hint.contains(&format!("\"{table}\"")), "{hint}");
+        }
     }
 }

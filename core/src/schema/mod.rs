@@ -124,13 +124,18 @@ pub(crate) fn write_meta(tx: &Transaction<'_>, source: &str, origin: &str) -> Re
 }
 
 /// Returns an SQL script equivalent to `db init`, for teams that manage their own migrations. It needs SQLite 3.35 or
-/// later, switches the database to WAL mode, and must run only once.
+/// later, switches the database to WAL mode, and must run only once. It includes the webhook tables, so that the daemon
+/// does not have to create them later.
 pub fn script() -> String {
-    let objects: String = ddl::objects().map(|object| format!("{};\n\n", object.sql)).collect();
+    let statement = |object: &ddl::SchemaObject| format!("{};\n\n", object.sql);
+    let objects: String = ddl::objects().map(statement).collect();
+    let webhooks: String = webhooks::OBJECTS.iter().map(statement).collect();
     format!(
         "-- the tables of outboxd {program} (schema version {version}); SQLite 3.35 or newer\n\
          PRAGMA journal_mode = WAL;\nBEGIN IMMEDIATE;\n\n\
          {objects}\
+         -- for webhooks; if these tables are left out, the daemon creates them when the first one is configured\n\
+         {webhooks}\
          -- source identifies this outbox; replace it with a name of your own, or keep the random value\n\
          INSERT INTO outboxd_meta (key, value) VALUES ('schema_version', {version}), ('source', lower(hex(randomblob(16)))),\n    \
          ('epoch', 0), ('created_at', strftime('%Y-%m-%d %H:%M:%f', 'now')), ('created_by', 'db schema'), ('origin', 'init');\n\nCOMMIT;\n",
@@ -171,6 +176,7 @@ pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "repair the schema";
     versions::add_columns(tx)?;
     let mut changes = portable::update_tables(tx)?;
+    let has_lost_deliveries = !webhooks::expected(tx)?.is_empty() && !webhooks::exist(tx)?;
     for object in repair::expected(tx)? {
         match stored_sql(tx, object.name)? {
             Some((_, sql)) if object.kind == "table" || object.matches(&sql) => continue,
@@ -179,6 +185,9 @@ pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
         }
         tx.execute_batch(object.sql).step(STEP)?;
         changes.push(format!("the {} {} was recreated", object.kind, object.name));
+    }
+    if has_lost_deliveries {
+        changes.push(webhooks::restart(tx)?);
     }
     repair::record_debezium(tx)?;
     Ok(changes)

@@ -68,6 +68,7 @@ pub(crate) fn update_tables(tx: &Transaction<'_>) -> Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::schema::webhooks;
     use crate::sqlite::statements::CachedStatements;
 
     #[test]
@@ -84,7 +85,7 @@ mod tests {
         const UNTYPED: &str = "SELECT name FROM pragma_table_xinfo(?1) WHERE type = ''";
         let conn = rusqlite::Connection::open_in_memory().unwrap();
         let optional = [&ddl::ASSETS, &ddl::ASSET_VERSIONS, &ddl::IDEMPOTENCY];
-        for table in ddl::objects().chain(optional).filter(|object| object.kind == "table") {
+        for table in ddl::objects().chain(optional).chain(webhooks::OBJECTS).filter(|object| object.kind == "table") {
             assert_eq!(separate_defaults(table.sql), table.sql);
             conn.execute_batch(table.sql).unwrap();
             let untyped: Vec<String> = conn.fetch_all(UNTYPED, [table.name], |row| row.get(0)).unwrap();
@@ -95,7 +96,7 @@ mod tests {
     /// xorm takes the text up to the first closing parenthesis as a list of column names, and fails on an unknown name.
     #[test]
     fn indexes_list_plain_columns() {
-        for index in ddl::INDEXES {
+        for index in ddl::INDEXES.iter().chain(webhooks::OBJECTS).filter(|object| object.kind == "index") {
             let (columns, _) = index.sql.split_once('(').and_then(|(_, rest)| rest.split_once(')')).unwrap();
             assert!(columns.split(", ").all(|name| tokens(name).len() == 1), "{}", index.sql);
         }

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema::{self, ddl};
+use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -22,7 +22,7 @@ pub(super) fn expected(conn: &Connection) -> Result<Vec<&'static ddl::SchemaObje
         Some((_, sql)) => ddl::is_debezium_view(&sql),
         None => has_meta(conn)? && schema::meta_get(conn, DEBEZIUM_KEY)?.is_some(),
     };
-    Ok(ddl::objects().chain(ddl::DEBEZIUM.iter().filter(|_| has_debezium)).collect())
+    Ok(ddl::objects().chain(webhooks::expected(conn)?).chain(ddl::DEBEZIUM.iter().filter(|_| has_debezium)).collect())
 }
 
 fn has_meta(conn: &Connection) -> Result<bool> {

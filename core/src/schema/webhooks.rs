@@ -6,11 +6,17 @@
 use rusqlite::{Connection, Transaction};
 
 use crate::schema::ddl::{SchemaObject, index, table};
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
 /// The value of `outbox_events.stream` in a row whose status summarizes the webhooks. No stream can have this name.
 pub const SUMMARY_MARKER: &str = "<webhooks>";
+
+/// The key in `outboxd_meta` that is present while the relay has no stream.
+pub(crate) const SUMMARY_KEY: &str = "webhooks_only";
+
+/// The key in `outboxd_meta` which records that the tables were created, so that their loss is noticed.
+const CREATED_KEY: &str = "webhook_tables";
 
 /// One row for each webhook that is configured, or was and has not been removed.
 pub const WEBHOOKS: SchemaObject = table(
@@ -64,16 +70,76 @@ pub fn exist(conn: &Connection) -> Result<bool> {
     conn.fetch_one(SQL, [WEBHOOKS.name, DELIVERIES.name], |row| row.get(0)).step("read the schema")
 }
 
+/// Returns the objects that this database should have: all of them once it has had the tables, and otherwise none.
+pub(crate) fn expected(conn: &Connection) -> Result<&'static [SchemaObject]> {
+    let was_created = has_table(conn, WEBHOOKS.name)?
+        || has_table(conn, DELIVERIES.name)?
+        || has_table(conn, "outboxd_meta")? && super::meta_get(conn, CREATED_KEY)?.is_some();
+    Ok(if was_created { OBJECTS } else { &[] })
+}
+
+/// Does not scan `sqlite_master`, which is large if many tables are captured.
+fn has_table(conn: &Connection, name: &str) -> Result<bool> {
+    Ok(!super::columns(conn, name).step("read the schema")?.is_empty())
+}
+
+/// Like [`exist`], for callers that would lose events if they took dropped tables for a database without webhooks.
+///
+/// # Errors
+/// Returns [`StoreError::Refused`] if a table was dropped.
+pub(crate) fn exist_unless_dropped(conn: &Connection) -> Result<bool> {
+    if expected(conn)?.is_empty() {
+        return Ok(false);
+    }
+    for table in [WEBHOOKS.name, DELIVERIES.name] {
+        if !has_table(conn, table)? {
+            return Err(StoreError::Refused(format!(
+                "the table {table} was dropped, possibly by a migration; run `outboxd db init` to recreate it"
+            )));
+        }
+    }
+    Ok(true)
+}
+
+/// Moves every webhook back to the oldest pending event, after a dropped table was recreated. Returns a message for the
+/// operator.
+///
+/// Without a stream, the status of the events is all that is left of the deliveries, so failed events are tried again.
+pub(super) fn restart(tx: &Transaction<'_>) -> Result<String> {
+    const RETRY: &str = "UPDATE outbox_events SET status = 'pending', stream = NULL, attempt_count = 0,
+        last_error = NULL, holds = 1 WHERE status = 'failed' AND stream = ?1";
+    const OLDEST: &str = "SELECT min(seq) FROM outbox_events WHERE status = 'pending'";
+    const STEP: &str = "restart the webhooks";
+    tx.execute(RETRY, [SUMMARY_MARKER]).step(STEP)?;
+    if let Some(oldest) = tx.fetch_one(OLDEST, [], |row| row.get::<_, Option<i64>>(0)).step(STEP)? {
+        rewind(tx, oldest - 1)?;
+    }
+    Ok("the progress of the webhooks was lost, so they restart at the oldest pending event; if the relay has a \
+        stream, send earlier events that a webhook has missed with `outboxd events replay --webhook NAME`"
+        .into())
+}
+
+/// Makes every webhook read the events after `position` again.
+pub(crate) fn rewind(tx: &Transaction<'_>, position: i64) -> Result<()> {
+    const POSITIONS: &str = "UPDATE outboxd_webhooks
+        SET position = ?1, position_event_id = (SELECT event_id FROM outbox_events WHERE seq = ?1) WHERE position > ?1";
+    const ROWS: &str = "DELETE FROM outboxd_webhook_deliveries WHERE seq > ?1";
+    tx.execute(POSITIONS, [position]).and_then(|_| tx.execute(ROWS, [position])).map(drop).step("rewind the webhooks")
+}
+
 /// Creates the objects that are missing, and returns whether that included a table.
+///
+/// # Errors
+/// Dropped tables are left to `db init`, which tells the operator what was lost. See [`exist_unless_dropped`].
 pub(crate) fn create(tx: &Transaction<'_>) -> Result<bool> {
-    let mut has_new_table = false;
+    let existed = exist_unless_dropped(tx)?;
     for object in OBJECTS {
         if super::stored_sql(tx, object.name)?.is_none() {
             tx.execute_batch(object.sql).step("create the webhook tables")?;
-            has_new_table |= object.kind == "table";
         }
     }
-    Ok(has_new_table)
+    super::meta_set(tx, CREATED_KEY, 1)?;
+    Ok(!existed)
 }
 
 /// Tells the leader that an operator has changed something that affects one webhook, or all if `name` is `None`.

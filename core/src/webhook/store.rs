@@ -6,15 +6,12 @@ use rusqlite::{Connection, Row, Transaction};
 
 use crate::event::{Millis, Seq};
 use crate::outbox::generation::highest_seq;
-use crate::schema::webhooks::{self, SUMMARY_MARKER};
+use crate::schema::webhooks::{self, SUMMARY_KEY, SUMMARY_MARKER};
 use crate::schema::{meta_get, meta_set};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::settings::WebhookSettings;
-
-/// The key in `outboxd_meta` that is present while the relay has no stream.
-const SUMMARY_KEY: &str = "webhooks_only";
 
 /// A row of `outboxd_webhooks`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,0 +1,147 @@
+//! What a restore and an uninstall need to know about the webhooks.
+//!
+//! A backup holds the positions and deliveries of the same snapshot as its events, so each webhook continues where it
+//! was then. An endpoint cannot be asked what it has received since. The replaced database is the only record of the
+//! versions that receivers may have seen, so a restore takes the counters from there.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use rusqlite::types::ToSqlOutput;
+use rusqlite::{Connection, Transaction};
+
+use crate::event::Millis;
+use crate::limits;
+use crate::maintenance::direct;
+use crate::outbox::{generation, reconcile};
+use crate::sqlite::error::{Result, Step, chain};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::text;
+use crate::webhook::settings::{WebhookSettings, matches_event_type};
+use crate::webhook::store::{self, StoredWebhook};
+
+/// Counts the events that a webhook is owed, including those that its `filter` will skip.
+///
+/// Unlike the statistics, this reads every event above the position, so zero means that nothing is owed.
+pub(super) fn count_owed(conn: &Connection, webhook: &StoredWebhook) -> Result<u64> {
+    const QUEUED: &str = "SELECT count(*) FROM outboxd_webhook_deliveries d CROSS JOIN outbox_events e ON e.seq = d.seq
+        WHERE d.webhook = ?1 AND d.state IN ('pending', 'scheduled')";
+    const UNREAD: &str = "SELECT event_type FROM outbox_events e WHERE seq > ?2
+        AND NOT EXISTS (SELECT 1 FROM outboxd_webhook_deliveries d WHERE d.webhook = ?1 AND d.seq = e.seq)";
+    const STEP: &str = "count the undelivered events";
+    let mut owed = conn.fetch_one(QUEUED, [&webhook.name], |row| row.get::<_, i64>(0)).step(STEP)?.unsigned_abs();
+    let mut statement = conn.prepare(UNREAD).step(STEP)?;
+    let mut rows = statement.query((&webhook.name, webhook.position)).step(STEP)?;
+    while let Some(row) = rows.next().step(STEP)? {
+        owed += u64::from(matches_event_type(&webhook.event_types, &text(row, 0).step(STEP)?));
+    }
+    Ok(owed)
+}
+
+/// Prepares the copy of a backup in `file` to replace a database, and returns messages for the operator. `replaced` may
+/// be corrupt. Nothing is done if neither database has a webhook.
+pub(super) fn prepare_restore(file: &Path, replaced: Option<&Connection>) -> Result<Vec<String>> {
+    let current = replaced.and_then(|conn| Some((store::list(conn).ok()?, store::is_summarizing(conn).ok()?)));
+    let current = current.filter(|(webhooks, _)| !webhooks.is_empty());
+    if let Some((webhooks, is_summarizing)) = &current {
+        direct::write(file, |tx| keep_webhooks(tx, webhooks, !is_summarizing))?;
+    }
+    let mut notes = direct::read(file, describe_backlogs)?;
+    if notes.is_empty() {
+        return Ok(notes);
+    }
+    let advanced = match replaced.filter(|_| current.is_some()) {
+        Some(replaced) => direct::write(file, |tx| keep_counters(tx, replaced)).map_err(|error| chain(&error)),
+        None => Err("it is missing, unreadable or has no webhooks".into()),
+    };
+    match advanced {
+        Ok(0) => {}
+        Ok(aggregates) => notes.push(format!(
+            "the previous file has later events of {aggregates} aggregates, which webhooks may have received; new \
+             events continue with higher versions"
+        )),
+        Err(why) => notes.push(format!(
+            "no version counters were taken from the previous file ({why}); new events may reuse versions that \
+             webhooks have received since the backup was made"
+        )),
+    }
+    Ok(notes)
+}
+
+/// Registers the webhooks of the replaced database, as its daemon would, and keeps their current pauses.
+fn keep_webhooks(tx: &Transaction<'_>, webhooks: &[StoredWebhook], has_stream: bool) -> Result<()> {
+    let settings = |webhook: &StoredWebhook| {
+        Arc::new(WebhookSettings { event_types: webhook.event_types.clone(), ..WebhookSettings::new(&webhook.name) })
+    };
+    let configured: Vec<_> = webhooks.iter().filter(|webhook| webhook.is_configured).map(settings).collect();
+    store::register(tx, &configured, has_stream)?;
+    for restored in store::list(tx)? {
+        if let Some(current) = webhooks.iter().find(|webhook| webhook.name == restored.name) {
+            store::set_pause(tx, &current.name, current.paused_until, current.pause_reason.as_deref())?;
+        }
+    }
+    Ok(())
+}
+
+/// Advances `seq` and the version counters past those of the replaced database. Returns the number of aggregates that
+/// were behind.
+fn keep_counters(tx: &Transaction<'_>, replaced: &Connection) -> Result<u64> {
+    // Applications that assign versions themselves have no counter, so the events are read too. Each aggregate is
+    // returned by one of the two queries, which follow the indexes and need no sorting.
+    const EVENTS: &str = "SELECT aggregate_type, aggregate_id, max(aggregate_version) FROM outbox_events e
+        WHERE aggregate_version < ?1 GROUP BY aggregate_type, aggregate_id
+        HAVING max(aggregate_version) > coalesce((SELECT version FROM outboxd_versions v
+            WHERE v.aggregate_type = e.aggregate_type AND v.aggregate_id = e.aggregate_id), 0)";
+    const COUNTERS: &str = "SELECT aggregate_type, aggregate_id, version FROM outboxd_versions v
+        WHERE version >= coalesce((SELECT max(aggregate_version) FROM outbox_events e WHERE aggregate_version < ?1
+            AND e.aggregate_type = v.aggregate_type AND e.aggregate_id = v.aggregate_id), 0)";
+    const ADVANCE: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) SELECT ?1, ?2, ?3
+        WHERE NOT EXISTS (SELECT 1 FROM outbox_events
+            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version = ?3)
+        ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version
+        WHERE version < excluded.version";
+    const STEP: &str = "copy the version counters";
+    let mut advanced = 0;
+    for sql in [EVENTS, COUNTERS] {
+        let mut statement = replaced.prepare(sql).step(STEP)?;
+        let mut rows = statement.query([limits::MAX_FOLLOWED_VERSION]).step(STEP)?;
+        while let Some(row) = rows.next().step(STEP)? {
+            // Copied as stored, because an ID need not be valid UTF-8.
+            let column = |index| row.get_ref(index).map(ToSqlOutput::Borrowed).step(STEP);
+            advanced += tx.execute_cached(ADVANCE, (column(0)?, column(1)?, column(2)?)).step(STEP)? as u64;
+        }
+    }
+    reconcile::advance_seq(tx, generation::highest_seq(replaced)?)?;
+    reconcile::advance_assets(tx)?;
+    Ok(advanced)
+}
+
+/// Describes what each webhook of a restored database will do.
+fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
+    const FAILED: &str = "SELECT count(*) FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND state = 'failed'";
+    let describe = |webhook: &StoredWebhook| {
+        let name = &webhook.name;
+        if !webhook.is_configured {
+            return Ok(format!(
+                "webhook {name}: in the backup but no longer configured; retention keeps its events until you run \
+                 `outboxd webhook remove {name}`"
+            ));
+        }
+        let mut text = match count_owed(conn, webhook)? {
+            0 => format!("webhook {name}: nothing will be sent again"),
+            owed => format!(
+                "webhook {name}: up to {owed} events that are undelivered in the backup will be sent, even if they \
+                 were delivered or discarded since; a repeat has the same webhook-id"
+            ),
+        };
+        let failed: i64 = conn.fetch_one(FAILED, [name], |row| row.get(0)).step("count the failed deliveries")?;
+        if failed > 0 {
+            text += &format!("; {failed} events have failed in the backup and need a retry or discard");
+        }
+        if webhook.paused_until == Some(Millis::MAX) {
+            text += &format!("; it is paused until `outboxd resume --webhook {name}`");
+        }
+        Ok(text)
+    };
+    store::list(conn)?.iter().map(describe).collect()
+}
