@@ -23,11 +23,7 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Run the daemon, which publishes the outbox and consumes into the inbox
-    Run {
-        /// Maximum time for a graceful shutdown after SIGTERM or SIGINT
-        #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
-        grace: Duration,
-    },
+    Run(crate::cli::run::RunArgs),
     /// Show the state of the daemon, the NATS connection, the outbox and the inbox
     Status {
         #[command(flatten)]

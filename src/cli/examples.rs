@@ -22,6 +22,11 @@ const EXAMPLES: &str = r#"
 ## run
   outboxd run
   outboxd --config plant-a.toml run --grace 5s
+  outboxd run --database shop.db --webhook https://example.com/events
+  outboxd run --database shop.db --webhook https://example.com/events --webhook-secret-file secret
+
+--webhook needs no configuration file. Variables such as OUTBOXD_WEBHOOK_HEADERS_FILE set the
+webhook's other keys. Other users can see a command line, so put a secret URL in url_file instead.
 
 On SIGTERM or SIGINT, outboxd finishes in-flight work within --grace and exits with 0. A second
 signal stops it immediately with exit code 1. No events are lost in either case.

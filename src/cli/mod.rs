@@ -108,7 +108,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     let available = || find().and_then(maintenance::reject_during_maintenance);
     let loaded = || Context::load(&load).and_then(maintenance::reject_during_maintenance);
     match cli.command {
-        Command::Run { grace } => run::run(load, grace),
+        Command::Run(args) => run::run(load, args),
         Command::Status { json, check: true, .. } => status::check(&find()?, json.json),
         Command::Status { json, watch, .. } => status::status(&find()?, json.json, watch),
         // This command needs no configuration.

@@ -1,15 +1,34 @@
 //! `outboxd run`: starts the daemon.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::ValueHint;
+
+use crate::cli::args::parse_duration;
 use crate::cli::{CliError, Exit, context};
 use crate::config::{self, LoadOptions, LogFormat};
 use crate::daemon::{self, RunOptions};
 use crate::telemetry::logging;
 use outboxd_core::inbox::handlers::Handlers;
 
+#[derive(Debug, clap::Args)]
+pub struct RunArgs {
+    /// Maximum time for a graceful shutdown after SIGTERM or SIGINT
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
+    grace: Duration,
+    /// Post events to this URL as the webhook `default`, without NATS unless that is configured
+    #[arg(long, value_name = "URL", value_hint = ValueHint::Url)]
+    webhook: Option<String>,
+    /// Sign the requests of --webhook with the secret in this file
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, requires = "webhook")]
+    webhook_secret_file: Option<PathBuf>,
+}
+
 /// Loads the configuration, initializes logging and runs the daemon until it exits.
-pub fn run(load: LoadOptions, grace: Duration) -> Result<Exit, CliError> {
+pub fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
+    let RunArgs { grace, webhook, webhook_secret_file } = args;
+    let load = LoadOptions { webhook, webhook_secret_file, ..load };
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
     let format = match loaded.config.log.format {
         LogFormat::Text => logging::LogFormat::Text,
