@@ -20,6 +20,13 @@ use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
 
+/// The number of events that one audit entry names.
+pub(crate) const MAX_AUDITED_IDS: usize = 100;
+
+/// Why a published event is not discarded.
+pub(crate) const ALREADY_PUBLISHED: &str = "it is published, and retention will remove it; if its id or version blocks \
+    another event, remove it now with --even-if-stored";
+
 /// The result of an operation on several rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OperationResult<Id = String> {
@@ -87,18 +94,29 @@ pub fn discard(
     reason: &str,
     even_if_stored: bool,
 ) -> Result<OperationResult> {
-    const STEP: &str = "discard events";
+    let changed = would_discard(tx, ids, even_if_stored)?;
+    delete_events(tx, actor, &changed.done, reason)?;
+    Ok(changed)
+}
+
+pub(crate) fn require_reason(reason: &str) -> Result<()> {
     if reason.trim().is_empty() {
         return Err(StoreError::Refused("a reason is required to discard events".into()));
     }
-    let changed = would_discard(tx, ids, even_if_stored)?;
-    for id in &changed.done {
+    Ok(())
+}
+
+/// Deletes events that may be discarded, saving each in its own audit entry.
+pub(crate) fn delete_events(tx: &Transaction<'_>, actor: &str, ids: &[String], reason: &str) -> Result<()> {
+    const STEP: &str = "discard events";
+    require_reason(reason)?;
+    for id in ids {
         let (seq, detail) = row_as_json(tx, id, reason).step(STEP)?;
         tx.execute("DELETE FROM outbox_events WHERE seq = ?1", [seq]).step(STEP)?;
         tx.execute("DELETE FROM outboxd_suspects WHERE seq = ?1", [seq]).step(STEP)?;
         audit::write(tx, actor, "events discard", id, &detail)?;
     }
-    Ok(changed)
+    Ok(())
 }
 
 /// Returns what [`discard`] would do.
@@ -106,8 +124,6 @@ pub fn would_discard(conn: &Connection, ids: &[String], even_if_stored: bool) ->
     // A negative lower bound marks a replay under a new ID, which cannot be in the stream yet.
     const SQL: &str = "SELECT e.seq, e.status, s.floor IS NOT NULL AND s.floor >= 0
         FROM outbox_events e LEFT JOIN outboxd_suspects s ON s.seq = e.seq WHERE e.event_id = ?1";
-    const PUBLISHED: &str = "it is published, and retention will remove it; if its id or version blocks another event, remove it now \
-         with --even-if-stored";
     const IN_FLIGHT: &str = "the relay is publishing it now; try again, or run `outboxd pause` first if this persists";
     const IN_DOUBT: &str =
         "its publish result is unknown, so it may already be in the stream; use --even-if-stored to discard it anyway";
@@ -118,7 +134,7 @@ pub fn would_discard(conn: &Connection, ids: &[String], even_if_stored: bool) ->
         let (status, is_in_doubt): (String, bool) = (row.get(1)?, row.get(2)?);
         let is_leased = status == "pending" && leased.binary_search(&row.get(0)?).is_ok();
         Ok(if status == "published" && !even_if_stored {
-            Some(PUBLISHED)
+            Some(ALREADY_PUBLISHED)
         } else if has_leader && is_leased {
             Some(IN_FLIGHT)
         } else if !even_if_stored && (is_in_doubt || is_leased || is_backup && status == "pending") {
@@ -148,7 +164,7 @@ pub fn select_dead_letters(conn: &Connection, ids: &[i64]) -> Result<OperationRe
 
 /// Returns the `seq` of an event and its JSON for the audit log. Invalid UTF-8 is replaced, in which case `payload_hex`
 /// has the exact payload.
-fn row_as_json(tx: &Transaction<'_>, id: &str, reason: &str) -> rusqlite::Result<(Seq, String)> {
+pub(crate) fn row_as_json(tx: &Transaction<'_>, id: &str, reason: &str) -> rusqlite::Result<(Seq, String)> {
     const SQL: &str = "SELECT seq, json_object('reason', ?2, 'seq', seq, 'status', status, 'aggregate_type',
             aggregate_type, 'aggregate_id', aggregate_id, 'aggregate_version', aggregate_version, 'event_type', event_type,
             'schema_version', schema_version, 'headers_json', headers_json, 'created_at', created_at, 'attempt_count',
@@ -166,13 +182,12 @@ fn row_as_json(tx: &Transaction<'_>, id: &str, reason: &str) -> rusqlite::Result
 
 /// Writes one audit entry for an operation on several events, unless nothing changed.
 pub(crate) fn write_audit(tx: &Transaction<'_>, actor: &str, verb: &str, changed: &OperationResult) -> Result<()> {
-    const MAX_LISTED: usize = 100;
     if changed.done.is_empty() {
         return Ok(());
     }
-    let mut target = changed.done.iter().take(MAX_LISTED).cloned().collect::<Vec<_>>().join(" ");
-    if changed.done.len() > MAX_LISTED {
-        target.push_str(&format!(" and {} more", changed.done.len() - MAX_LISTED));
+    let mut target = changed.done.iter().take(MAX_AUDITED_IDS).cloned().collect::<Vec<_>>().join(" ");
+    if changed.done.len() > MAX_AUDITED_IDS {
+        target.push_str(&format!(" and {} more", changed.done.len() - MAX_AUDITED_IDS));
     }
     audit::write(tx, actor, verb, &target, &format!("{} events", changed.done.len()))
 }

@@ -16,7 +16,10 @@
 //! - W6: Without a stream, `outbox_events.status` summarizes the webhooks.
 
 pub mod deliveries;
+pub mod event_state;
 pub mod expression;
+pub mod operations;
+pub mod removal;
 pub mod request;
 pub mod settings;
 pub mod store;

@@ -1,0 +1,306 @@
+//! Retries, replays and discards events at webhooks, and pauses webhooks, for an operator.
+//!
+//! Where `webhook` is optional, `None` stands for every webhook concerned. An unknown name is an error that lists the
+//! known ones. See also [`super::removal`].
+//!
+//! # Invariants
+//!
+//! - A change commits together with its audit entry, the summary status and a new revision of the webhook.
+//! - An event that is queued again takes its old place in its aggregate, and only the head of a queue is due.
+//! - The audit entry of a discard contains the payload, because retention may remove the event afterwards.
+//! - An event that cannot be changed is reported with the reason, and does not affect the others.
+
+mod selection;
+
+use rusqlite::{Connection, Transaction};
+use serde_json::{Value, json};
+
+use crate::event::{Millis, time};
+use crate::outbox::audit;
+use crate::outbox::operations::{self as stream, OperationResult};
+use crate::schema::webhooks::bump_revision;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::lock_file;
+use crate::sqlite::statements::CachedStatements;
+use crate::webhook::deliveries::{self, Queue};
+use crate::webhook::event_state::EventState;
+use crate::webhook::{store, summary};
+pub use selection::find_webhook;
+use selection::{SelectedEvent, Selection};
+
+/// Returns the verb under which the audit log records an `events` command.
+pub(crate) fn audit_verb(command: &str, webhook: Option<&str>) -> String {
+    webhook.map_or_else(|| format!("events {command}"), |name| format!("events {command} --webhook {name}"))
+}
+
+/// Resets failed deliveries to pending, with no attempts counted.
+pub fn retry(
+    tx: &Transaction<'_>,
+    actor: &str,
+    webhook: Option<&str>,
+    ids: &[String],
+    now: Millis,
+) -> Result<OperationResult> {
+    const RESET: &str = "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
+        failing_since = NULL, last_error = NULL, holds = 1 WHERE seq = ?1";
+    let selection = select_retry(tx, webhook, ids)?;
+    if webhook.is_none() && store::is_summarizing(tx)? {
+        for event in selection.events.iter().filter(|event| has_failed_elsewhere(event)) {
+            tx.execute_cached(RESET, [event.seq]).step("set events to pending")?;
+        }
+    }
+    enqueue_all(tx, actor, &audit_verb("retry", webhook), selection, now)
+}
+
+/// Returns what [`retry`] would do.
+pub fn would_retry(conn: &Connection, webhook: Option<&str>, ids: &[String]) -> Result<OperationResult> {
+    select_retry(conn, webhook, ids).map(Selection::into_result)
+}
+
+/// Returns whether the event's status is `failed` because of a stream or another relay. Once there are only webhooks,
+/// retrying such an event sends it to all of them.
+fn has_failed_elsewhere(event: &SelectedEvent) -> bool {
+    event.status == "failed" && !event.is_summary
+}
+
+fn select_retry(conn: &Connection, webhook: Option<&str>, ids: &[String]) -> Result<Selection> {
+    let replaces_stream = webhook.is_none() && store::is_summarizing(conn)?;
+    Selection::read(conn, &selection::webhooks(conn, webhook)?, ids, |event| {
+        if replaces_stream && has_failed_elsewhere(event) {
+            event.states.retain(|(_, state)| matches!(state, EventState::Failed(_) | EventState::Done));
+            return Ok(());
+        }
+        event.keep(|state| matches!(state, EventState::Failed(_))).map_err(|why| format!("it has not failed: {why}"))
+    })
+}
+
+/// Queues events that a webhook is done with, including those from before its start.
+pub fn replay(
+    tx: &Transaction<'_>,
+    actor: &str,
+    webhook: Option<&str>,
+    ids: &[String],
+    now: Millis,
+) -> Result<OperationResult> {
+    enqueue_all(tx, actor, &audit_verb("replay", webhook), select_replay(tx, webhook, ids)?, now)
+}
+
+/// Returns what [`replay`] would do.
+pub fn would_replay(conn: &Connection, webhook: Option<&str>, ids: &[String]) -> Result<OperationResult> {
+    select_replay(conn, webhook, ids).map(Selection::into_result)
+}
+
+fn select_replay(conn: &Connection, webhook: Option<&str>, ids: &[String]) -> Result<Selection> {
+    let mut webhooks = selection::webhooks(conn, webhook)?;
+    webhooks.retain(|stored| stored.is_configured || webhook.is_some());
+    Selection::read(conn, &webhooks, ids, |event| event.keep(|state| *state == EventState::Done))
+}
+
+fn enqueue_all(
+    tx: &Transaction<'_>,
+    actor: &str,
+    verb: &str,
+    selection: Selection,
+    now: Millis,
+) -> Result<OperationResult> {
+    for event in &selection.events {
+        for (webhook, _) in &event.states {
+            enqueue(tx, webhook, event, now)?;
+        }
+    }
+    announce(tx, &selection, now)?;
+    let changed = selection.into_result();
+    // Every event is named, because only this entry shows that an earlier discard no longer applies.
+    for ids in changed.done.chunks(stream::MAX_AUDITED_IDS) {
+        stream::write_audit(tx, actor, verb, &OperationResult { done: ids.to_vec(), left: Vec::new() })?;
+    }
+    Ok(changed)
+}
+
+/// Gives an event a fresh delivery at its place in its queue.
+fn enqueue(tx: &Transaction<'_>, webhook: &str, event: &SelectedEvent, now: Millis) -> Result<()> {
+    const DEMOTE: &str = "UPDATE outboxd_webhook_deliveries SET due_at = NULL WHERE webhook = ?1 AND seq = ?2";
+    let queue = Queue { webhook, key: &event.key };
+    let scheduled_at = event.scheduled_at.filter(|at| *at > now);
+    if scheduled_at.is_none()
+        && let Some(head) = deliveries::head(tx, queue)?.filter(|head| *head > event.seq)
+    {
+        tx.execute_cached(DEMOTE, (webhook, head)).step("queue an event")?;
+    }
+    deliveries::delete(tx, webhook, event.seq)?;
+    deliveries::insert(tx, queue, event.seq, scheduled_at)?;
+    deliveries::promote(tx, queue, now)
+}
+
+/// Updates the summary status of the changed events, and notifies the webhooks concerned.
+fn announce(tx: &Transaction<'_>, selection: &Selection, now: Millis) -> Result<()> {
+    if store::is_summarizing(tx)? {
+        for event in &selection.events {
+            summary::update(tx, event.seq, now)?;
+        }
+    }
+    let mut names: Vec<&str> = selection.events.iter().flat_map(|e| &e.states).map(|(name, _)| &**name).collect();
+    names.sort_unstable();
+    names.dedup();
+    names.into_iter().try_for_each(|name| bump_revision(tx, Some(name)))
+}
+
+/// Gives up failed or owed events at one webhook, saving each in its own audit entry. A request that is already in
+/// flight may still arrive.
+///
+/// # Errors
+/// Refuses a blank `reason`.
+pub fn discard(
+    tx: &Transaction<'_>,
+    actor: &str,
+    webhook: &str,
+    ids: &[String],
+    reason: &str,
+    now: Millis,
+) -> Result<OperationResult> {
+    const MARK: &str =
+        "INSERT INTO outboxd_webhook_deliveries (webhook, seq, aggregate_type, aggregate_id, state, blocks)
+        VALUES (?1, ?2, ?3, ?4, 'discarded', 0)";
+    stream::require_reason(reason)?;
+    let position = find_webhook(tx, webhook)?.position;
+    let selection = select_discard(tx, webhook, ids)?;
+    for event in &selection.events {
+        for (_, state) in &event.states {
+            audit_discard(tx, actor, webhook, &event.id, state, reason)?;
+        }
+        dequeue(tx, webhook, event, now)?;
+        if event.seq > position {
+            tx.execute_cached(MARK, (webhook, event.seq, &*event.key.kind, &*event.key.id)).step("discard events")?;
+        }
+    }
+    announce(tx, &selection, now)?;
+    Ok(selection.into_result())
+}
+
+/// Returns what [`discard`] would do.
+pub fn would_discard(conn: &Connection, webhook: &str, ids: &[String]) -> Result<OperationResult> {
+    select_discard(conn, webhook, ids).map(Selection::into_result)
+}
+
+fn select_discard(conn: &Connection, webhook: &str, ids: &[String]) -> Result<Selection> {
+    Selection::read(conn, &[find_webhook(conn, webhook)?], ids, |event| event.keep(EventState::is_unfinished))
+}
+
+fn dequeue(tx: &Transaction<'_>, webhook: &str, event: &SelectedEvent, now: Millis) -> Result<()> {
+    deliveries::delete(tx, webhook, event.seq)?;
+    deliveries::promote(tx, Queue { webhook, key: &event.key }, now)
+}
+
+/// Records the event as a discard from the stream does, but with its status, attempts and error at the webhook.
+fn audit_discard(
+    tx: &Transaction<'_>,
+    actor: &str,
+    webhook: &str,
+    id: &str,
+    state: &EventState,
+    reason: &str,
+) -> Result<()> {
+    const STEP: &str = "discard events";
+    let (_, event) = stream::row_as_json(tx, id, reason).step(STEP)?;
+    let at_webhook: Value = json!({
+        "webhook": webhook,
+        "status": state.status(),
+        "attempt_count": state.row().map_or(0, |row| row.attempts),
+        "last_error": state.row().and_then(|row| row.last_error.as_deref()),
+    });
+    let detail: String =
+        tx.fetch_one("SELECT json_patch(?1, ?2)", (event, at_webhook.to_string()), |row| row.get(0)).step(STEP)?;
+    audit::write(tx, actor, &audit_verb("discard", Some(webhook)), id, &detail)
+}
+
+/// Deletes events as [`stream::discard`] does, and unblocks their aggregates at every webhook.
+///
+/// # Errors
+/// Refuses a blank `reason`.
+pub fn discard_everywhere(
+    tx: &Transaction<'_>,
+    actor: &str,
+    ids: &[String],
+    reason: &str,
+    even_if_stored: bool,
+    now: Millis,
+) -> Result<OperationResult> {
+    let allowed = would_discard_everywhere(tx, ids, even_if_stored)?;
+    let selection = Selection::read(tx, &store::list(tx)?, &allowed.done, |_| Ok(()))?;
+    stream::delete_events(tx, actor, &allowed.done, reason)?;
+    for event in &selection.events {
+        event.states.iter().try_for_each(|(webhook, _)| dequeue(tx, webhook, event, now))?;
+    }
+    if !selection.events.is_empty() {
+        bump_revision(tx, None)?;
+    }
+    Ok(allowed)
+}
+
+/// Returns what [`discard_everywhere`] would do. Without a stream, no event is in doubt.
+pub fn would_discard_everywhere(conn: &Connection, ids: &[String], even_if_stored: bool) -> Result<OperationResult> {
+    if !store::is_summarizing(conn)? {
+        return stream::would_discard(conn, ids, even_if_stored);
+    }
+    let selection = Selection::read(conn, &store::list(conn)?, ids, |event| {
+        let is_unfinished = event.status != "published" || event.states.iter().any(|(_, state)| state.is_unfinished());
+        if is_unfinished || even_if_stored { Ok(()) } else { Err(stream::ALREADY_PUBLISHED.into()) }
+    });
+    selection.map(Selection::into_result)
+}
+
+/// Returns the names of the webhooks at which each event has failed.
+pub fn failed_at(conn: &Connection, ids: &[&str]) -> Result<Vec<Vec<String>>> {
+    let webhooks = store::list(conn)?;
+    let names = |id: &&str| {
+        let event = if webhooks.is_empty() { None } else { selection::read_event(conn, &webhooks, id)? };
+        let states = event.into_iter().flat_map(|event| event.states);
+        Ok(states.filter(|(_, state)| matches!(state, EventState::Failed(_))).map(|(name, _)| name).collect())
+    };
+    ids.iter().map(names).collect()
+}
+
+/// Pauses one webhook for `duration` milliseconds, or until [`resume`]. Returns the end of the pause, which is
+/// [`Millis::MAX`] if it is indefinite.
+pub fn pause(
+    tx: &Transaction<'_>,
+    actor: &str,
+    webhook: &str,
+    now: Millis,
+    duration: Option<Millis>,
+) -> Result<Millis> {
+    find_webhook(tx, webhook)?;
+    let until = duration.map_or(Millis::MAX, |duration| now.saturating_add(duration));
+    store::set_pause(tx, webhook, Some(until), None)?;
+    let end = if until == Millis::MAX { "resume".into() } else { time::format_stored(until) };
+    audit::write(tx, actor, "pause", &format!("webhook {webhook}"), &format!("until {end}"))?;
+    Ok(until)
+}
+
+/// Ends a webhook's own pause, whether an operator or the endpoint caused it. Returns false if it was not paused.
+pub fn resume(tx: &Transaction<'_>, actor: &str, webhook: &str, now: Millis) -> Result<bool> {
+    let stored = find_webhook(tx, webhook)?;
+    if !is_paused(&stored, now) {
+        return Ok(false);
+    }
+    store::set_pause(tx, webhook, None, None)?;
+    audit::write(tx, actor, "resume", &format!("webhook {webhook}"), &stored.pause_reason.unwrap_or_default())?;
+    Ok(true)
+}
+
+/// Returns the names of the configured webhooks that have a pause of their own.
+pub fn paused(conn: &Connection, now: Millis) -> Result<Vec<String>> {
+    let paused = store::list(conn)?.into_iter().filter(|webhook| webhook.is_configured && is_paused(webhook, now));
+    Ok(paused.map(|webhook| webhook.name).collect())
+}
+
+/// Returns whether a webhook's pause has taken effect, which means that no request is in flight.
+pub fn pause_has_taken_effect(conn: &Connection, webhook: &str, now: Millis) -> Result<bool> {
+    // There is nothing to wait for if the pause has ended meanwhile.
+    let is_sending = |stored: store::StoredWebhook| stored.is_configured && !stored.is_idle && is_paused(&stored, now);
+    Ok(!store::get(conn, webhook)?.is_some_and(is_sending) || !lock_file::has_leader(conn))
+}
+
+fn is_paused(webhook: &store::StoredWebhook, now: Millis) -> bool {
+    webhook.paused_until.is_some_and(|until| until > now)
+}

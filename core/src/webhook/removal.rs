@@ -1,0 +1,131 @@
+//! Removes a webhook that is no longer configured, and gives up the events that it is owed.
+//!
+//! A webhook may have a million deliveries, so it is removed in many short transactions. Its row goes last, and its
+//! deliveries go newest first, which leaves every queue with its head. An interrupted removal can therefore be repeated,
+//! and a webhook that is configured again in between continues with what is left.
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+
+use crate::event::{Millis, Seq};
+use crate::outbox::audit;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::lock_file;
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::text;
+use crate::webhook::operations::find_webhook;
+use crate::webhook::settings::matches_event_type;
+use crate::webhook::store::{self, StoredWebhook};
+use crate::webhook::{deliveries, summary};
+
+/// The number of deliveries or events that one transaction changes.
+const ROWS_PER_STEP: u32 = 500;
+
+const STEP: &str = "remove the webhook";
+
+/// The events that a webhook has not finished.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unfinished {
+    /// The events that it is owed, including any that its `filter` would drop.
+    pub pending: u64,
+    pub failed: u64,
+}
+
+/// The arguments of one transaction of a removal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovalStep {
+    /// The result of [`count_unfinished`], for the audit log. Only the first step has it.
+    pub given_up: Option<Unfinished>,
+    /// Whether the caller has read a configuration that lacks the webhook. The database knows only the configuration
+    /// of the last leader, which is outdated if the file was edited after that leader stopped.
+    pub is_unconfigured: bool,
+}
+
+/// Returns the webhook if it may be removed. For `is_unconfigured`, see [`RemovalStep`].
+///
+/// # Errors
+/// Returns [`StoreError::NotFound`] for an unknown webhook, and [`StoreError::Refused`] for one that is configured.
+pub fn find_removable(conn: &Connection, name: &str, is_unconfigured: bool) -> Result<StoredWebhook> {
+    let webhook = find_webhook(conn, name)?;
+    if webhook.is_configured && (!is_unconfigured || lock_file::has_leader(conn)) {
+        return Err(StoreError::Refused(format!(
+            "webhook {name} is still configured; delete its [[webhook]] section, run `outboxd reload` or restart the \
+             daemon, and try again"
+        )));
+    }
+    Ok(webhook)
+}
+
+/// Counts the events that removing a webhook gives up. This scans its backlog, so call it on a read connection.
+pub fn count_unfinished(conn: &Connection, name: &str) -> Result<Unfinished> {
+    const DELIVERIES: &str = "SELECT count(*) FILTER (WHERE d.state IN ('pending', 'scheduled')),
+            count(*) FILTER (WHERE d.state = 'failed')
+        FROM outboxd_webhook_deliveries d CROSS JOIN outbox_events e ON e.seq = d.seq WHERE d.webhook = ?1";
+    const UNREAD: &str = "SELECT event_type FROM outbox_events WHERE seq > ?2
+        AND seq NOT IN (SELECT seq FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq > ?2)";
+    let webhook = find_webhook(conn, name)?;
+    let count = || {
+        let (mut pending, failed): (i64, i64) = conn.fetch_one(DELIVERIES, [name], |row| row.try_into())?;
+        let mut statement = conn.prepare(UNREAD)?;
+        let mut rows = statement.query((name, webhook.position))?;
+        while let Some(row) = rows.next()? {
+            pending += i64::from(matches_event_type(&webhook.event_types, &text(row, 0)?));
+        }
+        Ok(Unfinished { pending: pending.unsigned_abs(), failed: failed.unsigned_abs() })
+    };
+    count().step("count the events of a webhook")
+}
+
+/// Runs one transaction of a removal, and returns whether the webhook is gone.
+///
+/// # Errors
+/// See [`find_removable`].
+pub fn remove_step(tx: &Transaction<'_>, actor: &str, name: &str, step: RemovalStep, now: Millis) -> Result<bool> {
+    let webhook = find_removable(tx, name, step.is_unconfigured)?;
+    if let Some(Unfinished { pending, failed }) = step.given_up {
+        audit::write(
+            tx,
+            actor,
+            "webhook remove",
+            name,
+            &format!("gave up {pending} pending and {failed} failed events"),
+        )?;
+    }
+    let is_summarizing = store::is_summarizing(tx)?;
+    if !delete_deliveries(tx, &webhook, is_summarizing, now)? || is_summarizing && !catch_up(tx, &webhook, now)? {
+        return Ok(false);
+    }
+    tx.execute("DELETE FROM outboxd_webhooks WHERE name = ?1", [name]).step(STEP)?;
+    Ok(true)
+}
+
+/// Deletes the newest deliveries, and returns whether none is left.
+fn delete_deliveries(tx: &Transaction<'_>, webhook: &StoredWebhook, is_summarizing: bool, now: Millis) -> Result<bool> {
+    const SQL: &str = "SELECT seq FROM outboxd_webhook_deliveries WHERE webhook = ?1 ORDER BY seq DESC LIMIT ?2";
+    let seqs: Vec<Seq> = tx.fetch_all(SQL, (&webhook.name, ROWS_PER_STEP), |row| row.get(0)).step(STEP)?;
+    for seq in &seqs {
+        deliveries::delete(tx, &webhook.name, *seq)?;
+        // Above the position, an event without its `discarded` row would count as owed again.
+        if is_summarizing && *seq <= webhook.position {
+            summary::update(tx, *seq, now)?;
+        }
+    }
+    Ok(seqs.len() < ROWS_PER_STEP as usize)
+}
+
+/// Moves the position towards that of the slowest other webhook, and updates the status of the events that were
+/// pending only because of this one. Returns whether it has arrived.
+fn catch_up(tx: &Transaction<'_>, webhook: &StoredWebhook, now: Millis) -> Result<bool> {
+    const SQL: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
+        WHERE status = 'pending' AND seq > ?2 AND seq <= (SELECT min(position) FROM outboxd_webhooks WHERE name <> ?1)
+        ORDER BY seq LIMIT ?3";
+    let values = (&webhook.name, webhook.position, ROWS_PER_STEP);
+    let seqs: Vec<Seq> = tx.fetch_all(SQL, values, |row| row.get(0)).step(STEP)?;
+    if let Some(last) = seqs.last() {
+        store::advance(tx, &webhook.name, webhook.position, *last)?;
+    }
+    for seq in &seqs {
+        summary::update(tx, *seq, now)?;
+    }
+    Ok(seqs.len() < ROWS_PER_STEP as usize)
+}
