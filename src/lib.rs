@@ -59,6 +59,7 @@
 //! | `telemetry` | Logging, metrics, heartbeats and shared status |
 //! | `database` | The writer actor, connection pools, commit watcher, checkpointer and retention worker |
 //! | `nats` | The NATS connection, and publishing to, consuming from and reading streams |
+//! | `http_client` | The HTTP client that posts events, for webhooks and the inbox |
 //! | `relay` | The relay supervisor and publisher actors |
 //! | `inbox` | The consumer actor and HTTP delivery |
 //! | `control` | Status, operator commands and the Unix socket |
@@ -87,6 +88,8 @@ pub mod daemon;
 pub mod database;
 #[doc(hidden)]
 pub mod http;
+#[doc(hidden)]
+pub mod http_client;
 #[doc(hidden)]
 pub mod inbox;
 #[doc(hidden)]

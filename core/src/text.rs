@@ -45,6 +45,24 @@ pub fn decode_trimmed(bytes: &[u8]) -> Result<String, DecodeError> {
     Ok(decode(bytes)?.trim().to_owned())
 }
 
+/// Returns the lines that are not blank, trimmed and numbered from 1. Also strips the byte order marks that
+/// concatenating files leaves in the middle.
+pub fn trimmed_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = text.lines().flat_map(|line| line.split('\r'));
+    let trimmed = lines.map(|line| line.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}'));
+    (1..).zip(trimmed).filter(|(_, line)| !line.is_empty())
+}
+
+/// Returns [`trimmed_lines`], each terminated by LF.
+pub fn normalize_lines(text: &str) -> String {
+    trimmed_lines(text).flat_map(|(_, line)| [line, "\n"]).collect()
+}
+
+/// Decodes a PEM file into the form that parsers expect. Comments between its sections may be in any encoding.
+pub fn normalize_pem(bytes: &[u8]) -> String {
+    normalize_lines(&decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes)))
+}
+
 fn decode_utf8(bytes: &[u8]) -> Result<&str, DecodeError> {
     let offset = match std::str::from_utf8(bytes) {
         Ok(text) => match text.find('\0') {

@@ -1,4 +1,4 @@
 //! The daemon's side of the inbox: the consumer actor, and HTTP delivery to the application.
 
 pub mod consumer;
-mod http_client;
+mod delivery_client;

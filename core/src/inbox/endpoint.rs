@@ -32,18 +32,15 @@ pub enum DeliveryResult {
 }
 
 impl DeliveryResult {
-    /// Classifies an HTTP response. `retry_after` is the value of that header, and `text` is the start of the body.
-    pub fn from_status(status: u16, retry_after: Option<&str>, text: &str) -> Self {
+    /// Classifies an HTTP response. `pause` is the delay in `Retry-After`, and `text` is the start of the body.
+    pub fn from_status(status: u16, pause: Option<Duration>, text: &str) -> Self {
         let reason = match text.trim() {
             "" => format!("the application responded with {status}"),
             text => format!("the application responded with {status}: {text}"),
         };
         match status {
             200..=299 => DeliveryResult::Accepted,
-            429 | 503 => {
-                let pause = retry_after.and_then(|seconds| seconds.trim().parse().ok()).map(Duration::from_secs);
-                DeliveryResult::Unavailable { reason, pause }
-            }
+            429 | 503 => DeliveryResult::Unavailable { reason, pause },
             // These may mean a wrong secret, a wrong path, or a proxy whose upstream is down.
             401 | 404 | 502 | 504 => DeliveryResult::Ambiguous(reason),
             _ => DeliveryResult::Rejected(reason),
@@ -213,13 +210,10 @@ mod tests {
         assert!([401, 404, 502, 504].map(of).iter().all(|result| matches!(result, DeliveryResult::Ambiguous(_))));
         let rejected = DeliveryResult::from_status(422, None, " no such order\n");
         assert_eq!(rejected, DeliveryResult::Rejected("the application responded with 422: no such order".into()));
-        let retry_after = DeliveryResult::from_status(429, Some("7"), "");
+        let retry_after = DeliveryResult::from_status(429, Some(Duration::from_secs(7)), "");
         assert!(
             matches!(retry_after, DeliveryResult::Unavailable { pause: Some(pause), .. } if pause == Duration::from_secs(7))
         );
-        // The date form of `Retry-After` is ignored.
-        let date = DeliveryResult::from_status(503, Some("Wed, 21 Oct 2026 07:28:00 GMT"), "");
-        assert!(matches!(date, DeliveryResult::Unavailable { pause: None, .. }));
     }
 
     #[test]
@@ -252,12 +246,12 @@ mod tests {
     #[test]
     fn retry_after_is_honored() {
         let mut fixture = Fixture::new();
-        let mut pause = |retry_after| {
-            fixture.send_alone(1, DeliveryResult::from_status(429, retry_after, ""));
+        let mut pause = |seconds: Option<u64>| {
+            fixture.send_alone(1, DeliveryResult::from_status(429, seconds.map(Duration::from_secs), ""));
             fixture.0.next_probe_at().unwrap() - fixture.1
         };
-        assert_eq!(pause(Some("7")), Duration::from_secs(7));
-        assert_eq!(pause(Some("86400")), MAX_RETRY_AFTER, "the delay is capped");
+        assert_eq!(pause(Some(7)), Duration::from_secs(7));
+        assert_eq!(pause(Some(86_400)), MAX_RETRY_AFTER, "the delay is capped");
         assert_eq!(pause(None), limits::PROBE_INTERVAL * 4);
     }
 

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{ConsumerMsg, ConsumerState};
 use crate::database::pool::Store;
-use crate::inbox::http_client::DeliveryClient;
+use crate::inbox::delivery_client::DeliveryClient;
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::inbox::apply::{self, CompletedDelivery, Inbox};

@@ -36,8 +36,9 @@ impl Secrets {
     /// Reads every file that the configuration names.
     pub(in crate::nats) fn read(nats: &Nats) -> Result<Self, DialError> {
         let seed = |_: &Path, bytes: &[u8]| not_empty(text::decode_trimmed(bytes).map_err(|error| error.to_string())?);
-        let credentials =
-            |_: &Path, bytes: &[u8]| not_empty(trim_lines(&text::decode(bytes).map_err(|error| error.to_string())?));
+        let credentials = |_: &Path, bytes: &[u8]| {
+            not_empty(text::normalize_lines(&text::decode(bytes).map_err(|error| error.to_string())?))
+        };
         Ok(Self {
             password: read_file("password_file", &nats.password_file, |_, bytes| secret_candidates(bytes))?
                 .unwrap_or_default(),
@@ -86,13 +87,6 @@ fn secret_candidates(bytes: &[u8]) -> Result<Vec<String>, String> {
     Ok(candidates)
 }
 
-/// Returns the non-empty lines, trimmed and terminated by LF. Also strips the byte order marks that concatenating files
-/// leaves in the middle.
-fn trim_lines(text: &str) -> String {
-    let lines = text.split(['\r', '\n']).map(|line| line.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}'));
-    lines.filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect()
-}
-
 /// A PEM file.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Pem {
@@ -118,12 +112,10 @@ impl Pem {
             let sections = <(SectionKind, Vec<u8>)>::pem_slice_iter(pem).map_while(Result::ok);
             sections.filter(|(kind, _)| kinds.contains(kind)).count()
         };
-        // Comments between the sections may be in any encoding.
-        let decoded = text::decode(bytes);
-        let text = trim_lines(&decoded.clone().unwrap_or_else(|_| String::from_utf8_lossy(bytes)));
+        let text = text::normalize_pem(bytes);
         match (count(bytes), count(text.as_bytes())) {
             (0, 0) => {
-                let cause = decoded.err().map(|error| format!(": {error}")).unwrap_or_default();
+                let cause = text::decode(bytes).err().map(|error| format!(": {error}")).unwrap_or_default();
                 Err(format!("contains no {expected} in PEM format{cause}"))
             }
             (as_saved, normalised) => Ok(Self { path: path.to_owned(), text, needs_copy: normalised > as_saved }),

@@ -4,14 +4,14 @@
 //! at exit, because the exporter's own shutdown has been reported to hang.
 
 use std::sync::mpsc;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use opentelemetry::trace::{
     Link, Span, SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState, Tracer, TracerProvider,
 };
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig};
+use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
@@ -44,6 +44,7 @@ pub fn start(endpoint: &str, source: &str) -> Result<(), String> {
     }
     let exporter = SpanExporter::builder()
         .with_http()
+        .with_http_client(http_client()?)
         .with_protocol(Protocol::HttpBinary)
         .with_endpoint(format!("{}/v1/traces", endpoint.trim_end_matches('/')))
         .with_timeout(EXPORT_TIMEOUT)
@@ -65,6 +66,18 @@ pub fn start(endpoint: &str, source: &str) -> Result<(), String> {
         *PROVIDER.lock().unwrap_or_else(PoisonError::into_inner) = Some(provider);
     }
     Ok(())
+}
+
+/// Creates the exporter's client. Its default one would need a process-wide TLS provider and the system's root
+/// certificates, although the collector is reached without TLS.
+fn http_client() -> Result<reqwest::blocking::Client, String> {
+    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .with_root_certificates(rustls::RootCertStore::empty())
+        .with_no_client_auth();
+    let builder = reqwest::blocking::Client::builder().tls_backend_preconfigured(tls).timeout(EXPORT_TIMEOUT);
+    builder.build().map_err(|error| error.to_string())
 }
 
 /// Flushes the remaining spans, waiting at most [`SHUTDOWN_TIMEOUT`].

@@ -1,0 +1,162 @@
+//! An endpoint as one version of its files describes it: the URL, the credentials and the connection pool.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
+use hyper_util::client::proxy::matcher::Matcher;
+use percent_encoding::percent_decode_str;
+use reqwest::{Method, Proxy, Url};
+
+use super::failure::{Failure, Route};
+use super::files::Files;
+use super::redact::Redactor;
+use super::resolver::FilteringResolver;
+use super::response::{Response, ResponseReader};
+use super::signature::Signer;
+use super::{ClientError, ClientOptions, UrlSource, headers_file, tls};
+use crate::config::endpoint_url::{self, PROXY_FROM_ENVIRONMENT};
+use outboxd_core::event::Millis;
+use outboxd_core::text;
+
+/// The longest wait for a connection, including DNS and TLS.
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Destination {
+    pub(super) files: Files,
+    /// Without user info, which is in `headers`.
+    pub(super) url: Url,
+    headers: HeaderMap,
+    signer: Option<Signer>,
+    client: reqwest::Client,
+    timeout: Duration,
+    route: Arc<Route>,
+    responses: ResponseReader,
+}
+
+impl Destination {
+    pub(super) fn new(options: &ClientOptions, files: Files) -> Result<Self, ClientError> {
+        let mut url = match (&options.url, &files.url) {
+            (UrlSource::Inline(url), _) => endpoint_url::parse(url).map_err(|e| ClientError(format!("url: {e}")))?,
+            (UrlSource::File(_), file) => file.as_ref().expect("the URL's file has been read").parse(parse_url_file)?,
+        };
+        let mut redactor = Redactor::default();
+        let signer = files.secret.as_ref().map(|file| file.parse(|text| Signer::parse(text, &mut redactor)));
+        let headers = files.headers.as_ref().map(|file| file.parse(|text| headers_file::parse(text, &mut redactor)));
+        let (signer, mut headers) = (signer.transpose()?, headers.transpose()?.unwrap_or_default());
+        redactor.add_url(&url);
+        if let Some(credentials) = take_credentials(&mut url) {
+            redactor.add_header_value(credentials.to_str().unwrap_or_default());
+            headers.entry(AUTHORIZATION).or_insert(credentials);
+        }
+
+        let proxy_error = |reason| ClientError(format!("proxy: {reason}"));
+        let proxy = select_proxy(options.proxy.as_deref(), &url, &mut redactor).map_err(proxy_error)?;
+        let uses_tls = url.scheme() == "https" || proxy.as_ref().is_some_and(|(url, _)| url.scheme() == "https");
+        let route = Arc::new(Route {
+            origin: endpoint_url::origin(&url),
+            proxy: proxy.as_ref().map(|(url, _)| endpoint_url::origin(url)),
+            // Shorter than the timeout, to tell a request that was never sent from one that got no response.
+            connect_timeout: (options.timeout * 3 / 4).min(MAX_CONNECT_TIMEOUT),
+        });
+        let builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls::client_config(&files, uses_tls)?)
+            .dns_resolver(FilteringResolver)
+            .redirect(reqwest::redirect::Policy::none())
+            .retry(reqwest::retry::never())
+            .user_agent(concat!("outboxd/", env!("CARGO_PKG_VERSION")))
+            .tcp_nodelay(true)
+            .connect_timeout(route.connect_timeout)
+            .pool_idle_timeout(options.idle_timeout)
+            .pool_max_idle_per_host(options.concurrency)
+            .no_proxy();
+        let client = match proxy {
+            Some((_, proxy)) => builder.proxy(proxy).build(),
+            None => builder.build(),
+        };
+        let client =
+            client.map_err(|error| ClientError(format!("cannot create the client: {}", error.without_url())))?;
+        let responses = ResponseReader::new(Arc::clone(&route), redactor, options.concurrency);
+        Ok(Self { files, url, headers, signer, client, timeout: options.timeout, route, responses })
+    }
+
+    pub(super) async fn send(
+        &self,
+        id: &str,
+        mut headers: HeaderMap,
+        body: Bytes,
+        now: Millis,
+    ) -> Result<Response, Failure> {
+        let value = |text: &str| HeaderValue::try_from(text).map_err(|error| Failure::NotSent(error.to_string()));
+        let seconds = now / 1_000;
+        headers.insert(const { HeaderName::from_static("webhook-id") }, value(id)?);
+        headers.insert(const { HeaderName::from_static("webhook-timestamp") }, seconds.into());
+        if let Some(signer) = &self.signer {
+            let signature = value(&signer.sign(id, seconds, &body))?;
+            headers.insert(const { HeaderName::from_static("webhook-signature") }, signature);
+        }
+        if body.is_empty() {
+            // hyper would omit the length, and some servers require it of every POST.
+            headers.insert(hyper::header::CONTENT_LENGTH, 0.into());
+        }
+        for (name, value) in &self.headers {
+            headers.insert(name, value.clone());
+        }
+        let mut request = reqwest::Request::new(Method::POST, self.url.clone());
+        (*request.headers_mut(), *request.body_mut()) = (headers, Some(body.into()));
+        match tokio::time::timeout(self.timeout, self.client.execute(request)).await {
+            Ok(Ok(response)) => self.responses.read(response, now).await,
+            Ok(Err(error)) => Err(self.route.diagnose(&error.without_url())),
+            Err(_) => Err(self.route.timed_out(self.timeout)),
+        }
+    }
+}
+
+fn parse_url_file(text: &str) -> Result<Url, String> {
+    let mut lines = text::trimmed_lines(text).filter(|(_, line)| !line.starts_with('#'));
+    match (lines.next(), lines.next()) {
+        (Some((_, url)), None) => endpoint_url::parse(url),
+        (None, _) => Err("the file is empty; write the URL into it".into()),
+        (_, Some((number, _))) => Err(format!("line {number} is unexpected; the file must hold only the URL")),
+    }
+}
+
+/// Removes the user info from a URL, and returns it as the value of an `Authorization` header.
+fn take_credentials(url: &mut Url) -> Option<HeaderValue> {
+    if url.username().is_empty() && url.password().is_none() {
+        return None;
+    }
+    let pair: Vec<u8> = percent_decode_str(&[url.username(), url.password().unwrap_or_default()].join(":")).collect();
+    url.set_username("").and_then(|()| url.set_password(None)).ok()?;
+    let mut value = HeaderValue::try_from(format!("Basic {}", BASE64.encode(pair))).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}
+
+/// Returns the proxy for requests to `target`, if there is one, with its URL.
+fn select_proxy(setting: Option<&str>, target: &Url, redactor: &mut Redactor) -> Result<Option<(Url, Proxy)>, String> {
+    let (url, credentials) = match setting {
+        None => return Ok(None),
+        Some(PROXY_FROM_ENVIRONMENT) => {
+            let found = target.as_str().parse().ok().and_then(|target| Matcher::from_env().intercept(&target));
+            let Some(found) = found else { return Ok(None) };
+            let url = endpoint_url::parse(&found.uri().to_string());
+            (url.map_err(|reason| format!("in the environment, {reason}"))?, found.basic_auth().cloned())
+        }
+        Some(text) => {
+            let mut url = endpoint_url::parse(text)?;
+            redactor.add_url(&url);
+            let credentials = take_credentials(&mut url);
+            (url, credentials)
+        }
+    };
+    let mut proxy = Proxy::all(url.clone()).map_err(|error| error.without_url().to_string())?;
+    if let Some(credentials) = credentials {
+        redactor.add_header_value(credentials.to_str().unwrap_or_default());
+        proxy = proxy.custom_http_auth(credentials);
+    }
+    Ok(Some((url, proxy)))
+}

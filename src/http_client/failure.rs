@@ -1,0 +1,170 @@
+//! Explains why a request got no response, and what the operator can do about it.
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use rustls::{AlertDescription as Alert, CertificateError};
+
+use super::resolver::ResolveError;
+use super::tls::is_ca_as_server;
+
+/// A request without a response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// The application behind the endpoint has not seen the request.
+    NotSent(String),
+    /// The status line did not arrive in time.
+    TimedOut(String),
+    /// The connection closed before the status line.
+    Closed(String),
+}
+
+/// Where requests go, in the terms that messages may use.
+pub(super) struct Route {
+    pub(super) origin: String,
+    /// The origin of the proxy.
+    pub(super) proxy: Option<String>,
+    pub(super) connect_timeout: Duration,
+}
+
+impl Route {
+    pub(super) fn timed_out(&self, timeout: Duration) -> Failure {
+        let (origin, timeout) = (&self.origin, humantime::format_duration(timeout));
+        Failure::TimedOut(format!(
+            "{origin}: no response within the timeout of {timeout}; check the receiver, which should respond before it \
+             starts slow work"
+        ))
+    }
+
+    pub(super) fn expects_tls(&self) -> Failure {
+        self.not_sent("the server expects TLS on this port; start the URL with https://")
+    }
+
+    pub(super) fn proxy_needs_credentials(&self) -> Failure {
+        self.not_sent("the proxy requires valid credentials; write its URL as http://USER:PASSWORD@HOST:PORT")
+    }
+
+    fn not_sent(&self, reason: &str) -> Failure {
+        Failure::NotSent(format!("{}: {reason}", self.name()))
+    }
+
+    fn name(&self) -> String {
+        self.proxy.as_ref().map_or_else(|| self.origin.clone(), |proxy| format!("{} via proxy {proxy}", self.origin))
+    }
+
+    pub(super) fn diagnose(&self, error: &reqwest::Error) -> Failure {
+        let root = causes(error).last().map(ToString::to_string).unwrap_or_default();
+        // In TLS 1.3, the server refuses a client's certificate only after the client has finished its handshake.
+        let tls = find::<rustls::Error>(error).filter(|tls| error.is_connect() || refuses_client(tls));
+        if let Some(tls) = tls {
+            return self.not_sent(&tls_problem(tls));
+        }
+        if error.is_connect() {
+            return self.connect_failure(error, &root);
+        }
+        let is_plain = self.origin.starts_with("http://");
+        let advice = if is_plain { ", and whether the URL must start with https://" } else { "" };
+        let what = match find::<hyper::Error>(error) {
+            Some(cause) if cause.is_parse() => "the response is not valid HTTP",
+            _ => "the connection closed without a response",
+        };
+        Failure::Closed(format!("{}: {what} ({root}); check the receiver's log{advice}", self.name()))
+    }
+
+    fn connect_failure(&self, error: &reqwest::Error, root: &str) -> Failure {
+        if let Some(cause) = find::<ResolveError>(error) {
+            return self.not_sent(&cause.to_string());
+        }
+        let peer = if self.proxy.is_some() { "proxy" } else { "receiver" };
+        let is_tls = self.origin.starts_with("https://");
+        let advice = if is_tls { ", and whether the URL must start with http://" } else { "" };
+        // hyper-util does not export the type of its tunnel errors.
+        let reason = match (find::<io::Error>(error).map(io::Error::kind), root.strip_prefix("tunnel error: ")) {
+            (_, Some("proxy authorization required")) => return self.proxy_needs_credentials(),
+            (_, Some(cause)) => format!(
+                "the proxy did not open a tunnel ({cause}); check that it allows this host and port, and can reach them"
+            ),
+            (Some(ErrorKind::ConnectionRefused), _) => {
+                format!("connection refused; check that the {peer} is running and listens on this address and port")
+            }
+            (Some(ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset), _) => {
+                format!("the connection closed during the handshake ({root}); check the {peer}'s log{advice}")
+            }
+            _ if error.is_timeout() => format!(
+                "connecting timed out after {}; check the address and any firewall{advice}",
+                humantime::format_duration(self.connect_timeout)
+            ),
+            _ => format!("cannot connect ({root}); check the address and the network"),
+        };
+        self.not_sent(&reason)
+    }
+}
+
+/// Iterates over an error and its causes. [`io::Error::source`] skips the error that it wraps.
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| match error.downcast_ref::<io::Error>() {
+        Some(error) => error.get_ref().map(|inner| inner as &(dyn Error + 'static)),
+        None => error.source(),
+    })
+}
+
+/// Returns the innermost cause of type `T`.
+fn find<T: Error + 'static>(error: &reqwest::Error) -> Option<&T> {
+    causes(error).filter_map(|cause| cause.downcast_ref()).last()
+}
+
+fn refuses_client(error: &rustls::Error) -> bool {
+    use Alert::*;
+    matches!(
+        error,
+        rustls::Error::AlertReceived(
+            CertificateRequired
+                | BadCertificate
+                | UnsupportedCertificate
+                | CertificateRevoked
+                | CertificateExpired
+                | CertificateUnknown
+                | UnknownCA
+                | DecryptError
+                | AccessDenied
+        )
+    )
+}
+
+fn tls_problem(error: &rustls::Error) -> String {
+    match error {
+        rustls::Error::InvalidCertificate(error) => certificate_problem(error),
+        rustls::Error::InvalidMessage(_) => {
+            "the server does not speak TLS on this port; correct the port, or start the URL with http://".into()
+        }
+        rustls::Error::AlertReceived(Alert::CertificateRequired) => {
+            "the server requires a client certificate; set cert_file and key_file".into()
+        }
+        rustls::Error::AlertReceived(alert) if refuses_client(error) => {
+            format!("the server refused the client certificate ({alert:?}); check cert_file and key_file")
+        }
+        _ => format!(
+            "the TLS handshake failed ({error}); check that the server supports TLS 1.2 or 1.3 for this host name, and \
+             whether it requires cert_file and key_file"
+        ),
+    }
+}
+
+fn certificate_problem(error: &CertificateError) -> String {
+    use CertificateError::*;
+    let problem = match error {
+        Expired | ExpiredContext { .. } => "has expired; renew it, or correct this machine's clock",
+        NotValidYet | NotValidYetContext { .. } => "is not valid yet; check this machine's clock",
+        NotValidForName | NotValidForNameContext { .. } => {
+            "is not valid for this host name; use a name from its subjectAltName in the URL, or reissue it"
+        }
+        UnknownIssuer | BadSignature => {
+            "is from an unknown issuer; set ca_file to the certificate of its CA, and check that the server sends its \
+             intermediate certificates"
+        }
+        _ if is_ca_as_server(error) => "is self-signed or a CA's; to trust it, set ca_file to a copy of it",
+        _ => return format!("the server's TLS certificate is invalid ({error}); reissue it"),
+    };
+    format!("the server's TLS certificate {problem}")
+}

@@ -1,0 +1,177 @@
+//! Reads a response within limits of time and size, whatever the receiver sends.
+//!
+//! Only the status decides the result. The body is read so that the connection can be reused, and to explain an error.
+//! If it is too long or too slow, the connection is closed.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use hyper::header::{DATE, HeaderMap, HeaderName, LOCATION, RETRY_AFTER};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::failure::{Failure, Route};
+use super::redact::Redactor;
+use crate::config::endpoint_url;
+use outboxd_core::event::Millis;
+
+/// How much of a body is read.
+const MAX_BODY_BYTES: usize = 64 * 1_024;
+
+/// For how long a body is read.
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a success waits for its body, so that the next request finds the connection free. A server that writes the
+/// head and the body separately is held up for 40 ms by a delayed ACK.
+const SUCCESS_WAIT: Duration = Duration::from_millis(50);
+
+/// How much of a body is quoted.
+const MAX_DETAIL_CHARS: usize = 200;
+
+/// How nginx, Go and Apache say that they expected TLS. They do so with status 400, which would blame the event.
+const EXPECTED_TLS: [&str; 3] =
+    ["HTTP request was sent to HTTPS port", "HTTP request to an HTTPS server", "plain HTTP to an SSL-enabled"];
+
+/// The response to a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Response {
+    pub status: u16,
+    /// The delay that `Retry-After` asks for.
+    pub retry_after: Option<Duration>,
+    /// For a status other than 2xx, the start of the body or a hint. May be empty.
+    pub detail: String,
+}
+
+pub(super) struct ResponseReader {
+    route: Arc<Route>,
+    redactor: Redactor,
+    /// Limits the connections that stay open for the body of a success that has already been reported.
+    late_bodies: Arc<Semaphore>,
+}
+
+impl ResponseReader {
+    pub(super) fn new(route: Arc<Route>, redactor: Redactor, concurrency: usize) -> Self {
+        Self { route, redactor, late_bodies: Arc::new(Semaphore::new(concurrency)) }
+    }
+
+    /// Reads the response to a request that was sent at `now`.
+    pub(super) async fn read(&self, mut response: reqwest::Response, now: Millis) -> Result<Response, Failure> {
+        let status = response.status().as_u16();
+        if response.status().is_success() {
+            self.drain(response).await;
+            return Ok(Response { status, retry_after: None, detail: String::new() });
+        }
+        let retry_after = retry_after(response.headers(), UNIX_EPOCH + Duration::from_millis(now.max(0) as u64));
+        let mut body = Vec::new();
+        // What has arrived by then is enough.
+        let _ = timeout(BODY_TIMEOUT, read_body(&mut response, |chunk| body.extend_from_slice(chunk))).await;
+        let body = String::from_utf8_lossy(&body);
+        let detail = match status {
+            400 if response.url().scheme() == "http" && EXPECTED_TLS.iter().any(|text| body.contains(text)) => {
+                return Err(self.route.expects_tls());
+            }
+            407 if self.route.proxy.is_some() => return Err(self.route.proxy_needs_credentials()),
+            301..=303 | 307 | 308 => redirect_hint(&response),
+            _ => excerpt(&body, &self.redactor),
+        };
+        Ok(Response { status, retry_after, detail })
+    }
+
+    async fn drain(&self, mut response: reqwest::Response) {
+        if response.content_length() == Some(0) {
+            return;
+        }
+        let mut body = Box::pin(async move { read_body(&mut response, |_| {}).await });
+        if timeout(SUCCESS_WAIT, &mut body).await.is_err()
+            && let Ok(permit) = Arc::clone(&self.late_bodies).try_acquire_owned()
+        {
+            tokio::spawn(async move {
+                let _permit = permit;
+                let _ = timeout(BODY_TIMEOUT, body).await;
+            });
+        }
+    }
+}
+
+/// Passes the body to `consume`, until it ends, fails or exceeds [`MAX_BODY_BYTES`].
+async fn read_body(response: &mut reqwest::Response, mut consume: impl FnMut(&[u8])) {
+    let mut total = 0;
+    while total <= MAX_BODY_BYTES
+        && let Ok(Some(chunk)) = response.chunk().await
+    {
+        consume(&chunk[..chunk.len().min(MAX_BODY_BYTES - total)]);
+        total += chunk.len();
+    }
+}
+
+fn header(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok().map(str::trim)
+}
+
+/// Parses `Retry-After`, which is a number of seconds or a date.
+fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let value = header(headers, RETRY_AFTER)?;
+    if !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Some(Duration::from_secs(value.parse().unwrap_or(u32::MAX).into()));
+    }
+    // The date refers to the server's clock, which may differ from ours.
+    let now = header(headers, DATE).and_then(|date| httpdate::parse_http_date(date).ok()).unwrap_or(now);
+    Some(httpdate::parse_http_date(value).ok()?.duration_since(now).unwrap_or_default())
+}
+
+/// Describes a redirect. Only the origin of its target is shown, because the rest often repeats the request's path.
+fn redirect_hint(response: &reqwest::Response) -> String {
+    let target = header(response.headers(), LOCATION).and_then(|location| response.url().join(location).ok());
+    let place = match target.filter(|target| target.origin().is_tuple()) {
+        Some(target) if target.origin() == response.url().origin() => {
+            " to another path, such as a login page or one with a trailing slash,".into()
+        }
+        Some(target) => format!(" to {:.MAX_DETAIL_CHARS$}", endpoint_url::origin(&target)),
+        None => String::new(),
+    };
+    format!("the redirect{place} is not followed; configure the final URL")
+}
+
+/// Returns the start of a body on one line. HTML and binary data are omitted because they would obscure the status.
+fn excerpt(body: &str, redactor: &Redactor) -> String {
+    let body = body.trim_start_matches('\u{feff}').trim();
+    if body.starts_with('<') || body.contains('\0') {
+        return String::new();
+    }
+    redactor.excerpt(body, MAX_DETAIL_CHARS).replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date() {
+        const DATE_TEXT: &str = "Wed, 21 Oct 2026 07:28:00 GMT";
+        let now = httpdate::parse_http_date(DATE_TEXT).unwrap() - Duration::from_secs(90);
+        let seconds = |pairs: &[(HeaderName, &str)]| {
+            let headers = pairs.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect();
+            retry_after(&headers, now).map(|delay| delay.as_secs())
+        };
+        for (value, expected) in [
+            (" 7 ", Some(7)),
+            ("99999999999999999999999", Some(u32::MAX.into())),
+            (DATE_TEXT, Some(90)),
+            ("Sun, 06 Nov 1994 08:49:37 GMT", Some(0)),
+            ("-1", None),
+            ("soon", None),
+            ("", None),
+        ] {
+            assert_eq!(seconds(&[(RETRY_AFTER, value)]), expected, "{value}");
+        }
+        assert_eq!(seconds(&[(RETRY_AFTER, DATE_TEXT), (DATE, "Wed, 21 Oct 2026 07:27:55 GMT")]), Some(5));
+    }
+
+    #[test]
+    fn excerpt_is_one_short_line_without_html() {
+        let excerpt = |body: &str| excerpt(body, &Redactor::default());
+        assert_eq!(excerpt("no such\norder\u{1b}\n"), "no such order ");
+        assert_eq!(excerpt("\n<!doctype html><title>500</title>"), "");
+        assert_eq!(excerpt(&"x".repeat(5_000)).len(), MAX_DETAIL_CHARS);
+    }
+}

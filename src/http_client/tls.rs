@@ -1,0 +1,147 @@
+//! Builds the TLS configuration from `ca_file`, `cert_file`, `key_file` and the system's root certificates.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use super::ClientError;
+use super::files::{Files, SettingFile};
+use outboxd_core::text;
+
+/// Builds the configuration. The system's root certificates are loaded only if `is_used` and there is no `ca_file`.
+pub(super) fn client_config(files: &Files, is_used: bool) -> Result<ClientConfig, ClientError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default TLS versions");
+    let builder = match &files.ca {
+        Some(file) => builder.dangerous().with_custom_certificate_verifier(Arc::new(CaFile::new(file, provider)?)),
+        None if is_used => builder.with_root_certificates(system_roots()?),
+        None => builder.with_root_certificates(RootCertStore::empty()),
+    };
+    match (&files.cert, &files.key) {
+        (None, None) => Ok(builder.with_no_client_auth()),
+        (Some(cert), Some(key)) => {
+            builder.with_client_auth_cert(certificates(cert)?, private_key(key)?).map_err(|error| match error {
+                Error::InconsistentKeys(_) => {
+                    key.error("the key does not belong to the first certificate in cert_file; use a matching pair")
+                }
+                Error::InvalidCertificate(_) => cert.error(format!("{error}; use an X.509 version 3 certificate")),
+                _ => key.error(format!("{error}; use an RSA key of 2048 bits or more, P-256, P-384 or Ed25519")),
+            })
+        }
+        (Some(file), None) | (None, Some(file)) => Err(file.error("set both cert_file and key_file, or neither")),
+    }
+}
+
+/// Loads the system's root certificates, or those that `SSL_CERT_FILE` and `SSL_CERT_DIR` name.
+fn system_roots() -> Result<RootCertStore, ClientError> {
+    let found = rustls_native_certs::load_native_certs();
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(found.certs);
+    if roots.is_empty() {
+        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        return Err(ClientError(format!(
+            "this system has no root certificates{cause}; install the ca-certificates package, or set ca_file or \
+             SSL_CERT_FILE"
+        )));
+    }
+    Ok(roots)
+}
+
+fn certificates(file: &SettingFile) -> Result<Vec<CertificateDer<'static>>, ClientError> {
+    let found: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(text::normalize_pem(&file.bytes).as_bytes()).collect();
+    match found {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        Ok(_) => Err(file.error(
+            "contains no certificate in PEM format (-----BEGIN CERTIFICATE-----); convert a DER file with `openssl \
+             x509 -inform der`",
+        )),
+        Err(_) => Err(file.error("a PEM section is incomplete or damaged; copy the file again")),
+    }
+}
+
+fn private_key(file: &SettingFile) -> Result<PrivateKeyDer<'static>, ClientError> {
+    // The parser's error may quote the key.
+    PrivateKeyDer::from_pem_slice(text::normalize_pem(&file.bytes).as_bytes()).map_err(|_| {
+        file.error(
+            "contains no complete, unencrypted private key in PEM format (-----BEGIN PRIVATE KEY-----); convert or \
+             decrypt it with `openssl pkey`",
+        )
+    })
+}
+
+/// Returns whether a server's certificate was refused because it is marked as that of a CA.
+pub(super) fn is_ca_as_server(error: &CertificateError) -> bool {
+    // rustls has no variant for this error of webpki.
+    matches!(error, CertificateError::Other(cause) if format!("{cause:?}").contains("CaUsedAsEndEntity"))
+}
+
+/// Verifies servers against `ca_file`.
+///
+/// `openssl req -x509` marks a self-signed certificate as a CA, and webpki refuses that from a server. Like curl, this
+/// accepts it if the file lists exactly that certificate.
+#[derive(Debug)]
+struct CaFile {
+    listed: Vec<CertificateDer<'static>>,
+    webpki: Arc<WebPkiServerVerifier>,
+}
+
+impl CaFile {
+    fn new(file: &SettingFile, provider: Arc<CryptoProvider>) -> Result<Self, ClientError> {
+        let listed = certificates(file)?;
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(listed.iter().cloned());
+        let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        Ok(Self { listed, webpki: webpki.map_err(|_| file.error("no certificate is valid; copy the file again"))? })
+    }
+}
+
+impl ServerCertVerifier for CaFile {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        match self.webpki.verify_server_cert(certificate, intermediates, name, ocsp, now) {
+            // webpki has checked the validity period before it reports this.
+            Err(Error::InvalidCertificate(error)) if is_ca_as_server(&error) && self.listed.contains(certificate) => {
+                verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+                Ok(ServerCertVerified::assertion())
+            }
+            result => result,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.webpki.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.webpki.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.webpki.supported_verify_schemes()
+    }
+}
