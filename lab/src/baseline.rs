@@ -161,9 +161,9 @@ pub fn round_trips(url: &str, messages: &[StoredMessage], interval: Duration) ->
     })
 }
 
-fn block_on<T>(work: impl Future<Output = Result<T, LabError>>) -> Result<T, LabError> {
+pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, LabError>>) -> Result<T, LabError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(cannot("start a runtime for a NATS client"))?.block_on(work)
+    runtime.map_err(cannot("start a runtime for the baseline"))?.block_on(work)
 }
 
 async fn connect_and_prepare(

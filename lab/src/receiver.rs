@@ -4,6 +4,7 @@
 //! it keeps its port when it is stopped and restarted.
 
 mod message;
+mod signature;
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -33,6 +34,7 @@ use crate::{LabError, cannot, ensure, wait};
 
 use message::{Action, ResponseBody};
 pub use message::{Request, Response};
+pub use signature::SigningSecret;
 
 /// How long to try to bind the port. A child process that is being spawned holds a copy of a closed listener briefly.
 const BIND_TIMEOUT: Duration = Duration::from_secs(10);

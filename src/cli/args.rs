@@ -154,7 +154,7 @@ pub(super) struct BenchArgs {
     /// Number of times to repeat each benchmark
     #[arg(long, default_value_t = 3)]
     pub(super) rounds: usize,
-    /// Duration of the latency, trickle, impact and idle benchmarks
+    /// Duration of the latency, trickle, impact, idle and webhook latency benchmarks
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(super) duration: Duration,
     /// Published rows in the history of `flatness`, and rows that `retention` removes
@@ -166,7 +166,7 @@ pub(super) struct BenchArgs {
     /// Rows in backoff in the history of `flatness`, each in its own aggregate
     #[arg(long, value_name = "ROWS", default_value_t = 20_000)]
     pub(super) backoff: usize,
-    /// Small pending rows for `memory`
+    /// Small pending rows for `memory` and `webhook`
     #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
     pub(super) pending: usize,
     #[command(flatten)]
@@ -209,6 +209,8 @@ pub(super) enum Benchmark {
     Inbox,
     /// Throughput of HTTP ingest, compared with direct inserts
     Ingest,
+    /// Throughput, latency and memory of a webhook, compared with a bare HTTP client
+    Webhook,
 }
 
 #[derive(Debug, Subcommand)]

@@ -43,5 +43,6 @@ fn measure(measure: Benchmark) -> bench::Benchmark {
         Benchmark::Idle => bench::Benchmark::IDLE,
         Benchmark::Inbox => bench::Benchmark::INBOX,
         Benchmark::Ingest => bench::Benchmark::INGEST,
+        Benchmark::Webhook => bench::Benchmark::WEBHOOK,
     }
 }

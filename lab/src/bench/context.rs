@@ -86,12 +86,12 @@ impl<'a> BenchContext<'a> {
     }
 
     /// Describes the build and the machine, for the `about` object of the JSON output.
-    pub(super) fn environment(&self, server: &Path) -> Value {
+    pub(super) fn environment(&self, server: Option<&Path>) -> Value {
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         json!({
             "outboxd": env!("CARGO_PKG_VERSION"),
             "build": if cfg!(debug_assertions) { "debug" } else { "release" },
-            "nats_server": server_binary::version_string(server),
+            "nats_server": server.map(server_binary::version_string),
             "server": self.options.server.name(),
             "server_words": self.options.server.description(),
             "cores": cores,

@@ -29,7 +29,7 @@ const LEAD_TIME_MS: i64 = 2_000;
 /// How long a daemon needs after its last event to finish all work, including maintenance.
 const IDLE_WARMUP: Duration = Duration::from_secs(3);
 
-const PERCENTILES: [(&str, f64); 4] = [("p50", 0.50), ("p95", 0.95), ("p99", 0.99), ("max", 1.0)];
+pub(super) const PERCENTILES: [(&str, f64); 4] = [("p50", 0.50), ("p95", 0.95), ("p99", 0.99), ("max", 1.0)];
 
 pub(super) fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     at_rates(&RATES, |per_second| latency_at(ctx, per_second))

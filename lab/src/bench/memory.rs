@@ -14,7 +14,7 @@ const LARGE_ROWS: usize = 400;
 const LARGE_BYTES: usize = 900 * 1_024;
 
 /// The target for peak resident memory.
-const TARGET_PEAK_MIB: f64 = 64.0;
+pub(super) const TARGET_PEAK_MIB: f64 = 64.0;
 
 pub(super) fn memory(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     Ok(json!({

@@ -17,6 +17,7 @@ mod report;
 mod retention;
 mod sqlite_baseline;
 mod trickle;
+mod webhook;
 
 use std::time::Duration;
 
@@ -60,6 +61,12 @@ impl Benchmark {
     pub const INBOX: Self = Self("inbox", inbox::inbox);
     /// Rate of HTTP ingest, compared with direct inserts.
     pub const INGEST: Self = Self("ingest", ingest::ingest);
+    /// Throughput, latency and memory of a webhook, compared with a bare HTTP client.
+    pub const WEBHOOK: Self = Self("webhook", webhook::webhook);
+
+    fn needs_server(&self) -> bool {
+        self.0 != Self::WEBHOOK.0
+    }
 }
 
 /// Options for [`run`].
@@ -73,11 +80,11 @@ pub struct BenchOptions {
     pub events: usize,
     /// How many times each comparison is repeated.
     pub rounds: usize,
-    /// The duration of the latency, trickle, impact and idle benchmarks.
+    /// The duration of the latency, trickle, impact and idle benchmarks, and of the webhook's latency measurement.
     pub duration: Duration,
     /// The rows that precede the backlog in `flatness`. `retention` removes this many published rows.
     pub history: History,
-    /// The number of small pending rows in `memory`.
+    /// The number of small pending rows in `memory` and `webhook`.
     pub pending: usize,
     /// Whether to print only a single JSON object.
     pub json: bool,
@@ -89,8 +96,8 @@ const PAYLOAD_BYTES: usize = 300;
 /// The number of aggregates in a backlog.
 const AGGREGATES: usize = 1_000;
 
-/// Runs the benchmarks and prints the results. Returns the exit code: 0 on success, 69 if no nats-server is available,
-/// and 1 on any other error.
+/// Runs the benchmarks and prints the results. Returns the exit code: 0 on success, 69 if a nats-server is needed but
+/// not available, and 1 on any other error.
 pub fn run(options: BenchOptions) -> u8 {
     match run_benchmarks(&options) {
         Ok(result) => {
@@ -108,9 +115,9 @@ pub fn run(options: BenchOptions) -> u8 {
 
 fn run_benchmarks(options: &BenchOptions) -> Result<Value, LabError> {
     wait::install_signal_handlers();
-    let server = server_binary::nats_server()?;
+    let server = options.benchmarks.iter().any(Benchmark::needs_server).then(server_binary::nats_server).transpose()?;
     let ctx = BenchContext::new(options)?;
-    let environment = ctx.environment(&server);
+    let environment = ctx.environment(server.as_deref());
     ctx.print_environment(&environment);
     let mut result = json!({ "about": environment });
     for Benchmark(name, run) in &options.benchmarks {

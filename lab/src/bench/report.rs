@@ -9,12 +9,13 @@ impl BenchContext<'_> {
     /// Prints the environment, with a warning for anything that invalidates the results.
     pub(super) fn print_environment(&self, environment: &Value) {
         let text = |name: &str| environment[name].as_str().unwrap_or("?").to_owned();
+        let server = environment["nats_server"].as_str();
+        let server = server.map(|version| format!(" · nats-server {version}, {}", text("server_words")));
         self.line(&format!(
-            "outboxd {} ({} build) · nats-server {}, {} · {} cores · files in {}",
+            "outboxd {} ({} build){} · {} cores · files in {}",
             text("outboxd"),
             text("build"),
-            text("nats_server"),
-            text("server_words"),
+            server.unwrap_or_default(),
             environment["cores"],
             text("folder")
         ));
