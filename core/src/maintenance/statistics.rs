@@ -4,6 +4,7 @@
 //! [`count_published`], which scans the whole table.
 
 mod captures;
+mod webhooks;
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -23,7 +24,9 @@ use crate::sqlite::connection;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
+use crate::webhook;
 pub use captures::{CaptureStats, WithheldTable};
+pub use webhooks::{WebhookBacklog, WebhookCounts};
 
 /// Statistics of the database and its files. Status, metrics and the library expose these fields under the same names.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -50,6 +53,9 @@ pub struct Counts {
     pub durables: Vec<DurableCounts>,
     /// When an operator's pause ends. [`Millis::MAX`] means that it lasts until `resume`.
     pub paused_until: Option<Millis>,
+    pub webhooks: Vec<WebhookCounts>,
+    /// Whether the last leader had no stream, so that `outbox` summarizes the webhooks.
+    pub is_summarizing: bool,
 }
 
 /// Counts of unpublished events.
@@ -122,9 +128,17 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
     let letters = dead_letters(&tx).step(STEP)?;
     let durables = durables(&tx, &letters).step(STEP)?;
     let sum = |field: fn(&InboxCounts) -> u64| durables.iter().map(|durable| field(&durable.inbox)).sum();
+    let (webhooks, is_summarizing) = (WebhookCounts::read_all(&tx, now)?, webhook::store::is_summarizing(&tx)?);
+    let oldest_age = if is_summarizing {
+        // Only the delivery rows tell which pending events are blocked or wait for a retry.
+        let configured = webhooks.iter().filter(|webhook| webhook.is_configured);
+        configured.map(|webhook| webhook.backlog.oldest_pending_age_seconds).fold(0.0, f64::max)
+    } else {
+        oldest_due(&tx, now).step(STEP)?.map_or(0.0, |since| (now - since) as f64 / 1_000.0)
+    };
     Ok(Counts {
         source: schema::meta_get(&tx, "source")?.unwrap_or_default(),
-        outbox: outbox(&tx, now).step(STEP)?,
+        outbox: outbox(&tx, oldest_age).step(STEP)?,
         leased: lease::leased_rows(&tx, now)?.len() as u64,
         inbox: InboxCounts {
             processed: sum(|inbox| inbox.processed),
@@ -138,16 +152,18 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
         inbox_stored: count(&tx, STORED).step(STEP)?,
         durables,
         paused_until: pause::read(&tx)?.and_then(|pause| pause.ends_at(now)),
+        webhooks,
+        is_summarizing,
     })
 }
 
-fn outbox(conn: &Connection, now: Millis) -> rusqlite::Result<OutboxCounts> {
-    let (pending, since) = (count(conn, PENDING)?, oldest_due(conn, now)?);
+fn outbox(conn: &Connection, oldest_pending_age_seconds: f64) -> rusqlite::Result<OutboxCounts> {
+    let pending = count(conn, PENDING)?;
     Ok(OutboxCounts {
         pending,
         pending_bytes: pending_bytes(conn, pending)?,
         failed: count(conn, FAILED)?,
-        oldest_pending_age_seconds: since.map_or(0.0, |since| (now - since) as f64 / 1_000.0),
+        oldest_pending_age_seconds,
         held_aggregates: count(conn, HELD)?,
     })
 }
