@@ -1,5 +1,7 @@
 //! The `status` command. It asks the daemon, and falls back to reading the database if no daemon replies.
 
+mod webhooks;
+
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -60,7 +62,7 @@ pub fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
 }
 
 /// Returns the status together with its raw JSON, which may have more fields if the daemon is a different version.
-fn read(context: &Context) -> Result<(Status, Value), CliError> {
+pub fn read(context: &Context) -> Result<(Status, Value), CliError> {
     let (state, why) = match context.send(&Request::Status) {
         RequestOutcome::Replied(reply) => {
             let (_, raw) = context::into_result(reply)?;
@@ -72,9 +74,11 @@ fn read(context: &Context) -> Result<(Status, Value), CliError> {
         RequestOutcome::Forbidden(fault) => (DaemonState::Running, fault.what),
         RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => (DaemonState::Halted, fault.what),
     };
+    let config = context.config();
+    let stopped = |stats: &DatabaseStats| Status::stopped(stats, &config.http.listen);
     if let Err(request) = lock::check(context.database()) {
         // Opening the database could get in the way of the migration.
-        let mut status = Status::stopped(&DatabaseStats::default(), &context.config().http.listen);
+        let mut status = stopped(&DatabaseStats::default());
         (status.state, status.doing) =
             (DaemonState::Maintenance, format!("{why}; statistics are unavailable: {request}"));
         status.troubles = problems::find(&status);
@@ -82,7 +86,7 @@ fn read(context: &Context) -> Result<(Status, Value), CliError> {
         return Ok((status, raw));
     }
     let stats = stats::from_file(context.database(), context::now())?;
-    let mut status = Status::stopped(&stats, &context.config().http.listen);
+    let mut status = stopped(&stats);
     (status.state, status.doing) = (state, format!("{why}; statistics are read from the database"));
     let raw = serde_json::json!(status);
     Ok((status, raw))
@@ -94,25 +98,33 @@ pub fn text(status: &Status) -> String {
     let mut lines = vec![headline(status)];
     // Some values come from other programs, so control characters are escaped to protect the terminal.
     let mut line = |name: &str, text: &str| lines.push(format!("  {name:<10} {}", escape_control(text)));
-    line("nats", &nats(status));
+    if status.nats.enabled {
+        line("nats", &nats(status));
+    }
     let OutboxCounts { pending, pending_bytes, failed, held_aggregates: held, .. } = outbox.counts;
     let size = if pending_bytes == 0 { String::new() } else { format!(" ({})", bytes(pending_bytes)) };
     let (due, published) = (duration(outbox.counts.oldest_pending_age_seconds), outbox.published);
     line("outbox", &format!("{pending} pending{size}, oldest due {due}; {failed} failed; {published} published"));
-    let parked = outbox.parked_aggregates;
-    line(
-        "aggregates",
-        &format!("{held} blocked by a failed event; {parked} waiting to retry a rejected or unanswered subject"),
-    );
+    if status.nats.enabled {
+        let parked = outbox.parked_aggregates;
+        line(
+            "aggregates",
+            &format!("{held} blocked by a failed event; {parked} waiting to retry a rejected or unanswered subject"),
+        );
+    }
     for parked in outbox.parked.iter().take(5) {
         line("", &format!("{}: {}", parked.aggregate, parked.reason));
     }
-    let leased = format!("{} leased", relay.leased);
+    let leased = if status.nats.enabled { format!("{} leased", relay.leased) } else { String::new() };
     let rate = format!("{:.1} events/s", status.rates.published_per_second);
     line("relay", &join(&[&relay.role.to_string(), &leased, &rate, &relay.path]));
     if !relay.twin.is_empty() {
         let twin = &relay.twin;
         line("", &format!("a relay on {twin} publishes under the same source; give the copy its own `source`"));
+    }
+    for webhook in &status.webhooks {
+        line("webhook", &webhooks::summary(webhook));
+        webhooks::details(webhook).iter().for_each(|detail| line("", detail));
     }
     let connected = match (inbox.connected, inbox.durables.is_empty()) {
         (true, _) => "connected",
@@ -124,7 +136,9 @@ pub fn text(status: &Status) -> String {
     let emptied = count_if_nonzero(emptied, "of them stored without content");
     let stale = count_if_nonzero(stale, "stale");
     let missed = count_if_nonzero(missed, "removed from the stream before they were received");
-    line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed]));
+    if status.nats.enabled || !inbox.durables.is_empty() {
+        line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed]));
+    }
     for DurableStatus { counts, consumer } in &inbox.durables {
         if inbox.durables.len() > 1 || !consumer.trouble.is_empty() || consumer.to_post > 0 {
             let DurableCounts { durable, settled_seq, inbox: InboxCounts { processed, dead, .. }, .. } = counts;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::control::Services;
 use crate::database::current_store::CurrentStore;
 use crate::limits;
-use crate::telemetry::metrics::{LatencyCounts, Metrics, Totals};
+use crate::telemetry::metrics::{LatencyCounts, Totals};
 use crate::telemetry::recent_log;
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::statistics;
@@ -31,7 +31,8 @@ pub struct Sample {
     pub oldest_pending_age_seconds: Option<f64>,
     pub published_per_second: f64,
     pub applied_per_second: f64,
-    /// The time from commit to acknowledgement. `None` if nothing was published.
+    /// The time from commit to the acknowledgement by the stream or, without one, by a webhook. `None` if nothing was
+    /// published.
     pub latency_p50_seconds: Option<f64>,
     pub latency_p95_seconds: Option<f64>,
     pub nats_connected: bool,
@@ -115,19 +116,21 @@ struct CounterSnapshot {
 }
 
 impl CounterSnapshot {
-    fn read(metrics: &Metrics) -> Self {
-        Self { at: Instant::now(), totals: metrics.totals(), deliveries: metrics.latency_counts() }
+    fn read(Services { metrics, process_status, .. }: &Services) -> Self {
+        let has_broker = process_status.snapshot().nats.enabled;
+        let deliveries = if has_broker { metrics.latency_counts() } else { metrics.webhook_latency_counts() };
+        Self { at: Instant::now(), totals: metrics.totals(), deliveries }
     }
 }
 
 /// Takes samples until the future is dropped.
 pub async fn run(services: Services, store: CurrentStore) {
-    let mut last = CounterSnapshot::read(&services.metrics);
+    let mut last = CounterSnapshot::read(&services);
     loop {
         let (started, at) = (Instant::now(), services.clock.now());
         let counts = async { store.get()?.read_for_monitoring(move |conn| statistics::counts(conn, at)).await };
         let outbox = counts.await.ok().map(|counts| counts.outbox);
-        let now = CounterSnapshot::read(&services.metrics);
+        let now = CounterSnapshot::read(&services);
         let seconds = now.at.duration_since(last.at).as_secs_f64();
         // The first sample is taken right after startup, too early to compute a rate.
         let rate = |now: u64, then: u64| if seconds < 1.0 { 0.0 } else { now.saturating_sub(then) as f64 / seconds };

@@ -1,5 +1,7 @@
 //! Derives the list of problems from a [`Status`]. The CLI, the dashboard and the JSON status all show this list.
 
+pub mod webhooks;
+
 use serde::{Deserialize, Serialize};
 
 use crate::control::status::{PauseEnd, Status};
@@ -58,6 +60,7 @@ pub enum ProblemTopic {
     #[serde(rename = "dead")]
     DeadLetters,
     Reload,
+    Webhook,
     /// A value from a newer daemon that this version does not know.
     #[default]
     #[serde(other)]
@@ -116,7 +119,7 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
         );
     }
     let can_publish = nats.connected && nats.reason.is_empty();
-    if has_relay && !is_halted && !can_publish {
+    if nats.enabled && has_relay && !is_halted && !can_publish {
         let text = if nats.connected { "NATS is connected, but publishing is blocked" } else { "NATS is unreachable" };
         let since = nats.since.as_ref().map_or(String::new(), |since| format!("Since {since}. "));
         let reason = if nats.reason.is_empty() { String::new() } else { format!(" ({})", nats.reason) };
@@ -133,13 +136,9 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
         add(ProblemTopic::Late, Fail, text, "relay.enabled is false in its configuration.".into());
     }
     let is_publishing = can_publish && relay.role == RelayRole::Active && status.state == DaemonState::Running;
+    let can_write = locked <= 1.0 && database.problems.unwritable.is_empty();
     // Parked events are also late, but they are reported separately below.
-    if is_publishing
-        && locked <= 1.0
-        && database.problems.unwritable.is_empty()
-        && outbox.parked_aggregates == 0
-        && age > LATE_SECONDS
-    {
+    if is_publishing && can_write && outbox.parked_aggregates == 0 && age > LATE_SECONDS {
         let text = format!("Publishing is behind: the oldest event has been due for {}", duration(age));
         let detail = match &relay.rate_limit {
             Some(limit) => format!("relay.max_rate allows {limit}."),
@@ -147,7 +146,9 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
         };
         add(ProblemTopic::Late, Fail, text, detail);
     }
-    if outbox.counts.failed > 0 {
+    // Without a stream, the outbox's failed events are those of the webhooks, which are reported below.
+    let is_summary = !nats.enabled && status.webhooks.iter().any(|webhook| webhook.backlog.failed > 0);
+    if outbox.counts.failed > 0 && !is_summary {
         let detail = match outbox.counts.held_aggregates {
             0 => "No other events are blocked.".into(),
             blocked => format!(
@@ -218,6 +219,10 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
         let detail =
             format!("Configuration generation {} remains in effect. {}", config.generation, config.last_reload_message);
         add(ProblemTopic::Reload, Warn, "The last reload was rejected".into(), detail);
+    }
+    problems.extend(webhooks::find(&status.webhooks));
+    if can_write {
+        problems.extend(status.webhooks.iter().filter_map(webhooks::late));
     }
     problems.sort_by_key(|problem| problem.level);
     problems

@@ -4,20 +4,24 @@
 //! structure is filled from the database alone. The field names are a public interface, to which fields may be added.
 
 mod capture;
+mod webhook;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::control::problems::{self, StatusProblem};
 use crate::telemetry::shared_status::{
-    ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveStatus, NatsStatus, RelayRole,
+    ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveDatabaseStatus, LiveStatus,
+    NatsStatus, RelayRole,
 };
 pub use capture::{BACKFILL_MISSED, CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts};
 use outboxd_core::publisher::batch_tuner::PublishMode;
+pub use webhook::WebhookStatus;
 
 /// The status of a daemon and its database.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -40,6 +44,9 @@ pub struct Status {
     pub nats: NatsStatus,
     pub outbox: OutboxStatus,
     pub relay: RelayStatus,
+    /// The webhooks by name, including those that are no longer configured.
+    #[serde(default)]
+    pub webhooks: Vec<WebhookStatus>,
     pub inbox: InboxStatus,
     /// Averages over the last 30 seconds.
     pub rates: Rates,
@@ -181,6 +188,7 @@ impl Status {
             started_at: Some(time::rfc3339(process.started_at)),
             uptime_seconds: age(process.started_at),
             nats: live.nats(),
+            webhooks: WebhookStatus::list(&stats.counts, database),
             config: process.config.clone(),
             http: process.http.clone(),
             admin: process.admin.clone(),
@@ -220,7 +228,20 @@ impl Status {
 
     /// Builds the status of a database that has no running daemon.
     pub fn stopped(stats: &DatabaseStats, http_listen: &str) -> Self {
+        Self::stopped_with_config(stats, http_listen, true, BTreeMap::new())
+    }
+
+    /// Like [`stopped`](Self::stopped), but also considers `nats.enabled` and the configured webhooks, of which the
+    /// database knows nothing before the first start.
+    pub fn stopped_with_config(
+        stats: &DatabaseStats,
+        http_listen: &str,
+        is_nats_enabled: bool,
+        webhook_urls: BTreeMap<String, String>,
+    ) -> Self {
         let mut status = Self {
+            nats: NatsStatus { enabled: is_nats_enabled && !stats.counts.is_summarizing, ..NatsStatus::default() },
+            webhooks: WebhookStatus::list(&stats.counts, &LiveDatabaseStatus { webhook_urls, ..Default::default() }),
             state: DaemonState::Stopped,
             doing: "no daemon is running; statistics are read from the database".into(),
             http: ListenerStatus { listen: http_listen.into(), problem: String::new() },

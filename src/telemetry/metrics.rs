@@ -1,10 +1,10 @@
 //! Prometheus metrics in the OpenMetrics text format.
 //!
 //! Actors update the counters and histograms through [`Metrics`], and gauges are computed on each scrape. Each metric
-//! is declared once: in `counters!`, in [`Metrics::new`], or in a table in [`scraped`].
+//! is declared once: in `counters!`, in [`Metrics::new`], in a table in [`scraped`], or in [`webhooks`].
 //!
 //! Dashboards and alerts depend on the names, which use the prefix `outboxd_`, base units and the `_total` suffix.
-//! Label values come from fixed lists and never contain an event ID, an aggregate or a subject.
+//! Label values come from fixed lists or the configuration, and never contain an event ID, an aggregate or a subject.
 
 use std::fmt::{Debug, Write as _};
 use std::hash::Hash;
@@ -29,8 +29,10 @@ use outboxd_core::maintenance::retention;
 use outboxd_core::maintenance::statistics::DatabaseStats;
 
 mod scraped;
+mod webhooks;
 
 use scraped::ScrapedMetrics;
+use webhooks::WebhookMetrics;
 
 /// The media type of the output of [`Metrics::render`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -249,6 +251,24 @@ impl LatencyCounts {
     }
 }
 
+/// The bucket counts of a delivery latency histogram plus an overflow bucket, because the library's histogram cannot be
+/// read.
+#[derive(Debug, Default)]
+struct LatencyBuckets([AtomicU64; DELIVERY_BUCKETS.len() + 1]);
+
+impl LatencyBuckets {
+    /// Records the time from `created` to `acked` both here and in `histogram`.
+    fn observe(&self, histogram: &Histogram, created: Millis, acked: Millis) {
+        let seconds = acked.saturating_sub(created).max(0) as f64 / 1000.0;
+        histogram.observe(seconds);
+        self.0[DELIVERY_BUCKETS.partition_point(|bound| *bound < seconds)].fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn snapshot(&self) -> LatencyCounts {
+        LatencyCounts(self.0.each_ref().map(|count| count.load(Ordering::Relaxed)))
+    }
+}
+
 /// The handle through which actors record metrics. Cheap to clone. No update blocks for longer than a bucket search.
 #[derive(Clone, Debug)]
 pub struct Metrics(Arc<MetricsInner>);
@@ -265,12 +285,12 @@ struct MetricsInner {
     actor_restarts: LabelledCounter<&'static str>,
     publish_duration: Histogram,
     delivery_latency: Histogram,
-    /// The bucket counts of `delivery_latency` plus an overflow bucket, because the library's histogram cannot be read.
-    delivered: [AtomicU64; DELIVERY_BUCKETS.len() + 1],
+    delivered: LatencyBuckets,
     ingest_commit: Histogram,
     write_lock: LabelFamily<WriteLockHolder, Histogram>,
     write_lock_longest: LabelFamily<WriteLockHolder, FloatGauge>,
     scraped: ScrapedMetrics,
+    webhooks: WebhookMetrics,
     /// Locked for the duration of a scrape, so that concurrent scrapes do not mix their gauges.
     registry: Mutex<Registry>,
 }
@@ -330,10 +350,11 @@ impl Metrics {
             counters: Counters::new(r),
             publish_duration: register_metric(r, publish, Histogram::new(PUBLISH_BUCKETS)),
             delivery_latency: register_metric(r, delivery, Histogram::new(DELIVERY_BUCKETS)),
-            delivered: std::array::from_fn(|_| AtomicU64::new(0)),
+            delivered: LatencyBuckets::default(),
             ingest_commit: register_metric(r, commit, Histogram::new(PUBLISH_BUCKETS)),
             write_lock: register_metric(r, lock, Family::new_with_constructor(|| Histogram::new(LOCK_BUCKETS))),
             write_lock_longest: register_metric(r, longest, Family::default()),
+            webhooks: WebhookMetrics::new(r),
             registry: Mutex::default(),
         };
         r.register("build", "Version of the running daemon", Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]));
@@ -357,14 +378,12 @@ impl Metrics {
 
     /// Records the latency of an event that was committed at `created` and acknowledged at `acked`.
     pub fn delivered(&self, created: Millis, acked: Millis) {
-        let seconds = acked.saturating_sub(created).max(0) as f64 / 1000.0;
-        self.0.delivery_latency.observe(seconds);
-        self.0.delivered[DELIVERY_BUCKETS.partition_point(|bound| *bound < seconds)].fetch_add(1, Ordering::Relaxed);
+        self.0.delivered.observe(&self.0.delivery_latency, created, acked);
     }
 
     /// Returns the delivery latency histogram since the daemon started.
     pub fn latency_counts(&self) -> LatencyCounts {
-        LatencyCounts(self.0.delivered.each_ref().map(|count| count.load(Ordering::Relaxed)))
+        self.0.delivered.snapshot()
     }
 
     /// Counts an event that failed permanently.
@@ -426,6 +445,7 @@ impl Metrics {
     pub fn render(&self, shared_status: &SharedStatus, stats: Option<&DatabaseStats>, now: Millis) -> String {
         let registry = self.0.registry.lock().unwrap_or_else(PoisonError::into_inner);
         self.0.scraped.update(shared_status, stats, now);
+        self.0.webhooks.update(&shared_status.database.snapshot(), stats.map(|stats| &stats.counts));
         let mut text = String::with_capacity(16 * 1024);
         if encode(&mut text, &registry).is_err() {
             // Writing to a `String` cannot fail, but a bug in the encoder must not take the endpoint down.
@@ -436,7 +456,7 @@ impl Metrics {
 }
 
 /// The values of the `actor` label.
-const ACTORS: [&str; 6] = ["writer", "relay", "publisher", "consumer", "janitor", "keeper"];
+const ACTORS: [&str; 7] = ["writer", "relay", "publisher", "webhook", "consumer", "janitor", "keeper"];
 
 /// From half a millisecond (one fsync and a round trip on a fast machine) to the default lease.
 const PUBLISH_BUCKETS: [f64; 16] =

@@ -11,19 +11,22 @@
 
 mod database;
 mod process;
+mod webhook_state;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopStatus;
+use crate::telemetry::humanize::abridged;
 pub use database::{
-    ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, RelayRole,
+    ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus, ParkedAggregate, RelayRole,
     SharedDatabaseStatus,
 };
 use outboxd_core::event::time;
 use outboxd_core::jetstream::types::Outage;
 pub use process::{ConfigStatus, LastReload, ListenerStatus, LiveProcessStatus, NatsStatus, SharedProcessStatus};
+pub use webhook_state::WebhookState;
 
 /// The state of the daemon, as shown by `status`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,6 +122,12 @@ impl LiveStatus {
                 parts.push(format!("waiting for NATS: {}", nats.reason));
             } else if nats.connected {
                 parts.push("connected to NATS".into());
+            }
+            let unavailable = database.webhooks.iter().filter(|(_, webhook)| webhook.outage.is_some());
+            let unavailable: Vec<&String> = unavailable.map(|(name, _)| name).collect();
+            if !unavailable.is_empty() {
+                let plural = if unavailable.len() == 1 { "" } else { "s" };
+                parts.push(format!("waiting for webhook{plural} {}", abridged(&unavailable)));
             }
             if let Some(host) = &database.duplicate_source_host {
                 parts.push(format!("a relay on {host} publishes under the same source"));

@@ -18,6 +18,7 @@ type MetricTable<F> = &'static [(&'static str, &'static str, F)];
 
 /// Gauges that are 1 if a condition holds and 0 otherwise.
 const FLAGS: MetricTable<fn(&LiveStatus) -> bool> = &[
+    ("nats_enabled", "1 unless this daemon runs without a broker", |live| live.process.nats.enabled),
     ("nats_connected", "1 while the relay is connected to NATS", |live| live.nats().connected),
     ("relay_active", "1 while this daemon is the leader, 0 while it is a standby or its relay is disabled", |live| {
         live.database.relay_role == RelayRole::Active

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::telemetry::shared_status::LastReload;
-use outboxd_core::maintenance::statistics::OutboxCounts;
+use outboxd_core::maintenance::statistics::{OutboxCounts, WebhookCounts};
 
 const NOW: Millis = 1_800_000_000_000;
 
@@ -121,7 +121,10 @@ fn full_exposition() -> String {
     let shared_status = SharedStatus::default();
     shared_status.process.update(|status| status.config.digest = "..".into());
     let _heartbeats = LOOPS.map(|name| shared_status.database.loops().register(name, Duration::from_secs(1)));
-    rendered(&metrics, &shared_status)
+    shared_status.database.update(|status| status.webhooks.insert("billing".into(), Default::default()));
+    let mut stats = DatabaseStats::default();
+    stats.counts.webhooks = vec![WebhookCounts { name: "billing".into(), ..WebhookCounts::default() }];
+    metrics.render(&shared_status, Some(&stats), NOW)
 }
 
 const LOOPS: [&str; 2] = ["writer", "publisher-0"];
@@ -184,7 +187,7 @@ fn labels(exposition: &str, name: &str) -> String {
     let shown = found.into_iter().map(|(label, mut values)| {
         values.sort_unstable();
         match label {
-            "digest" | "generation" | "version" | "loop" => format!("`{label}`"),
+            "digest" | "generation" | "version" | "loop" | "webhook" => format!("`{label}`"),
             _ => format!("`{label}`: {}", values.join(", ")),
         }
     });
@@ -210,9 +213,8 @@ fn metrics_reference_matches_the_exposition() {
 
 #[test]
 fn labels_cannot_contain_event_data() {
-    // The only free-form label values are the digest, the generation, the version and the loop names.
-    let metrics = Metrics::new();
-    let text = rendered(&metrics, &SharedStatus::default());
+    // The only free-form label values are the digest, the generation, the version, and the names of loops and webhooks.
+    let text = full_exposition();
     let labels: std::collections::BTreeSet<&str> = text
         .lines()
         .filter(|l| !l.starts_with('#'))
@@ -221,5 +223,5 @@ fn labels_cannot_contain_event_data() {
         .filter_map(|pair| pair.split_once('=').map(|(name, _)| name))
         .collect();
     let known = ["actor", "digest", "generation", "holder", "le", "reason", "result", "state", "table", "version"];
-    assert!(labels.iter().all(|l| known.contains(l)), "{labels:?}");
+    assert!(labels.iter().all(|l| known.contains(l) || ["loop", "webhook"].contains(l)), "{labels:?}");
 }

@@ -128,6 +128,8 @@ pub struct LiveDatabaseStatus {
     pub inboxes: Vec<ConsumerStatus>,
     /// The webhooks that this daemon delivers to, by name. Empty unless it is the leader.
     pub webhooks: BTreeMap<String, LiveWebhookStatus>,
+    /// The scheme, host and port of each webhook in this daemon's configuration, by name.
+    pub webhook_urls: BTreeMap<String, String>,
     pub problems: DatabaseProblems,
     /// Since when another process has held the write lock.
     pub locked_since: Option<Millis>,
@@ -210,16 +212,17 @@ impl SharedDatabaseStatus {
 
     /// Resets the status after the actors have stopped, and enters `phase`.
     ///
-    /// What does not depend on the open database is kept: the configured inboxes and rate limit, the duplicate source,
-    /// and past errors and attempts.
+    /// What does not depend on the open database is kept: the configured inboxes, webhooks and rate limit, the
+    /// duplicate source, and past errors and attempts.
     pub fn reset(&self, phase: DatabasePhase) {
         self.loops.clear();
         self.update(|status| {
-            let LiveDatabaseStatus { inboxes, rate_limit, duplicate_source_host, last_error, .. } =
+            let LiveDatabaseStatus { inboxes, webhook_urls, rate_limit, duplicate_source_host, last_error, .. } =
                 std::mem::take(status);
             *status = LiveDatabaseStatus {
                 phase,
                 inboxes,
+                webhook_urls,
                 rate_limit,
                 duplicate_source_host,
                 last_error,

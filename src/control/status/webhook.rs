@@ -1,0 +1,91 @@
+//! The webhooks in the status document.
+
+use serde::{Deserialize, Serialize};
+
+use super::PauseEnd;
+use crate::telemetry::shared_status::{LiveDatabaseStatus, WebhookState};
+use outboxd_core::event::{Millis, time};
+use outboxd_core::maintenance::statistics::{Counts, WebhookBacklog, WebhookCounts};
+
+/// The stored statistics and the live state of one webhook. Times are RFC 3339 timestamps.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WebhookStatus {
+    pub name: String,
+    /// The scheme, host and port, because the rest of a URL may be a secret. Empty if unknown.
+    pub url: String,
+    pub state: WebhookState,
+    #[serde(flatten)]
+    pub backlog: WebhookBacklog,
+    /// The latest reason why an event was not delivered. Empty if there is none.
+    pub last_error: String,
+    pub last_error_at: Option<String>,
+    /// The result of the last request. Only the leader knows this and `outage_since`.
+    pub last_response: String,
+    pub last_response_at: Option<String>,
+    pub outage_since: Option<String>,
+    /// The end of this webhook's own pause.
+    pub paused_until: Option<PauseEnd>,
+    /// The response that caused the pause. Empty if an operator did.
+    pub pause_reason: String,
+}
+
+impl WebhookStatus {
+    /// Returns the webhooks of the database by name, together with configured ones that no leader has recorded yet.
+    pub(super) fn list(counts: &Counts, live: &LiveDatabaseStatus) -> Vec<Self> {
+        let is_new = |name: &&String| counts.webhooks.iter().all(|webhook| webhook.name != **name);
+        let empty = |name: &String| WebhookCounts { name: name.clone(), is_configured: true, ..Default::default() };
+        let all = counts.webhooks.iter().cloned().chain(live.webhook_urls.keys().filter(is_new).map(empty));
+        let mut webhooks: Vec<Self> = all.map(|webhook| Self::new(webhook, counts, live)).collect();
+        webhooks.sort_by(|a, b| a.name.cmp(&b.name));
+        webhooks
+    }
+
+    fn new(webhook: WebhookCounts, counts: &Counts, live: &LiveDatabaseStatus) -> Self {
+        let state = WebhookState::new(&webhook, counts, live);
+        let requests = live.webhooks.get(&webhook.name).cloned().unwrap_or_default();
+        let outage_since = requests.outage.as_ref().map(|(since, _)| time::rfc3339(*since));
+        let errors = [webhook.last_error, requests.outage, requests.last_error].into_iter().flatten();
+        let (last_error_at, last_error) = split(errors.max_by_key(|(at, _)| *at));
+        let (last_response_at, last_response) = split(requests.last_response);
+        Self {
+            url: live.webhook_urls.get(&webhook.name).cloned().unwrap_or_default(),
+            name: webhook.name,
+            state,
+            backlog: webhook.backlog,
+            last_error,
+            last_error_at,
+            last_response,
+            last_response_at,
+            outage_since,
+            paused_until: webhook.paused_until.map(PauseEnd::new),
+            pause_reason: webhook.pause_reason.unwrap_or_default(),
+        }
+    }
+}
+
+fn split(result: Option<(Millis, String)>) -> (Option<String>, String) {
+    result.map(|(at, text)| (Some(time::rfc3339(at)), text)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::shared_status::LiveWebhookStatus;
+
+    #[test]
+    fn latest_error_is_shown_and_new_webhooks_are_listed() {
+        let stored =
+            WebhookCounts { name: "crm".into(), last_error: Some((20, "stored".into())), ..Default::default() };
+        let counts = Counts { webhooks: vec![stored], ..Counts::default() };
+        let mut live = LiveDatabaseStatus::default();
+        live.webhook_urls.insert("billing".into(), "https://example.com".into());
+        for (at, expected) in [(10, "stored"), (30, "live")] {
+            let requests = LiveWebhookStatus { last_error: Some((at, "live".into())), ..Default::default() };
+            live.webhooks.insert("crm".into(), requests);
+            let [billing, crm] = WebhookStatus::list(&counts, &live).try_into().unwrap();
+            assert_eq!((billing.url.as_str(), billing.state), ("https://example.com", WebhookState::Stopped));
+            assert_eq!((crm.last_error.as_str(), crm.state), (expected, WebhookState::Removed));
+        }
+    }
+}
