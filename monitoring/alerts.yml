@@ -3,6 +3,8 @@
 #
 # Severity "page" means that events are not being published, or that a failure would go unnoticed. Severity "ticket"
 # means that something needs attention today. docs/troubleshooting.md explains each alert. The tests are in alerts_test.yml.
+#
+# For a daemon without a broker, the OutboxdWebhook alerts replace those that exclude `outboxd_nats_enabled == 0`.
 groups:
   - name: outboxd
     rules:
@@ -18,7 +20,9 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxddown
 
       - alert: OutboxdLate
-        expr: outboxd_oldest_pending_age_seconds > 60 and on (job, instance) outboxd_paused == 0
+        expr: >-
+          outboxd_oldest_pending_age_seconds > 60 and on (job, instance) outboxd_paused == 0
+          unless on (job, instance) outboxd_nats_enabled == 0
         for: 2m
         labels: { severity: page }
         annotations:
@@ -89,7 +93,7 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxddiskfillsup
 
       - alert: OutboxdDisconnected
-        expr: outboxd_nats_connected == 0
+        expr: outboxd_nats_connected == 0 unless on (job, instance) outboxd_nats_enabled == 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -130,7 +134,7 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxdpausedforlong
 
       - alert: OutboxdFailedEvents
-        expr: outboxd_events{state="failed"} > 0
+        expr: outboxd_events{state="failed"} > 0 unless on (job, instance) outboxd_nats_enabled == 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -141,7 +145,7 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxdfailedevents
 
       - alert: OutboxdHeldAggregates
-        expr: outboxd_held_aggregates > 0
+        expr: outboxd_held_aggregates > 0 unless on (job, instance) outboxd_nats_enabled == 0
         for: 15m
         labels: { severity: ticket }
         annotations:
@@ -162,6 +166,81 @@ groups:
             `outboxd status` lists some of them with the reason. Check the NATS user's permissions and the stream's
             subjects. The events are retried automatically.
           runbook_url: docs/troubleshooting.md#outboxdparkedaggregates
+
+      - alert: OutboxdWebhookLate
+        expr: >-
+          outboxd_webhook_oldest_pending_age_seconds > 900
+          unless on (job, instance, webhook) outboxd_webhook_state{state=~"paused|removed"} == 1
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: webhook {{ $labels.webhook }} on {{ $labels.instance }} is {{ $value | humanizeDuration }} behind
+          description: >-
+            The endpoint is down or too slow. `outboxd status` shows its last response. Events blocked behind a failed
+            event do not count; see OutboxdWebhookFailedEvents.
+          runbook_url: docs/troubleshooting.md#outboxdwebhooklate
+
+      - alert: OutboxdWebhookUnavailable
+        expr: outboxd_webhook_state{state="outage"} == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: webhook {{ $labels.webhook }} on {{ $labels.instance }} is not accepting events
+          description: >-
+            Events are kept and delivered in order once it recovers. `outboxd status` shows the reason, and `outboxd
+            webhook test {{ $labels.webhook }}` sends a sample and explains the response.
+          runbook_url: docs/troubleshooting.md#outboxdwebhookunavailable
+
+      - alert: OutboxdWebhookGone
+        expr: >-
+          outboxd_webhook_gone == 1
+          unless on (job, instance, webhook) outboxd_webhook_state{state="removed"} == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: webhook {{ $labels.webhook }} on {{ $labels.instance }} answered 410 and is paused
+          description: >-
+            Events are kept, but none is sent until you run `outboxd resume --webhook {{ $labels.webhook }}`. Fix the
+            endpoint or its URL first.
+          runbook_url: docs/troubleshooting.md#outboxdwebhookgone
+
+      - alert: OutboxdWebhookFailedEvents
+        expr: >-
+          outboxd_webhook_events{state="failed"} > 0
+          unless on (job, instance, webhook) outboxd_webhook_state{state="removed"} == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $value }} events have failed at webhook {{ $labels.webhook }} on {{ $labels.instance }}'
+          description: >-
+            They are not retried automatically, and block the later events of their aggregates at this webhook. `outboxd
+            events list --webhook {{ $labels.webhook }} --status failed` shows the reasons.
+          runbook_url: docs/troubleshooting.md#outboxdwebhookfailedevents
+
+      - alert: OutboxdWebhookPausedForLong
+        expr: >-
+          outboxd_webhook_state{state="paused"} == 1
+          unless on (job, instance, webhook) outboxd_webhook_gone == 1
+          unless on (job, instance) outboxd_paused == 1
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: webhook {{ $labels.webhook }} on {{ $labels.instance }} has been paused for an hour
+          description: >-
+            `outboxd audit` shows who paused it and when. Run `outboxd resume --webhook {{ $labels.webhook }}` to
+            continue.
+          runbook_url: docs/troubleshooting.md#outboxdwebhookpausedforlong
+
+      - alert: OutboxdWebhookRemoved
+        expr: outboxd_webhook_state{state="removed"} == 1
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: webhook {{ $labels.webhook }} on {{ $labels.instance }} is no longer configured
+          description: >-
+            Retention keeps every event that it has not received, so the database grows. Configure it again, or run
+            `outboxd webhook remove {{ $labels.webhook }}`.
+          runbook_url: docs/troubleshooting.md#outboxdwebhookremoved
 
       - alert: OutboxdInboxDead
         # increase() would miss what happened before the first sample after a restart or a network outage.

@@ -102,6 +102,50 @@ tests:
           - { value: 1, labels: 'ALERTS{alertname="OutboxdSourceShared", alertstate="firing", instance="copied", job="outboxd", severity="ticket"}' }
           - { value: 1, labels: 'ALERTS{alertname="OutboxdWalGrows", alertstate="firing", instance="growing", job="outboxd", severity="ticket"}' }
           - { value: 1, labels: 'ALERTS{alertname="OutboxdLocked", alertstate="firing", instance="locked", job="outboxd", severity="ticket"}' }
+  - name: each problem of a webhook fires one alert, and a daemon without a broker fires none about NATS
+    interval: 1m
+    input_series:
+      - { series: 'outboxd_nats_enabled{job="outboxd", instance="shop"}', values: 0x120 }
+      - { series: 'outboxd_nats_connected{job="outboxd", instance="shop"}', values: 0x120 }
+      - { series: 'outboxd_paused{job="outboxd", instance="shop"}', values: 0x120 }
+      - { series: 'outboxd_oldest_pending_age_seconds{job="outboxd", instance="shop"}', values: 1000x120 }
+      - { series: 'outboxd_events{job="outboxd", instance="shop", state="failed"}', values: 2x120 }
+      - { series: 'outboxd_held_aggregates{job="outboxd", instance="shop"}', values: 1x120 }
+      - { series: 'outboxd_webhook_oldest_pending_age_seconds{job="outboxd", instance="shop", webhook="healthy"}', values: 0x110 60+60x9 }
+      - { series: 'outboxd_webhook_state{job="outboxd", instance="shop", webhook="healthy", state="outage"}', values: 0x117 1x2 }
+      - { series: 'outboxd_webhook_events{job="outboxd", instance="shop", webhook="healthy", state="failed"}', values: 0x120 }
+      - { series: 'outboxd_webhook_events{job="outboxd", instance="shop", webhook="healthy", state="pending"}', values: 9x120 }
+      - { series: 'outboxd_webhook_gone{job="outboxd", instance="shop", webhook="healthy"}', values: 0x120 }
+      - { series: 'outboxd_webhook_oldest_pending_age_seconds{job="outboxd", instance="shop", webhook="slow"}', values: 1000x120 }
+      - { series: 'outboxd_webhook_state{job="outboxd", instance="shop", webhook="slow", state="paused"}', values: 0x120 }
+      - { series: 'outboxd_webhook_state{job="outboxd", instance="shop", webhook="down", state="outage"}', values: 0x110 1x9 }
+      - { series: 'outboxd_webhook_events{job="outboxd", instance="shop", webhook="picky", state="failed"}', values: 2x120 }
+      - { series: 'outboxd_webhook_oldest_pending_age_seconds{job="outboxd", instance="shop", webhook="gone"}', values: 1000x120 }
+      - { series: 'outboxd_webhook_state{job="outboxd", instance="shop", webhook="gone", state="paused"}', values: 1x120 }
+      - { series: 'outboxd_webhook_gone{job="outboxd", instance="shop", webhook="gone"}', values: 1x120 }
+      - { series: 'outboxd_webhook_oldest_pending_age_seconds{job="outboxd", instance="shop", webhook="paused"}', values: 1000x120 }
+      - { series: 'outboxd_webhook_state{job="outboxd", instance="shop", webhook="paused", state="paused"}', values: 1x120 }
+      - { series: 'outboxd_webhook_gone{job="outboxd", instance="shop", webhook="paused"}', values: 0x120 }
+      - { series: 'outboxd_webhook_oldest_pending_age_seconds{job="outboxd", instance="shop", webhook="old"}', values: 1000x120 }
+      - { series: 'outboxd_webhook_state{job="outboxd", instance="shop", webhook="old", state="removed"}', values: 1x120 }
+      - { series: 'outboxd_webhook_events{job="outboxd", instance="shop", webhook="old", state="failed"}', values: 2x120 }
+      - { series: 'outboxd_webhook_gone{job="outboxd", instance="shop", webhook="old"}', values: 1x120 }
+      - { series: 'outboxd_paused{job="outboxd", instance="till"}', values: 1x120 }
+      - { series: 'outboxd_webhook_state{job="outboxd", instance="till", webhook="healthy", state="paused"}', values: 1x120 }
+      - { series: 'outboxd_nats_enabled{job="outboxd", instance="till"}', values: 1x120 }
+      - { series: 'outboxd_nats_connected{job="outboxd", instance="till"}', values: 0x120 }
+    promql_expr_test:
+      - expr: count by (alertname, instance, webhook) (ALERTS{alertstate="firing"})
+        eval_time: 2h
+        exp_samples:
+          - { value: 1, labels: '{alertname="OutboxdWebhookLate", instance="shop", webhook="slow"}' }
+          - { value: 1, labels: '{alertname="OutboxdWebhookUnavailable", instance="shop", webhook="down"}' }
+          - { value: 1, labels: '{alertname="OutboxdWebhookGone", instance="shop", webhook="gone"}' }
+          - { value: 1, labels: '{alertname="OutboxdWebhookFailedEvents", instance="shop", webhook="picky"}' }
+          - { value: 1, labels: '{alertname="OutboxdWebhookPausedForLong", instance="shop", webhook="paused"}' }
+          - { value: 1, labels: '{alertname="OutboxdWebhookRemoved", instance="shop", webhook="old"}' }
+          - { value: 1, labels: '{alertname="OutboxdPausedForLong", instance="till"}' }
+          - { value: 1, labels: '{alertname="OutboxdDisconnected", instance="till"}' }
   - name: annotation templates are expanded
     interval: 1m
     input_series:

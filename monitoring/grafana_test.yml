@@ -49,3 +49,19 @@ tests:
         exp_samples:
           - { labels: '{state="failed"}', value: 1 }
           - { labels: '{state="pending"}', value: 42 }
+  - name: a node without a broker is not shown as disconnected
+    interval: 1m
+    input_series:
+      - { series: 'outboxd_nats_enabled{instance="shop"}', values: 0x9 }
+      - { series: 'outboxd_nats_connected{instance="shop"}', values: 0x9 }
+      - { series: 'outboxd_nats_enabled{instance="till"}', values: 1x9 }
+      - { series: 'outboxd_nats_connected{instance="till"}', values: 1x9 }
+    promql_expr_test:
+      - expr: min by (instance) ((outboxd_nats_enabled{instance=~".*"} == 0) + 2 or outboxd_nats_connected{instance=~".*"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{instance="shop"}', value: 2 }
+          - { labels: '{instance="till"}', value: 1 }
+      - expr: min((outboxd_nats_enabled{instance=~".*"} == 0) + 2 or outboxd_nats_connected{instance=~".*"})
+        eval_time: 8m
+        exp_samples: [{ labels: '{}', value: 1 }]
