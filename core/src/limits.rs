@@ -7,6 +7,20 @@ use std::time::Duration;
 /// Maximum number of events in flight across all publishers. JetStream's throughput levels off here (docs/design.md).
 pub const PUBLISH_WINDOW: usize = 1_024;
 
+/// Maximum number of events, and their size, that a webhook reads at once from the outbox or from its deliveries.
+pub const WEBHOOK_READ: usize = 256;
+pub const WEBHOOK_READ_BYTES: usize = 2 * 1_024 * 1_024;
+
+/// A webhook stops reading when it has this many events, or request bodies of this size, in memory.
+pub const WEBHOOK_WINDOW: usize = 4_096;
+pub const WEBHOOK_BYTES: usize = 16 * 1_024 * 1_024;
+
+/// A webhook stops reading when it is this many events ahead of its position. This bounds the size of a write.
+pub const WEBHOOK_READ_AHEAD: usize = 768;
+
+/// The number of rows that a webhook checks in one page of a sweep.
+pub const WEBHOOK_SWEEP: usize = 1_024;
+
 /// Maximum number of messages that a JetStream server accepts in one atomic batch.
 pub const ATOMIC_BATCH: usize = 1_000;
 

@@ -173,6 +173,7 @@ fn start_watcher(
             relay.cast(RelayMsg::Input(LeaderInput::GenerationObserved(generation)))
         }
         WatchEvent::PauseChanged => pause_changed.notify_one(),
+        WatchEvent::WebhooksChanged => relay.cast(RelayMsg::Input(LeaderInput::WebhooksChanged)),
         WatchEvent::Heartbeat => heartbeat.beat(),
     };
     commit_watcher::spawn(&context.store, is_embedded, report).map_err(store_failure)

@@ -11,7 +11,7 @@
 //! fallback if inotify does not work.
 //!
 //! Only changes that matter to the relay are reported: new or modified rows, an outbox that was emptied or restored,
-//! and a pause. The relay responds to a schema change by starting a new epoch, which is a write and could make the next
+//! a pause, and an operator's change to a webhook. The relay responds to a schema change by starting a new epoch, which is a write and could make the next
 //! step of a migration fail. While there is nothing to publish, that report is therefore postponed until the schema has
 //! stopped changing.
 
@@ -29,7 +29,7 @@ use outboxd_core::event::Seq;
 use outboxd_core::outbox::generation::{self, OutboxGeneration};
 use outboxd_core::outbox::pause::{self, Pause};
 use outboxd_core::outbox::rows;
-use outboxd_core::schema;
+use outboxd_core::schema::{self, webhooks};
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::statements::CachedStatements;
@@ -54,6 +54,8 @@ pub enum WatchEvent {
     SchemaChanged(OutboxGeneration),
     /// Publishing was paused or resumed.
     PauseChanged,
+    /// An operator has changed the deliveries or the pause of a webhook.
+    WebhooksChanged,
     /// The thread is alive and about to poll. Sent at least every [`limits::SAFETY_POLL`].
     Heartbeat,
 }
@@ -75,6 +77,8 @@ struct OutboxMarkers {
     schema: i64,
     last_modified: i64,
     pause: Option<Pause>,
+    /// The revisions of the webhooks, or `None` if their tables do not exist.
+    webhooks: Option<i64>,
 }
 
 /// Starts the watcher thread.
@@ -138,6 +142,7 @@ impl WatcherThread {
             pause: pause::read(&conn)?,
             seq: generation::highest_seq(&conn)?,
             schema: schema::cookie(&conn)?,
+            webhooks: webhooks::exist(&conn)?.then_some(0),
             ..OutboxMarkers::default()
         };
         let (stop, commit_time) = (Arc::default(), Duration::ZERO);
@@ -229,7 +234,7 @@ impl WatcherThread {
         if !has_changed && !is_due {
             return false;
         }
-        let markers = read_markers(&snapshot).map(|now| {
+        let markers = read_markers(&snapshot, &self.last).map(|now| {
             let due = if now.schema == self.last.schema {
                 self.postponed_until
             } else {
@@ -255,6 +260,9 @@ impl WatcherThread {
                 if now.pause != before.pause {
                     report(WatchEvent::PauseChanged);
                 }
+                if now.webhooks != before.webhooks {
+                    report(WatchEvent::WebhooksChanged);
+                }
             }
             // The relay diagnoses the error when it reads.
             Err(_) => report(WatchEvent::Work { touched: true }),
@@ -269,14 +277,16 @@ pub(super) fn data_version(conn: &Connection) -> Result<i64> {
     conn.fetch_one("PRAGMA data_version", [], |row| row.get(0)).step("check for commits")
 }
 
-fn read_markers(conn: &Connection) -> Result<OutboxMarkers> {
+fn read_markers(conn: &Connection, last: &OutboxMarkers) -> Result<OutboxMarkers> {
     let (seq, schema) = (generation::highest_seq(conn)?, schema::cookie(conn)?);
+    let has_webhooks = if schema == last.schema { last.webhooks.is_some() } else { webhooks::exist(conn)? };
     Ok(OutboxMarkers {
         end: OutboxGeneration::read(conn)?,
         seq,
         schema,
         last_modified: rows::last_modification_id(conn)?,
         pause: pause::read(conn)?,
+        webhooks: has_webhooks.then(|| webhooks::revisions(conn)).transpose()?,
     })
 }
 

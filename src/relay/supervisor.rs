@@ -1,4 +1,5 @@
-//! The relay supervisor actor, which runs the leader election for one database and supervises its publishers.
+//! The relay supervisor actor, which runs the leader election for one database and supervises its publishers and
+//! webhooks.
 //!
 //! [`LeaderElection`] makes all decisions. This actor performs its effects, supplies the time, and holds the lock file
 //! and the publisher actors. Slow operations run in their own tasks and send their results back as messages. The
@@ -8,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join, join_all};
 use ractor::{Actor, ActorRef, RpcReplyPort, SupervisionEvent};
 use tokio::sync::watch;
 
@@ -18,6 +19,7 @@ use crate::limits;
 use crate::ports::{Broker, RandomFn, WebhookEndpoints};
 use crate::relay::publisher::{LastAck, Publisher, PublisherArgs, PublisherMsg};
 use crate::relay::reporter::TelemetryReporter;
+use crate::relay::webhook::WebhookActors;
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
 use outboxd_core::leader::store::{self, LeadershipClaim};
@@ -30,7 +32,7 @@ use outboxd_core::sqlite::lock_file::LeaderLock;
 pub enum RelayMsg {
     /// An input for the leader election.
     Input(LeaderInput),
-    /// Drains all publishers and replies when they have finished.
+    /// Drains all publishers and webhooks and replies when they have finished.
     Drain(RpcReplyPort<()>),
     /// Writes a clean-shutdown marker to the lock file, so that exiting with events in flight does not count as a
     /// crash.
@@ -69,6 +71,8 @@ pub struct SupervisorState {
     lock: Option<LeaderLock>,
     /// Indexed by partition, with `None` for a publisher that crashed. Empty unless this daemon is the leader.
     publishers: Vec<Option<ActorRef<PublisherMsg>>>,
+    webhooks: WebhookActors,
+    is_leader: bool,
     last_ack: Arc<LastAck>,
 }
 
@@ -81,7 +85,16 @@ impl Actor for RelaySupervisor {
         args.context.shared_status.update(|status| status.relay_role = RelayRole::Starting);
         myself.cast(RelayMsg::Input(LeaderInput::Tick))?;
         let election = LeaderElection::new(args.partitioning, args.settings.clone(), args.paused);
-        Ok(SupervisorState { args, myself, election, lock: None, publishers: Vec::new(), last_ack: Arc::default() })
+        Ok(SupervisorState {
+            args,
+            myself,
+            election,
+            lock: None,
+            publishers: Vec::new(),
+            webhooks: WebhookActors::default(),
+            is_leader: false,
+            last_ack: Arc::default(),
+        })
     }
 
     async fn handle(&self, _: ActorRef<RelayMsg>, message: RelayMsg, state: &mut SupervisorState) -> ActorResult {
@@ -90,9 +103,10 @@ impl Actor for RelaySupervisor {
             RelayMsg::Drain(reply) => {
                 state.step(LeaderInput::Drain).await?;
                 let publishers: Vec<_> = state.publishers.iter().flatten().cloned().collect();
+                let webhooks = state.webhooks.drain();
                 tokio::spawn(async move {
                     let waits = publishers.iter().map(|publisher| publisher.call(PublisherMsg::Drain, None));
-                    futures_util::future::join_all(waits).await;
+                    join(join_all(waits), webhooks).await;
                     let _ = reply.send(());
                 });
             }
@@ -117,6 +131,9 @@ impl Actor for RelaySupervisor {
             SupervisionEvent::ActorTerminated(child, _, reason) => (child, reason.unwrap_or_else(|| "stopped".into())),
             SupervisionEvent::ActorStarted(_) | SupervisionEvent::ProcessGroupChanged(_) => return Ok(()),
         };
+        if let Some(webhook) = state.webhooks.remove_crashed(child.get_id()) {
+            return state.step(LeaderInput::WebhookCrashed { webhook, reason }).await;
+        }
         let is_child =
             |actor: &Option<ActorRef<_>>| actor.as_ref().is_some_and(|actor| actor.get_id() == child.get_id());
         // Publishers that were stopped on purpose are no longer in the list.
@@ -128,10 +145,13 @@ impl Actor for RelaySupervisor {
 
 impl SupervisorState {
     async fn step(&mut self, input: LeaderInput) -> ActorResult {
+        if let LeaderInput::Reconfigure(settings) = &input {
+            self.args.settings = settings.clone();
+        }
         for effect in self.election.step(input, Instant::now()) {
             self.perform(effect).await?;
         }
-        let is_leader = !self.publishers.is_empty();
+        let is_leader = self.is_leader;
         self.args.is_leader.send_if_modified(|current| std::mem::replace(current, is_leader) != is_leader);
         Ok(())
     }
@@ -181,7 +201,9 @@ impl SupervisorState {
             }
             LeaderEffect::BecomeLeader { epoch, claim } => {
                 status.update(|status| status.relay_role = RelayRole::Active);
-                tracing::info!(%epoch, publishers = self.args.partitioning.publishers, "this daemon is the leader");
+                self.is_leader = true;
+                let publishers = self.args.broker.as_ref().map(|_| self.args.partitioning.publishers);
+                tracing::info!(%epoch, publishers, "this daemon is the leader");
                 match claim {
                     LeadershipClaim::Lock { .. } => {}
                     LeadershipClaim::HeartbeatTimeout { silence, .. } => {
@@ -223,7 +245,10 @@ impl SupervisorState {
                     let _ = publisher.cast(PublisherMsg::Input(input));
                 }
             }
+            LeaderEffect::Webhooks(command) => self.webhooks.perform(command, &self.args, &self.myself).await?,
             LeaderEffect::StopPublishers => {
+                self.is_leader = false;
+                self.webhooks.stop(&self.args.context);
                 self.publishers.drain(..).flatten().for_each(|publisher| publisher.stop(Some("dismissed".into())));
                 status.update(|status| (status.parked, status.parked_aggregates) = Default::default());
             }

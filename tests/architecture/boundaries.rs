@@ -18,6 +18,11 @@ const PURE: &[&str] = &[
     "core/src/jetstream",
     "core/src/leader",
     "core/src/publisher",
+    "core/src/rate_limiter.rs",
+    "core/src/webhook/health.rs",
+    "core/src/webhook/state_machine",
+    "core/src/webhook/state_machine.rs",
+    "core/src/webhook/window.rs",
 ];
 
 /// The files in [`PURE`] directories that carry out the effects of a state machine.
@@ -118,7 +123,7 @@ const MAY_ACCESS_FILES: &[(&str, &str)] = &[
     ("src/daemon/privileges.rs", "secrets that only root can read, before privileges are dropped"),
     ("src/database/pool.rs", "the -wal file, to sync it; SQLite holds no locks on it"),
     ("src/http", "token files"),
-    ("src/inbox/http_client.rs", "the signing secret"),
+    ("src/http_client/files.rs", "the URL, secrets, headers and certificates of an endpoint"),
     ("src/nats", "credentials, keys and certificates"),
     ("src/telemetry", "the cgroup and /proc files of this process"),
 ];

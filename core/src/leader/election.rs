@@ -1,4 +1,4 @@
-//! The leader election state machine, which also decides when publishers start and stop.
+//! The leader election state machine, which also decides when publishers and webhooks start and stop.
 //!
 //! | Role | Transitions |
 //! |---|---|
@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use crate::event::Millis;
 use crate::jetstream::subject::SubjectTemplate;
 use crate::leader::jobs::LeaderJob;
-use crate::leader::store::{Heartbeats, Leadership, LeadershipClaim};
+use crate::leader::store::{Heartbeats, Leadership, LeadershipClaim, RegisteredWebhooks};
 use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::Epoch;
@@ -33,6 +33,10 @@ use crate::outbox::rows::ModifiedAggregate;
 use crate::publisher::settings::{Partitioning, RelaySettings};
 use crate::publisher::state_machine::{PublisherInput, PublisherStateMachine};
 use crate::sqlite::error::{Result, StoreError};
+use crate::webhook::settings::WebhookSettings;
+use crate::webhook::state_machine::{Notice, WebhookStateMachine};
+
+mod webhooks;
 
 /// An event or command for the leader election.
 #[derive(Debug)]
@@ -52,12 +56,18 @@ pub enum LeaderInput {
     LeasesRecovered { epoch: Epoch, publisher: usize, rows: usize },
     /// The reply to [`LeaderJob::ReadModified`].
     ModifiedRead { epoch: Epoch, modified: Vec<ModifiedAggregate> },
-    /// A job or a publisher of this epoch was fenced.
+    /// The reply to [`LeaderJob::RegisterWebhooks`].
+    WebhooksRegistered { epoch: Epoch, webhooks: RegisteredWebhooks },
+    /// A job, a publisher or a webhook of this epoch was fenced.
     Fenced(Epoch),
     /// The reply to any job that failed.
     JobFailed(LeaderJob, StoreError),
     /// A publisher crashed.
     PublisherCrashed { publisher: usize, reason: String },
+    /// The actor of a webhook crashed.
+    WebhookCrashed { webhook: String, reason: String },
+    /// An operator has changed the deliveries or the pause of a webhook.
+    WebhooksChanged,
     /// Another process committed. `modified` is set if rows that may already have been read were changed.
     Wake { modified: bool },
     /// The current outbox generation. If it shows a restore, the publishers are stopped immediately, because they would
@@ -100,16 +110,35 @@ pub enum LeaderEffect {
     },
     /// Forward an input to the publisher with this index, if it is running.
     SendToPublisher(usize, PublisherInput),
-    /// Stop all publishers, because their state is no longer valid.
+    /// Do something with the webhooks.
+    Webhooks(WebhookCommand),
+    /// Stop all publishers and webhooks, because their state is no longer valid.
     StopPublishers,
     /// Report that a publisher crashed. `crashes` is the count within [`limits::RESTART_WINDOW`].
     ReportCrash { publisher: usize, reason: String, crashes: usize },
-    /// Publishers keep crashing. Exit with this reason.
+    /// Publishers or webhooks keep crashing. Exit with this reason.
     GiveUp(String),
     /// Record the new subject template and stream name in the database before performing any further effect.
     RecordDestination(Arc<RelaySettings>),
     /// Report a failed operation that will be retried.
     ReportError(&'static str, StoreError),
+}
+
+/// An operation on the actors of the webhooks.
+#[derive(Debug)]
+pub enum WebhookCommand {
+    /// Start a webhook, once an earlier actor with its name has no request or write in progress.
+    Start { epoch: Epoch, machine: Box<WebhookStateMachine> },
+    /// Pass new settings to the webhook with that name.
+    Reconfigure(Arc<WebhookSettings>),
+    /// Drain the webhook with this name and stop it, because it is no longer configured.
+    Retire(String),
+    /// Forward a notice to all webhooks.
+    Notify(Notice),
+    /// Report that a webhook crashed. `crashes` is the count within [`limits::RESTART_WINDOW`].
+    ReportCrash { webhook: String, reason: String, crashes: usize },
+    /// Report that the webhook tables were created.
+    ReportNewTables,
 }
 
 /// How often a daemon without the lock file tries to acquire it.
@@ -124,7 +153,7 @@ pub struct LeaderElection {
     settings: Arc<RelaySettings>,
     paused: bool,
     role: Role,
-    /// The times of publisher crashes within [`limits::RESTART_WINDOW`].
+    /// The times of publisher and webhook crashes within [`limits::RESTART_WINDOW`].
     crashes: Vec<Instant>,
     /// The effects of the current step.
     effects: Vec<LeaderEffect>,
@@ -199,6 +228,10 @@ struct LeaderState {
     standby_heartbeat: Option<Option<Millis>>,
     /// A standby is assumed to be present until this time.
     send_heartbeats_until: Instant,
+    /// The names of the running webhooks.
+    webhooks: Vec<String>,
+    /// See [`Leadership::may_overlap`].
+    may_overlap: bool,
 }
 
 impl LeaderState {
@@ -214,6 +247,7 @@ impl LeaderState {
 
 impl LeaderElection {
     pub fn new(partitioning: Partitioning, settings: Arc<RelaySettings>, paused: bool) -> Self {
+        let partitioning = if settings.has_stream { partitioning } else { Partitioning::new(0) };
         Self { partitioning, settings, paused, role: Role::Starting, crashes: Vec::new(), effects: Vec::new() }
     }
 
@@ -234,6 +268,7 @@ impl LeaderElection {
             // Ignore replies from an earlier epoch.
             LeaderInput::LeasesRecovered { epoch, .. }
             | LeaderInput::ModifiedRead { epoch, .. }
+            | LeaderInput::WebhooksRegistered { epoch, .. }
             | LeaderInput::Fenced(epoch)
                 if current != Some(epoch) => {}
             LeaderInput::LeasesRecovered { publisher, rows, .. } => self.start_publisher(publisher, Some(rows)),
@@ -241,7 +276,11 @@ impl LeaderElection {
             LeaderInput::Fenced(epoch) => self.begin_takeover(LeadershipClaim::Reclaim(epoch)),
             LeaderInput::JobFailed(job, error) => self.on_job_failed(job, error),
             LeaderInput::PublisherCrashed { publisher, reason } => self.on_publisher_crashed(publisher, reason, now),
+            LeaderInput::WebhooksRegistered { webhooks, .. } => self.on_webhooks_registered(webhooks),
+            LeaderInput::WebhookCrashed { webhook, reason } => self.on_webhook_crashed(webhook, reason, now),
+            LeaderInput::WebhooksChanged => self.notify_webhooks(|| Notice::Operator),
             LeaderInput::Wake { modified } => {
+                self.notify_webhooks(|| Notice::NewEvents);
                 self.broadcast(|| PublisherInput::Wake);
                 if modified && let Some(epoch) = current {
                     self.write(LeaderJob::ReadModified(epoch, 0));
@@ -331,7 +370,10 @@ impl LeaderElection {
 
     fn on_takeover_finished(&mut self, handover: Option<Leadership>, now: Instant) {
         match (&self.role, handover) {
-            (&Role::TakingOver(claim), Some(Leadership { epoch, outbox: outbox_generation, templates })) => {
+            (
+                &Role::TakingOver(claim),
+                Some(Leadership { epoch, outbox: outbox_generation, templates, webhooks, may_overlap }),
+            ) => {
                 let used = templates.iter().filter_map(|template| SubjectTemplate::parse(template).ok());
                 Arc::make_mut(&mut self.settings).add_previous_templates(used);
                 self.role = Role::Leader(LeaderState {
@@ -340,9 +382,12 @@ impl LeaderElection {
                     has_lock: false,
                     standby_heartbeat: None,
                     send_heartbeats_until: now,
+                    webhooks: Vec::new(),
+                    may_overlap,
                 });
                 self.push(LeaderEffect::BecomeLeader { epoch, claim });
                 (0..self.partitioning.publishers).for_each(|publisher| self.start_publisher(publisher, None));
+                self.on_webhooks_registered(webhooks);
             }
             (Role::TakingOver(LeadershipClaim::Reclaim(lost_epoch)), None) => {
                 self.become_standby(now + STEP_DOWN_DELAY, Some(*lost_epoch))
@@ -367,9 +412,7 @@ impl LeaderElection {
 
     fn on_publisher_crashed(&mut self, publisher: usize, reason: String, now: Instant) {
         let Role::Leader(LeaderState { epoch, .. }) = self.role else { return };
-        self.crashes.retain(|at| now - *at <= limits::RESTART_WINDOW);
-        self.crashes.push(now);
-        let crashes = self.crashes.len();
+        let crashes = self.count_crash(now);
         let message = format!("publishers crashed {crashes} times within a minute, most recently with: {reason}");
         self.push(LeaderEffect::ReportCrash { publisher, reason, crashes });
         self.push(if crashes > limits::RESTARTS {
@@ -379,13 +422,21 @@ impl LeaderElection {
         });
     }
 
-    /// Notifies the publishers of modified aggregates.
+    /// Records a crash, and returns the number of crashes within [`limits::RESTART_WINDOW`].
+    fn count_crash(&mut self, now: Instant) -> usize {
+        self.crashes.retain(|at| now - *at <= limits::RESTART_WINDOW);
+        self.crashes.push(now);
+        self.crashes.len()
+    }
+
+    /// Notifies the publishers and webhooks of modified aggregates.
     ///
     /// The entries are deleted only afterwards, so that a read in between still reveals the modification.
     fn on_modified_read(&mut self, epoch: Epoch, modified: Vec<ModifiedAggregate>) {
         let Some(last_id) = modified.last().map(|last| last.id) else { return };
         let keys: Vec<_> = modified.into_iter().map(|modified| modified.key).collect();
         self.broadcast(|| PublisherInput::AggregatesModified(keys.clone()));
+        self.notify_webhooks(|| Notice::Modified(keys.into()));
         self.write(LeaderJob::ReadModified(epoch, last_id));
     }
 
@@ -413,6 +464,7 @@ impl LeaderElection {
             self.push(LeaderEffect::RecordDestination(settings.clone()));
         }
         self.broadcast(|| PublisherInput::Reconfigure(settings.clone()));
+        self.reconfigure_webhooks(&previous.webhooks);
     }
 
     fn push(&mut self, effect: LeaderEffect) {
@@ -516,6 +568,13 @@ mod tests {
                     LeaderEffect::ReportCrash { crashes, .. } => format!("crash {crashes}"),
                     LeaderEffect::GiveUp(_) => "give up".into(),
                     LeaderEffect::RecordDestination(settings) => format!("note {}", settings.template),
+                    LeaderEffect::Webhooks(command) => match command {
+                        WebhookCommand::Start { machine, .. } => format!("start {}", machine.settings().name),
+                        WebhookCommand::Reconfigure(settings) => format!("reconfigure {}", settings.name),
+                        WebhookCommand::Retire(name) => format!("retire {name}"),
+                        WebhookCommand::ReportCrash { crashes, .. } => format!("crash {crashes}"),
+                        WebhookCommand::Notify(_) | WebhookCommand::ReportNewTables => continue,
+                    },
                     LeaderEffect::ReportError(_, error) => panic!("{error}"),
                 };
                 self.log.push(text);
@@ -523,18 +582,30 @@ mod tests {
         }
 
         fn write(&mut self, job: &LeaderJob) {
+            let registered = |settings: &RelaySettings| RegisteredWebhooks {
+                settings: settings.webhooks.clone(),
+                has_new_tables: false,
+            };
             let (text, reply) = match *job {
                 LeaderJob::StandbyHeartbeat => return self.step(LeaderInput::StandbyHeartbeatWritten),
                 LeaderJob::LeaderHeartbeat => ("show life", LeaderInput::LeaderHeartbeatWritten),
-                LeaderJob::TakeOver(claim, _) => {
+                LeaderJob::TakeOver(claim, ref settings) => {
                     let text = match claim {
                         LeadershipClaim::Lock { .. } => "take by lock",
                         LeadershipClaim::HeartbeatTimeout { .. } => "take by silence",
                         LeadershipClaim::Reclaim(_) => "take back",
                     };
-                    let taken =
-                        |epoch| Leadership { epoch, outbox: OutboxGeneration::default(), templates: Vec::new() };
+                    let taken = |epoch| Leadership {
+                        epoch,
+                        outbox: OutboxGeneration::default(),
+                        templates: Vec::new(),
+                        webhooks: registered(settings),
+                        may_overlap: false,
+                    };
                     (text, LeaderInput::TakeoverFinished(self.epoch.map(taken)))
+                }
+                LeaderJob::RegisterWebhooks(epoch, ref settings) => {
+                    ("register", LeaderInput::WebhooksRegistered { epoch, webhooks: registered(settings) })
                 }
                 LeaderJob::RecoverLeases(epoch, publisher) => {
                     ("rescue", LeaderInput::LeasesRecovered { epoch, publisher, rows: 1 })
@@ -583,6 +654,35 @@ mod tests {
         assert_eq!(harness.advance(LEASE * 3), "");
         harness.lock = Some(true);
         assert_eq!(harness.advance(LOCK_POLL_INTERVAL), "refresh, dismiss, take by lock, relay 1, start 0");
+    }
+
+    fn with_webhooks(names: &[&str]) -> LeaderInput {
+        let webhooks = names.iter().map(|name| Arc::new(WebhookSettings::new(name))).collect();
+        LeaderInput::Reconfigure(Arc::new(RelaySettings { webhooks, ..test_settings("events.{event}") }))
+    }
+
+    #[test]
+    fn webhook_starts_only_after_the_latest_configuration_is_registered() {
+        let mut harness = Harness::new(Some(false));
+        assert_eq!(harness.after(with_webhooks(&["a"])), "reconfigure, register, start a");
+        assert_eq!(harness.after(with_webhooks(&["a"])), "reconfigure, reconfigure a");
+        harness.waiting = Some(Vec::new());
+        assert_eq!(harness.after(with_webhooks(&["a", "b"])), "reconfigure, reconfigure a");
+        assert_eq!(harness.after(with_webhooks(&["c"])), "reconfigure, retire a");
+        assert_eq!(harness.unlock(), "register, register, start c, register");
+        harness.epoch = Some(2);
+        assert_eq!(harness.after(LeaderInput::Fenced(1)), "dismiss, take back, relay 2, start 0, start c");
+    }
+
+    #[test]
+    fn webhook_is_restarted_until_it_has_crashed_too_often() {
+        let mut harness = Harness::new(Some(false));
+        harness.after(with_webhooks(&["a"]));
+        let mut crash = || harness.after(LeaderInput::WebhookCrashed { webhook: "a".into(), reason: "bug".into() });
+        for crashes in 1..=limits::RESTARTS {
+            assert_eq!(crash(), format!("crash {crashes}, start a"));
+        }
+        assert!(crash().ends_with("give up"));
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub enum LeaderJob {
     LeaderHeartbeat,
     /// Starts a new epoch, if the claim is still valid.
     TakeOver(LeadershipClaim, Arc<RelaySettings>),
+    /// Records the webhooks of a reloaded configuration.
+    RegisterWebhooks(Epoch, Arc<RelaySettings>),
     /// Recovers the leases of the crashed publisher with this index.
     RecoverLeases(Epoch, usize),
     /// Reads the next modified aggregates. The publishers have been notified of all entries up to this ID.
@@ -42,6 +44,10 @@ impl LeaderJob {
             }
             LeaderJob::TakeOver(claim, ref settings) => {
                 LeaderInput::TakeoverFinished(store::take_over(tx, claim, settings, now, system_time, random)?)
+            }
+            LeaderJob::RegisterWebhooks(epoch, _) if !lease::is_current_epoch(tx, epoch)? => LeaderInput::Fenced(epoch),
+            LeaderJob::RegisterWebhooks(epoch, ref settings) => {
+                LeaderInput::WebhooksRegistered { epoch, webhooks: store::register_webhooks(tx, settings)? }
             }
             LeaderJob::RecoverLeases(epoch, publisher) => match lease::recover_publisher(tx, epoch, publisher)? {
                 Fenced::Applied(rows) => LeaderInput::LeasesRecovered { epoch, publisher, rows },

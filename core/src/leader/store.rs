@@ -5,6 +5,7 @@
 //! there. If they stop for longer than the lease duration, the standby takes over by starting a new epoch, without the
 //! lock.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
@@ -16,7 +17,8 @@ use crate::outbox::rows::{self, ModifiedAggregate};
 use crate::outbox::{reconcile, subjects};
 use crate::publisher::settings::RelaySettings;
 use crate::schema::{self, meta_number, meta_set};
-use crate::sqlite::error::Result;
+use crate::sqlite::error::{Result, Step};
+use crate::webhook::{self, settings::WebhookSettings};
 
 /// The heartbeats that the leader and a standby exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,6 +67,17 @@ pub struct Leadership {
     pub outbox: OutboxGeneration,
     /// Every subject template under which events may have been published.
     pub templates: Vec<String>,
+    pub webhooks: RegisteredWebhooks,
+    /// The previous leader may still be running, because the lock file does not prove that it has stopped.
+    pub may_overlap: bool,
+}
+
+/// The webhooks that the database has recorded as configured.
+#[derive(Clone, Debug, Default)]
+pub struct RegisteredWebhooks {
+    pub settings: Vec<Arc<WebhookSettings>>,
+    /// The webhook tables were created for them.
+    pub has_new_tables: bool,
 }
 
 /// Returns the epoch that follows `known`.
@@ -105,11 +118,34 @@ pub fn take_over(
     // The new leader reads everything from the start.
     rows::clear_modified(tx, i64::MAX)?;
     let (epoch, templates) = (lease::take_over(tx, crashed)?, record_destination(tx, settings)?);
-    Ok(Some(Leadership { epoch, outbox: OutboxGeneration::read(tx)?, templates }))
+    // This may change the schema, so it precedes the read of the generation.
+    let (webhooks, may_overlap) = (register_webhooks(tx, settings)?, record_claim(tx, claim)?);
+    Ok(Some(Leadership { epoch, outbox: OutboxGeneration::read(tx)?, templates, webhooks, may_overlap }))
+}
+
+/// Records whether the new leader lacks the lock file, and returns whether it or its predecessor took over without it.
+fn record_claim(tx: &Transaction<'_>, claim: LeadershipClaim) -> Result<bool> {
+    const KEY: &str = "leader_without_lock";
+    match claim {
+        LeadershipClaim::HeartbeatTimeout { .. } => meta_set(tx, KEY, 1).map(|()| true),
+        LeadershipClaim::Lock { .. } => {
+            Ok(tx.execute("DELETE FROM outboxd_meta WHERE key = ?1", [KEY]).step("take over as leader")? > 0)
+        }
+        LeadershipClaim::Reclaim(_) => Ok(meta_number(tx, KEY)?.is_some()),
+    }
+}
+
+/// Records which webhooks are configured.
+pub fn register_webhooks(tx: &Transaction<'_>, settings: &RelaySettings) -> Result<RegisteredWebhooks> {
+    let has_new_tables = webhook::store::register(tx, &settings.webhooks, settings.has_stream)?;
+    Ok(RegisteredWebhooks { settings: settings.webhooks.clone(), has_new_tables })
 }
 
 /// Records the current stream and subject template. Returns every template under which events may have been published.
 pub fn record_destination(tx: &Transaction<'_>, settings: &RelaySettings) -> Result<Vec<String>> {
+    if !settings.has_stream {
+        return Ok(Vec::new());
+    }
     meta_set(tx, reconcile::STREAM_KEY, &settings.stream)?;
     subjects::record(tx, &settings.template.to_string())
 }

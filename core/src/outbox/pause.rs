@@ -1,5 +1,5 @@
 //! Pauses publishing. A pause is stored in the database and applies to all its daemons, because no lease is granted
-//! during it.
+//! and no webhook may send during it.
 //!
 //! A pause lasts until its rows in `outboxd_meta` are deleted, either by an operator or by a daemon that finds it
 //! expired. A daemon consults the system clock only when it first sees the pause, so later clock changes do not affect
@@ -12,7 +12,7 @@ use rusqlite::{Connection, Transaction};
 use crate::event::Millis;
 use crate::event::time;
 use crate::outbox::audit;
-use crate::schema::{meta_number, meta_set};
+use crate::schema::{meta_number, meta_set, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
@@ -52,6 +52,7 @@ pub fn begin(tx: &Transaction<'_>, actor: &str, now: Millis, duration: Option<Mi
     let until = now.saturating_add(duration);
     meta_set(tx, UNTIL_KEY, until)?;
     meta_set(tx, DURATION_KEY, duration)?;
+    webhooks::bump_revision(tx, None)?;
     let detail =
         if until == Millis::MAX { "until resume".into() } else { format!("until {}", time::format_stored(until)) };
     audit::write(tx, actor, "pause", "relay", &detail)?;
@@ -80,13 +81,17 @@ pub(crate) fn replace(tx: &Transaction<'_>, pause: Option<Pause>) -> Result<()> 
     remove(tx)?;
     let Some(Pause { until, duration }) = pause else { return Ok(()) };
     meta_set(tx, UNTIL_KEY, until)?;
-    meta_set(tx, DURATION_KEY, duration)
+    meta_set(tx, DURATION_KEY, duration)?;
+    webhooks::bump_revision(tx, None)
 }
 
 fn remove(tx: &Transaction<'_>) -> Result<bool> {
     let removed = tx
         .execute("DELETE FROM outboxd_meta WHERE key IN (?1, ?2)", [UNTIL_KEY, DURATION_KEY])
         .step("remove the pause")?;
+    if removed > 0 {
+        webhooks::bump_revision(tx, None)?;
+    }
     Ok(removed > 0)
 }
 
@@ -104,11 +109,14 @@ pub(crate) fn is_paused(conn: &Connection) -> Result<bool> {
 /// The interval at which to poll [`has_taken_effect`].
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns whether a pause has taken effect, which means that no running relay holds a lease.
+/// Returns whether a pause has taken effect, which means that no running relay holds a lease or has a webhook
+/// request in flight.
 pub fn has_taken_effect(conn: &Connection) -> Result<bool> {
+    const POSTING: &str = "SELECT 1 FROM outboxd_webhooks WHERE configured AND idle_revision IS NOT revision";
     let is_leased = conn.exists("SELECT 1 FROM outboxd_leases", []).step("read the leases")?;
+    let is_posting = webhooks::exist(conn)? && conn.exists(POSTING, []).step("read the webhooks")?;
     // There is nothing to wait for if the pause has ended meanwhile.
-    Ok(!is_leased || !is_paused(conn)? || !lock_file::has_leader(conn))
+    Ok(!is_leased && !is_posting || !is_paused(conn)? || !lock_file::has_leader(conn))
 }
 
 #[cfg(test)]

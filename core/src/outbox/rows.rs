@@ -7,6 +7,7 @@
 //! the message is built, so one malformed row cannot stop the others.
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
@@ -148,6 +149,33 @@ pub fn read_ahead(conn: &Connection, scope: ReadScope, after: Seq) -> Result<Rea
     }
     ahead.cursor = bound.unwrap_or(ahead.cursor);
     Ok(ahead)
+}
+
+/// Reads up to `limit` events of any status after `after`, in commit order, and returns whether there may be more.
+/// Stops once `bytes` is reached.
+pub fn read_after(conn: &Connection, after: Seq, limit: usize, bytes: usize) -> Result<(Vec<Box<PendingEvent>>, bool)> {
+    const STEP: &str = "read events";
+    let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq > ?1 ORDER BY e.seq", columns(false));
+    let mut statement = conn.prepare_cached(&sql).step(STEP)?;
+    let mut rows = statement.query([after]).step(STEP)?;
+    let (mut events, mut taken, mut payloads) = (Vec::new(), 0, PayloadBuffer::default());
+    while let Some(row) = rows.next().step(STEP)? {
+        let event = read_pending_row(conn, row, &mut payloads).step(STEP)?.event;
+        taken += event.approx_size();
+        events.push(event);
+        if events.len() >= limit || taken >= bytes {
+            return Ok((events, true));
+        }
+    }
+    Ok((events, false))
+}
+
+/// Reads one event of any status.
+pub fn read_event(conn: &Connection, seq: Seq) -> Result<Option<Box<PendingEvent>>> {
+    static SQL: LazyLock<String> =
+        LazyLock::new(|| format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1", columns(false)));
+    conn.fetch_optional(&SQL, [seq], |row| Ok(read_pending_row(conn, row, &mut PayloadBuffer::default())?.event))
+        .step("read an event")
 }
 
 /// Reads rows by `seq`, returning one result for each. Stops loading rows once `bytes` is reached.

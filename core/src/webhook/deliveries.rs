@@ -32,12 +32,13 @@ pub fn head(conn: &Connection, queue: Queue<'_>) -> Result<Option<Seq>> {
         .step("read the deliveries of a webhook")
 }
 
-/// Makes the head of the queue due, unless it has failed or already has a time.
-pub fn promote(tx: &Transaction<'_>, queue: Queue<'_>, now: Millis) -> Result<()> {
-    const SQL: &str = "UPDATE outboxd_webhook_deliveries SET due_at = ?3
+/// Makes the head of the queue due, unless it has failed or already has a time. Its time is 0, so that no
+/// change of the clock can delay it.
+pub fn promote(tx: &Transaction<'_>, queue: Queue<'_>) -> Result<()> {
+    const SQL: &str = "UPDATE outboxd_webhook_deliveries SET due_at = 0
         WHERE webhook = ?1 AND seq = ?2 AND state = 'pending' AND due_at IS NULL";
     if let Some(seq) = head(tx, queue)? {
-        tx.execute_cached(SQL, (queue.webhook, seq, now)).step(STEP)?;
+        tx.execute_cached(SQL, (queue.webhook, seq)).step(STEP)?;
     }
     Ok(())
 }

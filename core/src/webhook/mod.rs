@@ -4,6 +4,9 @@
 //! passed without finishing them have a row in `outboxd_webhook_deliveries`. A healthy webhook therefore costs the
 //! application's INSERT nothing, and the daemon one small write per batch.
 //!
+//! [`state_machine`] makes the decisions, with the events in `window` and the endpoint's state in `health`. [`read`] and
+//! [`write`](mod@write) are the jobs that it asks for, and [`request`] turns an event into a request.
+//!
 //! # Invariants
 //!
 //! - W1: Every matching event up to the position was delivered, was discarded, or has a delivery row.
@@ -18,10 +21,17 @@
 pub mod deliveries;
 pub mod event_state;
 pub mod expression;
+pub mod fence;
+mod health;
 pub mod operations;
+pub mod read;
 pub mod removal;
 pub mod request;
 pub mod settings;
+pub mod state_machine;
 pub mod store;
 pub mod summary;
+pub mod sweep;
 pub mod types;
+mod window;
+pub mod write;

@@ -129,7 +129,7 @@ fn enqueue(tx: &Transaction<'_>, webhook: &str, event: &SelectedEvent, now: Mill
     }
     deliveries::delete(tx, webhook, event.seq)?;
     deliveries::insert(tx, queue, event.seq, scheduled_at)?;
-    deliveries::promote(tx, queue, now)
+    deliveries::promote(tx, queue)
 }
 
 /// Updates the summary status of the changed events, and notifies the webhooks concerned.
@@ -168,7 +168,7 @@ pub fn discard(
         for (_, state) in &event.states {
             audit_discard(tx, actor, webhook, &event.id, state, reason)?;
         }
-        dequeue(tx, webhook, event, now)?;
+        dequeue(tx, webhook, event)?;
         if event.seq > position {
             tx.execute_cached(MARK, (webhook, event.seq, &*event.key.kind, &*event.key.id)).step("discard events")?;
         }
@@ -186,9 +186,9 @@ fn select_discard(conn: &Connection, webhook: &str, ids: &[String]) -> Result<Se
     Selection::read(conn, &[find_webhook(conn, webhook)?], ids, |event| event.keep(EventState::is_unfinished))
 }
 
-fn dequeue(tx: &Transaction<'_>, webhook: &str, event: &SelectedEvent, now: Millis) -> Result<()> {
+fn dequeue(tx: &Transaction<'_>, webhook: &str, event: &SelectedEvent) -> Result<()> {
     deliveries::delete(tx, webhook, event.seq)?;
-    deliveries::promote(tx, Queue { webhook, key: &event.key }, now)
+    deliveries::promote(tx, Queue { webhook, key: &event.key })
 }
 
 /// Records the event as a discard from the stream does, but with its status, attempts and error at the webhook.
@@ -229,7 +229,7 @@ pub fn discard_everywhere(
     let selection = Selection::read(tx, &store::list(tx)?, &allowed.done, |_| Ok(()))?;
     stream::delete_events(tx, actor, &allowed.done, reason)?;
     for event in &selection.events {
-        event.states.iter().try_for_each(|(webhook, _)| dequeue(tx, webhook, event, now))?;
+        event.states.iter().try_for_each(|(webhook, _)| dequeue(tx, webhook, event))?;
     }
     if !selection.events.is_empty() {
         bump_revision(tx, None)?;

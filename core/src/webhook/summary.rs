@@ -53,3 +53,17 @@ pub fn update(tx: &Transaction<'_>, seq: Seq, now: Millis) -> Result<bool> {
     let values = (seq, status, SUMMARY_MARKER, attempts.unwrap_or(0), error, is_owed || blocks);
     tx.execute_cached(UNFINISHED, values).map(|_| false).step(STEP)
 }
+
+/// Returns the pending events after `after` and up to `last`.
+pub(super) fn pending_between(tx: &Transaction<'_>, after: Seq, last: Seq) -> Result<Vec<Seq>> {
+    const SQL: &str = "SELECT seq FROM outbox_events WHERE status = 'pending' AND seq > ?1 AND seq <= ?2";
+    tx.fetch_all(SQL, [after, last], |row| row.get(0)).step(STEP)
+}
+
+/// Returns the events in that range that have failed at any webhook. They become `failed` when the last webhook passes
+/// them.
+pub(super) fn failed_between(tx: &Transaction<'_>, after: Seq, last: Seq) -> Result<Vec<Seq>> {
+    const SQL: &str = "SELECT d.seq FROM outboxd_webhooks w CROSS JOIN outboxd_webhook_deliveries d
+        WHERE d.webhook = w.name AND d.seq > ?1 AND d.seq <= ?2 AND d.state = 'failed'";
+    tx.fetch_all(SQL, [after, last], |row| row.get(0)).step(STEP)
+}

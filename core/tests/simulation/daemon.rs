@@ -235,7 +235,7 @@ impl Simulator {
                 self.database.write(|tx| store::record_destination(tx, &settings)).expect("the subject is recorded");
                 self.sync_database();
             }
-            LeaderEffect::ReportCrash { .. } | LeaderEffect::ReportError(..) => {}
+            LeaderEffect::ReportCrash { .. } | LeaderEffect::ReportError(..) | LeaderEffect::Webhooks(_) => {}
             LeaderEffect::GiveUp(_) => self.crash(daemon),
         }
     }

@@ -12,6 +12,8 @@ pub enum JobKind {
     Lease,
     Record(NextWrite),
     Release,
+    /// The position and the results of a webhook, which does its own batching.
+    Webhook,
     /// Leader election, and recovery of the leases of a previous leader or publisher.
     Leadership,
     Apply,
@@ -33,7 +35,7 @@ impl JobKind {
     /// Returns whether the job's changes matter only to the relay itself.
     pub(super) fn is_relay_internal(self) -> bool {
         match self {
-            JobKind::Lease | JobKind::Record(_) | JobKind::Release => true,
+            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Webhook => true,
             JobKind::Leadership
             | JobKind::Apply
             | JobKind::ApplyFew
@@ -47,7 +49,9 @@ impl JobKind {
     /// Returns the metrics label for the time that this job holds the write lock.
     pub(super) fn holder(self) -> WriteLockHolder {
         match self {
-            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Leadership => WriteLockHolder::relay,
+            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Webhook | JobKind::Leadership => {
+                WriteLockHolder::relay
+            }
             JobKind::Apply | JobKind::ApplyFew => WriteLockHolder::inbox,
             JobKind::Asset | JobKind::Enqueue => WriteLockHolder::ingest,
             JobKind::Prune => WriteLockHolder::retention,
@@ -62,6 +66,7 @@ impl JobKind {
         match self {
             JobKind::Record(_) | JobKind::Release | JobKind::Prune => BATCH_DELAY,
             JobKind::Lease
+            | JobKind::Webhook
             | JobKind::Leadership
             | JobKind::Apply
             | JobKind::ApplyFew
@@ -109,17 +114,20 @@ impl Durability {
     /// Returns when a job of this kind has to be on disk.
     ///
     /// Losing a recorded result in a power failure only repeats a publish, which the stream's deduplication or the
-    /// lookup before resending makes harmless. The commit of a lease is the barrier against phantom events: once it is
+    /// lookup before resending makes harmless. A webhook has neither, so it may then receive several events of an
+    /// aggregate again. The commit of a lease is the barrier against phantom events: once it is
     /// on disk, so is everything that was read before it. Without the barrier, events are published without waiting for
     /// the disk.
     pub(super) fn sync_point(self, kind: JobKind) -> SyncPoint {
         match kind {
-            JobKind::Record(_) if self.record_results == Synchronous::Normal => SyncPoint::Deferred,
+            JobKind::Record(_) | JobKind::Webhook if self.record_results == Synchronous::Normal => SyncPoint::Deferred,
             JobKind::Lease if !self.barrier => SyncPoint::Deferred,
             // Rows that reappear after a power failure are deleted again.
             JobKind::Prune => SyncPoint::Deferred,
             JobKind::Record(NextWrite::Chunk) => SyncPoint::Deferred,
-            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Leadership => SyncPoint::BeforeReply,
+            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Webhook | JobKind::Leadership => {
+                SyncPoint::BeforeReply
+            }
             JobKind::Apply | JobKind::ApplyFew | JobKind::Asset | JobKind::Enqueue | JobKind::Operate => {
                 SyncPoint::AtCommit
             }

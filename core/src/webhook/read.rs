@@ -1,0 +1,201 @@
+//! The read of a webhook: new events, due deliveries, and whatever an operator has changed, all from one snapshot.
+
+use foldhash::HashSet;
+use rusqlite::Connection;
+
+use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
+use crate::limits;
+use crate::outbox::generation::OutboxGeneration;
+use crate::outbox::lease::Fenced;
+use crate::outbox::rows;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+use crate::webhook::deliveries::{self, Queue};
+use crate::webhook::fence::{Control, Fence};
+use crate::webhook::sweep::{self, SweepCursor};
+use crate::webhook::types::Prepared;
+
+const STEP: &str = "read events for a webhook";
+
+/// What to read. Without any of the optional parts, the job only confirms that this daemon is still the leader.
+#[derive(Clone, Debug)]
+pub struct ReadJob {
+    pub fence: Fence,
+    pub now: Millis,
+    /// Read the events after this `seq`, or after the position if that is higher.
+    pub new_after: Option<Seq>,
+    /// Read the due deliveries, except those of these aggregates.
+    pub due_except: Option<HashSet<AggregateKey>>,
+    /// Continue the sweep from here.
+    pub sweep: Option<SweepCursor>,
+}
+
+/// The result of a [`ReadJob`]. `E` is the event as it is stored, or the request that was prepared for it.
+#[derive(Clone, Debug)]
+pub struct ReadOutput<E = Prepared> {
+    pub generation: OutboxGeneration,
+    pub control: Control,
+    /// Events above the position, in commit order.
+    pub new: Vec<ReadEvent<E>>,
+    pub has_more_new: bool,
+    /// Heads of queues whose time has come.
+    pub due: Vec<ReadEvent<E>>,
+    /// When the next delivery that was not read is due.
+    pub next_due: Option<Millis>,
+    /// Events whose deliveries or status a write must bring up to date.
+    pub outdated: Vec<Seq>,
+    /// Where the sweep continues, or `None` if it has finished.
+    pub sweep: Option<SweepCursor>,
+}
+
+/// An event with its state at one webhook.
+#[derive(Clone, Debug)]
+pub struct ReadEvent<E = Prepared> {
+    pub seq: Seq,
+    pub key: AggregateKey,
+    pub event_id: String,
+    pub created: Option<Millis>,
+    pub standing: Standing,
+    pub attempts: u32,
+    /// The time of its last failure, whether or not that was counted.
+    pub failed_at: Option<Millis>,
+    pub content: E,
+}
+
+/// Whether the database allows an event to be sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    Ready,
+    /// Its aggregate has earlier deliveries that are unfinished or have failed.
+    Queued,
+    Scheduled(Millis),
+    Discarded,
+}
+
+impl ReadOutput<Box<PendingEvent>> {
+    /// Returns whether there is any event, in which case the WAL must be synced before the output is used.
+    pub fn has_events(&self) -> bool {
+        !self.new.is_empty() || !self.due.is_empty()
+    }
+
+    /// Replaces each event with what `prepare` makes of it.
+    pub fn prepare(self, mut prepare: impl FnMut(&PendingEvent) -> Prepared) -> ReadOutput {
+        let mut convert = |events: Vec<ReadEvent<Box<PendingEvent>>>| {
+            let convert_one = |ReadEvent { seq, key, event_id, created, standing, attempts, failed_at, content }| {
+                let event: Box<PendingEvent> = content;
+                let content = if standing == Standing::Discarded { Prepared::Skip } else { prepare(&event) };
+                ReadEvent { seq, key, event_id, created, standing, attempts, failed_at, content }
+            };
+            events.into_iter().map(convert_one).collect()
+        };
+        let ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep } = self;
+        let (new, due) = (convert(new), convert(due));
+        ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep }
+    }
+}
+
+impl ReadEvent<Box<PendingEvent>> {
+    fn new(event: Box<PendingEvent>, standing: Standing) -> Self {
+        let (seq, key, event_id, created) = (event.seq, event.key.clone(), event.event_id.clone(), event.created);
+        Self { seq, key, event_id, created, standing, attempts: 0, failed_at: None, content: event }
+    }
+}
+
+impl ReadJob {
+    pub fn run(&self, conn: &Connection) -> Result<Fenced<ReadOutput<Box<PendingEvent>>>> {
+        self.fence.run(conn, |control| {
+            let mut output = ReadOutput {
+                generation: OutboxGeneration::read(conn)?,
+                control,
+                new: Vec::new(),
+                has_more_new: false,
+                due: Vec::new(),
+                next_due: None,
+                outdated: Vec::new(),
+                sweep: None,
+            };
+            if let Some(after) = self.new_after {
+                self.read_new(conn, after.max(control.position), &mut output)?;
+            }
+            if let Some(except) = &self.due_except {
+                self.read_due(conn, except, &mut output)?;
+            }
+            if let Some(cursor) = self.sweep {
+                output.sweep = sweep::scan(conn, &self.fence.webhook, cursor, self.now, &mut output.outdated)?;
+            }
+            Ok(Fenced::Applied(output))
+        })
+    }
+
+    fn read_new(&self, conn: &Connection, after: Seq, output: &mut ReadOutput<Box<PendingEvent>>) -> Result<()> {
+        const ANY_QUEUE: &str = "SELECT 1 FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_queue WHERE webhook = ?1 AND blocks = 1";
+        const DISCARDED: &str = "SELECT seq FROM outboxd_webhook_deliveries
+            WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3 AND state = 'discarded' ORDER BY seq";
+        let webhook = &*self.fence.webhook;
+        let (events, has_more) = rows::read_after(conn, after, limits::WEBHOOK_READ, limits::WEBHOOK_READ_BYTES)?;
+        let Some(last) = events.last() else { return Ok(()) };
+        let discarded: Vec<Seq> = conn.fetch_all(DISCARDED, (webhook, after, last.seq), |row| row.get(0)).step(STEP)?;
+        let has_queues = conn.exists(ANY_QUEUE, [webhook]).step(STEP)?;
+        output.has_more_new = has_more;
+        for event in events {
+            let standing = if discarded.binary_search(&event.seq).is_ok() {
+                Standing::Discarded
+            } else if let Some(at) = scheduled_at(conn, &event, self.now)? {
+                Standing::Scheduled(at)
+            } else if has_queues && deliveries::head(conn, Queue { webhook, key: &event.key })?.is_some() {
+                Standing::Queued
+            } else {
+                Standing::Ready
+            };
+            output.new.push(ReadEvent::new(event, standing));
+        }
+        Ok(())
+    }
+
+    fn read_due(
+        &self,
+        conn: &Connection,
+        except: &HashSet<AggregateKey>,
+        output: &mut ReadOutput<Box<PendingEvent>>,
+    ) -> Result<()> {
+        const SQL: &str = "SELECT seq, aggregate_type, aggregate_id, due_at, state = 'pending', attempts, last_error_at
+            FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
+            WHERE webhook = ?1 AND due_at IS NOT NULL ORDER BY due_at, seq";
+        let webhook = &*self.fence.webhook;
+        let mut statement = conn.prepare_cached(SQL).step(STEP)?;
+        let mut found = statement.query([webhook]).step(STEP)?;
+        let mut bytes = 0;
+        while let Some(row) = found.next().step(STEP)? {
+            let (seq, key) = (row.get(0).step(STEP)?, rows::key(row, 1).step(STEP)?);
+            let (due_at, is_pending): (Millis, bool) = (row.get(3).step(STEP)?, row.get(4).step(STEP)?);
+            let is_full =
+                output.due.len() + output.outdated.len() >= limits::WEBHOOK_READ || bytes >= limits::WEBHOOK_READ_BYTES;
+            if due_at > self.now || is_full {
+                output.next_due = Some(due_at);
+                break;
+            }
+            if is_pending && except.contains(&key) {
+                continue;
+            }
+            // An operator may have queued an earlier event in front of this one.
+            let is_head = is_pending && deliveries::head(conn, Queue { webhook, key: &key })? == Some(seq);
+            match if is_head { rows::read_event(conn, seq)? } else { None } {
+                Some(event) if scheduled_at(conn, &event, self.now)?.is_none() => {
+                    bytes += event.approx_size();
+                    let (attempts, failed_at) = (row.get(5).step(STEP)?, row.get(6).step(STEP)?);
+                    output.due.push(ReadEvent { attempts, failed_at, ..ReadEvent::new(event, Standing::Ready) });
+                }
+                _ => output.outdated.push(seq),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the time for which the application has scheduled an event, if that is still ahead.
+fn scheduled_at(conn: &Connection, event: &PendingEvent, now: Millis) -> Result<Option<Millis>> {
+    if !event.is_scheduled(now) {
+        return Ok(None);
+    }
+    Ok(sweep::event_state(conn, event.seq, now)?.and_then(|state| state.scheduled_at))
+}

@@ -1,0 +1,306 @@
+//! The state machine that makes all decisions for one webhook.
+//!
+//! The caller passes each input to [`WebhookStateMachine::step`], performs the effects, and replies once to each effect
+//! that names a reply. The first input is a tick. At most one read and one write are outstanding, and they may overlap.
+//!
+//! An event is sent only if a job that started within the last [`CONFIRMATION`] has found this daemon to be the leader
+//! and the webhook not paused. A frozen leader that resumes therefore asks the database before it sends anything.
+
+use std::sync::Arc;
+
+use foldhash::HashSet;
+
+use crate::event::{AggregateKey, Millis, Seq};
+use crate::limits;
+use crate::outbox::generation::OutboxGeneration;
+use crate::outbox::lease::{Epoch, Fenced};
+use crate::rate_limiter::RateLimiter;
+use crate::sqlite::error::{Result, StoreError};
+use crate::webhook::fence::{Control, Fence};
+use crate::webhook::read::{ReadJob, ReadOutput};
+use crate::webhook::settings::WebhookSettings;
+use crate::webhook::types::{PostResult, WebhookRequest};
+use crate::webhook::window::Window;
+use crate::webhook::write::{WriteJob, WriteOutput};
+
+mod reading;
+mod sending;
+mod writing;
+
+/// How long a read or write confirms that the webhook may send.
+pub const CONFIRMATION: Millis = 1_000;
+
+/// The delay before a failed read or write is tried again.
+const RETRY_DELAY: Millis = limits::PROBE_INTERVAL.as_millis() as Millis;
+
+/// The longest wait for a time on the system clock, which may jump.
+const MAX_SYSTEM_WAIT: Millis = 10_000;
+
+/// An event or command for a webhook.
+#[derive(Debug)]
+pub enum WebhookInput {
+    /// The first input, and the reply to [`WebhookEffect::WakeAt`].
+    Tick,
+    Notice(Notice),
+    /// The reply to [`WebhookEffect::Read`].
+    Read(Result<Fenced<ReadOutput>>),
+    /// The reply to [`WebhookEffect::Write`].
+    Written(Result<Fenced<WriteOutput>>),
+    /// The reply to [`WebhookEffect::Post`].
+    Posted(Seq, PostResult),
+    /// Applies new settings, to reads that start from now on.
+    Reconfigure(Arc<WebhookSettings>),
+    /// Finishes the requests in flight and records their results.
+    Drain,
+}
+
+/// A change in the database that concerns all webhooks.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// Events were inserted.
+    NewEvents,
+    /// Events of these aggregates were changed or deleted.
+    Modified(Arc<[AggregateKey]>),
+    /// An operator has changed deliveries or a pause.
+    Operator,
+}
+
+/// An operation for the caller to perform.
+#[derive(Debug)]
+pub enum WebhookEffect {
+    /// Run the job, sync the WAL if it has found events, and prepare their requests. Reply with [`WebhookInput::Read`].
+    Read(ReadJob),
+    /// Run the job in a write transaction. Reply with [`WebhookInput::Written`].
+    Write(Arc<WriteJob>),
+    /// Send the request. Reply with [`WebhookInput::Posted`].
+    Post(Seq, Arc<WebhookRequest>),
+    /// Send a tick at this monotonic time, unless an earlier one is due. Each tick is followed by the next request.
+    WakeAt(Millis),
+    Report(WebhookReport),
+    /// The drain has finished.
+    Drained,
+    /// This daemon's epoch or outbox generation has ended. The machine does nothing more.
+    Fenced,
+}
+
+/// Something to log, count or show in the status.
+#[derive(Debug)]
+pub enum WebhookReport {
+    /// A request ended after `elapsed` milliseconds. `created` is the time of its event.
+    Completed {
+        result: PostResult,
+        elapsed: Millis,
+        created: Option<Millis>,
+    },
+    EventFailed {
+        seq: Seq,
+        event_id: String,
+        reason: String,
+    },
+    /// The endpoint takes no events, most recently for this reason.
+    Failing(String),
+    Recovered,
+    /// The endpoint has asked for no more events.
+    Gone(String),
+    /// The summary status of this many events became `published`.
+    Published(usize),
+    DatabaseError(&'static str, StoreError),
+}
+
+/// The time of a step.
+#[derive(Clone, Copy, Debug)]
+pub struct WebhookEnv {
+    /// The system clock.
+    pub now: Millis,
+    /// A clock that never jumps and is not negative.
+    pub monotonic: Millis,
+}
+
+/// The context of a step.
+struct Step<'a> {
+    now: Millis,
+    monotonic: Millis,
+    random: &'a mut dyn FnMut() -> f64,
+    effects: &'a mut Vec<WebhookEffect>,
+    wake_at: Option<Millis>,
+}
+
+impl Step<'_> {
+    fn report(&mut self, report: WebhookReport) {
+        self.effects.push(WebhookEffect::Report(report));
+    }
+
+    /// Returns whether a monotonic time has come, and otherwise arranges for a tick at that time.
+    fn has_reached(&mut self, at: Millis) -> bool {
+        if at > self.monotonic {
+            self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
+        }
+        at <= self.monotonic
+    }
+
+    /// Like [`has_reached`](Self::has_reached), for the system clock. [`Millis::MAX`] never comes.
+    fn has_reached_system(&mut self, at: Millis) -> bool {
+        at != Millis::MAX && self.has_reached(self.monotonic + at.saturating_sub(self.now).clamp(0, MAX_SYSTEM_WAIT))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// Nothing has happened yet, and nothing will for this long.
+    Created(Millis),
+    Running,
+    Draining,
+    Stopped,
+}
+
+/// The decisions of one webhook during one epoch.
+#[derive(Debug)]
+pub struct WebhookStateMachine {
+    settings: Arc<WebhookSettings>,
+    fence: Fence,
+    phase: Phase,
+    /// `None` until the first read.
+    control: Option<Control>,
+    /// Until when sending is confirmed.
+    confirmed_until: Millis,
+    /// The system clock minus the monotonic one at the last step.
+    clock_offset: Option<Millis>,
+    window: Window,
+    reader: reading::Reader,
+    sender: sending::Sender,
+    writer: writing::Writer,
+}
+
+impl WebhookStateMachine {
+    /// Creates the machine. If it `may_overlap` with a predecessor that is still running, it starts only when that one's
+    /// confirmation has expired.
+    pub fn new(settings: Arc<WebhookSettings>, epoch: Epoch, generation: OutboxGeneration, may_overlap: bool) -> Self {
+        Self {
+            fence: Fence { webhook: settings.name.as_str().into(), epoch, generation },
+            settings,
+            phase: Phase::Created(if may_overlap { CONFIRMATION } else { 0 }),
+            control: None,
+            confirmed_until: 0,
+            clock_offset: None,
+            window: Window::default(),
+            reader: reading::Reader::default(),
+            sender: sending::Sender::default(),
+            writer: writing::Writer::default(),
+        }
+    }
+
+    pub fn settings(&self) -> &Arc<WebhookSettings> {
+        &self.settings
+    }
+
+    /// Returns the number of events in memory.
+    pub fn events_in_memory(&self) -> usize {
+        self.window.len()
+    }
+
+    /// Handles one input and appends the resulting effects. `random` must be uniform in `[0, 1)`.
+    pub fn step(
+        &mut self,
+        input: WebhookInput,
+        env: WebhookEnv,
+        random: &mut dyn FnMut() -> f64,
+        effects: &mut Vec<WebhookEffect>,
+    ) {
+        let step = &mut Step { now: env.now, monotonic: env.monotonic, random, effects, wake_at: None };
+        if let Phase::Created(delay) = self.phase {
+            (self.phase, self.reader.not_before) = (Phase::Running, env.monotonic + delay);
+        }
+        self.follow_clock(env);
+        match input {
+            WebhookInput::Drain if self.phase == Phase::Stopped => step.effects.push(WebhookEffect::Drained),
+            _ if self.phase == Phase::Stopped => {}
+            WebhookInput::Drain => self.phase = Phase::Draining,
+            WebhookInput::Tick => {}
+            WebhookInput::Notice(notice) => self.on_notice(notice),
+            WebhookInput::Read(result) => self.on_read(result, step),
+            WebhookInput::Written(result) => self.on_written(result, step),
+            WebhookInput::Posted(seq, result) => self.on_posted(seq, result, step),
+            WebhookInput::Reconfigure(settings) => self.reconfigure(settings),
+        }
+        if self.phase == Phase::Stopped {
+            return;
+        }
+        let is_paused = self.is_paused(step);
+        let needs_confirmation = self.phase == Phase::Running && !is_paused && self.send(step);
+        self.start_write(is_paused, step);
+        if self.phase == Phase::Running {
+            self.start_read(is_paused, needs_confirmation, step);
+        } else if self.sender.in_flight.is_empty() && self.is_recorded() {
+            self.phase = Phase::Stopped;
+            step.effects.push(WebhookEffect::Drained);
+        }
+        step.effects.extend(step.wake_at.map(WebhookEffect::WakeAt));
+    }
+
+    fn is_paused(&self, step: &mut Step<'_>) -> bool {
+        let until = self.control.and_then(|control| control.paused_until);
+        self.writer.is_pausing() || until.is_some_and(|until| !step.has_reached_system(until))
+    }
+
+    /// Sweeps after the system clock was set back, because retries would be late by as much.
+    fn follow_clock(&mut self, env: WebhookEnv) {
+        const TOLERANCE: Millis = 1_000;
+        let offset = env.now - env.monotonic;
+        if self.clock_offset.replace(offset).is_some_and(|before| offset < before - TOLERANCE) {
+            self.reader.request_sweep();
+            self.sender.last_success = None;
+        }
+    }
+
+    fn on_notice(&mut self, notice: Notice) {
+        match notice {
+            Notice::NewEvents => self.reader.has_new = true,
+            Notice::Modified(keys) => {
+                let keys: HashSet<AggregateKey> = keys.iter().cloned().collect();
+                self.window.requeue(|key| keys.contains(key));
+                self.reader.on_modified(keys);
+            }
+            Notice::Operator => self.withdraw_confirmation(),
+        }
+    }
+
+    fn reconfigure(&mut self, settings: Arc<WebhookSettings>) {
+        if settings != self.settings {
+            self.settings = settings;
+            self.window.requeue(|_| true);
+            self.reader.ignore_outstanding();
+            self.sender.rate_limiter = RateLimiter::default();
+        }
+        self.sender.health.reconfigured();
+        self.withdraw_confirmation();
+    }
+
+    /// Stops sending until a job that starts from now on has confirmed it.
+    fn withdraw_confirmation(&mut self) {
+        (self.confirmed_until, self.reader.confirms_until, self.writer.confirms_until) = (0, 0, 0);
+        self.reader.needs_control = true;
+    }
+
+    /// Follows the stored state that a job has seen. The job confirms sending until `confirms_until`.
+    fn on_control(&mut self, control: Control, confirms_until: Millis) {
+        match self.control {
+            None => self.window = Window::starting_at(control.position),
+            // A read and a write overlapped, and the other one was later.
+            Some(known) if control.revision < known.revision => return,
+            Some(known) if control.revision > known.revision => {
+                self.window.requeue(|_| true);
+                self.sender.health.probe_now();
+                self.reader.expect_due(Some(0));
+                self.reader.request_sweep();
+            }
+            Some(_) => {}
+        }
+        self.control = Some(control);
+        self.confirmed_until = self.confirmed_until.max(confirms_until);
+    }
+
+    fn on_fenced(&mut self, step: &mut Step<'_>) {
+        let was_draining = std::mem::replace(&mut self.phase, Phase::Stopped) == Phase::Draining;
+        step.effects.push(if was_draining { WebhookEffect::Drained } else { WebhookEffect::Fenced });
+    }
+}

@@ -1,0 +1,148 @@
+//! Decides when to write. Results are collected for a moment, unless an event is waiting for one of them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{CONFIRMATION, Phase, RETRY_DELAY, Step, WebhookEffect, WebhookReport, WebhookStateMachine};
+use crate::event::{Millis, Seq};
+use crate::limits;
+use crate::outbox::lease::Fenced;
+use crate::sqlite::error::Result;
+use crate::webhook::window::Origin;
+use crate::webhook::write::{WriteJob, WriteOutput};
+
+/// How long results are collected.
+const RESULT_DELAY: Millis = 10;
+
+/// How long the position may stay behind events that do not match the webhook.
+const SKIP_DELAY: Millis = 100;
+
+/// What waits to be written, apart from the window, and the write in progress.
+#[derive(Debug, Default)]
+pub(super) struct Writer {
+    pub(super) outdated: BTreeSet<Seq>,
+    /// The reason for a pause that the endpoint has asked for.
+    pause: Option<String>,
+    /// The monotonic time by which the next write starts.
+    deadline: Option<Millis>,
+    outstanding: Option<(Arc<WriteJob>, WriteState)>,
+    /// Until when the outstanding write will confirm sending.
+    pub(super) confirms_until: Millis,
+}
+
+#[derive(Debug)]
+enum WriteState {
+    Running,
+    /// It failed, and is repeated at this monotonic time.
+    RetryAt(Millis),
+    /// It is applied to the window when no read is outstanding. That read's snapshot may lack the new rows, so the
+    /// aggregates must stay blocked in memory until its events are taken in.
+    Committed(WriteOutput),
+}
+
+impl Writer {
+    fn job(&self) -> Option<&WriteJob> {
+        self.outstanding.as_ref().map(|(job, _)| &**job)
+    }
+
+    pub(super) fn is_pausing(&self) -> bool {
+        self.pause.is_some() || self.job().is_some_and(|job| job.pause.is_some())
+    }
+
+    pub(super) fn is_repairing(&self) -> bool {
+        !self.outdated.is_empty() || self.job().is_some_and(|job| !job.outdated.is_empty())
+    }
+
+    pub(super) fn request_pause(&mut self, reason: String, step: &mut Step<'_>) {
+        if !self.is_pausing() {
+            step.report(WebhookReport::Gone(reason.clone()));
+            self.pause = Some(reason);
+        }
+    }
+
+    fn submit(&mut self, job: Arc<WriteJob>, step: &mut Step<'_>) {
+        step.effects.push(WebhookEffect::Write(job.clone()));
+        (self.outstanding, self.confirms_until) = (Some((job, WriteState::Running)), step.monotonic + CONFIRMATION);
+    }
+}
+
+impl WebhookStateMachine {
+    /// Returns whether every result is in the database.
+    pub(super) fn is_recorded(&self) -> bool {
+        self.writer.outstanding.is_none() && self.window.results().is_empty()
+    }
+
+    pub(super) fn start_write(&mut self, is_paused: bool, step: &mut Step<'_>) {
+        let Some(control) = self.control else { return };
+        let Self { writer, window, .. } = self;
+        let has_results = !window.results().is_empty();
+        if has_results || window.can_advance() || window.has_deferred() && self.phase == Phase::Running {
+            let at = step.monotonic + if has_results { RESULT_DELAY } else { SKIP_DELAY };
+            writer.deadline = Some(writer.deadline.map_or(at, |earlier| earlier.min(at)));
+        } else {
+            writer.deadline = None;
+        }
+        match &writer.outstanding {
+            Some((job, WriteState::RetryAt(at))) if step.has_reached(*at) => return writer.submit(job.clone(), step),
+            Some(_) => return,
+            None => {}
+        }
+        let is_starving =
+            self.window.ready(Origin::Outbox) + self.window.ready(Origin::DeliveryRow) < self.settings.concurrency;
+        let is_read_blocked = self.window.read_ahead() >= limits::WEBHOOK_READ_AHEAD && self.is_low(Origin::Outbox);
+        let Self { writer, window, .. } = self;
+        let is_late = writer.deadline.is_some_and(|at| step.has_reached(at));
+        let flush = is_read_blocked || window.has_deferred() && (is_starving || is_late && !has_results);
+        let is_idle = is_paused && !control.is_idle && !writer.is_pausing() && self.sender.in_flight.is_empty();
+        let is_urgent = window.results().len() >= limits::WEBHOOK_READ
+            || is_starving && window.results().iter().any(|result| window.has_row(result.seq))
+            || self.phase == Phase::Draining && (has_results || window.can_advance());
+        if !(is_late || flush || is_idle || is_urgent || writer.is_pausing() || writer.is_repairing()) {
+            return;
+        }
+        let mut job = WriteJob {
+            fence: self.fence.clone(),
+            now: step.now,
+            from: 0,
+            to: 0,
+            unfinished: Vec::new(),
+            results: Vec::new(),
+            outdated: std::iter::from_fn(|| writer.outdated.pop_first()).take(limits::WEBHOOK_READ).collect(),
+            pause: writer.pause.take(),
+            idle_revision: is_idle.then_some(control.revision),
+        };
+        window.fill(&mut job, flush);
+        writer.deadline = None;
+        writer.submit(Arc::new(job), step);
+    }
+
+    pub(super) fn on_written(&mut self, result: Result<Fenced<WriteOutput>>, step: &mut Step<'_>) {
+        let Some((_, state)) = &mut self.writer.outstanding else { return };
+        match result {
+            Ok(Fenced::Lost) => self.on_fenced(step),
+            Ok(Fenced::Applied(output)) => {
+                *state = WriteState::Committed(output);
+                self.apply_committed_write(step);
+            }
+            Err(error) => {
+                *state = WriteState::RetryAt(step.monotonic + RETRY_DELAY);
+                step.report(WebhookReport::DatabaseError("cannot record webhook deliveries; retrying", error));
+            }
+        }
+    }
+
+    pub(super) fn apply_committed_write(&mut self, step: &mut Step<'_>) {
+        let is_due =
+            |(_, state): &mut (_, WriteState)| matches!(state, WriteState::Committed(_)) && !self.reader.is_reading();
+        let Some((job, WriteState::Committed(output))) = self.writer.outstanding.take_if(is_due) else { return };
+        self.window.committed(&job);
+        self.on_control(output.control, self.writer.confirms_until);
+        self.reader.expect_due(output.next_due);
+        if output.published > 0 {
+            step.report(WebhookReport::Published(output.published));
+        }
+        if let Some(error) = output.rejected {
+            step.report(WebhookReport::DatabaseError("the database rejected an event's status update", error));
+        }
+    }
+}

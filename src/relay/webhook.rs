@@ -1,0 +1,224 @@
+//! The webhook actor, which posts the events of the outbox to one HTTP endpoint.
+//!
+//! [`WebhookStateMachine`] makes all decisions. This actor feeds it inputs and the current time, and performs its
+//! effects. Reads, writes and requests run in their own tasks and send their results back as messages.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use ractor::{Actor, ActorRef, RpcReplyPort};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::task::AbortHandle;
+
+use crate::database::ActorResult;
+use crate::database::pool::Store;
+use crate::database::writer::JobKind;
+use crate::relay::{RelayArgs, RelayMsg};
+use outboxd_core::event::Millis;
+use outboxd_core::leader::election::LeaderInput;
+use outboxd_core::outbox::lease::{Epoch, Fenced};
+use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_core::webhook::read::{ReadJob, ReadOutput};
+use outboxd_core::webhook::request::RequestBuilder;
+use outboxd_core::webhook::state_machine::{WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
+use outboxd_core::webhook::types::PostResult;
+
+mod actors;
+mod reporter;
+
+pub(super) use actors::WebhookActors;
+
+/// A message to a webhook.
+#[derive(Debug)]
+enum WebhookMsg {
+    /// An input for the state machine.
+    Input(WebhookInput),
+    /// Applies `relay.barrier`.
+    SetBarrier(bool),
+    /// Finishes the requests in flight, records their results, replies and stops.
+    Drain(RpcReplyPort<()>),
+}
+
+/// The dependencies of a webhook.
+struct WebhookArgs {
+    machine: WebhookStateMachine,
+    epoch: Epoch,
+    shared: RelayArgs,
+    supervisor: ActorRef<RelayMsg>,
+    /// Shared by the successive actors of one webhook. See [`WebhookState::turn`].
+    turn: Arc<Mutex<()>>,
+}
+
+/// The actor that delivers to one webhook.
+struct Webhook;
+
+/// The state of a [`Webhook`].
+struct WebhookState {
+    args: WebhookArgs,
+    myself: ActorRef<WebhookMsg>,
+    started_at: Instant,
+    /// Held by this actor and by each of its tasks. A successor waits for it, because a request of a stopped actor could
+    /// otherwise arrive after the successor's request for the next event.
+    turn: Option<Arc<OwnedMutexGuard<()>>>,
+    builder: Arc<RequestBuilder>,
+    barrier: bool,
+    /// Empty between messages, and kept to reuse its allocation.
+    effects: Vec<WebhookEffect>,
+    /// The time of the next [`WebhookInput::Tick`] and the task that sends it.
+    timer: Option<(Millis, AbortHandle)>,
+    /// The callers that wait for the drain to finish.
+    drain_replies: Vec<RpcReplyPort<()>>,
+}
+
+impl Actor for Webhook {
+    type Msg = WebhookMsg;
+    type State = WebhookState;
+    type Arguments = WebhookArgs;
+
+    async fn pre_start(&self, myself: ActorRef<WebhookMsg>, args: WebhookArgs) -> ActorResult<WebhookState> {
+        myself.cast(WebhookMsg::Input(WebhookInput::Tick))?;
+        Ok(WebhookState {
+            builder: Arc::new(RequestBuilder::new(args.machine.settings().clone(), &args.shared.settings.source)),
+            barrier: args.shared.settings.barrier,
+            args,
+            myself,
+            started_at: Instant::now(),
+            turn: None,
+            effects: Vec::new(),
+            timer: None,
+            drain_replies: Vec::new(),
+        })
+    }
+
+    async fn handle(&self, _: ActorRef<WebhookMsg>, message: WebhookMsg, state: &mut WebhookState) -> ActorResult {
+        if state.turn.is_none() {
+            state.turn = Some(Arc::new(state.args.turn.clone().lock_owned().await));
+        }
+        match message {
+            WebhookMsg::Input(input) => state.step(input),
+            WebhookMsg::SetBarrier(barrier) => state.barrier = barrier,
+            WebhookMsg::Drain(reply) => {
+                state.drain_replies.push(reply);
+                state.step(WebhookInput::Drain);
+            }
+        }
+        Ok(())
+    }
+
+    async fn post_stop(&self, _: ActorRef<WebhookMsg>, state: &mut WebhookState) -> ActorResult {
+        // The state itself lives on until the supervisor has handled the exit.
+        state.turn = None;
+        if let Some((_, timer)) = state.timer.take() {
+            timer.abort();
+        }
+        Ok(())
+    }
+}
+
+impl WebhookState {
+    fn step(&mut self, input: WebhookInput) {
+        match &input {
+            WebhookInput::Tick => self.timer = None,
+            WebhookInput::Reconfigure(settings) => {
+                self.builder = Arc::new(RequestBuilder::new(settings.clone(), &self.args.shared.settings.source));
+            }
+            _ => {}
+        }
+        let env = WebhookEnv {
+            now: self.args.shared.context.clock.now(),
+            monotonic: self.started_at.elapsed().as_millis().try_into().unwrap_or(Millis::MAX / 4),
+        };
+        let mut effects = std::mem::take(&mut self.effects);
+        self.args.machine.step(input, env, &mut self.args.shared.rng, &mut effects);
+        for effect in effects.drain(..) {
+            self.perform(effect, env);
+        }
+        self.effects = effects;
+    }
+
+    fn perform(&mut self, effect: WebhookEffect, env: WebhookEnv) {
+        let (context, name) = (&self.args.shared.context, &self.args.machine.settings().name);
+        match effect {
+            WebhookEffect::Read(job) => {
+                let read = read(context.store.clone(), job, self.builder.clone(), self.barrier);
+                self.spawn_input(async move { WebhookInput::Read(read.await) });
+            }
+            WebhookEffect::Write(job) => {
+                let writer = context.writer.clone();
+                self.spawn_input(async move {
+                    WebhookInput::Written(writer.write(JobKind::Webhook, move |tx| job.run(tx)).await)
+                });
+            }
+            WebhookEffect::Post(seq, request) => {
+                let endpoint = self.args.shared.endpoints.borrow().get(name).cloned();
+                let response = endpoint.map(|endpoint| endpoint.post((*request).clone(), env.now));
+                self.spawn_input(async move {
+                    let result = match response {
+                        Some(response) => response.await,
+                        None => PostResult::NotSent("the webhook was removed from the configuration".into()),
+                    };
+                    WebhookInput::Posted(seq, result)
+                });
+            }
+            WebhookEffect::WakeAt(at) => self.wake_at(at, env.monotonic),
+            WebhookEffect::Report(report) => reporter::report(context, name, report, env.now),
+            WebhookEffect::Drained => {
+                self.drain_replies.drain(..).for_each(|reply| drop(reply.send(())));
+                self.myself.stop(Some("drained".into()));
+            }
+            WebhookEffect::Fenced => {
+                let _ = self.args.supervisor.cast(RelayMsg::Input(LeaderInput::Fenced(self.args.epoch)));
+            }
+        }
+    }
+
+    /// Runs `work` in a task and sends its output to this actor. If the task panics, the actor crashes, because it would
+    /// otherwise wait for the output forever.
+    fn spawn_input(&self, work: impl Future<Output = WebhookInput> + Send + 'static) {
+        let (actor, turn) = (self.myself.clone(), self.turn.clone());
+        tokio::spawn(async move {
+            match AssertUnwindSafe(work).catch_unwind().await {
+                Ok(input) => drop(actor.cast(WebhookMsg::Input(input))),
+                Err(_) => actor.stop(Some("a task panicked".into())),
+            }
+            drop(turn);
+        });
+    }
+
+    /// Arms the timer, unless it will already fire earlier.
+    fn wake_at(&mut self, at: Millis, now: Millis) {
+        if self.timer.as_ref().is_some_and(|(armed, _)| *armed <= at) {
+            return;
+        }
+        let wait = Duration::from_millis((at - now).max(1).unsigned_abs());
+        let timer = self.myself.send_after(wait, || WebhookMsg::Input(WebhookInput::Tick));
+        if let Some((_, later)) = self.timer.replace((at, timer.abort_handle())) {
+            later.abort();
+        }
+    }
+}
+
+/// Runs a read and prepares the requests for its events. With `barrier`, their commits are on disk afterwards.
+async fn read(store: Store, job: ReadJob, builder: Arc<RequestBuilder>, barrier: bool) -> Result<Fenced<ReadOutput>> {
+    let job_store = store.clone();
+    let found = store.read(move |conn| {
+        if job.new_after.is_some() {
+            job_store.writes().begin_read();
+        }
+        let found = job.run(conn)?;
+        if barrier && matches!(&found, Fenced::Applied(output) if output.has_events()) {
+            job_store.sync_wal()?;
+        }
+        Ok(found)
+    });
+    let Fenced::Applied(output) = found.await? else { return Ok(Fenced::Lost) };
+    let may_block = builder.runs_sql() && output.has_events();
+    let prepare = move || Fenced::Applied(output.prepare(|event| builder.prepare(event)));
+    if !may_block {
+        return Ok(prepare());
+    }
+    // Expressions can be slow, so they must occupy neither a read connection nor the actors' thread.
+    tokio::task::spawn_blocking(prepare).await.map_err(|error| StoreError::Crashed(error.to_string()))
+}

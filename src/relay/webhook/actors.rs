@@ -1,0 +1,107 @@
+//! The relay supervisor's set of webhook actors.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use futures_util::future::join_all;
+use ractor::{Actor, ActorId, ActorRef};
+use tokio::sync::Mutex;
+
+use super::{Webhook, WebhookArgs, WebhookMsg};
+use crate::database::{ActorResult, DatabaseContext};
+use crate::relay::{RelayArgs, RelayMsg};
+use outboxd_core::leader::election::WebhookCommand;
+use outboxd_core::schema::migration_tools;
+use outboxd_core::webhook::state_machine::WebhookInput;
+
+/// The webhook actors of one relay.
+#[derive(Default)]
+pub(in crate::relay) struct WebhookActors {
+    running: BTreeMap<String, ActorRef<WebhookMsg>>,
+    /// Actors of webhooks that are no longer configured, which may still be draining.
+    retired: Vec<ActorRef<WebhookMsg>>,
+    /// The lock that each webhook's actors and tasks hold in turn.
+    turns: BTreeMap<String, Weak<Mutex<()>>>,
+}
+
+impl WebhookActors {
+    pub(in crate::relay) async fn perform(
+        &mut self,
+        command: WebhookCommand,
+        args: &RelayArgs,
+        supervisor: &ActorRef<RelayMsg>,
+    ) -> ActorResult {
+        let context = &args.context;
+        match command {
+            WebhookCommand::Start { epoch, machine } => {
+                let name = machine.settings().name.clone();
+                self.turns.retain(|_, turn| turn.strong_count() > 0);
+                let turn = self.turns.get(&name).and_then(Weak::upgrade).unwrap_or_default();
+                self.turns.insert(name.clone(), Arc::downgrade(&turn));
+                context.shared_status.update(|status| status.webhooks.entry(name.clone()).or_default().outage = None);
+                let args = WebhookArgs {
+                    machine: *machine,
+                    epoch,
+                    shared: args.clone(),
+                    supervisor: supervisor.clone(),
+                    turn,
+                };
+                self.running.insert(name, Webhook::spawn_linked(None, Webhook, args, supervisor.get_cell()).await?.0);
+            }
+            WebhookCommand::Reconfigure(settings) => {
+                if let Some(actor) = self.running.get(&settings.name) {
+                    let _ = actor.cast(WebhookMsg::SetBarrier(args.settings.barrier));
+                    let _ = actor.cast(WebhookMsg::Input(WebhookInput::Reconfigure(settings)));
+                }
+            }
+            WebhookCommand::Retire(name) => {
+                context.shared_status.update(|status| status.webhooks.remove(&name));
+                context.metrics.forget_webhook(&name);
+                tracing::warn!(
+                    webhook = name,
+                    "the webhook is no longer configured; its events are kept until `outboxd webhook remove {name}`"
+                );
+                if let Some(actor) = self.running.remove(&name) {
+                    let _ = actor.cast(WebhookMsg::Input(WebhookInput::Drain));
+                    self.retired.push(actor);
+                }
+            }
+            WebhookCommand::Notify(notice) => {
+                for actor in self.running.values() {
+                    let _ = actor.cast(WebhookMsg::Input(WebhookInput::Notice(notice.clone())));
+                }
+            }
+            WebhookCommand::ReportCrash { webhook, reason, crashes } => {
+                context.metrics.actor_restarted("webhook");
+                tracing::error!(webhook, error = reason, crashes, "the actor of a webhook crashed");
+            }
+            WebhookCommand::ReportNewTables => {
+                tracing::info!("created the tables outboxd_webhooks and outboxd_webhook_deliveries");
+                if let Ok(Some(hint)) = context.store.read(migration_tools::webhook_tables_hint).await {
+                    tracing::warn!("{hint}");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets an actor that has exited, and returns its name if it should be running.
+    pub(in crate::relay) fn remove_crashed(&mut self, id: ActorId) -> Option<String> {
+        self.retired.retain(|actor| actor.get_id() != id);
+        self.running.extract_if(.., |_, actor| actor.get_id() == id).next().map(|(name, _)| name)
+    }
+
+    /// Drains all actors. The future completes when they have recorded their results.
+    pub(in crate::relay) fn drain(&self) -> impl Future<Output = ()> + use<> {
+        let actors: Vec<_> = self.running.values().chain(&self.retired).cloned().collect();
+        async move { drop(join_all(actors.iter().map(|actor| actor.call(WebhookMsg::Drain, None))).await) }
+    }
+
+    /// Stops all actors without recording their results.
+    pub(in crate::relay) fn stop(&mut self, context: &DatabaseContext) {
+        for actor in std::mem::take(&mut self.running).into_values().chain(self.retired.drain(..)) {
+            actor.stop(Some("dismissed".into()));
+        }
+        context.shared_status.update(|status| status.webhooks.clear());
+    }
+}

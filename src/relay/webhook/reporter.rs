@@ -1,0 +1,67 @@
+//! Turns a webhook's reports into log lines, metrics and status.
+
+use std::time::Duration;
+
+use crate::database::DatabaseContext;
+use crate::telemetry::shared_status::LiveWebhookStatus;
+use outboxd_core::event::Millis;
+use outboxd_core::sqlite::error::chain;
+use outboxd_core::text::sanitize_reason;
+use outboxd_core::webhook::state_machine::WebhookReport;
+use outboxd_core::webhook::types::ResultClass;
+
+pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookReport, now: Millis) {
+    let metrics = &context.metrics;
+    match report {
+        WebhookReport::Completed { result, elapsed, created } => {
+            let (class, text) = (result.class(), sanitize_reason(&result.describe()));
+            // A webhook that was removed from the configuration has no status, and must not get its metrics back.
+            let is_configured = update(context, webhook, |status| {
+                if class != ResultClass::Delivered {
+                    status.last_error = Some((now, text.clone()));
+                }
+                status.last_response = Some((now, text));
+            });
+            if is_configured.is_some() {
+                metrics.webhook_request(webhook, class, Duration::from_millis(elapsed.unsigned_abs()));
+                if let (ResultClass::Delivered, Some(created)) = (class, created) {
+                    metrics.webhook_delivered(webhook, created, now);
+                }
+            }
+        }
+        WebhookReport::EventFailed { seq, event_id, reason } => {
+            tracing::warn!(webhook, seq, event_id, reason, "event failed at a webhook");
+            if update(context, webhook, |status| status.last_error = Some((now, reason))).is_some() {
+                metrics.webhook_failed(webhook);
+            }
+        }
+        WebhookReport::Failing(reason) => {
+            let is_new = update(context, webhook, |status| {
+                let since = status.outage.as_ref().map_or(now, |(since, _)| *since);
+                status.outage.replace((since, reason.clone())).is_none()
+            });
+            if is_new == Some(true) {
+                tracing::warn!(webhook, reason, "the webhook takes no events; they wait, and no attempt is counted");
+            }
+        }
+        WebhookReport::Recovered => {
+            update(context, webhook, |status| status.outage = None);
+            tracing::info!(webhook, "the webhook takes events again");
+        }
+        WebhookReport::Gone(reason) => tracing::warn!(
+            webhook,
+            reason,
+            "the endpoint wants no more events; they wait until `outboxd resume --webhook {webhook}`"
+        ),
+        WebhookReport::Published(events) => metrics.published(events as u64),
+        WebhookReport::DatabaseError(message, error) => {
+            let text = chain(&error);
+            tracing::error!(webhook, error = text, "{message}");
+            context.shared_status.update(|status| status.last_error = Some(text));
+        }
+    }
+}
+
+fn update<T>(context: &DatabaseContext, webhook: &str, change: impl FnOnce(&mut LiveWebhookStatus) -> T) -> Option<T> {
+    context.shared_status.update(|status| status.webhooks.get_mut(webhook).map(change))
+}
