@@ -57,6 +57,7 @@ pub struct Ingest {
     bytes: Arc<Semaphore>,
     closing: CancellationToken,
     timeout: Duration,
+    source: watch::Sender<String>,
     subject_rule: watch::Sender<Option<Arc<SubjectRule>>>,
 }
 
@@ -69,12 +70,19 @@ impl Ingest {
             bytes: Arc::new(Semaphore::new(limits::HTTP_BUFFERED_BYTES)),
             closing: CancellationToken::new(),
             timeout: limits::HTTP_COMMIT_TIMEOUT,
+            source: watch::Sender::default(),
             subject_rule: watch::Sender::new(None),
         }
     }
 
-    /// Sets how the relay derives subjects, so that events with an oversized subject can be rejected.
+    /// Sets the source name of this database.
+    pub fn set_source(&self, source: &str) {
+        self.source.send_replace(source.to_owned());
+    }
+
+    /// Sets the source and how the relay derives subjects, so that events with an oversized subject can be rejected.
     pub fn set_subject_rule(&self, template: SubjectTemplate, source: &str) {
+        self.set_source(source);
         self.subject_rule.send_replace(Some(Arc::new(SubjectRule { template, source: source.to_owned() })));
     }
 
@@ -82,9 +90,9 @@ impl Ingest {
         self.subject_rule.borrow().clone()
     }
 
-    /// Returns the source name of this database. Empty before [`set_subject_rule`](Self::set_subject_rule) is called.
+    /// Returns the source name of this database. Empty until it has been set.
     pub fn source(&self) -> String {
-        self.subject_rule().map(|rule| rule.source.clone()).unwrap_or_default()
+        self.source.borrow().clone()
     }
 
     /// Reserves memory for a request body. Returns `None` if that would exceed the limit.

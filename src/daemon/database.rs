@@ -1,7 +1,7 @@
 //! An open database with its actors and background tasks: the WAL watcher, pause tracking, captures and inboxes.
 //!
-//! Process-wide resources (the NATS connection, the metrics and the clock) are passed in. This module does not
-//! depend on signals, the service manager or HTTP.
+//! Process-wide resources (the destinations, the metrics and the clock) are passed in. This module does not depend
+//! on signals, the service manager or the HTTP server.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 use crate::config::{Config, ReloadPlan};
+use crate::daemon::broker::BrokerLink;
 use crate::daemon::capture_monitor;
 use crate::daemon::inboxes::{self, HandlerProblem, RunningInboxes};
 use crate::daemon::pause::follow_pause;
-use crate::daemon::restore_gate::RestoreGate;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
 use crate::daemon::{StartError, exit, fail, schema_repair, store_failure};
@@ -20,14 +20,19 @@ use crate::database::commit_watcher::{self, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
 use crate::limits;
-use crate::nats::JetStream;
-use crate::ports::{Broker, ConnectionState};
+use crate::ports::{Broker, ConnectionState, WebhookEndpoints};
 use crate::relay::{RelayArgs, RelayMsg, ReloadFn};
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::pause;
+
+/// Where the relay delivers events.
+pub(super) struct Destinations {
+    pub(super) broker: BrokerLink,
+    pub(super) endpoints: watch::Receiver<WebhookEndpoints>,
+}
 
 /// A handle to an open database and everything that runs on it.
 pub(super) struct Database {
@@ -53,7 +58,7 @@ impl Database {
         context: DatabaseContext,
         config: Config,
         handlers: Handlers,
-        broker: Arc<JetStream>,
+        Destinations { broker, endpoints }: Destinations,
         reload: ReloadFn,
         is_embedded: bool,
     ) -> Result<Self, StartError> {
@@ -73,15 +78,15 @@ impl Database {
         // Without a relay there is no leader election, so the consumers need not wait for one.
         let is_leader = watch::Sender::new(!has_relay);
         let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &is_leader);
-        let gate = Arc::new(RestoreGate::new(broker, clock.clone()));
+        let gate = broker.restore_gate(clock);
         let args = RootArgs {
             context: context.clone(),
             durability: durability(&config),
             retention: retention_policy(&config),
             relay: has_relay.then(|| RelayArgs {
                 context: context.clone(),
-                broker: Some(gate.clone()),
-                endpoints: watch::channel(Default::default()).1,
+                broker: gate.clone().map(|gate| gate as Arc<dyn Broker>),
+                endpoints,
                 rng: rand::random,
                 settings: Arc::new(relay_settings(&config, &source)),
                 partitioning: publisher_counts(&config),
@@ -97,8 +102,10 @@ impl Database {
         let pause_changed = Arc::new(Notify::new());
         let watcher = start_watcher(&context, is_embedded, relay, pause_changed.clone())?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(gate.clone().run(context.clone(), source.clone(), has_relay));
-        tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
+        if let Some(gate) = gate {
+            tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
+            tasks.spawn(gate.run(context.clone(), source.clone(), has_relay));
+        }
         tasks.spawn(capture_monitor::run(context.clone(), config.capture.restore));
         tasks.spawn(schema_repair::run(context.clone()));
         shared_status.update(|status| {
@@ -142,7 +149,7 @@ impl Database {
 }
 
 fn describe_rate_limit(config: &Config) -> Option<String> {
-    Some(config.relay.max_rate.describe()).filter(|limit| !limit.is_empty())
+    Some(config.relay.max_rate.describe()).filter(|limit| config.nats.enabled && !limit.is_empty())
 }
 
 /// Returns the configured source, or else the one that `db init` stored.

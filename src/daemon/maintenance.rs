@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Checkpoint, Config};
 use crate::control::ControlMsg;
-use crate::daemon::database::Database;
+use crate::daemon::database::{Database, Destinations};
 use crate::daemon::shutdown::locked_out;
 use crate::daemon::start::{reload_before_takeover, store_failure};
 use crate::daemon::{Daemon, StartError, exit, fail, reload};
@@ -204,10 +204,7 @@ impl Daemon {
 
     async fn close(&mut self, is_drained: bool) {
         if !is_drained {
-            tracing::warn!(
-                "some publish results were not recorded; those events will be looked up in the stream after \
-                 maintenance"
-            );
+            tracing::warn!("some results were not recorded; those events will be recovered after maintenance");
         }
         self.database.close(!is_drained).await;
         self.maintenance_lock = None;
@@ -229,9 +226,11 @@ impl Daemon {
             shared_status: services.database.status.clone(),
             metrics: services.metrics.clone(),
         };
-        let (handlers, broker) = (self.options.handlers.clone(), self.broker.clone());
+        let handlers = self.options.handlers.clone();
+        let destinations = Destinations { broker: self.broker.clone(), endpoints: self.webhooks.endpoints() };
         let (reload, is_embedded) = (reload_before_takeover(services.control.clone()), !self.signals.is_from_process());
-        let started = self.work.spawn(Database::start(context, config, handlers, broker, reload, is_embedded)).await;
+        let started =
+            self.work.spawn(Database::start(context, config, handlers, destinations, reload, is_embedded)).await;
         let mut database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         if database.source != self.database.source {
             database.close(true).await;

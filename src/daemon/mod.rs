@@ -1,18 +1,19 @@
-//! The composition root, which wires up the database, the broker, the actors, signals and the service manager.
+//! The composition root, which wires up the database, the destinations, the actors, signals and the service manager.
 //!
 //! [`run`] is the entry point. It also supplies the clock and the random number generator, and chooses the exit code.
 //!
 //! Startup takes a configuration that the caller has loaded and proceeds in this order:
 //!
 //! 1. If running as root, switch to the user who owns the database.
-//! 2. Open the database.
-//! 3. Start connecting to NATS, without waiting for the connection.
+//! 2. Build the HTTP clients of the webhooks, and open the database.
+//! 3. Start connecting to NATS if it is enabled, without waiting for the connection.
 //! 4. Start the actors.
 //! 5. Start HTTP and the control socket.
 //! 6. Send `READY=1` to the service manager.
 //!
 //! The daemon exits after a graceful shutdown ([`shutdown`]), a forced stop, or an unrecoverable failure.
 
+mod broker;
 mod capture_monitor;
 mod database;
 mod duplicate_source;
@@ -28,9 +29,9 @@ mod settings;
 mod shutdown;
 mod start;
 pub mod supervisor;
+mod webhooks;
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
@@ -42,7 +43,6 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Http, LoadOptions, LoadedConfig};
 use crate::control::{ControlMsg, Services};
 use crate::database::current_store::CurrentStore;
-use crate::nats::JetStream;
 use crate::ports::Clock;
 use crate::signals::{Signal, Signals};
 use crate::telemetry::heartbeat::Heartbeat;
@@ -50,6 +50,7 @@ use crate::telemetry::logging::LogHandle;
 use crate::telemetry::sd_notify::Notifier;
 use crate::telemetry::shared_status::DatabasePhase;
 use crate::telemetry::{log_repeats, trace};
+use broker::BrokerLink;
 use database::Database;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
@@ -58,6 +59,7 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 use privileges::DaemonUser;
 pub use settings::{broker_settings, retention_policy};
 use start::store_failure;
+use webhooks::WebhookClients;
 
 /// The longest that one iteration of the main loop may take. The slowest is a reload, which waits for NATS.
 const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -182,7 +184,8 @@ struct Daemon {
     logging: Option<LogHandle>,
     user: DaemonUser,
     generation: u64,
-    broker: Arc<JetStream>,
+    broker: BrokerLink,
+    webhooks: WebhookClients,
     database: Database,
     /// The store of `database`, shared with HTTP and the control socket. Empty during maintenance.
     store: CurrentStore,

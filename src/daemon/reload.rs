@@ -11,16 +11,14 @@ use crate::config::{self, LoadedConfig, ReloadPlan};
 use crate::control::{ReloadOutcome, ReloadResult};
 use crate::daemon::Daemon;
 use crate::daemon::inboxes;
-use crate::daemon::settings::{broker_settings, http_settings};
+use crate::daemon::settings::http_settings;
+use crate::daemon::start::configure_ingest;
 use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::sqlite::error::chain;
-
-/// The configuration tables whose keys affect the relay's NATS connection.
-const CONNECTION_TABLES: [&str; 3] = ["nats.", "stream.", "relay."];
 
 /// The reason given for rejecting a reload during shutdown.
 pub(super) const STOPPING: &str = "the daemon is stopping; the configuration will be read at the next start";
@@ -76,13 +74,14 @@ impl Daemon {
         if plan.is_empty() {
             return Ok(());
         }
+        let clients = self.webhooks.prepare(config, plan)?;
         // This is the last step that can fail. Nothing has changed up to here.
-        if plan.needs_reconnect(&CONNECTION_TABLES) {
-            tokio::select! {
-                result = self.broker.reconfigure(broker_settings(config)) => result.map_err(|error| error.to_string())?,
-                () = self.signals.stop_requested() => return Err(STOPPING.into()),
-            }
+        tokio::select! {
+            biased;
+            result = self.broker.reconfigure(config, plan) => result?,
+            () = self.signals.stop_requested() => return Err(STOPPING.into()),
         }
+        self.webhooks.install(clients);
         self.apply_config(new, inboxes, plan).await;
         Ok(())
     }
@@ -100,7 +99,7 @@ impl Daemon {
             tracing::error!(%error, "cannot change the log level");
         }
         self.database.reconfigure(config, inboxes, plan).await;
-        self.services.database.ingest.set_subject_rule(config.relay.template(), &self.database.source);
+        configure_ingest(&self.services.database.ingest, config, &self.database.source);
         // The send fails only if the HTTP server has exited.
         let _ = self.http_settings.send(http_settings(config));
         self.loaded = new;

@@ -29,8 +29,8 @@ pub(super) fn relay_settings(config: &Config, source: &str) -> RelaySettings {
         stream: config.stream.name.clone(),
         template: relay.template(),
         previous_templates: Vec::new(),
-        has_stream: true,
-        webhooks: Vec::new(),
+        has_stream: config.nats.enabled,
+        webhooks: config.webhooks.iter().map(|webhook| Arc::new(webhook.settings())).collect(),
         format: relay.format,
         ordered: relay.ordering == Ordering::Aggregate,
         block_on_failure: relay.on_failed == OnFailed::Hold,
@@ -81,20 +81,22 @@ mod tests {
     use crate::config::value::Value;
     use crate::config::{Apply, Handler, Webhook};
     use crate::daemon::inboxes::pull_settings;
+    use crate::http_client::ClientOptions;
 
-    /// Formats all settings that a reload passes to the components.
-    fn component_settings(config: &Config) -> String {
+    /// Returns all settings that a reload passes to the components. The options of a client hide secrets from `Debug`.
+    fn component_settings(config: &Config) -> (String, Vec<ClientOptions>) {
         let PublishSettings { nats, stream, ack_wait, lease, subject, covers_subjects: _ } = broker_settings(config);
         let connection = (nats, stream, ack_wait, lease, subject);
         let (inbox, subscription) =
             (config.inbox.settings("plant-a"), pull_settings(config, &config.inbox, "plant-a").normalized());
         let (rules, durability, keep) =
             (relay_settings(config, "plant-a"), durability(config), retention_policy(config));
-        format!(
+        let text = format!(
             "{connection:?} {inbox:?} {subscription:?} {rules:?} {durability:?} {keep:?} {:?} {}",
             http_settings(config),
             config.log.level
-        )
+        );
+        (text, config.webhooks.iter().map(ClientOptions::from).collect())
     }
 
     /// Returns a value that differs from `value`. It need not pass validation.

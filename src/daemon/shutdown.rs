@@ -4,7 +4,7 @@
 //! data flow:
 //!
 //! 1. HTTP stops accepting events. Accepted requests are committed and answered.
-//! 2. The consumers stop pulling and the publishers stop leasing.
+//! 2. The consumers stop pulling and the publishers stop leasing. The webhooks start no more requests.
 //! 3. Requests in flight are acknowledged or time out.
 //! 4. Results are recorded and the leases of unsent events are released.
 //! 5. The writer commits its queue.
@@ -51,7 +51,7 @@ impl Daemon {
             tokio::select! {
                 () = &mut drain => break exit::OK,
                 () = &mut deadline => {
-                    tracing::warn!("the grace period ended with events in flight; their leases will be taken over later");
+                    tracing::warn!("the grace period ended with events in flight; the next leader will recover them");
                     break exit::FORCED;
                 }
                 Some(control) = self.control.recv() => {
@@ -61,8 +61,7 @@ impl Daemon {
                     }
                 }
                 by = &mut locked => {
-                    tracing::warn!(by, "the database is still locked; events in flight will be looked up in the stream at the next \
-                         start");
+                    tracing::warn!(by, "the database is still locked; events in flight will be recovered at the next start");
                     break exit::FORCED;
                 }
                 error = self.database.store.fatal_error() => {

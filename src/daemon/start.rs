@@ -11,24 +11,23 @@ use crate::control::history::{self, History};
 use crate::control::ingest::Ingest;
 use crate::control::rates::RateMeter;
 use crate::control::{self, ControlMsg, DatabaseServices, Services};
-use crate::daemon::database::Database;
-use crate::daemon::settings::{broker_settings, http_settings};
-use crate::daemon::{
-    Daemon, Environment, RunOptions, StartError, SystemClock, duplicate_source, exit, fail, maintenance,
-};
+use crate::daemon::broker::BrokerLink;
+use crate::daemon::database::{Database, Destinations};
+use crate::daemon::settings::http_settings;
+use crate::daemon::webhooks::{WebhookClients, refuse_to_abandon_stream};
+use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, exit, fail, maintenance};
 use crate::database::DatabaseContext;
 use crate::database::current_store::CurrentStore;
 use crate::database::pool::Store;
 use crate::database::writer::Writer;
 use crate::http;
 use crate::limits;
-use crate::nats::JetStream;
-use crate::ports::{Broker, Clock, ConnectionState};
+use crate::ports::Clock;
 use crate::relay::ReloadFn;
 use crate::signals::Signals;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::sd_notify::Notifier;
-use crate::telemetry::shared_status::{SharedProcessStatus, SharedStatus};
+use crate::telemetry::shared_status::SharedStatus;
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -50,12 +49,13 @@ impl Daemon {
             tracing::warn!("{warning}");
         }
         let config = &user.with_readable_files(&loaded.config);
+        let webhooks = WebhookClients::start(config, shared_status.database.clone())?;
         let (store, maintenance_lock) =
             notifier.with_extended_timeout("opening the database", open(config, &mut signals, &notifier)).await?;
-        let broker = JetStream::start(broker_settings(config), clock.clone())
-            .map_err(|error| fail(exit::INTERNAL, "cannot start the connection to NATS", &error))?;
-        let broker = Arc::new(broker);
-        tokio::spawn(track_connection(broker.connection_state(), shared_status.process.clone(), clock.clone()));
+        if loaded.is_nats_implicitly_disabled {
+            refuse_to_abandon_stream(&store).await?;
+        }
+        let broker = BrokerLink::start(config, &shared_status.process, &clock)?;
         let (control_sender, control) = mpsc::channel(16);
         let context = DatabaseContext {
             store,
@@ -66,7 +66,8 @@ impl Daemon {
         };
         let (owned_config, handlers) = (config.clone(), options.handlers.clone());
         let (refresh, is_embedded) = (reload_before_takeover(control_sender.clone()), !signals.is_from_process());
-        let start = Database::start(context.clone(), owned_config, handlers, broker.clone(), refresh, is_embedded);
+        let destinations = Destinations { broker: broker.clone(), endpoints: webhooks.endpoints() };
+        let start = Database::start(context.clone(), owned_config, handlers, destinations, refresh, is_embedded);
         let started = work.spawn(start).await;
         let database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         let DatabaseContext { store, writer, clock, metrics, .. } = context;
@@ -90,7 +91,7 @@ impl Daemon {
                 inboxes: database.inboxes.current(),
             },
         };
-        services.database.ingest.set_subject_rule(config.relay.template(), source);
+        configure_ingest(&services.database.ingest, config, source);
         let sampled = services.clone();
         tokio::spawn(async move { sampled.database.rates.run(&sampled.metrics).await });
         tokio::spawn(history::run(services.clone(), current.clone()));
@@ -99,7 +100,7 @@ impl Daemon {
         let http = tokio::spawn(http::run(services.clone(), settings_rx, stop_listeners.clone()));
         let sockets = control::socket::candidates(config.admin.socket.as_deref(), store.path());
         tokio::spawn(control::server::run(services.clone(), sockets, store.path().to_owned(), stop_listeners.clone()));
-        duplicate_source::spawn(broker.clone(), source.clone(), shared_status.database.clone(), stop_listeners.clone());
+        broker.watch_for_duplicate(source, &shared_status.database, &stop_listeners);
 
         notifier.ready(&shared_status.snapshot().summary());
         tokio::spawn(notifier.clone().run_watchdog(shared_status.clone()));
@@ -118,6 +119,7 @@ impl Daemon {
             user,
             generation: 1,
             broker,
+            webhooks,
             database,
             store: current,
             maintenance_lock,
@@ -134,21 +136,12 @@ impl Daemon {
     }
 }
 
-/// Copies every change of the NATS connection state to the process status.
-async fn track_connection(
-    mut connection: watch::Receiver<ConnectionState>,
-    shared_status: SharedProcessStatus,
-    clock: Arc<dyn Clock>,
-) {
-    connection.mark_changed();
-    while connection.changed().await.is_ok() {
-        let state = connection.borrow_and_update().clone();
-        shared_status.update(|status| {
-            // Shutdown closes the connection deliberately, which is not an outage.
-            if !status.is_draining {
-                status.record_connection_state(&state, clock.now());
-            }
-        });
+/// Tells HTTP ingest the source and, if there is a stream, the subjects that events must fit into.
+pub(super) fn configure_ingest(ingest: &Ingest, config: &Config, source: &str) {
+    if config.nats.enabled {
+        ingest.set_subject_rule(config.relay.template(), source);
+    } else {
+        ingest.set_source(source);
     }
 }
 

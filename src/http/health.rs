@@ -35,7 +35,7 @@ pub(super) async fn livez(State(AppState { services, .. }): State<AppState>) -> 
 /// database.
 ///
 /// The state of NATS is reported, but events are buffered without it, so it counts only if `http.ready_without_nats` is
-/// false.
+/// false. Webhooks never count.
 pub(super) async fn readyz(State(app): State<AppState>) -> Response {
     let services = &app.services;
     let status = services.shared_status().snapshot();
@@ -44,7 +44,9 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
     let serving = matches!(state, DaemonState::Running | DaemonState::Paused);
     let Health { stuck, .. } = services.health();
     let publishing = connection.connected && connection.reason.is_empty();
+    let needs_nats = app.needs_nats && connection.enabled;
     let nats = match (connection.connected, connection.reason.is_empty()) {
+        _ if !connection.enabled => "off",
         (true, true) => "connected",
         (true, false) => "connected, but publishing cannot work now",
         (false, _) => "buffering",
@@ -54,7 +56,7 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
         Ok(_) if !status.database.problems.unwritable.is_empty() => &status.database.problems.unwritable,
         Ok(_) => "ok",
     };
-    let ready = serving && database == "ok" && stuck.is_empty() && (publishing || !app.needs_nats);
+    let ready = serving && database == "ok" && stuck.is_empty() && (publishing || !needs_nats);
     let body = json!({
         "ready": ready,
         "state": state,

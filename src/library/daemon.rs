@@ -42,6 +42,22 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(20);
 /// outboxd.stop()?;
 /// # Ok::<(), outboxd::Error>(())
 /// ```
+///
+/// To post the events to an HTTP endpoint instead, without a broker:
+///
+/// ```no_run
+/// let outboxd = outboxd::Daemon::builder()
+///     .config(r#"
+///         database.path = "app.db"
+///         nats.enabled = false
+///
+///         [[webhook]]
+///         name = "billing"
+///         url = "https://billing.example.com/events"
+///     "#)
+///     .start()?;
+/// # Ok::<(), outboxd::Error>(())
+/// ```
 #[derive(Debug)]
 pub struct Daemon(Option<EmbeddedDaemon>);
 
@@ -77,7 +93,7 @@ pub enum Error {
 pub struct Status {
     /// One of `running`, `paused`, `draining` and `halted`.
     pub state: String,
-    /// Whether the daemon is connected to NATS and able to publish.
+    /// Whether the daemon is connected to NATS and able to publish. Always false with `nats.enabled = false`.
     pub is_connected: bool,
     /// The number of events that have not been published yet.
     pub pending: u64,
@@ -206,7 +222,7 @@ impl Builder {
 
     /// Starts the daemon and returns once it is running.
     ///
-    /// This waits for the database to be opened, but not for a connection to NATS.
+    /// This waits for the database to be opened, but not for a connection to NATS or to a webhook.
     ///
     /// # Errors
     ///

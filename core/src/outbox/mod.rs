@@ -5,7 +5,7 @@
 //! keeps the subject templates under which an in-doubt event may be stored.
 //!
 //! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
-//! that was restored from a backup.
+//! that was restored from a backup, and [`stream_history`] tells whether it has ever published to a stream.
 
 pub mod audit;
 pub mod generation;
@@ -16,5 +16,6 @@ pub mod pause;
 pub mod reconcile;
 pub mod replay;
 pub mod rows;
+pub mod stream_history;
 pub mod subjects;
 pub mod submit;

@@ -1,0 +1,90 @@
+//! The daemon's connection to NATS, which is absent if `nats.enabled` is false.
+//!
+//! The rest of the daemon uses [`BrokerLink`] without asking whether there is a broker.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Config, ReloadPlan};
+use crate::daemon::restore_gate::RestoreGate;
+use crate::daemon::settings::broker_settings;
+use crate::daemon::{StartError, duplicate_source, exit, fail};
+use crate::nats::JetStream;
+use crate::ports::{Broker, Clock, ConnectionState};
+use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus};
+
+/// The configuration tables whose keys affect the relay's NATS connection.
+const CONNECTION_TABLES: [&str; 3] = ["nats.", "stream.", "relay."];
+
+/// The relay's NATS connection. Without a broker, every method does nothing. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct BrokerLink(Option<Arc<JetStream>>);
+
+impl BrokerLink {
+    /// Starts connecting in the background, and keeps the state of the connection in `status` up to date.
+    pub(super) fn start(
+        config: &Config,
+        status: &SharedProcessStatus,
+        clock: &Arc<dyn Clock>,
+    ) -> Result<Self, StartError> {
+        if !config.nats.enabled {
+            status.update(|status| status.nats.enabled = false);
+            return Ok(Self(None));
+        }
+        let broker = JetStream::start(broker_settings(config), clock.clone())
+            .map_err(|error| fail(exit::INTERNAL, "cannot start the connection to NATS", &error))?;
+        tokio::spawn(track_connection(broker.connection_state(), status.clone(), clock.clone()));
+        Ok(Self(Some(Arc::new(broker))))
+    }
+
+    /// Returns the broker as the relay of a newly opened database must see it.
+    pub(super) fn restore_gate(&self, clock: &Arc<dyn Clock>) -> Option<Arc<RestoreGate>> {
+        self.0.clone().map(|broker| Arc::new(RestoreGate::new(broker, clock.clone())))
+    }
+
+    /// Watches for another relay with the same source until `stop` is cancelled.
+    pub(super) fn watch_for_duplicate(&self, source: &str, status: &SharedDatabaseStatus, stop: &CancellationToken) {
+        if let Some(broker) = &self.0 {
+            duplicate_source::spawn(broker.clone(), source.to_owned(), status.clone(), stop.clone());
+        }
+    }
+
+    /// Replaces the connection if `plan` requires it. After an error, the previous connection remains in use.
+    pub(super) async fn reconfigure(&self, config: &Config, plan: &ReloadPlan) -> Result<(), String> {
+        let Some(broker) = self.0.as_ref().filter(|_| plan.needs_reconnect(&CONNECTION_TABLES)) else { return Ok(()) };
+        broker.reconfigure(broker_settings(config)).await.map_err(|error| error.to_string())
+    }
+
+    /// See [`JetStream::drain`].
+    pub(super) fn drain(&self) {
+        if let Some(broker) = &self.0 {
+            broker.drain();
+        }
+    }
+
+    pub(super) fn close(&self) {
+        if let Some(broker) = &self.0 {
+            broker.close();
+        }
+    }
+}
+
+/// Copies every change of the NATS connection state to the process status.
+async fn track_connection(
+    mut connection: watch::Receiver<ConnectionState>,
+    shared_status: SharedProcessStatus,
+    clock: Arc<dyn Clock>,
+) {
+    connection.mark_changed();
+    while connection.changed().await.is_ok() {
+        let state = connection.borrow_and_update().clone();
+        shared_status.update(|status| {
+            // Shutdown closes the connection deliberately, which is not an outage.
+            if !status.is_draining {
+                status.record_connection_state(&state, clock.now());
+            }
+        });
+    }
+}

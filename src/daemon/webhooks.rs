@@ -1,0 +1,99 @@
+//! Builds the HTTP clients of the configured webhooks, at startup and on reload.
+//!
+//! The clients belong to the process rather than to the open database, so they outlive `outboxd maintenance`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::config::{Config, ReloadPlan, Webhook};
+use crate::daemon::{StartError, exit, fail, store_failure};
+use crate::database::pool::Store;
+use crate::http_client::{ClientOptions, HttpClient};
+use crate::ports::{WebhookEndpoint, WebhookEndpoints};
+use crate::telemetry::shared_status::SharedDatabaseStatus;
+use outboxd_core::outbox::stream_history::published_stream;
+use outboxd_core::webhook::store::is_summarizing;
+
+/// The client of each webhook, by name.
+type Clients = BTreeMap<String, Arc<HttpClient>>;
+
+/// Clients that have been built and checked, but are not in use yet.
+pub(super) struct PreparedClients(Clients);
+
+/// The clients in use, and the channel through which the relay receives them.
+pub(super) struct WebhookClients {
+    clients: Clients,
+    endpoints: watch::Sender<WebhookEndpoints>,
+    status: SharedDatabaseStatus,
+}
+
+impl WebhookClients {
+    /// Builds the clients of the initial configuration. This reads their files, but does not use the network.
+    pub(super) fn start(config: &Config, status: SharedDatabaseStatus) -> Result<Self, StartError> {
+        let mut this = Self { clients: Clients::new(), endpoints: watch::Sender::default(), status };
+        let prepared = this.prepare(config, &ReloadPlan::default());
+        this.install(prepared.map_err(|why| fail(exit::CONFIGURATION, "cannot start", &why))?);
+        Ok(this)
+    }
+
+    pub(super) fn endpoints(&self) -> watch::Receiver<WebhookEndpoints> {
+        self.endpoints.subscribe()
+    }
+
+    /// Builds the clients of `config`. A webhook that `plan` does not affect keeps its client, and so its connections.
+    ///
+    /// # Errors
+    /// Describes every webhook whose client cannot be built.
+    pub(super) fn prepare(&self, config: &Config, plan: &ReloadPlan) -> Result<PreparedClients, String> {
+        let (mut clients, mut problems) = (Clients::new(), Vec::new());
+        for webhook in config.webhooks.iter().filter(|_| config.relay.enabled) {
+            match self.client_for(webhook, plan) {
+                Ok(client) => drop(clients.insert(webhook.name.clone(), client)),
+                Err(problem) => problems.push(problem),
+            }
+        }
+        if problems.is_empty() { Ok(PreparedClients(clients)) } else { Err(problems.join("; ")) }
+    }
+
+    fn client_for(&self, webhook: &Webhook, plan: &ReloadPlan) -> Result<Arc<HttpClient>, String> {
+        let (name, options) = (&webhook.name, ClientOptions::from(webhook));
+        // The options can differ without a change in the plan: the first client may read copies of root-only files.
+        let running = self.clients.get(name).filter(|client| *client.options() == options);
+        if let Some(client) = running.filter(|_| !plan.affects_webhook(name)) {
+            return Ok(client.clone());
+        }
+        let client = HttpClient::new(options).map_err(|error| format!("webhook {name}: {error}"))?;
+        // The configuration has its own warning for a URL that it contains.
+        if webhook.url_file.is_some() && client.is_plaintext_remote() {
+            tracing::warn!(webhook = name, url = client.origin(), "events are sent unencrypted; use an https URL");
+        }
+        Ok(Arc::new(client))
+    }
+
+    /// Puts the clients into use. Call this before the relay receives the settings that refer to them.
+    pub(super) fn install(&mut self, PreparedClients(clients): PreparedClients) {
+        let endpoints = clients.iter().map(|(name, client)| (name.clone(), client.clone() as Arc<dyn WebhookEndpoint>));
+        self.endpoints.send_replace(endpoints.collect());
+        let urls = clients.iter().map(|(name, client)| (name.clone(), client.origin())).collect();
+        self.status.update(|status| status.webhook_urls = urls);
+        self.clients = clients;
+    }
+}
+
+/// Fails if `--webhook` would take a database away from its stream.
+///
+/// Without a stream, an event counts as published once the webhooks have it, so the stream's consumers would never
+/// receive it. The operator has to choose that explicitly, once.
+pub(super) async fn refuse_to_abandon_stream(store: &Store) -> Result<(), StartError> {
+    let stream = store.read(|conn| if is_summarizing(conn)? { Ok(None) } else { published_stream(conn) });
+    let Some(stream) = stream.await.map_err(store_failure)? else { return Ok(()) };
+    let why = format!(
+        "{} has published to the stream {stream}, which would receive no more events, because --webhook runs without \
+         NATS; to keep the stream, add a [[webhook]] table to the configuration and omit --webhook; to give it up, set \
+         nats.enabled = false (OUTBOXD_NATS_ENABLED=false)",
+        store.path().display()
+    );
+    Err(fail(exit::CONFIGURATION, "cannot start", &why))
+}
