@@ -591,8 +591,9 @@ keys! {
 
     [retention] Retention {
         published: Duration, DURATION_OR_ZERO, "\"7d\"", Hot,
-            "How long published events are kept, which is how far back `verify` and `events replay` reach. Only rows \
-             with a stream_seq are removed. In this table, \"0s\" keeps rows forever.";
+            "How long published events are kept, which is how far back `verify` and `events replay` reach. Rows that \
+             another program published, or that a webhook still needs, are not removed. In this table, \"0s\" \
+             keeps rows forever.";
         processed: Duration, DURATION_OR_ZERO, "\"30d\"", Hot,
             "How long deduplication records are kept. They detect events that arrive again with a different stream \
              sequence.";
