@@ -10,3 +10,4 @@ mod ordering;
 mod publisher;
 mod replay;
 mod validation;
+mod webhook_maintenance;
