@@ -60,7 +60,8 @@ pub static OBJECTS: &[SchemaObject] = &[
     ),
     index("CREATE INDEX outboxd_webhook_due ON outboxd_webhook_deliveries (webhook, due_at) WHERE due_at IS NOT NULL"),
     index(
-        "CREATE INDEX outboxd_webhook_inactive ON outboxd_webhook_deliveries (webhook, seq) WHERE state <> 'pending'",
+        "CREATE INDEX outboxd_webhook_inactive ON outboxd_webhook_deliveries (webhook, state, seq) \
+         WHERE state <> 'pending'",
     ),
 ];
 
