@@ -75,7 +75,9 @@ pub fn read(context: &Context) -> Result<(Status, Value), CliError> {
         RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => (DaemonState::Halted, fault.what),
     };
     let config = context.config();
-    let stopped = |stats: &DatabaseStats| Status::stopped(stats, &config.http.listen);
+    let stopped = |stats: &DatabaseStats| {
+        Status::stopped_with_config(stats, &config.http.listen, config.nats.enabled, webhooks::urls(config))
+    };
     if let Err(request) = lock::check(context.database()) {
         // Opening the database could get in the way of the migration.
         let mut status = stopped(&DatabaseStats::default());
