@@ -30,6 +30,9 @@ mod reporter;
 
 pub(super) use actors::WebhookActors;
 
+/// How long the expressions of one read may take before the rest of its events are left for the next.
+const PREPARE_TIME: Duration = Duration::from_millis(100);
+
 /// A message to a webhook.
 #[derive(Debug)]
 enum WebhookMsg {
@@ -215,7 +218,12 @@ async fn read(store: Store, job: ReadJob, builder: Arc<RequestBuilder>, barrier:
     });
     let Fenced::Applied(output) = found.await? else { return Ok(Fenced::Lost) };
     let may_block = builder.runs_sql() && output.has_events();
-    let prepare = move || Fenced::Applied(output.prepare(|event| builder.prepare(event)));
+    let prepare = move || {
+        let started = Instant::now();
+        Fenced::Applied(
+            output.prepare(|event| builder.prepare(event), || !may_block || started.elapsed() < PREPARE_TIME),
+        )
+    };
     if !may_block {
         return Ok(prepare());
     }

@@ -78,18 +78,27 @@ impl ReadOutput<Box<PendingEvent>> {
         !self.new.is_empty() || !self.due.is_empty()
     }
 
-    /// Replaces each event with what `prepare` makes of it.
-    pub fn prepare(self, mut prepare: impl FnMut(&PendingEvent) -> Prepared) -> ReadOutput {
+    /// Replaces each event with what `prepare` makes of it. Once `has_time` returns false, the remaining events are left
+    /// for the next read, so that slow expressions do not hold up the events that are ready.
+    pub fn prepare(
+        self,
+        mut prepare: impl FnMut(&PendingEvent) -> Prepared,
+        has_time: impl Fn() -> bool,
+    ) -> ReadOutput {
         let mut convert = |events: Vec<ReadEvent<Box<PendingEvent>>>| {
-            let convert_one = |ReadEvent { seq, key, event_id, created, standing, attempts, failed_at, content }| {
-                let event: Box<PendingEvent> = content;
-                let content = if standing == Standing::Discarded { Prepared::Skip } else { prepare(&event) };
-                ReadEvent { seq, key, event_id, created, standing, attempts, failed_at, content }
-            };
-            events.into_iter().map(convert_one).collect()
+            let mut prepared = Vec::with_capacity(events.len());
+            for ReadEvent { seq, key, event_id, created, standing, attempts, failed_at, content } in events {
+                if !prepared.is_empty() && !has_time() {
+                    return (prepared, true);
+                }
+                let content = if standing == Standing::Discarded { Prepared::Skip } else { prepare(&content) };
+                prepared.push(ReadEvent { seq, key, event_id, created, standing, attempts, failed_at, content });
+            }
+            (prepared, false)
         };
         let ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep } = self;
-        let (new, due) = (convert(new), convert(due));
+        let ((due, has_due_left), (new, has_new_left)) = (convert(due), convert(new));
+        let (has_more_new, next_due) = (has_more_new || has_new_left, if has_due_left { Some(0) } else { next_due });
         ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep }
     }
 }
