@@ -13,10 +13,12 @@ use clap::Parser;
 use outboxd::cli::Cli;
 use outboxd_lab::application::{self, NewEvent};
 use outboxd_lab::process::{Process, write_script};
+use outboxd_lab::receiver::Receiver;
 use outboxd_lab::server::NatsServer;
 use outboxd_lab::workdir::Workdir;
 use rustix::process::Signal;
 
+use super::support::webhooks::Authority;
 use super::support::{World, await_published, eventually, executable, processed_count, s};
 
 fn page(name: &str) -> String {
@@ -116,6 +118,13 @@ impl Operator {
         });
     }
 
+    fn await_readme_event(&mut self) {
+        eventually("the event is published", s(20), || {
+            let event = self.run("outboxd events list --aggregate order/4711");
+            if event.contains("order.created  published") { Ok(()) } else { Err(event) }
+        });
+    }
+
     fn home(&self) -> PathBuf {
         self.dir.path().join("home")
     }
@@ -151,7 +160,9 @@ impl Operator {
             }
             Some("status") => assert!(self.daemon.as_mut().is_some_and(|d| d.try_wait().is_none())),
             Some(other) => panic!("systemctl {other}"),
-            None if matches!(command, "outboxd run" | "outboxd run &") => self.start(),
+            None if command.split(' ').take(2).eq(["outboxd", "run"]) => {
+                self.start_with(command.split(' ').skip(1).filter(|word| *word != "&"));
+            }
             None => {
                 let output = self.command("bash").args(["-euo", "pipefail", "-c", command]).output().expect("bash");
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -164,15 +175,25 @@ impl Operator {
     }
 
     fn start(&mut self) {
+        self.start_with(["run"]);
+    }
+
+    fn start_with<'a>(&mut self, args: impl IntoIterator<Item = &'a str>) {
         let log =
             std::fs::File::options().create(true).append(true).open(self.home().join("daemon.log")).expect("a log");
         let mut command = self.command(&executable().display().to_string());
-        command.arg("run").stdout(log.try_clone().expect("a handle")).stderr(log);
+        let args: Vec<&str> = args.into_iter().collect();
+        if args.contains(&"--webhook") {
+            command.env_remove("OUTBOXD_NATS_URLS").env("SSL_CERT_FILE", "roots.pem");
+        }
+        command.args(args).stdout(log.try_clone().expect("a handle")).stderr(log);
         self.daemon = Some(Process::spawn(&mut command, "outboxd run").expect("started"));
         eventually("the daemon to be running and connected", s(30), || {
             let output = self.command("bash").args(["-c", "outboxd status --json"]).output().expect("bash");
             let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-            if status["state"] == "running" && status["nats"]["connected"] == true {
+            if status["state"] == "running"
+                && (status["nats"]["connected"] == true || status["nats"]["enabled"] == false)
+            {
                 Ok(())
             } else {
                 Err(status.to_string())
@@ -226,11 +247,44 @@ fn upgrade_security_and_performance_commands_succeed() {
 fn readme_commands_publish_an_event() {
     let mut operator = Operator::new();
     operator.location_var = ("OUTBOXD_DATABASE_PATH", operator.home().join("shop.db"));
-    operator.run_page("README.md");
-    eventually("the event is published", s(20), || {
-        let event = operator.run("outboxd events list --aggregate invoice/4711");
-        if event.contains("invoice.created  published") { Ok(()) } else { Err(event) }
-    });
+    for command in commands(&page("README.md")).iter().filter(|command| !command.contains("--webhook")) {
+        operator.run(command);
+    }
+    operator.await_readme_event();
+}
+
+#[test]
+fn readme_commands_deliver_an_event_to_an_https_endpoint() {
+    let (mut operator, authority) = (Operator::new(), Authority::new());
+    operator.location_var = ("OUTBOXD_DATABASE_PATH", operator.home().join("shop.db"));
+    // The test's CA stands in for the system's roots.
+    std::fs::write(operator.home().join("roots.pem"), authority.pem()).expect("written");
+    let receiver = Receiver::start_tls(authority.server(&["127.0.0.1"])).expect("a receiver");
+    for command in commands(&page("README.md")).iter().filter(|command| *command != "outboxd run &") {
+        operator.run(&command.replace("https://example.com/events", &receiver.url()));
+    }
+    operator.await_readme_event();
+    assert_eq!(receiver.accepted()[0].json()["data"]["total"], 250);
+}
+
+#[test]
+fn webhooks_page_sends_a_signed_sample_and_a_chat_message() {
+    let (mut operator, text) = (Operator::new(), page("docs/webhooks.md"));
+    let (billing, chat) = (Receiver::start().expect("a receiver"), Receiver::start().expect("a receiver"));
+    let config = [block(&text, "toml", "billing"), block(&text, "toml", "slack")].join("\n");
+    let config = config.replace("https://billing.example.com/events", &billing.url());
+    std::fs::write(operator.home().join("config.toml"), config).expect("written");
+    operator.run(&format!("umask 077; echo {} > slack.url; outboxd db init", chat.url()));
+    operator.run_page("docs/webhooks.md");
+    assert!(billing.accepted()[0].header("webhook-signature").starts_with("v1,"));
+
+    operator.run("outboxd run");
+    operator.sql(
+        r#"INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+        VALUES ('order', '1', 'order.placed', '{"total":99}'), ('order', '2', 'order.placed', '{"total":101}')"#,
+    );
+    let messages = chat.wait_for_accepted(1, s(20)).expect("a message");
+    assert_eq!(messages[0].text(), r#"{"text":"Order 2 was placed"}"#);
 }
 
 #[test]
