@@ -273,7 +273,7 @@ const ROW_CHECKS: &[RowCheck] = &[
 
 /// Each check is one statement, and tests only what every transaction preserves, so it holds beside a running daemon and
 /// after a crash. What the daemon catches up on in the background is not reported: deliveries of deleted events, and
-/// pending events that no webhook is owed.
+/// pending events that no webhook is owed. A published event may be queued, because a new webhook can start before it.
 const WEBHOOK_CHECKS: &[RowCheck] = &[
     RowCheck {
         check: "webhook deliveries",
@@ -303,7 +303,7 @@ const WEBHOOK_CHECKS: &[RowCheck] = &[
         level: Level::Warn,
         sql: "SELECT iif(EXISTS (SELECT 1 FROM outboxd_meta WHERE key = 'webhooks_only'),
             (SELECT count(DISTINCT e.seq) FROM outboxd_webhook_deliveries d CROSS JOIN outbox_events e ON e.seq = d.seq
-                WHERE d.state <> 'discarded' AND e.status = 'published' AND e.stream = '<webhooks>')
+                WHERE d.state = 'failed' AND e.status = 'published' AND e.stream = '<webhooks>')
             + (SELECT count(*) FROM outbox_events e WHERE status = 'failed' AND stream = '<webhooks>'
                 AND NOT EXISTS (SELECT 1 FROM outboxd_webhooks w CROSS JOIN outboxd_webhook_deliveries d
                     WHERE d.webhook = w.name AND d.seq = e.seq AND d.state = 'failed')), 0)",

@@ -7,7 +7,6 @@
 //! | Backups | [`backup`], [`restore`] |
 //! | Deleting old rows | [`retention`] |
 //! | Inspection | [`statistics`], [`browse`], [`check`], [`diagnostics`] |
-//! | What these do for webhooks | `webhooks` |
 //! | Access without a daemon | [`direct`] |
 //! | The `outboxd maintenance` command | [`session`], [`lock`] |
 
@@ -27,6 +26,5 @@ pub mod session;
 pub mod statistics;
 pub mod uninstall;
 pub mod upgrade;
-mod webhooks;
 
 pub use init::{InitReport, init};

@@ -8,6 +8,8 @@
 //!   can therefore neither create an empty file nor miss a commit.
 //! - The replaced database is kept.
 
+mod webhooks;
+
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
@@ -19,7 +21,7 @@ use rustix::fs::OFlags;
 use crate::event::Millis;
 use crate::event::time;
 use crate::maintenance::direct;
-use crate::maintenance::{backup, upgrade, webhooks};
+use crate::maintenance::{backup, upgrade};
 use crate::outbox::pause;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -71,7 +73,7 @@ impl PreparedRestore {
         if let Some(Ok(pause)) = replaced.as_ref().map(pause::read) {
             direct::write(&candidate.file, |tx| pause::replace(tx, pause))?;
         }
-        candidate.notes.extend(webhooks::prepare_restore(&candidate.file, replaced.as_ref())?);
+        candidate.notes.extend(webhooks::prepare(&candidate.file, replaced.as_ref())?);
         Ok(candidate)
     }
 

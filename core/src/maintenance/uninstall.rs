@@ -12,7 +12,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
-use crate::webhook::store;
+use crate::webhook::{removal, store};
 
 /// What an uninstall removes and keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -121,7 +121,7 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         .map(i64::unsigned_abs)
         .step("count the events")?;
     for webhook in store::list(conn)? {
-        let owed = maintenance::webhooks::count_owed(conn, &webhook)?;
+        let owed = removal::count_unfinished(conn, &webhook.name)?.pending;
         plan.undelivered.extend((owed > 0).then_some((webhook.name, owed)));
     }
     Ok(plan)

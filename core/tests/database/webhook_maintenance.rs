@@ -232,6 +232,7 @@ fn check_accepts_what_the_daemon_catches_up_on() {
     db.run("DELETE FROM outbox_events WHERE seq = 1");
     assert!(db.write(|tx| store::advance(tx, "billing", 5, 6)));
     db.register(&["billing", "new"], false).unwrap();
+    db.advance("new", 5, &[2, 3, 4, 5]);
     assert_eq!(db.problems(), []);
 }
 
@@ -241,7 +242,7 @@ fn check_finds_damaged_webhook_tables() {
         ("UPDATE outboxd_webhook_deliveries SET due_at = NULL", "webhook queues"),
         ("UPDATE outboxd_webhook_deliveries SET state = 'done' WHERE seq = 2", "webhook deliveries"),
         ("UPDATE outboxd_webhook_deliveries SET blocks = 0 WHERE seq = 2", "webhook deliveries"),
-        ("UPDATE outbox_events SET status = 'published', stream = '<webhooks>' WHERE seq = 2", "webhook summary"),
+        ("UPDATE outbox_events SET status = 'published', stream = '<webhooks>' WHERE seq = 3", "webhook summary"),
         ("DELETE FROM outboxd_webhook_deliveries WHERE seq = 3", "webhook summary"),
         ("DROP INDEX outboxd_webhook_queue", "schema"),
         ("ALTER TABLE outboxd_webhook_deliveries RENAME COLUMN blocks TO holds", "schema"),

@@ -1,4 +1,4 @@
-//! What a restore and an uninstall need to know about the webhooks.
+//! Prepares the webhooks of a backup for a restore.
 //!
 //! A backup holds the positions and deliveries of the same snapshot as its events, so each webhook continues where it
 //! was then. An endpoint cannot be asked what it has received since. The replaced database is the only record of the
@@ -16,31 +16,13 @@ use crate::maintenance::direct;
 use crate::outbox::{generation, reconcile};
 use crate::sqlite::error::{Result, Step, chain};
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
-use crate::webhook::settings::{WebhookSettings, matches_event_type};
+use crate::webhook::removal::{self, Unfinished};
+use crate::webhook::settings::WebhookSettings;
 use crate::webhook::store::{self, StoredWebhook};
-
-/// Counts the events that a webhook is owed, including those that its `filter` will skip.
-///
-/// Unlike the statistics, this reads every event above the position, so zero means that nothing is owed.
-pub(super) fn count_owed(conn: &Connection, webhook: &StoredWebhook) -> Result<u64> {
-    const QUEUED: &str = "SELECT count(*) FROM outboxd_webhook_deliveries d CROSS JOIN outbox_events e ON e.seq = d.seq
-        WHERE d.webhook = ?1 AND d.state IN ('pending', 'scheduled')";
-    const UNREAD: &str = "SELECT event_type FROM outbox_events e WHERE seq > ?2
-        AND NOT EXISTS (SELECT 1 FROM outboxd_webhook_deliveries d WHERE d.webhook = ?1 AND d.seq = e.seq)";
-    const STEP: &str = "count the undelivered events";
-    let mut owed = conn.fetch_one(QUEUED, [&webhook.name], |row| row.get::<_, i64>(0)).step(STEP)?.unsigned_abs();
-    let mut statement = conn.prepare(UNREAD).step(STEP)?;
-    let mut rows = statement.query((&webhook.name, webhook.position)).step(STEP)?;
-    while let Some(row) = rows.next().step(STEP)? {
-        owed += u64::from(matches_event_type(&webhook.event_types, &text(row, 0).step(STEP)?));
-    }
-    Ok(owed)
-}
 
 /// Prepares the copy of a backup in `file` to replace a database, and returns messages for the operator. `replaced` may
 /// be corrupt. Nothing is done if neither database has a webhook.
-pub(super) fn prepare_restore(file: &Path, replaced: Option<&Connection>) -> Result<Vec<String>> {
+pub(super) fn prepare(file: &Path, replaced: Option<&Connection>) -> Result<Vec<String>> {
     let current = replaced.and_then(|conn| Some((store::list(conn).ok()?, store::is_summarizing(conn).ok()?)));
     let current = current.filter(|(webhooks, _)| !webhooks.is_empty());
     if let Some((webhooks, is_summarizing)) = &current {
@@ -118,7 +100,6 @@ fn keep_counters(tx: &Transaction<'_>, replaced: &Connection) -> Result<u64> {
 
 /// Describes what each webhook of a restored database will do.
 fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
-    const FAILED: &str = "SELECT count(*) FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND state = 'failed'";
     let describe = |webhook: &StoredWebhook| {
         let name = &webhook.name;
         if !webhook.is_configured {
@@ -127,14 +108,14 @@ fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
                  `outboxd webhook remove {name}`"
             ));
         }
-        let mut text = match count_owed(conn, webhook)? {
+        let Unfinished { pending, failed } = removal::count_unfinished(conn, name)?;
+        let mut text = match pending {
             0 => format!("webhook {name}: nothing will be sent again"),
             owed => format!(
                 "webhook {name}: up to {owed} events that are undelivered in the backup will be sent, even if they \
                  were delivered or discarded since; a repeat has the same webhook-id"
             ),
         };
-        let failed: i64 = conn.fetch_one(FAILED, [name], |row| row.get(0)).step("count the failed deliveries")?;
         if failed > 0 {
             text += &format!("; {failed} events have failed in the backup and need a retry or discard");
         }
