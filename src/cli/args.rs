@@ -8,6 +8,7 @@ use clap::{Subcommand, ValueEnum, ValueHint};
 
 use crate::cli::capture::CaptureCommand;
 use crate::cli::render;
+use crate::cli::webhook::WebhookCommand;
 use crate::config::value::{months_warning, parse_any_duration};
 use crate::http::Role;
 
@@ -41,6 +42,9 @@ pub(super) enum Command {
     /// Inspect, retry, replay and discard outbox events
     #[command(subcommand)]
     Events(EventsCommand),
+    /// Inspect and remove webhooks
+    #[command(subcommand)]
+    Webhook(WebhookCommand),
     /// Inspect, retry and discard inbound dead letters
     #[command(subcommand)]
     Inbox(InboxCommand),
@@ -57,9 +61,16 @@ pub(super) enum Command {
         /// Resume automatically after this time, such as 30m
         #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
         period: Option<Duration>,
+        /// Pause only this webhook
+        #[arg(long, value_name = "NAME")]
+        webhook: Option<String>,
     },
     /// Resume publishing
-    Resume,
+    Resume {
+        /// End the pause of this webhook instead of the global pause
+        #[arg(long, value_name = "NAME")]
+        webhook: Option<String>,
+    },
     /// Reload the daemon's configuration, like SIGHUP, and print the result
     Reload {
         /// Accepted for compatibility; reload always waits for the result
@@ -288,6 +299,9 @@ pub(super) enum EventsCommand {
     Show {
         /// Event ID
         id: String,
+        /// Show the status, attempts and error at this webhook
+        #[arg(long, value_name = "NAME")]
+        webhook: Option<String>,
         #[command(flatten)]
         json: JsonFlag,
     },
@@ -314,7 +328,7 @@ pub(super) enum EventsCommand {
         #[arg(long)]
         reason: Option<String>,
         /// Also discard events that are or may be in the stream, to free their ID or version
-        #[arg(long)]
+        #[arg(long, conflicts_with = "webhook")]
         even_if_stored: bool,
         #[command(flatten)]
         change: ChangeFlags,
@@ -336,6 +350,9 @@ pub(super) struct ListOptions {
     /// Only list events older than this, such as 10m
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) older_than: Option<Duration>,
+    /// List the events of this webhook, with their status and error there
+    #[arg(long, value_name = "NAME")]
+    pub(super) webhook: Option<String>,
     /// Maximum number of events to show
     #[arg(long, default_value_t = 100)]
     pub(super) limit: u32,
@@ -355,6 +372,9 @@ pub(super) struct ReplayOptions {
     /// Use a new Nats-Msg-Id to bypass the stream's duplicate window; ce-id is unchanged
     #[arg(long)]
     pub(super) as_new_msg_id: bool,
+    /// Send the events to this webhook only
+    #[arg(long, value_name = "NAME")]
+    pub(super) webhook: Option<String>,
     #[command(flatten)]
     pub(super) change: ChangeFlags,
 }
@@ -377,6 +397,9 @@ pub(super) struct EventSelector {
     /// Select all failed events
     #[arg(long, conflicts_with = "ids")]
     pub(super) all: bool,
+    /// Act on this webhook only
+    #[arg(long, value_name = "NAME")]
+    pub(super) webhook: Option<String>,
 }
 
 /// The flags shared by commands that modify the database.

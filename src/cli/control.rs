@@ -13,7 +13,7 @@ use crate::cli::error::{CliError, Exit};
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing, cell, escape_control};
 use crate::config::KeyChange;
-use crate::control::protocol::{Reply, Request};
+use crate::control::protocol::{Reply, Request, WebhookAction};
 use crate::control::{ReloadOutcome, ReloadResult, operate};
 use crate::http::{self, Role};
 use crate::limits;
@@ -55,7 +55,13 @@ impl<'a> Session<'a> {
             Some(conn) => conn,
             none => none.insert(open(self.context)?),
         };
-        if !matches!(request, Request::CaptureAdd { .. } | Request::CaptureBackfill { .. }) {
+        let is_series = matches!(
+            request,
+            Request::CaptureAdd { .. }
+                | Request::CaptureBackfill { .. }
+                | Request::Webhook { action: WebhookAction::Remove(_), .. }
+        );
+        if !is_series {
             return context::into_result(apply_directly(self.context, conn, request)?);
         }
         let path = self.context.database();
@@ -105,16 +111,16 @@ fn apply_directly(context: &Context, conn: &mut Connection, request: &Request) -
     let outcome = outcome.and_then(|outcome| tx.commit().step(COMMIT).map(|()| outcome));
     let mut result = Value::Null;
     operate::merge_result(&mut result, request, outcome)?;
-    if matches!(request, Request::Pause { .. }) {
-        result["obeyed"] = await_pause(conn)?.into();
+    if operate::is_pause(request) {
+        result["obeyed"] = await_pause(conn, request)?.into();
     }
     Ok(operate::reply(result))
 }
 
 /// Waits until the pause is in effect. A daemon with a different socket, or none, may be publishing from this database.
-fn await_pause(conn: &Connection) -> Result<bool, StoreError> {
+fn await_pause(conn: &Connection, request: &Request) -> Result<bool, StoreError> {
     let deadline = Instant::now() + limits::PAUSE_WAIT;
-    while !pause::has_taken_effect(conn)? {
+    while !operate::pause_has_taken_effect(conn, request, context::now())? {
         if Instant::now() > deadline {
             return Ok(false);
         }
@@ -182,24 +188,38 @@ fn tally(rows: &[Value]) -> String {
 }
 
 /// Runs `pause`. Exits with 3 if a relay has not confirmed the pause yet.
-pub fn pause(context: &Context, period: Option<Duration>) -> Result<Exit, CliError> {
+pub fn pause(context: &Context, period: Option<Duration>, webhook: Option<&str>) -> Result<Exit, CliError> {
     let for_ms = period.map(|period| u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
-    let (exit, result) = change(context, &Request::Pause { for_ms })?;
+    let (exit, result) = change(context, &Request::Pause { for_ms }.narrowed(webhook))?;
     let written = render::text(&format!("paused: {}\n", cell(&result["paused_until"])));
     if result["obeyed"] == false {
-        render::stderr(
-            "a relay has not confirmed the pause yet, because it is waiting for NATS or is stuck; leased events may \
-             still be published until relay.leased in `outboxd status` is 0",
-        );
+        render::stderr(if webhook.is_some() || !context.config().nats.enabled {
+            "a relay has not confirmed the pause yet, because it is waiting for a webhook's response or is stuck; \
+             requests that are in flight may still arrive"
+        } else {
+            "a relay has not confirmed the pause yet, because it is waiting for NATS or a webhook, or is stuck; leased \
+             events may still be published until relay.leased in `outboxd status` is 0"
+        });
         return render::with_exit(written, Exit::Partial);
     }
     render::with_exit(written, exit)
 }
 
-/// Runs `resume`.
-pub fn resume(context: &Context) -> Result<Exit, CliError> {
-    let (_, result) = change(context, &Request::Resume)?;
-    render::text(if result["was_paused"] == true { "resumed\n" } else { "publishing was not paused\n" })
+/// Runs `resume`, and says which other pauses remain.
+pub fn resume(context: &Context, webhook: Option<&str>) -> Result<Exit, CliError> {
+    let (_, result) = change(context, &Request::Resume.narrowed(webhook))?;
+    let mut text = match webhook {
+        _ if result["was_paused"] == true => "resumed\n".to_owned(),
+        Some(name) => format!("webhook {} was not paused\n", escape_control(name)),
+        None => "publishing was not paused\n".to_owned(),
+    };
+    for name in result["paused_webhooks"].as_array().into_iter().flatten().map(cell) {
+        text += &format!("webhook {name} remains paused; resume it with `outboxd resume --webhook {name}`\n");
+    }
+    if result["relay_paused"] == true {
+        text += "all publishing remains paused; resume it with `outboxd resume`\n";
+    }
+    render::text(&text)
 }
 
 /// Runs `dashboard`. Only users with access to the daemon's socket can obtain a key.

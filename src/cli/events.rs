@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cli::args::ListOptions;
+use crate::cli::args::{EventSelector, ListOptions};
 use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol;
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::statistics::{self, EventFilter, EventSummary};
+use outboxd_core::maintenance::{browse, direct};
 use outboxd_core::outbox::audit as audit_log;
+use outboxd_core::webhook::store;
 
 impl ListOptions {
     /// Converts the options to a database filter.
@@ -31,6 +32,7 @@ impl ListOptions {
             aggregate: aggregate.map(|(kind, id)| (kind.to_owned(), id.to_owned())),
             event_type: self.event_type.clone(),
             created_before: self.older_than.map(|d| now.saturating_sub(age(d))),
+            webhook: self.webhook.clone(),
             ..EventFilter::default()
         })
     }
@@ -77,21 +79,57 @@ pub(super) fn list(path: &Path, options: &ListOptions, now: Millis, json: bool) 
 }
 
 /// Returns the events that match the options, in the order of `events list`.
-pub(super) fn find(path: &Path, options: &ListOptions, now: Millis) -> Result<Vec<EventSummary>, CliError> {
+fn find(path: &Path, options: &ListOptions, now: Millis) -> Result<Vec<EventSummary>, CliError> {
     let filter = options.filter(now)?;
     Ok(direct::read(path, |conn| statistics::list(conn, &filter, options.limit))?)
+}
+
+/// Returns the given IDs, or the IDs of the failed events that match the filter, oldest first.
+///
+/// Without a stream, an event that has failed at one webhook is pending for as long as another is owed it.
+/// `is_retry` selects those too. A discard must not, because it would delete them for the other webhook as well.
+pub(super) fn select(path: &Path, which: &EventSelector, is_retry: bool, now: Millis) -> Result<Vec<String>, CliError> {
+    let EventSelector { ids, aggregate, event_type, older_than, all: _, webhook } = which.clone();
+    if !ids.is_empty() {
+        return Ok(ids);
+    }
+    let status = Some("failed".to_owned());
+    let filter = ListOptions { status, aggregate, event_type, older_than, limit: u32::MAX, webhook }.filter(now)?;
+    let conn = direct::open(path)?;
+    let mut found = statistics::list(&conn, &filter, u32::MAX)?;
+    let others = if filter.webhook.is_none() { store::list(&conn)? } else { Vec::new() };
+    let includes_others = is_retry && store::is_summarizing(&conn)?;
+    let mut hints = Vec::new();
+    for name in others.into_iter().map(|webhook| webhook.name) {
+        let narrowed = EventFilter { webhook: Some(name.clone()), ..filter.clone() };
+        let failed = statistics::list(&conn, &narrowed, u32::MAX)?;
+        if includes_others {
+            found.extend(failed);
+        } else if failed.iter().any(|event| found.binary_search_by_key(&event.seq, |found| found.seq).is_err()) {
+            hints
+                .push(format!("events that have failed only at webhook {name} are not selected; use --webhook {name}"));
+        }
+    }
+    if found.is_empty() {
+        render::stderr("no failed events match");
+    }
+    hints.iter().for_each(|hint| render::stderr(hint));
+    found.sort_by_key(|event| event.seq);
+    found.dedup_by_key(|event| event.seq);
+    Ok(found.into_iter().map(|event| event.event_id).collect())
 }
 
 /// Returns the default reason for a discard without `--reason`. For a failed event, the audit log keeps its error as
 /// the reason.
 ///
 /// # Errors
-/// A usage error unless `ids` names failed events only.
-pub(super) fn default_reason(path: &Path, ids: &[String], now: Millis) -> Result<String, CliError> {
+/// A usage error unless `which` names failed events by ID.
+pub(super) fn default_reason(path: &Path, which: &EventSelector, now: Millis) -> Result<String, CliError> {
     let conn = direct::open(path)?;
-    let mut all_failed = !ids.is_empty();
-    for id in ids {
-        all_failed &= statistics::event_details(&conn, id, now)?.is_some_and(|event| event.line.status == "failed");
+    let mut all_failed = !which.ids.is_empty();
+    for id in &which.ids {
+        let event = browse::details_at(&conn, id, which.webhook.as_deref(), now)?;
+        all_failed &= event.is_some_and(|(event, _)| event.line.status == "failed");
     }
     if !all_failed {
         let message = "a reason is required, except for failed events given by ID";
@@ -112,18 +150,37 @@ fn listing(lines: &[EventSummary]) -> Listing {
     Listing::from_rows(&["seq", "event_id", "aggregate", "version", "event_type", "status", "last_error"], &rows)
 }
 
-/// Runs `events show`, which prints every column of an event, its lease and its crash count.
-pub fn show(path: &Path, event_id: &str, now: Millis, json: bool) -> Result<Exit, CliError> {
-    let Some(event) = direct::read(path, |conn| statistics::event_details(conn, event_id, now))? else {
+/// Runs `events show`, which prints every column of an event, its lease, its crash count and its state at each
+/// webhook.
+pub fn show(path: &Path, event_id: &str, webhook: Option<&str>, now: Millis, json: bool) -> Result<Exit, CliError> {
+    let Some((event, deliveries)) = direct::read(path, |conn| browse::details_at(conn, event_id, webhook, now))? else {
         return Err(CliError::failure(format!("event {event_id} not found in {}", path.display()))
             .fix("list the IDs with `outboxd events list`; published events are removed after retention.published"));
     };
-    let event = json!(event);
+    let mut event = json!(event);
+    if !deliveries.is_empty() {
+        event["webhooks"] = json!(deliveries);
+    }
     if json {
         return render::json(&event);
     }
     let lines = SHOW_FIELDS.map(|name| format!("{name:<18} {}\n", render::cell(&event[name])));
-    render::text(&lines.concat())
+    render::text(&lines.concat())?;
+    if deliveries.is_empty() {
+        return Ok(Exit::Ok);
+    }
+    render::text("\n")?;
+    render::list(&delivery_listing(&deliveries), false)
+}
+
+fn delivery_listing(deliveries: &[browse::WebhookDelivery]) -> Listing {
+    let mut listing = Listing::new(&["webhook", "status", "attempts", "next_attempt_at", "behind", "last_error"]);
+    for at in deliveries {
+        let behind = at.behind.as_ref().map(|behind| &behind.event_id);
+        let (name, status, attempts) = (json!(at.name), json!(at.status), json!(at.attempt_count));
+        listing.push_row(vec![name, status, attempts, json!(at.next_attempt_at), json!(behind), json!(at.last_error)]);
+    }
+    listing
 }
 
 /// The polling interval of `tail`. It feels immediate and puts little load on the database.

@@ -57,12 +57,16 @@ Exits with COMMAND's exit code, with 128 plus the signal number if it was killed
 ## pause
   outboxd pause --for 30m                        Pause during NATS maintenance
   outboxd pause
+  outboxd pause --webhook billing                Pause only this webhook
 
 Events accumulate in the outbox and are published in order afterwards. The pause applies to every
 daemon on the database. The command returns once publishing has stopped.
 
 ## resume
   outboxd resume
+  outboxd resume --webhook billing               Also ends the pause after a 410 response
+
+A webhook's own pause and the global pause are independent. Events are sent when both have ended.
 
 ## reload
   outboxd config check && outboxd reload --wait
@@ -188,10 +192,12 @@ The daemon prunes continuously. Use this command for a database without a runnin
   outboxd events list --status failed
   outboxd events list --status pending --older-than 10m
   outboxd events list --aggregate asset/asset-042 --limit 10
+  outboxd events list --webhook billing --status failed
   outboxd events list --json | jq -r '.[].event_id'
 
 ## events show
   outboxd events show evt-01K6W3P8Y7
+  outboxd events show evt-01K6W3P8Y7 --webhook billing
   outboxd events show evt-01K6W3P8Y7 --json | jq -r .payload_json
 
 ## events tail
@@ -202,24 +208,43 @@ The daemon prunes continuously. Use this command for a database without a runnin
   outboxd events retry evt-01K6W3P8Y7
   outboxd events retry --aggregate asset/asset-042 --dry-run
   outboxd events retry --all
+  outboxd events retry --all --webhook billing
 
 The failed event is published first, followed in order by the later events of its aggregate.
+Without --webhook, the command acts on the stream or, if there is none, on every webhook.
 
 ## events replay
   outboxd events replay --from 2026-12-01 --to '2026-12-01 08:30' --dry-run
   outboxd events replay --from 2h --subject 'events.asset.>'
   outboxd events replay --from 10m --as-new-msg-id
+  outboxd events replay --from 1d --webhook billing
 
 A stream drops a repeated Nats-Msg-Id within its duplicate window, so such events are skipped
 unless --as-new-msg-id publishes them as SOURCE:ID:rN. Consumers that deduplicate by ce-id ignore
 the replay either way. Replayed events enter the stream after later events of their aggregate.
+Without --webhook, the command acts on the stream or, if there is none, on every webhook. A webhook
+receives the events under the same webhook-id, including any from before it was added.
 
 ## events discard
   outboxd events discard evt-01K6W3P8Y7 --reason 'created by a faulty import'
   outboxd events discard --type asset.scrapped --older-than 30d --reason 'no longer consumed'
+  outboxd events discard evt-01K6W3P8Y7 --webhook billing
 
 A discarded event is never published. Events that are in flight are skipped, as are events that may
 already be in the stream unless you pass --even-if-stored.
+With --webhook, only that webhook gives up the event. Without it, the event is deleted for the
+stream and all webhooks. A request to a webhook that is already in flight may still arrive.
+
+## webhook list
+  outboxd webhook list
+  outboxd webhook list --json | jq '.[] | select(.failed > 0)'
+
+## webhook remove
+  outboxd webhook remove billing --dry-run       Count the events that would be given up
+  outboxd webhook remove billing
+
+Delete the webhook from the configuration and reload first. Until it is removed, retention keeps the
+events that it has not received. If the command is interrupted, run it again.
 
 ## inbox list
   outboxd inbox list                             List dead letters and their errors

@@ -31,16 +31,14 @@ mod shell;
 pub mod status;
 mod time_arg;
 pub mod verify;
+mod webhook;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, ValueHint};
 
-use args::{
-    AssetCommand, Command, ConfigCommand, DbCommand, DeadLetterSelector, EventSelector, EventsCommand, InboxCommand,
-    ListOptions,
-};
+use args::{AssetCommand, Command, ConfigCommand, DbCommand, DeadLetterSelector, EventsCommand, InboxCommand};
 use context::Context;
 pub use error::{CliError, Exit};
 
@@ -115,12 +113,13 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Command::Db(DbCommand::Schema) => db::schema(),
         Command::Db(command) => dispatch_db(load, command),
         Command::Events(command) => dispatch_events(&available()?, command),
+        Command::Webhook(command) => webhook::dispatch(&load, command),
         Command::Inbox(command) => dispatch_inbox(&available()?, command),
         Command::Capture(command) => capture::dispatch(&available()?, command),
         Command::Maintenance(options) => maintenance::run(&Context::load(&load)?, &options),
         Command::Asset(command) => dispatch_asset(&loaded()?, command),
-        Command::Pause { period } => control::pause(&available()?, period),
-        Command::Resume => control::resume(&available()?),
+        Command::Pause { period, webhook } => control::pause(&available()?, period, webhook.as_deref()),
+        Command::Resume { webhook } => control::resume(&available()?, webhook.as_deref()),
         Command::Reload { wait: _, json } => control::reload(find(), json.json),
         Command::Dashboard => control::dashboard(&find()?),
         Command::Token { name, role } => control::token(&Context::load(&load)?, &name, role),
@@ -187,35 +186,38 @@ fn dispatch_events(context: &Context, command: EventsCommand) -> Result<Exit, Cl
     let path = context.database();
     match command {
         EventsCommand::List { options, json } => events::list(path, &options, context::now(), json.json),
-        EventsCommand::Show { id, json } => events::show(path, &id, context::now(), json.json),
+        EventsCommand::Show { id, webhook, json } => {
+            events::show(path, &id, webhook.as_deref(), context::now(), json.json)
+        }
         EventsCommand::Tail { json } => events::tail(path, json),
         EventsCommand::Retry { which, change } => {
-            let request = |ids| Request::EventsRetry { ids, dry_run: change.dry_run };
-            control::bulk(context, "retry", select_events(path, which)?, request, change.json.json)
+            let request =
+                |ids| Request::EventsRetry { ids, dry_run: change.dry_run }.narrowed(which.webhook.as_deref());
+            control::bulk(
+                context,
+                "retry",
+                events::select(path, &which, true, context::now())?,
+                request,
+                change.json.json,
+            )
         }
         EventsCommand::Discard { which, reason, even_if_stored, change } => {
             let dry_run = change.dry_run;
-            let reason = reason.map_or_else(|| events::default_reason(path, &which.ids, context::now()), Ok)?;
-            let request = |ids| Request::EventsDiscard { ids, reason: reason.clone(), even_if_stored, dry_run };
-            control::bulk(context, "discard", select_events(path, which)?, request, change.json.json)
+            let reason = reason.map_or_else(|| events::default_reason(path, &which, context::now()), Ok)?;
+            let request = |ids| {
+                Request::EventsDiscard { ids, reason: reason.clone(), even_if_stored, dry_run }
+                    .narrowed(which.webhook.as_deref())
+            };
+            control::bulk(
+                context,
+                "discard",
+                events::select(path, &which, false, context::now())?,
+                request,
+                change.json.json,
+            )
         }
         EventsCommand::Replay(options) => replay::replay(context, &options),
     }
-}
-
-/// Returns the given IDs, or the IDs of the failed events that match the filter.
-fn select_events(path: &Path, which: EventSelector) -> Result<Vec<String>, CliError> {
-    let EventSelector { ids, aggregate, event_type, older_than, all: _ } = which;
-    if !ids.is_empty() {
-        return Ok(ids);
-    }
-    let status = Some("failed".to_owned());
-    let options = ListOptions { status, aggregate, event_type, older_than, limit: u32::MAX };
-    let found = events::find(path, &options, context::now())?;
-    if found.is_empty() {
-        render::stderr("no failed events match");
-    }
-    Ok(found.into_iter().map(|event| event.event_id).collect())
 }
 
 fn dispatch_inbox(context: &Context, command: InboxCommand) -> Result<Exit, CliError> {

@@ -1,7 +1,7 @@
 //! `outboxd events replay`: republishes events, selected by creation time and subject.
 //!
 //! The stream would drop events within its duplicate window, so the command queries the window first and skips those
-//! events.
+//! events. Webhooks have no such window.
 
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::jetstream::subject;
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::replay::{self, OutboxRecord, PageRequest};
+use outboxd_core::webhook::{operations, store};
 
 /// The timeout for querying the stream's duplicate window.
 const STREAM_INFO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,23 +37,32 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<Exit,
     if let Some(pattern) = &options.subject {
         subject::check_filter(pattern).map_err(|e| CliError::usage(format!("--subject {pattern}: {e}")))?;
     }
-    let ids = select_events(context, from, to, options.subject.as_deref())?;
+    let webhook = options.webhook.as_deref();
+    let to_webhooks = webhook.is_some() || direct::read(context.database(), store::is_summarizing)?;
+    if to_webhooks && options.as_new_msg_id {
+        render::stderr("--as-new-msg-id has no effect on webhooks, where an event always has the same webhook-id");
+    }
+    let ids = select_events(context, from, to, options, to_webhooks)?;
     if ids.is_empty() {
         render::stderr("no published events match; events older than retention.published have been removed");
     }
-    let window = if options.as_new_msg_id || ids.is_empty() {
+    let window = if options.as_new_msg_id || ids.is_empty() || to_webhooks || !context.config().nats.enabled {
         Duration::ZERO
     } else {
         duplicate_window(context)? + DUPLICATE_WINDOW_MARGIN
     };
     let window_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
-    let request = |ids| Request::EventsReplay { ids, new_id: options.as_new_msg_id, window_ms, dry_run };
+    let request =
+        |ids| Request::EventsReplay { ids, new_id: options.as_new_msg_id, window_ms, dry_run }.narrowed(webhook);
     let exit = control::bulk(context, "replay", ids, request, json)?;
     if !dry_run && exit != Exit::Failure && !json {
-        render::stderr(
+        render::stderr(if to_webhooks {
+            "replayed events arrive after later events of their aggregate; a receiver that deduplicates by webhook-id \
+             ignores those that it has already processed"
+        } else {
             "replayed events enter the stream after later events of their aggregate; consumers can recognize them by \
-             ce-id and version",
-        );
+             ce-id and version"
+        });
     }
     Ok(exit)
 }
@@ -62,9 +72,15 @@ fn select_events(
     context: &Context,
     from: Millis,
     to: Option<Millis>,
-    pattern: Option<&str>,
+    options: &ReplayOptions,
+    to_webhooks: bool,
 ) -> Result<Vec<String>, CliError> {
     let conn = direct::open(context.database())?;
+    let (pattern, webhook) = (options.subject.as_deref(), options.webhook.as_deref());
+    if let Some(name) = webhook {
+        operations::find_webhook(&conn, name)?;
+    }
+    let read = if to_webhooks { replay::read_created_between } else { replay::read_replayable };
     let (template, source) = (context.config().relay.template(), context.source(&conn)?);
     let is_match = |event: &OutboxRecord| {
         let Some(pattern) = pattern else { return true };
@@ -73,10 +89,12 @@ fn select_events(
     };
     let (mut ids, mut page) = (Vec::new(), PAGE);
     loop {
-        let events = replay::read_replayable(&conn, from, to, page)?;
+        let events = read(&conn, from, to, page)?;
         let Some(last) = events.last() else { return Ok(ids) };
         page.after = last.seq;
-        ids.extend(events.into_iter().filter(|event| is_match(event)).map(|event| event.event_id));
+        let matching: Vec<String> =
+            events.into_iter().filter(|event| is_match(event)).map(|event| event.event_id).collect();
+        ids.extend(if to_webhooks { operations::would_replay(&conn, webhook, &matching)?.done } else { matching });
     }
 }
 

@@ -198,19 +198,20 @@ impl Services {
         {
             tracing::debug!("the daemon is busy; it will see the change at its next check");
         }
-        if matches!(request, Request::Pause { .. }) {
-            result["obeyed"] = self.wait_for_pause().await.into();
+        if operate::is_pause(request) {
+            result["obeyed"] = self.wait_for_pause(request).await.into();
         }
     }
 
     /// Waits until every daemon on the database has paused. Returns `false` if that takes longer than
     /// [`limits::PAUSE_WAIT`].
-    async fn wait_for_pause(&self) -> bool {
+    async fn wait_for_pause(&self, request: &Request) -> bool {
+        let check = || {
+            let (request, now) = (request.clone(), self.clock.now());
+            self.database.writer.write(JobKind::Operate, move |tx| operate::pause_has_taken_effect(tx, &request, now))
+        };
         let paused = async {
-            while !matches!(
-                self.database.writer.write(JobKind::Operate, |tx| pause::has_taken_effect(tx)).await,
-                Ok(true)
-            ) {
+            while !matches!(check().await, Ok(true)) {
                 tokio::time::sleep(pause::POLL_INTERVAL).await;
             }
         };

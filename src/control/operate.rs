@@ -4,12 +4,13 @@
 //! and its audit row are written in the same transaction.
 
 mod captures;
+mod webhooks;
 
-use rusqlite::Transaction;
+use rusqlite::{Connection, Transaction};
 use serde_json::{Value, json};
 
 use crate::control::ControlMsg;
-use crate::control::protocol::{Fault, Reply, Request};
+use crate::control::protocol::{Fault, Reply, Request, WebhookAction};
 use crate::control::status::PauseEnd;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
@@ -18,6 +19,7 @@ use outboxd_core::inbox::messages;
 use outboxd_core::outbox::replay::{self, ReplaySettings};
 use outboxd_core::outbox::{audit, operations, pause};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
+use outboxd_core::webhook::{operations as webhook_operations, store};
 
 /// Returns the message for the main loop after `request`, if the daemon would otherwise notice the change late.
 pub(super) fn notification(request: &Request) -> Option<ControlMsg> {
@@ -25,6 +27,22 @@ pub(super) fn notification(request: &Request) -> Option<ControlMsg> {
         Request::Pause { .. } | Request::Resume => Some(ControlMsg::PauseChanged),
         Request::InboxRetry { .. } | Request::InboxDiscard { .. } => Some(ControlMsg::InboxChanged),
         _ => None,
+    }
+}
+
+/// Returns whether the request is a pause, whose reply waits for [`pause_has_taken_effect`].
+pub fn is_pause(request: &Request) -> bool {
+    matches!(request, Request::Pause { .. } | Request::Webhook { action: WebhookAction::Pause { .. }, .. })
+}
+
+/// Returns whether the pause that `request` began has taken effect.
+///
+/// # Errors
+/// Fails if the database cannot be read.
+pub fn pause_has_taken_effect(conn: &Connection, request: &Request, now: Millis) -> Result<bool> {
+    match request {
+        Request::Webhook { name, .. } => webhook_operations::pause_has_taken_effect(conn, name, now),
+        _ => pause::has_taken_effect(conn),
     }
 }
 
@@ -75,25 +93,35 @@ pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
             let length = for_ms.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
             Ok(json!({"paused_until": PauseEnd::new(pause::begin(tx, actor, now, length)?.until)}))
         }
-        Request::Resume => Ok(json!({"was_paused": pause::resume(tx, actor)?})),
+        Request::Resume => webhooks::mention_pauses(tx, json!({"was_paused": pause::resume(tx, actor)?}), now),
+        Request::Webhook { name, action } => webhooks::execute(tx, name, action, actor, now),
+        // Without a stream, these commands act on every webhook concerned.
+        Request::EventsRetry { ids, dry_run } if store::is_summarizing(tx)? => {
+            webhooks::retry(tx, actor, None, ids, *dry_run, now)
+        }
+        Request::EventsReplay { ids, dry_run, .. } if store::is_summarizing(tx)? => {
+            webhooks::replay(tx, actor, None, ids, *dry_run, now)
+        }
         Request::EventsRetry { ids, dry_run } => {
             let changed = if *dry_run { operations::would_retry(tx, ids)? } else { operations::retry(tx, actor, ids)? };
-            Ok(row_results(changed, "pending", *dry_run).into())
+            webhooks::mention_failures(tx, row_results(changed, "pending", *dry_run)).map(Value::from)
         }
         Request::EventsDiscard { ids, reason, even_if_stored, dry_run } => {
             let changed = if *dry_run {
-                operations::would_discard(tx, ids, *even_if_stored)?
+                webhook_operations::would_discard_everywhere(tx, ids, *even_if_stored)?
             } else {
-                operations::discard(tx, actor, ids, reason, *even_if_stored)?
+                webhook_operations::discard_everywhere(tx, actor, ids, reason, *even_if_stored)?
             };
-            Ok(row_results(changed, "discarded", *dry_run).into())
+            let (deleted, mut rows) = (changed.done.len(), row_results(changed, "discarded", *dry_run));
+            let left = webhooks::mention_failures(tx, rows.split_off(deleted))?;
+            Ok(rows.into_iter().chain(left).collect())
         }
         Request::EventsReplay { ids, new_id, window_ms, dry_run } => {
             let window = i64::try_from(*window_ms).unwrap_or(i64::MAX);
             let manner = ReplaySettings { new_id: *new_id, window, now };
             let changed =
                 if *dry_run { replay::would_replay(tx, ids, manner)? } else { replay::replay(tx, actor, ids, manner)? };
-            Ok(row_results(changed, "pending", *dry_run).into())
+            webhooks::mention_failures(tx, row_results(changed, "pending", *dry_run)).map(Value::from)
         }
         Request::EventsRepair { rows: missing } => {
             Ok(row_results(replay::repair(tx, actor, missing)?, "repaired", false).into())
@@ -155,7 +183,7 @@ fn row_results(changed: operations::OperationResult<impl serde::Serialize>, stat
 ///
 /// # Errors
 /// Fails if the database cannot be read.
-pub fn dry_run_dead_letters(conn: &rusqlite::Connection, ids: &[i64], state: &str) -> Result<Vec<Value>> {
+pub fn dry_run_dead_letters(conn: &Connection, ids: &[i64], state: &str) -> Result<Vec<Value>> {
     Ok(row_results(operations::select_dead_letters(conn, ids)?, state, true))
 }
 

@@ -12,6 +12,7 @@ use serde_json::Value;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::replay::MissingEvent;
+use outboxd_core::webhook::removal::RemovalStep;
 
 /// The protocol version. Both sides reject any other.
 pub const VERSION: u32 = 1;
@@ -84,6 +85,12 @@ pub enum Request {
     EventsRepair {
         rows: Vec<MissingEvent>,
     },
+    /// A command for one webhook. It is a verb of its own, and not a field of the commands above, so that an older
+    /// daemon rejects it: serde ignores the unknown fields of `Resume`.
+    Webhook {
+        name: String,
+        action: WebhookAction,
+    },
     InboxRetry {
         ids: Vec<i64>,
     },
@@ -117,7 +124,53 @@ pub enum Request {
     },
 }
 
+/// What a [`Request::Webhook`] does.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum WebhookAction {
+    Retry {
+        ids: Vec<String>,
+        dry_run: bool,
+    },
+    Discard {
+        ids: Vec<String>,
+        reason: String,
+        dry_run: bool,
+    },
+    Replay {
+        ids: Vec<String>,
+        dry_run: bool,
+    },
+    Pause {
+        for_ms: Option<u64>,
+    },
+    Resume {},
+    /// One transaction of a removal.
+    Remove(RemovalStep),
+}
+
+impl WebhookAction {
+    /// Returns the request that applies this action to a webhook.
+    pub fn at(self, webhook: &str) -> Request {
+        Request::Webhook { name: webhook.to_owned(), action: self }
+    }
+}
+
 impl Request {
+    /// Narrows a command for events or for the pause to one webhook, if one is given. Other requests are unchanged.
+    pub fn narrowed(self, webhook: Option<&str>) -> Self {
+        let Some(webhook) = webhook else { return self };
+        let action = match self {
+            Request::EventsRetry { ids, dry_run } => WebhookAction::Retry { ids, dry_run },
+            Request::EventsDiscard { ids, reason, dry_run, .. } => WebhookAction::Discard { ids, reason, dry_run },
+            Request::EventsReplay { ids, dry_run, .. } => WebhookAction::Replay { ids, dry_run },
+            Request::Pause { for_ms } => WebhookAction::Pause { for_ms },
+            Request::Resume => WebhookAction::Resume {},
+            other => return other,
+        };
+        action.at(webhook)
+    }
+
     /// Returns how long the client waits for the reply. A write may wait for other processes' locks, and a reload for
     /// NATS.
     pub fn timeout(&self) -> Duration {
@@ -132,6 +185,7 @@ impl Request {
             | Request::EventsDiscard { .. }
             | Request::EventsReplay { .. }
             | Request::EventsRepair { .. }
+            | Request::Webhook { .. }
             | Request::InboxRetry { .. }
             | Request::InboxDiscard { .. }
             | Request::CaptureAdd { .. }
@@ -220,6 +274,17 @@ mod tests {
         assert_eq!(line.matches('\n').count(), 1);
         assert_eq!(serde_json::from_str::<RequestEnvelope>(&line).unwrap(), envelope);
         assert!(line.contains(r#""verb":"events_discard""#), "{line}");
+    }
+
+    #[test]
+    fn narrowed_command_has_a_verb_that_older_daemons_reject() {
+        let retry = Request::EventsRetry { ids: vec!["a".into()], dry_run: false };
+        for plain in [Request::Resume, Request::Pause { for_ms: None }, retry] {
+            assert_eq!(plain.clone().narrowed(None), plain);
+            let narrowed = plain.narrowed(Some("billing"));
+            assert_eq!(json!(narrowed)["verb"], "webhook");
+            assert_eq!(serde_json::from_value::<Request>(json!(narrowed)).unwrap(), narrowed);
+        }
     }
 
     #[test]

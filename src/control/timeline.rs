@@ -2,6 +2,8 @@
 //!
 //! The functions in this module perform no I/O.
 
+pub mod webhooks;
+
 use serde::Serialize;
 
 use crate::telemetry::attempts::{FailedAttempt, NextStep};
@@ -11,6 +13,8 @@ use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::maintenance::browse::{BlockingEvent, EventOverview};
 use outboxd_core::maintenance::statistics::EventSummary;
+
+const COMMITTED: &str = "by the application, in its own transaction";
 
 /// One entry in the timeline of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -28,13 +32,16 @@ pub fn timeline(
     status: &LiveStatus,
     now: Millis,
 ) -> Vec<TimelineEntry> {
+    if event.describes_webhooks {
+        return webhooks::timeline(event, status);
+    }
     let mut entries: Vec<(Millis, TimelineEntry)> = Vec::new();
     let mut add = |at: Option<Millis>, what: String, detail: String| {
         let entry = TimelineEntry { at: at.map(time::rfc3339), what, detail };
         entries.push((at.unwrap_or(Millis::MIN), entry));
     };
     let line = &event.line;
-    add(time::parse(&line.created_at), "committed".into(), "by the application, in its own transaction".into());
+    add(time::parse(&line.created_at), "committed".into(), COMMITTED.into());
     for attempt in attempts {
         let (what, detail) = match attempt.then {
             NextStep::Failed => ("failed permanently", attempt.reason.clone()),
@@ -109,23 +116,29 @@ pub fn waits_for(
 
 /// Returns why this daemon is not publishing any events, if that is the case.
 fn relay_blocked_reason(status: &LiveStatus) -> Option<String> {
-    let (database, nats) = (&status.database, status.nats());
-    let why = match status.state() {
+    let nats = status.nats();
+    match daemon_blocked_reason(status) {
+        Some(why) => Some(why.into()),
+        None if !nats.enabled => None,
+        None if !nats.connected => Some("because NATS is unreachable".into()),
+        None if !nats.reason.is_empty() => Some(format!("because publishing to NATS is blocked: {}", nats.reason)),
+        None => None,
+    }
+}
+
+/// Returns why this daemon sends no events to any destination, if that is the case.
+fn daemon_blocked_reason(status: &LiveStatus) -> Option<&'static str> {
+    Some(match status.state() {
         DaemonState::Paused => "until publishing is resumed",
         DaemonState::Maintenance => "until maintenance has finished",
         DaemonState::Halted => "because the daemon has halted",
-        _ => match database.relay_role {
+        _ => match status.database.relay_role {
             RelayRole::Standby => "for another daemon, which is the leader for this database",
             RelayRole::Off => "because the relay is disabled in this daemon",
-            _ if !database.problems.unwritable.is_empty() => "because the database is not writable",
-            _ if !nats.connected => "because NATS is unreachable",
-            _ if !nats.reason.is_empty() => {
-                return Some(format!("because publishing to NATS is blocked: {}", nats.reason));
-            }
+            _ if !status.database.problems.unwritable.is_empty() => "because the database is not writable",
             _ => return None,
         },
-    };
-    Some(why.into())
+    })
 }
 
 #[cfg(test)]
@@ -161,6 +174,8 @@ mod tests {
             lease_expires_at: None,
             crashes: 0,
             behind: None,
+            webhooks: Vec::new(),
+            describes_webhooks: false,
             operated: vec![],
         }
     }

@@ -1,18 +1,19 @@
 //! `POST /v1/operate`, which runs operator commands for the dashboard.
 //!
 //! A request runs in one transaction together with its audit row. The exception is retrying dead letters, where each
-//! one gets its own transaction.
+//! one gets its own transaction, and removing a webhook.
 
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::control::ingest::{BytesPermit, IngestError, WhenBusy};
 use crate::control::operate;
-use crate::control::protocol::Request;
+use crate::control::protocol::{Request, WebhookAction};
 use crate::database::writer::JobKind;
 use crate::http::body::{self, MediaType};
 use crate::http::events::ingest_problem;
@@ -21,6 +22,7 @@ use crate::http::{AppState, RouteResult, json_response};
 use crate::limits;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::webhook::removal::{self, RemovalStep};
 
 /// The caller's name for the audit log. The authorization middleware adds it to the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,17 +31,19 @@ pub(super) struct AuditActor(pub(super) String);
 /// The maximum size of a request, enough for the longest allowed list of IDs.
 const MAX_BODY_BYTES: usize = 1_024 * 1_024;
 
-/// The commands available over HTTP. A pause without `minutes` lasts until `resume`.
+/// The commands available over HTTP. A pause without `minutes` lasts until `resume`. `webhook` narrows a
+/// command to that webhook.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 enum OperateCommand {
-    EventsRetry { ids: Vec<String> },
-    EventsDiscard { ids: Vec<String>, reason: String },
-    EventsReplay { ids: Vec<String> },
+    EventsRetry { ids: Vec<String>, webhook: Option<String> },
+    EventsDiscard { ids: Vec<String>, reason: String, webhook: Option<String> },
+    EventsReplay { ids: Vec<String>, webhook: Option<String> },
     InboxRetry { ids: Vec<i64> },
     InboxDiscard { ids: Vec<i64>, reason: String },
-    Pause { minutes: Option<u32> },
-    Resume {},
+    Pause { minutes: Option<u32>, webhook: Option<String> },
+    Resume { webhook: Option<String> },
+    WebhookRemove { webhook: String },
 }
 
 impl OperateCommand {
@@ -52,24 +56,31 @@ impl OperateCommand {
 
     fn into_request(self) -> Result<Request, Problem> {
         Ok(match self {
-            Self::EventsRetry { ids } => Request::EventsRetry { ids: validate_ids(ids)?, dry_run: false },
-            Self::EventsDiscard { ids, reason } => Request::EventsDiscard {
+            Self::EventsRetry { ids, webhook } => {
+                Request::EventsRetry { ids: validate_ids(ids)?, dry_run: false }.narrowed(webhook.as_deref())
+            }
+            Self::EventsDiscard { ids, reason, webhook } => Request::EventsDiscard {
                 ids: validate_ids(ids)?,
                 reason: validate_reason(reason)?,
                 even_if_stored: false,
                 dry_run: false,
-            },
+            }
+            .narrowed(webhook.as_deref()),
             // Use new message IDs, because the stream would drop the old ones within its duplicate window.
-            Self::EventsReplay { ids } => {
+            Self::EventsReplay { ids, webhook } => {
                 Request::EventsReplay { ids: validate_ids(ids)?, new_id: true, window_ms: 0, dry_run: false }
+                    .narrowed(webhook.as_deref())
             }
             Self::InboxRetry { ids } => Request::InboxRetry { ids: validate_ids(ids)? },
             Self::InboxDiscard { ids, reason } => {
                 Request::InboxDiscard { ids: validate_ids(ids)?, reason: validate_reason(reason)? }
             }
-            Self::Pause { minutes: Some(0) } => return Err(unprocessable("minutes must be at least 1".into())),
-            Self::Pause { minutes } => Request::Pause { for_ms: minutes.map(|m| u64::from(m) * 60_000) },
-            Self::Resume {} => Request::Resume,
+            Self::Pause { minutes: Some(0), .. } => return Err(unprocessable("minutes must be at least 1".into())),
+            Self::Pause { minutes, webhook } => {
+                Request::Pause { for_ms: minutes.map(|m| u64::from(m) * 60_000) }.narrowed(webhook.as_deref())
+            }
+            Self::Resume { webhook } => Request::Resume.narrowed(webhook.as_deref()),
+            Self::WebhookRemove { webhook } => WebhookAction::Remove(RemovalStep::default()).at(&webhook),
         })
     }
 }
@@ -113,6 +124,10 @@ pub(super) async fn post(
 async fn execute(app: &AppState, bytes: &[u8], reservation: BytesPermit, actor: AuditActor) -> Result<Value, Problem> {
     let services = &app.services;
     let request = OperateCommand::parse(bytes)?;
+    if let Request::Webhook { name, action: WebhookAction::Remove(_) } = &request {
+        drop(reservation);
+        return remove_webhook(app, name, &actor).await;
+    }
     let mut result = Value::Null;
     for part in operate::split_request(&request) {
         let job = services.job(&part, &actor.0, Millis::MAX);
@@ -129,6 +144,30 @@ async fn execute(app: &AppState, bytes: &[u8], reservation: BytesPermit, actor: 
     Ok(result)
 }
 
+/// Removes a webhook in as many transactions as that takes.
+async fn remove_webhook(app: &AppState, name: &str, actor: &AuditActor) -> Result<Value, Problem> {
+    let (ingest, to_problem) = (&app.services.database.ingest, |error: IngestError| ingest_problem(app, &error));
+    let webhook = name.to_owned();
+    let count = move |conn: &_| {
+        removal::find_removable(conn, &webhook, false)?;
+        removal::count_unfinished(conn, &webhook)
+    };
+    let unfinished = ingest.read_for_monitoring(count).await.map_err(to_problem)?;
+    let mut step = RemovalStep { given_up: Some(unfinished), is_unconfigured: false };
+    loop {
+        let started = Instant::now();
+        let job = app.services.job(&WebhookAction::Remove(step).at(name), &actor.0, Millis::MAX);
+        if ingest.write(JobKind::Operate, None, WhenBusy::Wait, job).await.map_err(to_problem)?["removed"] == true {
+            return Ok(
+                json!({"name": name, "pending": unfinished.pending, "failed": unfinished.failed, "removed": true}),
+            );
+        }
+        step.given_up = None;
+        // Leave the write lock to the application for at least half of the time.
+        tokio::time::sleep(started.elapsed()).await;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -143,7 +182,10 @@ mod tests {
         assert_eq!(read(r#"{"verb": "pause"}"#), Ok(Request::Pause { for_ms: None }));
         assert_eq!(read(r#"{"verb": "pause", "minutes": 2}"#), Ok(Request::Pause { for_ms: Some(120_000) }));
         assert_eq!(read(r#"{"verb": "resume"}"#), Ok(Request::Resume));
+        assert_eq!(read(r#"{"verb": "resume", "webhook": "crm"}"#), Ok(WebhookAction::Resume {}.at("crm")));
         for bad in [
+            r#"{"verb": "webhook_remove"}"#,
+            r#"{"verb": "inbox_retry", "ids": [1], "webhook": "crm"}"#,
             r#"{"verb": "resume", "ids": []}"#,
             r#"{"verb": "reload"}"#,
             r#"{"verb": "pause", "minutes": 0}"#,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::control::history::HistoryRange;
-use crate::control::timeline::{timeline, waits_for};
+use crate::control::timeline::{timeline, waits_for, webhooks};
 use crate::http::events::ingest_problem;
 use crate::http::problem::{Problem, bad_request};
 use crate::http::{AppState, RouteResult, json_response};
@@ -40,6 +40,14 @@ pub(super) struct EventsQuery {
     /// The cursor: `next.seq` of the previous response.
     after: Option<Seq>,
     limit: Option<u32>,
+    /// Lists the events with their state at this webhook.
+    webhook: Option<String>,
+}
+
+/// The query parameters of `GET /v1/events/{id}`. Unknown ones are ignored.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct EventQuery {
+    webhook: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -79,7 +87,7 @@ pub(super) async fn events(
     State(app): State<AppState>,
     params: Result<Query<EventsQuery>, QueryRejection>,
 ) -> RouteResult {
-    let EventsQuery { status, aggregate, event_type, from, to, after, limit } = query_params(params)?;
+    let EventsQuery { status, aggregate, event_type, from, to, after, limit, webhook } = query_params(params)?;
     let limit = row_limit(limit)?;
     let aggregate = match aggregate.as_deref().map(|text| text.split_once('/')) {
         None => None,
@@ -95,7 +103,7 @@ pub(super) async fn events(
     });
     let created_since = from.map(|text| parse_time("from", &text)).transpose()?;
     let created_before = to.map(|text| parse_upper_bound("to", &text)).transpose()?;
-    let filter = EventFilter { status, aggregate, event_type, created_since, created_before, after };
+    let filter = EventFilter { status, aggregate, event_type, created_since, created_before, after, webhook };
     let now = app.services.clock.now();
     // Run one search at a time, so that metrics and status always have a connection. The semaphore is never closed.
     let _permit = app.search_permit.acquire().await;
@@ -106,7 +114,11 @@ pub(super) async fn events(
     let row = |event: &browse::ListedEvent| {
         let mut row = json!(event);
         // This is not stored in the database. Only the running daemon knows it.
-        row["waits_for"] = waits_for(&event.line, event.behind.as_ref(), event.is_leased, &status, now).into();
+        row["waits_for"] = match &event.delivery {
+            Some(delivery) => webhooks::waits_for(delivery, &status),
+            None => waits_for(&event.line, event.behind.as_ref(), event.is_leased, &status, now),
+        }
+        .into();
         row
     };
     let rows: Vec<Value> = found.events.iter().map(row).collect();
@@ -115,9 +127,15 @@ pub(super) async fn events(
     Ok(json_response(StatusCode::OK, &json!({"events": rows, "next": found.next, "complete": complete})))
 }
 
-pub(super) async fn event(State(app): State<AppState>, id: Result<Path<String>, PathRejection>) -> RouteResult {
+pub(super) async fn event(
+    State(app): State<AppState>,
+    id: Result<Path<String>, PathRejection>,
+    params: Result<Query<EventQuery>, QueryRejection>,
+) -> RouteResult {
     let (id, now) = (path_param(id)?, app.services.clock.now());
-    let find = move |conn: &_| browse::event(conn, &id, now)?.ok_or_else(|| event_not_found(&id));
+    let EventQuery { webhook } = query_params(params)?;
+    let find =
+        move |conn: &_| browse::event_at(conn, &id, webhook.as_deref(), now)?.ok_or_else(|| event_not_found(&id));
     let event =
         app.services.database.ingest.read_for_monitoring(find).await.map_err(|error| ingest_problem(&app, &error))?;
     let shared_status = app.services.shared_status();

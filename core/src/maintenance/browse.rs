@@ -5,6 +5,8 @@
 //! - Only [`payload`] returns a payload. The copy in the audit entry of a discard is never returned.
 //! - A search stops at its time limit and returns a cursor, so that a viewer cannot tie up a reader connection.
 
+mod webhooks;
+
 use std::cell::OnceCell;
 use std::time::{Duration, Instant};
 
@@ -20,6 +22,9 @@ use crate::sqlite::connection::with_time_limit;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
+use crate::webhook::operations::find_webhook;
+use crate::webhook::store;
+pub use webhooks::WebhookDelivery;
 
 /// How many of the newest audit entries are searched for an event's history.
 const MAX_AUDIT_ROWS: u32 = 5_000;
@@ -47,6 +52,9 @@ pub struct ListedEvent {
     /// Whether the relay holds a lease on the event.
     #[serde(skip)]
     pub is_leased: bool,
+    /// The state at the filter's webhook or, without a stream, at a webhook for which the event is waiting.
+    #[serde(skip)]
+    pub delivery: Option<WebhookDelivery>,
 }
 
 /// Lists the events that match `filter`, in the order of `events list`, searching for at most `time_limit`.
@@ -63,29 +71,38 @@ pub fn list(
     let (mut lines, mut next) = statistics::search(conn, filter, limit, is_expired)?;
     // Find what each event blocks or is blocked by, as far as time allows.
     let mut blocking = Vec::new();
+    let narrowed = filter.webhook.as_deref().map(|name| find_webhook(conn, name)).transpose()?;
+    let summarized = if store::is_summarizing(conn)? { store::list(conn)? } else { Vec::new() };
     let read_blocking = || {
         for line in &lines {
-            blocking.push(match line.status.as_str() {
-                "failed" => (count_blocked(conn, line)?, None),
-                "pending" => (0, find_blocker(conn, line)?),
-                _ => (0, None),
-            });
+            let (waiting, delivery) = match (&narrowed, line.status.as_str()) {
+                (Some(webhook), _) => webhooks::listed(conn, webhook, line, now).map(|(n, at)| (n, Some(at)))?,
+                (None, "failed") => (count_blocked(conn, line)?, None),
+                (None, "pending") => (0, webhooks::first_owed(conn, &summarized, line, now)?),
+                (None, _) => (0, None),
+            };
+            let behind = match &delivery {
+                Some(delivery) => delivery.behind.clone(),
+                None if line.status == "pending" => find_blocker(conn, line)?,
+                None => None,
+            };
+            blocking.push((waiting, behind, delivery));
         }
         Ok(())
     };
     with_time_limit(conn, Some(time_limit), read_blocking)?;
     // Return at least one event, so that every search makes progress. The next search finds the rest again.
     if blocking.is_empty() {
-        blocking.push((0, None));
+        blocking.push((0, None, None));
     }
     if blocking.len() < lines.len() {
         lines.truncate(blocking.len());
         next = lines.last().map(|line| SearchCursor { seq: line.seq, created_at: line.created_at.clone() });
     }
     let leased = lease::leased_rows(conn, now)?;
-    let shown = lines.into_iter().zip(blocking).map(|(line, (waiting, behind))| {
+    let shown = lines.into_iter().zip(blocking).map(|(line, (waiting, behind, delivery))| {
         let is_leased = line.status == "pending" && leased.binary_search(&line.seq).is_ok();
-        ListedEvent { line, waiting, behind, is_leased }
+        ListedEvent { line, waiting, behind, is_leased, delivery }
     });
     Ok(EventPage { events: shown.collect(), next })
 }
@@ -114,6 +131,12 @@ pub struct EventOverview {
     pub crashes: i64,
     /// The earlier event of the same aggregate that this one is waiting for.
     pub behind: Option<BlockingEvent>,
+    /// Its state at each webhook.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub webhooks: Vec<WebhookDelivery>,
+    /// Whether the other fields describe webhooks and not the stream.
+    #[serde(skip)]
+    pub describes_webhooks: bool,
     /// The audit entries that mention it, oldest first.
     #[serde(skip)]
     pub operated: Vec<AuditEntry>,
@@ -128,9 +151,24 @@ pub struct BlockingEvent {
 
 /// Looks up an event by its ID.
 pub fn event(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventOverview>> {
-    let Some(details) = statistics::event_details(conn, event_id, now)? else { return Ok(None) };
+    event_at(conn, event_id, None, now)
+}
+
+/// Like [`event`]. With `webhook`, the result describes the event at that webhook.
+pub fn event_at(
+    conn: &Connection,
+    event_id: &str,
+    webhook: Option<&str>,
+    now: Millis,
+) -> Result<Option<EventOverview>> {
+    let Some((details, webhooks)) = details_at(conn, event_id, webhook, now)? else { return Ok(None) };
     let EventDetails { line, schema_version, payload_bytes, failing_since, lease_expires_at, crashes, .. } = details;
-    let behind = if line.status == "pending" { find_blocker(conn, &line)? } else { None };
+    let describes_webhooks = webhook.is_some() || line.stream_seq.is_none() && store::is_summarizing(conn)?;
+    let behind = match line.status.as_str() {
+        _ if describes_webhooks => webhooks.iter().find_map(|delivery| delivery.behind.clone()),
+        "pending" => find_blocker(conn, &line)?,
+        _ => None,
+    };
     let operated = audit_history(conn, event_id)?;
     Ok(Some(EventOverview {
         line,
@@ -140,8 +178,34 @@ pub fn event(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<Ev
         lease_expires_at,
         crashes,
         behind,
+        webhooks,
+        describes_webhooks,
         operated,
     }))
+}
+
+/// Returns a complete event and its state at each webhook. With `webhook`, both describe only that webhook.
+///
+/// # Errors
+/// See [`find_webhook`].
+pub fn details_at(
+    conn: &Connection,
+    event_id: &str,
+    webhook: Option<&str>,
+    now: Millis,
+) -> Result<Option<(EventDetails, Vec<WebhookDelivery>)>> {
+    let webhooks = match webhook {
+        Some(name) => vec![find_webhook(conn, name)?],
+        None => store::list(conn)?,
+    };
+    let Some(mut event) = statistics::event_details(conn, event_id, now)? else { return Ok(None) };
+    let deliveries: Vec<WebhookDelivery> =
+        webhooks.iter().map(|stored| webhooks::delivery(conn, stored, &event.line, now)).collect::<Result<_>>()?;
+    if let (Some(_), [delivery]) = (webhook, deliveries.as_slice()) {
+        event.line.narrow(delivery.status, delivery.attempt_count, delivery.last_error.clone());
+        (event.failing_since, event.lease, event.lease_expires_at, event.crashes) = (None, None, None, 0);
+    }
+    Ok(Some((event, deliveries)))
 }
 
 /// Returns the failed event that blocks this one, or else the preceding event if it is still pending.

@@ -4,6 +4,7 @@
 //! [`count_published`], which scans the whole table.
 
 mod captures;
+mod webhook_search;
 mod webhooks;
 
 use std::collections::{HashMap, HashSet};
@@ -359,6 +360,8 @@ pub struct EventFilter {
     pub created_before: Option<Millis>,
     /// Resumes the list after this event.
     pub after: Option<Seq>,
+    /// Lists the events of this webhook. `status` then refers to the state there.
+    pub webhook: Option<String>,
 }
 
 impl EventFilter {
@@ -421,6 +424,9 @@ pub(crate) fn search(
     should_stop: impl Fn() -> bool,
 ) -> Result<(Vec<EventSummary>, Option<SearchCursor>)> {
     const STEP: &str = "list the events";
+    if let Some(webhook) = &filter.webhook {
+        return webhook_search::search(conn, webhook, filter, limit, should_stop);
+    }
     let status = filter.status.as_deref();
     let mut from = String::from(match status {
         // The literal lets SQLite use the partial index.

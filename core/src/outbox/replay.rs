@@ -62,10 +62,28 @@ pub fn read_replayable(
     to: Option<Millis>,
     page: PageRequest,
 ) -> Result<Vec<OutboxRecord>> {
-    let sql = format!(
-        "SELECT {COLUMNS}, NULL AS payload_json FROM outbox_events
-         WHERE seq > ?1 AND status = 'published' ORDER BY seq"
-    );
+    read_created(conn, "AND status = 'published'", from, to, page)
+}
+
+/// Like [`read_replayable`], for events of any status.
+pub fn read_created_between(
+    conn: &Connection,
+    from: Millis,
+    to: Option<Millis>,
+    page: PageRequest,
+) -> Result<Vec<OutboxRecord>> {
+    read_created(conn, "", from, to, page)
+}
+
+fn read_created(
+    conn: &Connection,
+    condition: &str,
+    from: Millis,
+    to: Option<Millis>,
+    page: PageRequest,
+) -> Result<Vec<OutboxRecord>> {
+    let sql =
+        format!("SELECT {COLUMNS}, NULL AS payload_json FROM outbox_events WHERE seq > ?1 {condition} ORDER BY seq");
     let within = |event: &OutboxRecord| {
         time::parse(&event.created_at).is_some_and(|at| at >= from && to.is_none_or(|to| at <= to))
     };

@@ -10,6 +10,7 @@
 //! - The audit entry of a discard contains the payload, because retention may remove the event afterwards.
 //! - An event that cannot be changed is reported with the reason, and does not affect the others.
 
+mod discards;
 mod selection;
 
 use rusqlite::{Connection, Transaction};
@@ -25,11 +26,12 @@ use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::event_state::EventState;
 use crate::webhook::{store, summary};
+pub(crate) use discards::RecentDiscards;
 pub use selection::find_webhook;
 use selection::{SelectedEvent, Selection};
 
 /// Returns the verb under which the audit log records an `events` command.
-pub(crate) fn audit_verb(command: &str, webhook: Option<&str>) -> String {
+fn audit_verb(command: &str, webhook: Option<&str>) -> String {
     webhook.map_or_else(|| format!("events {command}"), |name| format!("events {command} --webhook {name}"))
 }
 
@@ -223,7 +225,6 @@ pub fn discard_everywhere(
     ids: &[String],
     reason: &str,
     even_if_stored: bool,
-    now: Millis,
 ) -> Result<OperationResult> {
     let allowed = would_discard_everywhere(tx, ids, even_if_stored)?;
     let selection = Selection::read(tx, &store::list(tx)?, &allowed.done, |_| Ok(()))?;
@@ -301,6 +302,7 @@ pub fn pause_has_taken_effect(conn: &Connection, webhook: &str, now: Millis) -> 
     Ok(!store::get(conn, webhook)?.is_some_and(is_sending) || !lock_file::has_leader(conn))
 }
 
-fn is_paused(webhook: &store::StoredWebhook, now: Millis) -> bool {
+/// Returns whether the webhook has a pause of its own.
+pub(crate) fn is_paused(webhook: &store::StoredWebhook, now: Millis) -> bool {
     webhook.paused_until.is_some_and(|until| until > now)
 }

@@ -11,3 +11,4 @@ mod publisher;
 mod replay;
 mod validation;
 mod webhook_maintenance;
+mod webhook_operations;

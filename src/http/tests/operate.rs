@@ -140,3 +140,44 @@ async fn invalid_filters_and_ids_are_rejected() {
     server.send(Method::GET, "/v1/inbox/1/payload", &key, "").await.problem(404);
     server.send(Method::GET, "/v1/inbox/one/payload", &key, "").await.problem(400);
 }
+
+#[tokio::test]
+async fn webhook_parameter_narrows_lists_and_commands() {
+    use outboxd_core::webhook::{settings::WebhookSettings, store};
+
+    let server = start_server("127.0.0.1:0").await;
+    insert_failed_event(&server);
+    let mut database = rusqlite::Connection::open(server.dir.path().join("app.db")).unwrap();
+    let mut configure = |names: &[&str]| {
+        let tx = database.transaction().unwrap();
+        let webhooks: Vec<_> = names.iter().map(|name| WebhookSettings::new(name).into()).collect();
+        store::register(&tx, &webhooks, true).unwrap();
+        tx.commit().unwrap();
+    };
+    configure(&["crm"]);
+    let get = async |path: &str| server.send(Method::GET, path, "", "").await;
+    let key = bearer(&server.services.keys.issue("uid 7").unwrap());
+
+    const REPLAY: &str = r#"{"verb": "events_replay", "webhook": "crm", "ids": ["evt-1"]}"#;
+    operate(&server, "", REPLAY).await.problem(401);
+    assert_eq!(operate(&server, &key, REPLAY).await.json()[0]["state"], "pending");
+    operate(&server, &key, r#"{"verb": "pause", "webhook": "crm"}"#).await;
+    let listed = get("/v1/events?webhook=crm&status=pending").await.json();
+    assert_eq!(listed["events"][0]["waits_for"], "until webhook crm is resumed", "{listed}");
+    let plain = get("/v1/events/evt-1").await.json();
+    assert_eq!([&plain["event"]["status"], &plain["event"]["webhooks"][0]["status"]], ["failed", "pending"]);
+    let narrowed = get("/v1/events/evt-1?webhook=crm").await.json();
+    assert_eq!(narrowed["event"]["status"], "pending");
+    assert_eq!(narrowed["timeline"][1]["what"], "events replay --webhook crm by uid 7, dashboard", "{narrowed}");
+    assert_eq!(operate(&server, &key, r#"{"verb": "resume"}"#).await.json()["paused_webhooks"], json!(["crm"]));
+
+    for path in ["/v1/events?webhook=x", "/v1/events/evt-1?webhook=x"] {
+        assert!(get(path).await.problem(404)["detail"].as_str().unwrap().contains("known webhooks: crm"));
+    }
+    const REMOVE: &str = r#"{"verb": "webhook_remove", "webhook": "crm"}"#;
+    operate(&server, &key, REMOVE).await.problem(409);
+    configure(&[]);
+    let removed = operate(&server, &key, REMOVE).await.json();
+    assert_eq!(removed, json!({"name": "crm", "pending": 1, "failed": 0, "removed": true}));
+    operate(&server, &key, REMOVE).await.problem(404);
+}

@@ -1,0 +1,125 @@
+//! The state of an event at each webhook, and what it blocks or is blocked by there.
+
+use rusqlite::{Connection, Row};
+use serde::Serialize;
+
+use super::{BlockingEvent, MAX_BLOCKED_COUNT};
+use crate::event::{Millis, time};
+use crate::maintenance::statistics::EventSummary;
+use crate::outbox::rows::StoredText;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::text;
+use crate::webhook::event_state::{self, EventState};
+use crate::webhook::operations::{RecentDiscards, is_paused};
+use crate::webhook::settings::matches_event_type;
+use crate::webhook::store::StoredWebhook;
+
+/// The state of an event at one webhook. Times are in UTC.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct WebhookDelivery {
+    pub name: String,
+    /// See [`EventState::status`].
+    pub status: &'static str,
+    pub attempt_count: i64,
+    pub last_error: Option<String>,
+    pub last_error_at: Option<String>,
+    /// Set if the event waits for a retry or for its scheduled time.
+    pub next_attempt_at: Option<String>,
+    /// The earlier event of the same aggregate that this one is waiting for.
+    pub behind: Option<BlockingEvent>,
+    #[serde(skip)]
+    pub is_configured: bool,
+    /// Whether the webhook has a pause of its own.
+    #[serde(skip)]
+    pub is_paused: bool,
+}
+
+/// Returns the state of an event at a webhook.
+pub(super) fn delivery(
+    conn: &Connection,
+    webhook: &StoredWebhook,
+    line: &EventSummary,
+    now: Millis,
+) -> Result<WebhookDelivery> {
+    let state = event_state::at(conn, webhook, line.seq, &line.event_type)?;
+    let state = RecentDiscards::read(conn, &webhook.name)?.apply(state, &line.event_id);
+    describe(conn, webhook, line, &state, now)
+}
+
+/// Returns the number of later events that a listed event blocks at the webhook, and its state there.
+pub(super) fn listed(
+    conn: &Connection,
+    webhook: &StoredWebhook,
+    line: &EventSummary,
+    now: Millis,
+) -> Result<(u32, WebhookDelivery)> {
+    let state = event_state::at(conn, webhook, line.seq, &line.event_type)?;
+    let waiting = match &state {
+        EventState::Failed(row) if row.blocks => count_blocked(conn, webhook, line)?,
+        _ => 0,
+    };
+    Ok((waiting, describe(conn, webhook, line, &state, now)?))
+}
+
+fn describe(
+    conn: &Connection,
+    webhook: &StoredWebhook,
+    line: &EventSummary,
+    state: &EventState,
+    now: Millis,
+) -> Result<WebhookDelivery> {
+    let row = state.row();
+    let is_queued = matches!(state, EventState::Unread | EventState::Pending(_));
+    Ok(WebhookDelivery {
+        name: webhook.name.clone(),
+        status: state.status(),
+        attempt_count: row.map_or(0, |row| row.attempts),
+        last_error: row.and_then(|row| row.last_error.clone()),
+        last_error_at: row.and_then(|row| row.last_error_at).map(time::format_stored),
+        next_attempt_at: row.and_then(|row| row.due_at).filter(|due| *due > now).map(time::format_stored),
+        behind: if is_queued { find_blocker(conn, webhook, line)? } else { None },
+        is_configured: webhook.is_configured,
+        is_paused: is_paused(webhook, now),
+    })
+}
+
+/// Returns the state of a pending event at the first webhook that is owed it.
+pub(super) fn first_owed(
+    conn: &Connection,
+    webhooks: &[StoredWebhook],
+    line: &EventSummary,
+    now: Millis,
+) -> Result<Option<WebhookDelivery>> {
+    let mut states = webhooks.iter().map(|webhook| listed(conn, webhook, line, now).map(|(_, delivery)| delivery));
+    states.find(|delivery| delivery.as_ref().map_or(true, |delivery| delivery.status == "pending")).transpose()
+}
+
+/// Returns the head of the event's queue, if that is an earlier event.
+fn find_blocker(conn: &Connection, webhook: &StoredWebhook, line: &EventSummary) -> Result<Option<BlockingEvent>> {
+    const SQL: &str = "SELECT e.event_id, d.state
+        FROM outboxd_webhook_deliveries d INDEXED BY outboxd_webhook_queue CROSS JOIN outbox_events e ON e.seq = d.seq
+        WHERE d.webhook = ?1 AND d.aggregate_type = ?2 AND d.aggregate_id = ?3 AND d.blocks = 1 AND d.seq < ?4
+        ORDER BY d.seq LIMIT 1";
+    let read = |row: &Row<'_>| Ok(BlockingEvent { event_id: text(row, 0)?.into_owned(), status: row.get(1)? });
+    conn.fetch_optional(SQL, (&webhook.name, &line.aggregate_type, &line.aggregate_id, line.seq), read)
+        .step("find the blocking event")
+}
+
+fn count_blocked(conn: &Connection, webhook: &StoredWebhook, failed: &EventSummary) -> Result<u32> {
+    const QUEUED: &str =
+        "SELECT count(*) FROM (SELECT 1 FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_queue
+        WHERE webhook = ?1 AND aggregate_type = ?2 AND aggregate_id = ?3 AND blocks = 1 AND seq > ?4
+            AND state = 'pending' LIMIT ?5)";
+    const UNREAD: &str = "SELECT event_type FROM outbox_events e
+        WHERE aggregate_type = ?2 AND aggregate_id = ?3 AND aggregate_version > ?4 AND +seq > ?6
+            AND NOT EXISTS (SELECT 1 FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq = e.seq) LIMIT ?5";
+    const STEP: &str = "count blocked events";
+    let (name, kind, id) = (&webhook.name, &failed.aggregate_type, &failed.aggregate_id);
+    let queued: u32 =
+        conn.fetch_one(QUEUED, (name, kind, id, failed.seq, MAX_BLOCKED_COUNT), |row| row.get(0)).step(STEP)?;
+    let [kind, id] = StoredText::aggregate(conn, kind, id).step(STEP)?;
+    let values = (name, kind, id, failed.aggregate_version, MAX_BLOCKED_COUNT - queued, webhook.position);
+    let is_owed = |row: &Row<'_>| Ok(u32::from(matches_event_type(&webhook.event_types, &text(row, 0)?)));
+    Ok(queued + conn.fetch_all(UNREAD, values, is_owed).step(STEP)?.iter().sum::<u32>())
+}

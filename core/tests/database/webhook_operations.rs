@@ -1,0 +1,393 @@
+//! Operator commands at webhooks: retry, discard, replay, pause and removal, and the lists that show their effect.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outboxd_core::event::{AggregateKey, Millis, Seq, time};
+use outboxd_core::maintenance::statistics::{self, EventFilter};
+use outboxd_core::maintenance::{self, browse};
+use outboxd_core::outbox::operations::OperationResult;
+use outboxd_core::outbox::{audit, reconcile};
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_core::sqlite::lock_file::LeaderLock;
+use outboxd_core::webhook::deliveries::{self, Queue};
+use outboxd_core::webhook::removal::{self, RemovalStep, Unfinished};
+use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::{operations, store, summary};
+use rusqlite::{Connection, Transaction};
+
+const NOW: Millis = 1_791_336_000_000;
+
+struct TestDb {
+    _dir: tempfile::TempDir,
+    path: PathBuf,
+    conn: Connection,
+    has_stream: bool,
+}
+
+fn ids(ids: &[&str]) -> Vec<String> {
+    ids.iter().map(|id| (*id).to_owned()).collect()
+}
+
+impl TestDb {
+    /// Creates the webhooks `easy`, which takes every event, and `picky`, which takes `order.*`.
+    fn new(has_stream: bool) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("app.db");
+        maintenance::init(&path, "test", false).unwrap();
+        let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
+        let mut db = Self { _dir: dir, path, conn, has_stream };
+        db.configure(&["easy", "picky"]);
+        db
+    }
+
+    /// Adds `a1`, `a2`, `a3` and `b1`. `easy` has delivered them. `a1` has failed at `picky`, where it blocks `a2` and
+    /// `a3`.
+    fn with_failure(has_stream: bool) -> Self {
+        let mut db = Self::new(has_stream);
+        ["a1", "a2", "a3", "b1"].iter().for_each(|id| db.insert(id, "order.paid"));
+        db.advance("easy", 4, &[]);
+        db.advance("picky", 4, &[1, 2, 3]);
+        db.fail("picky", 1, true);
+        db
+    }
+
+    fn configure(&mut self, names: &[&str]) {
+        let settings = |name: &&str| {
+            let event_types = ids(&[if *name == "picky" { "order.*" } else { "*" }]);
+            Arc::new(WebhookSettings { event_types, ..WebhookSettings::new(name) })
+        };
+        let (webhooks, has_stream) = (names.iter().map(settings).collect::<Vec<_>>(), self.has_stream);
+        self.write(|tx| store::register(tx, &webhooks, has_stream));
+    }
+
+    /// Inserts an event whose ID is its aggregate followed by its version.
+    fn insert(&self, id: &str, event_type: &str) {
+        const SQL: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
+            event_type, schema_version, payload_json, created_at, available_at)
+            VALUES (?1, 'order', substr(?1, 1, 1), CAST(substr(?1, 2) AS INTEGER), ?2, 1, '{\"total\":7}', ?3, ?3)";
+        self.conn.execute(SQL, (id, event_type, time::format_stored(NOW - 1_000))).unwrap();
+    }
+
+    /// Moves a webhook's position as the daemon does, and queues the events of aggregate `a` in `queued`.
+    fn advance(&mut self, webhook: &str, to: Seq, queued: &[Seq]) {
+        let key = AggregateKey::new("order", "a");
+        self.write(|tx| {
+            let (from, queue) = (store::get(tx, webhook)?.unwrap().position, Queue { webhook, key: &key });
+            assert!(store::advance(tx, webhook, from, to)?);
+            queued.iter().try_for_each(|seq| deliveries::insert(tx, queue, *seq, None))?;
+            deliveries::promote(tx, queue)?;
+            if store::is_summarizing(tx)? {
+                summary::publish_finished(tx, from, to, NOW)?;
+            }
+            Ok(())
+        });
+    }
+
+    fn fail(&mut self, webhook: &str, seq: Seq, blocks: bool) {
+        const SQL: &str = "UPDATE outboxd_webhook_deliveries SET state = 'failed', blocks = ?3, due_at = NULL,
+            attempts = 3, last_error = 'HTTP 422' WHERE webhook = ?1 AND seq = ?2";
+        self.write(|tx| {
+            assert_eq!(tx.execute(SQL, (webhook, seq, blocks))?, 1);
+            deliveries::promote(tx, Queue { webhook, key: &AggregateKey::new("order", "a") })?;
+            if store::is_summarizing(tx)? { summary::update(tx, seq, NOW).map(drop) } else { Ok(()) }
+        });
+    }
+
+    fn try_write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
+        let tx = self.conn.transaction().unwrap();
+        let result = job(&tx)?;
+        tx.commit().unwrap();
+        Ok(result)
+    }
+
+    fn write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> T {
+        self.try_write(job).unwrap()
+    }
+
+    fn retry(&mut self, webhook: Option<&str>, events: &[&str]) -> OperationResult {
+        let planned = operations::would_retry(&self.conn, webhook, &ids(events)).unwrap();
+        assert_eq!(self.write(|tx| operations::retry(tx, "ann", webhook, &ids(events), NOW)), planned);
+        planned
+    }
+
+    fn replay(&mut self, webhook: Option<&str>, events: &[&str]) -> OperationResult {
+        let planned = operations::would_replay(&self.conn, webhook, &ids(events)).unwrap();
+        assert_eq!(self.write(|tx| operations::replay(tx, "ann", webhook, &ids(events), NOW)), planned);
+        planned
+    }
+
+    fn discard(&mut self, webhook: &str, events: &[&str]) -> OperationResult {
+        let planned = operations::would_discard(&self.conn, webhook, &ids(events)).unwrap();
+        assert_eq!(self.write(|tx| operations::discard(tx, "ann", webhook, &ids(events), "obsolete", NOW)), planned);
+        planned
+    }
+
+    fn text(&self, sql: &str) -> String {
+        self.conn.query_row(sql, [], |row| row.get::<_, Option<String>>(0)).unwrap().unwrap_or_default()
+    }
+
+    /// Returns the webhook's delivery rows, such as `1:failed 2:due 3:pending`.
+    fn rows(&self, webhook: &str) -> String {
+        self.text(&format!(
+            "SELECT group_concat(seq || ':' || iif(state = 'pending' AND due_at IS NOT NULL, 'due', state), ' '
+                ORDER BY seq) FROM outboxd_webhook_deliveries WHERE webhook = '{webhook}'"
+        ))
+    }
+
+    fn statuses(&self) -> String {
+        self.text("SELECT group_concat(status, ' ' ORDER BY seq) FROM outbox_events")
+    }
+
+    fn revision(&self, webhook: &str) -> i64 {
+        store::get(&self.conn, webhook).unwrap().unwrap().revision
+    }
+
+    fn last_audit(&self) -> audit::AuditEntry {
+        audit::list(&self.conn, 1).unwrap().remove(0)
+    }
+
+    /// Lists events one page at a time, as `a1:failed a2:pending`.
+    fn list(&self, webhook: &str, mut filter: EventFilter) -> String {
+        filter.webhook = Some(webhook.into());
+        let mut found = Vec::new();
+        while let Some(line) = statistics::list(&self.conn, &filter, 1).unwrap().pop() {
+            found.push(format!("{}:{}", line.event_id, line.status));
+            filter.after = Some(line.seq);
+        }
+        found.join(" ")
+    }
+}
+
+fn with_status(status: &str) -> EventFilter {
+    EventFilter { status: Some(status.into()), ..EventFilter::default() }
+}
+
+#[test]
+fn retry_resets_a_failed_delivery_and_its_summary() {
+    let mut db = TestDb::with_failure(false);
+    assert_eq!(db.statuses(), "failed pending pending published");
+    assert_eq!(db.retry(Some("easy"), &["a1"]).left[0].1, "it has not failed: easy is done with it");
+    let result = db.retry(Some("picky"), &["a1", "a1", "a2", "x"]);
+    assert_eq!(result.done, ["a1"]);
+    let reasons: Vec<&str> = result.left.iter().map(|(_, why)| why.as_str()).collect();
+    assert_eq!(reasons, ["it has not failed: it is pending at picky", "there is no such event"]);
+    assert_eq!((db.rows("picky"), db.rows("easy")), ("1:due 2:pending 3:pending".into(), String::new()));
+    assert_eq!(db.text("SELECT status || attempt_count || ifnull(last_error, '') FROM outbox_events"), "pending0");
+    assert_eq!((db.revision("picky"), db.revision("easy")), (1, 0));
+    let entry = db.last_audit();
+    assert_eq!([entry.actor, entry.verb, entry.target], ["ann", "events retry --webhook picky", "a1"]);
+}
+
+#[test]
+fn retried_event_that_did_not_block_becomes_the_only_head() {
+    let mut db = TestDb::with_failure(true);
+    db.fail("picky", 1, false);
+    assert_eq!(db.rows("picky"), "1:failed 2:due 3:pending");
+    db.retry(None, &["a1"]);
+    assert_eq!(db.rows("picky"), "1:due 2:pending 3:pending");
+    assert_eq!(db.statuses(), "pending pending pending pending", "the status belongs to the stream");
+}
+
+#[test]
+fn retry_sends_an_event_that_an_earlier_stream_rejected_to_all_webhooks() {
+    let mut db = TestDb::with_failure(true);
+    db.conn.execute("UPDATE outbox_events SET status = 'failed', last_error = 'too large' WHERE seq = 4", []).unwrap();
+    db.has_stream = false;
+    db.configure(&["easy", "picky"]);
+    assert_eq!(db.retry(None, &["b1"]).done, ["b1"]);
+    assert_eq!((db.rows("easy"), db.rows("picky")), ("4:due".into(), "1:failed 2:pending 3:pending 4:due".into()));
+    assert_eq!(db.text("SELECT status FROM outbox_events WHERE seq = 4"), "pending");
+}
+
+#[test]
+fn discard_unblocks_the_aggregate_and_keeps_the_event() {
+    let mut db = TestDb::with_failure(false);
+    let blank = db.try_write(|tx| operations::discard(tx, "ann", "picky", &ids(&["a1"]), " ", NOW));
+    assert!(matches!(blank, Err(StoreError::Refused(_))));
+    let result = db.discard("picky", &["a1", "b1"]);
+    assert_eq!((result.done, result.left), (ids(&["a1"]), vec![("b1".into(), "picky is done with it".into())]));
+    assert_eq!(db.rows("picky"), "2:due 3:pending");
+    assert_eq!(db.statuses(), "published pending pending published");
+    let entry = db.last_audit();
+    assert_eq!([entry.verb, entry.target], ["events discard --webhook picky", "a1"]);
+    let detail: serde_json::Value = serde_json::from_str(&entry.detail).unwrap();
+    let fields = ["reason", "webhook", "status", "last_error", "payload_json"].map(|name| detail[name].clone());
+    assert_eq!(fields, ["obsolete", "picky", "failed", "HTTP 422", "{\"total\":7}"]);
+
+    assert_eq!(db.list("picky", EventFilter::default()), "b1:published a3:pending a2:pending a1:discarded");
+    db.replay(Some("picky"), &["a1"]);
+    db.write(|tx| deliveries::delete(tx, "picky", 1));
+    assert_eq!(db.list("picky", with_status("published")), "b1:published a1:published");
+}
+
+#[test]
+fn discard_above_the_position_is_remembered() {
+    let mut db = TestDb::new(false);
+    db.insert("a1", "order.paid");
+    db.insert("b1", "user.created");
+    db.advance("easy", 2, &[]);
+    let result = db.discard("picky", &["a1", "b1"]);
+    assert_eq!(result.left[0].1, "its type is not among the event_types of picky");
+    assert_eq!((db.rows("picky"), db.statuses()), ("1:discarded".into(), "published pending".into()));
+    assert!(db.discard("picky", &["a1"]).done.is_empty());
+    assert_eq!(db.list("picky", with_status("pending")), "");
+}
+
+#[test]
+fn replay_queues_an_event_at_its_place() {
+    let mut db = TestDb::with_failure(false);
+    assert_eq!(db.replay(Some("easy"), &["a3", "a2", "b1"]).done.len(), 3);
+    assert_eq!(db.rows("easy"), "2:due 3:pending 4:due");
+    assert_eq!(db.statuses(), "failed pending pending pending");
+    let result = db.replay(None, &["a1", "a2", "b1"]);
+    assert_eq!(result.left, [("a2".into(), "it is pending at easy, it is pending at picky".into())]);
+    assert_eq!(db.rows("easy"), "1:due 2:pending 3:pending 4:due");
+    assert_eq!(db.rows("picky"), "1:failed 2:pending 3:pending 4:due");
+}
+
+#[test]
+fn replay_reaches_events_from_before_the_start_but_none_before_its_time() {
+    let mut db = TestDb::new(false);
+    db.insert("a1", "order.paid");
+    db.insert("b1", "order.paid");
+    let later = time::format_stored(NOW + 60_000);
+    db.conn.execute("UPDATE outbox_events SET available_at = ?1 WHERE seq = 2", [later]).unwrap();
+    db.advance("easy", 2, &[]);
+    db.advance("picky", 2, &[]);
+    db.configure(&["easy", "new"]);
+    assert_eq!(db.replay(None, &["a1", "b1"]).done, ["a1", "b1"]);
+    assert_eq!(db.rows("new"), "1:due 2:scheduled");
+    assert_eq!(db.rows("picky"), "", "it is no longer configured");
+}
+
+#[test]
+fn plain_discard_deletes_the_event_and_unblocks_every_webhook() {
+    let mut db = TestDb::with_failure(false);
+    db.replay(Some("easy"), &["a1", "a2"]);
+    reconcile::mark_as_backup(&db.conn).unwrap();
+    let result = db.write(|tx| operations::discard_everywhere(tx, "ann", &ids(&["a1", "b1"]), "wrong", false));
+    assert_eq!(result.done, ["a1"], "without a stream, nothing is in doubt");
+    assert!(result.left[0].1.contains("--even-if-stored"));
+    assert_eq!((db.rows("easy"), db.rows("picky")), ("2:due".into(), "2:due 3:pending".into()));
+    assert_eq!((db.statuses(), db.revision("picky")), ("pending pending published".into(), 1));
+    assert_eq!(db.last_audit().verb, "events discard");
+}
+
+#[test]
+fn unknown_webhook_lists_the_known_ones() {
+    let mut db = TestDb::with_failure(true);
+    let filter = EventFilter { webhook: Some("pick".into()), ..EventFilter::default() };
+    for error in [
+        db.try_write(|tx| operations::retry(tx, "ann", Some("pick"), &[], NOW)).unwrap_err(),
+        db.try_write(|tx| operations::pause(tx, "ann", "pick", NOW, None)).unwrap_err(),
+        statistics::list(&db.conn, &filter, 1).unwrap_err(),
+    ] {
+        assert!(matches!(&error, StoreError::NotFound(why) if why.contains("easy, picky")), "{error}");
+    }
+}
+
+#[test]
+fn pause_takes_effect_once_the_leader_is_idle() {
+    let mut db = TestDb::new(true);
+    let has_taken_effect = |db: &TestDb, now| operations::pause_has_taken_effect(&db.conn, "picky", now).unwrap();
+    assert_eq!(db.write(|tx| operations::pause(tx, "ann", "picky", NOW, Some(500))), NOW + 500);
+    assert!(has_taken_effect(&db, NOW), "no daemon is running");
+    let _leader = LeaderLock::try_acquire(&db.path).unwrap().unwrap();
+    assert!(!has_taken_effect(&db, NOW) && has_taken_effect(&db, NOW + 500));
+    let revision = db.revision("picky");
+    db.write(|tx| store::mark_idle(tx, "picky", revision));
+    assert!(has_taken_effect(&db, NOW));
+    assert_eq!(operations::paused(&db.conn, NOW).unwrap(), ["picky"]);
+
+    assert!(!db.write(|tx| operations::resume(tx, "ann", "easy", NOW)));
+    assert!(db.write(|tx| operations::resume(tx, "ann", "picky", NOW)));
+    assert!(operations::paused(&db.conn, NOW).unwrap().is_empty());
+    let entry = db.last_audit();
+    assert_eq!([entry.verb, entry.target], ["resume", "webhook picky"]);
+}
+
+#[test]
+fn configured_webhook_is_removed_only_if_its_leader_has_stopped() {
+    let mut db = TestDb::with_failure(true);
+    let mut remove = |is_unconfigured| {
+        let step = RemovalStep { given_up: None, is_unconfigured };
+        (db.try_write(|tx| removal::remove_step(tx, "ann", "picky", step, NOW)), db.path.clone())
+    };
+    let (refused, path) = remove(false);
+    assert!(refused.unwrap_err().to_string().contains("outboxd reload"));
+    let leader = LeaderLock::try_acquire(&path).unwrap().unwrap();
+    assert!(remove(true).0.is_err());
+    drop(leader);
+    assert!(remove(true).0.unwrap());
+    assert_eq!((db.rows("picky"), store::list(&db.conn).unwrap().len()), (String::new(), 1));
+}
+
+#[test]
+fn removal_takes_several_transactions_and_corrects_the_summary() {
+    let mut db = TestDb::new(false);
+    db.conn.execute_batch("BEGIN").unwrap();
+    (1..=2_400).for_each(|n| db.insert(&format!("a{n}"), if n == 2_000 { "user.created" } else { "order.paid" }));
+    db.conn.execute_batch("COMMIT").unwrap();
+    db.advance("picky", 1_200, &(1..=1_200).collect::<Vec<_>>());
+    db.fail("picky", 1, true);
+    db.advance("easy", 2_399, &[2_300]);
+    db.fail("easy", 2_300, false);
+    db.configure(&["easy"]);
+    let unfinished = removal::count_unfinished(&db.conn, "picky").unwrap();
+    assert_eq!(unfinished, Unfinished { pending: 2_398, failed: 1 });
+
+    let mut step = RemovalStep { given_up: Some(unfinished), is_unconfigured: false };
+    let mut steps = 1;
+    while !db.write(|tx| removal::remove_step(tx, "ann", "picky", step, NOW)) {
+        let rows = db.rows("picky");
+        assert!(rows.is_empty() || rows.starts_with("1:failed 2:pending"), "a queue keeps its head");
+        (step.given_up, steps) = (None, steps + 1);
+    }
+    assert!(steps >= 4, "{steps}");
+    let others = "SELECT group_concat(seq || status, ' ' ORDER BY seq) FROM outbox_events WHERE status <> 'published'";
+    assert_eq!(db.text(others), "2300failed 2400pending");
+    let entries = audit::list(&db.conn, 9).unwrap();
+    assert_eq!(entries.iter().map(|e| &e.detail).collect::<Vec<_>>(), ["gave up 2398 pending and 1 failed events"]);
+}
+
+#[test]
+fn narrowed_list_shows_the_state_at_the_webhook() {
+    let db = TestDb::with_failure(true);
+    db.insert("a4", "order.paid");
+    db.insert("a5", "user.created");
+    assert_eq!(db.list("picky", with_status("failed")), "a1:failed");
+    assert_eq!(db.list("picky", with_status("pending")), "a2:pending a3:pending a4:pending");
+    assert_eq!(db.list("picky", with_status("published")), "b1:published");
+    assert_eq!(db.list("easy", with_status("pending")), "a4:pending a5:pending");
+    let of_a = |filter| EventFilter { aggregate: Some(("order".into(), "a".into())), ..filter };
+    assert_eq!(db.list("picky", of_a(EventFilter::default())), "a4:pending a3:pending a2:pending a1:failed");
+    assert_eq!(db.list("easy", of_a(with_status("pending"))), "a4:pending a5:pending");
+    let of_type = EventFilter { event_type: Some("user.created".into()), ..EventFilter::default() };
+    assert_eq!(db.list("easy", of_type), "a5:pending");
+
+    let filter = EventFilter { webhook: Some("picky".into()), ..EventFilter::default() };
+    let page = browse::list(&db.conn, &filter, 10, Duration::from_secs(60), NOW).unwrap();
+    let (newest, failed) = (&page.events[0], &page.events[4]);
+    assert_eq!(
+        (failed.waiting, failed.line.attempt_count, failed.line.last_error.as_deref()),
+        (3, 3, Some("HTTP 422"))
+    );
+    assert_eq!(newest.behind.as_ref().map(|b| (&*b.event_id, &*b.status)), Some(("a1", "failed")));
+}
+
+#[test]
+fn event_has_a_state_at_each_webhook() {
+    let db = TestDb::with_failure(true);
+    db.insert("c1", "user.created");
+    let states = |id, only| {
+        let event = browse::event_at(&db.conn, id, only, NOW).unwrap().unwrap();
+        let states: Vec<String> = event.webhooks.iter().map(|at| format!("{}:{}", at.name, at.status)).collect();
+        format!("{} {}", event.line.status, states.join(" "))
+    };
+    assert_eq!(states("a1", None), "pending easy:published picky:failed");
+    assert_eq!(states("a1", Some("picky")), "failed picky:failed");
+    assert_eq!(states("c1", None), "pending easy:pending picky:skipped");
+}

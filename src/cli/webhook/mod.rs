@@ -1,0 +1,35 @@
+//! `outboxd webhook`: the commands that concern a webhook as a whole.
+
+mod list;
+mod remove;
+
+use clap::Subcommand;
+
+use crate::cli::args::{ChangeFlags, JsonFlag};
+use crate::cli::context::Context;
+use crate::cli::{CliError, Exit, maintenance};
+use crate::config::LoadOptions;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum WebhookCommand {
+    /// List the webhooks with their state, backlog and last error
+    List {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Remove a webhook that is no longer configured, and give up the events that it has not received
+    Remove {
+        /// Name of the webhook
+        name: String,
+        #[command(flatten)]
+        change: ChangeFlags,
+    },
+}
+
+pub(super) fn dispatch(load: &LoadOptions, command: WebhookCommand) -> Result<Exit, CliError> {
+    let available = || Context::load_lenient(load).and_then(maintenance::reject_during_maintenance);
+    match command {
+        WebhookCommand::List { json } => list::list(&available()?, json.json),
+        WebhookCommand::Remove { name, change } => remove::remove(&available()?, load, &name, change),
+    }
+}
