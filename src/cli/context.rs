@@ -11,14 +11,16 @@ use serde_json::Value;
 
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render;
-use crate::config::{self, Checkpoint, Config, LoadOptions, Problems};
+use crate::config::{self, Checkpoint, Config, LoadOptions, LoadedConfig, Problems};
 use crate::control::client::{self, RequestOutcome};
 use crate::control::protocol::{Fault, Reply, Request};
 use crate::control::socket;
 use outboxd_core::event::Millis;
+use outboxd_core::maintenance::direct;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::webhook::store::is_summarizing;
 
 /// The configuration of a subcommand, and the sockets on which its daemon may listen.
 #[derive(Debug)]
@@ -27,6 +29,8 @@ pub struct Context {
     /// The configuration's errors, if any. The daemon may still be running with an earlier version.
     problems: Option<Problems>,
     sockets: Vec<PathBuf>,
+    /// Whether the configuration says, one way or the other, if there is a broker.
+    decides_nats: bool,
 }
 
 impl Context {
@@ -55,10 +59,10 @@ impl Context {
     /// # Errors
     /// Returns the problems if the database cannot be determined.
     pub fn load_quietly(options: &LoadOptions) -> Result<Self, Problems> {
-        let (config, problems) = match config::load(options) {
-            Ok(loaded) => (loaded.config, None),
+        let (decides_nats, config, problems) = match config::load(options) {
+            Ok(loaded) => (decides_nats(&loaded), loaded.config, None),
             Err(problems) => match config::load_lenient(options) {
-                Some(config) => (config, Some(problems)),
+                Some(config) => (false, config, Some(problems)),
                 None => return Err(problems),
             },
         };
@@ -66,7 +70,7 @@ impl Context {
             connection::disable_checkpoints(&config.database.path);
         }
         let sockets = socket::candidates(config.admin.socket.as_deref(), &config.database.path);
-        Ok(Self { config, problems, sockets })
+        Ok(Self { config, problems, sockets, decides_nats })
     }
 
     /// Requires a valid configuration, as operations that run without a daemon do.
@@ -84,6 +88,20 @@ impl Context {
     /// Returns the path of the database.
     pub fn database(&self) -> &Path {
         &self.config.database.path
+    }
+
+    /// Returns whether there is a broker to talk to.
+    pub fn uses_nats(&self) -> bool {
+        self.uses_nats_with(&[self.database()])
+    }
+
+    /// Like [`Context::uses_nats`], with other copies of the database.
+    ///
+    /// A daemon started with `--webhook` has no broker, although the configuration does not say so. The first readable
+    /// file shows whether the last leader was such a daemon.
+    pub fn uses_nats_with(&self, files: &[&Path]) -> bool {
+        let was_without_stream = || files.iter().find_map(|file| direct::read(file, is_summarizing).ok());
+        self.config.nats.enabled && (self.decides_nats || was_without_stream() != Some(true))
     }
 
     /// Returns the configured source, or the one stored in the database if none is configured.
@@ -113,6 +131,15 @@ impl Context {
             }
         }
     }
+}
+
+/// Returns false if the configuration may be that of a daemon that was started with `--webhook`.
+fn decides_nats(loaded: &LoadedConfig) -> bool {
+    let has_nats_table = !loaded.is_without_file() && loaded.origins.keys().any(|key| key.starts_with("nats."));
+    has_nats_table
+        || loaded.origins.contains_key("nats.enabled")
+        || !loaded.config.webhooks.is_empty()
+        || loaded.config.inboxes().any(|inbox| inbox.enabled)
 }
 
 /// Prints the problems without a prefix, so that editors can parse `file:line:column`, and returns a silent error.

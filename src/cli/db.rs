@@ -27,6 +27,10 @@ use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE};
 use outboxd_core::schema::{self as tables, SchemaLayout, ddl, migration_tools};
 use outboxd_core::sqlite::connection;
 
+/// The last line of `db init` for a new outbox.
+const NEXT_STEP: &str =
+    "start the daemon with `outboxd run`, or with `outboxd run --webhook URL` to post events to a URL without NATS\n";
+
 /// Runs `db init`, the only command that creates a missing database. It is idempotent.
 pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> {
     let is_announced = announce_wal_switch(path)?;
@@ -51,7 +55,8 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> 
     if result.created_example {
         lines.push("created the example table assets".into());
     }
-    render::text(&(lines.join("\n") + "\n" + &migration_tools(path)? + &application_advice(path)?))
+    let next_step = if result.created_tables { NEXT_STEP } else { "" };
+    render::text(&(lines.join("\n") + "\n" + &migration_tools(path)? + &application_advice(path)? + next_step))
 }
 
 /// Returns the settings that the application needs to run alongside outboxd, and a pointer to the other limitations.
@@ -226,9 +231,9 @@ pub fn backup(path: &Path, file: &Path) -> Result<Exit, CliError> {
     render::text(&(lines.join("\n") + "\n"))
 }
 
-/// Runs `db restore`. The backup is reconciled with the stream before it replaces the database.
+/// Runs `db restore`. The backup is reconciled with the stream, if there is one, before it replaces the database.
 pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
-    let (path, config) = (context.database(), context.config());
+    let path = context.database();
     let processes = processes::list(path, None);
     if let Some(process) = processes.first() {
         let message = format!("{process} has {} open; nothing was changed", path.display());
@@ -238,16 +243,26 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     progress.set_message("copying".into());
     let candidate = PreparedRestore::prepare(path, copy)?;
     let (events, notes) = (candidate.events, candidate.notes.clone());
-    progress.set_message("comparing with the stream".into());
-    let source = direct::read(&candidate.file, |conn| context.source(conn))?;
-    let compared =
-        verify::runtime()?.block_on(restore_gate::compare_file(config, &candidate.file, &source, &context::actor()));
+    let comparison = context.uses_nats_with(&[path, &candidate.file]).then(|| {
+        progress.set_message("comparing with the stream".into());
+        compare_with_stream(context, &candidate.file)
+    });
+    let comparison = comparison.transpose()?;
     let kept = candidate.install(context::now())?;
     drop(progress);
     let mut lines = vec![format!("{}: restored from {} with {events} events", path.display(), copy.display())];
     lines.extend(notes.iter().map(|note| render::escape_control(note)));
     lines.extend(kept.map(|kept| format!("the previous file was saved as {}", kept.display())));
-    lines.push(match compared {
+    lines.extend(comparison);
+    render::text(&(lines.join("\n") + "\n"))
+}
+
+/// Reconciles a restored file with the stream, and describes the result.
+fn compare_with_stream(context: &Context, file: &Path) -> Result<String, CliError> {
+    let source = direct::read(file, |conn| context.source(conn))?;
+    let compared =
+        verify::runtime()?.block_on(restore_gate::compare_file(context.config(), file, &source, &context::actor()));
+    Ok(match compared {
         Ok(None) => "nothing was published since the backup was made".into(),
         Ok(Some(lost)) => {
             format!("{}; new events continue with higher versions", render::escape_control(&lost.to_string()))
@@ -255,8 +270,7 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
         Err(reason) => {
             format!("not yet compared with the stream ({reason}); the daemon does this before it publishes anything")
         }
-    });
-    render::text(&(lines.join("\n") + "\n"))
+    })
 }
 
 /// Runs `db prune`, which applies retention once. After each transaction it sleeps at least as long as it held the

@@ -16,6 +16,7 @@ use crate::cli::{CliError, Exit, control, time_arg};
 use crate::control::protocol::Request;
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::verify::{PublishedEvent, StreamVerifier, VerifyResult};
+use crate::telemetry::humanize::count;
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::jetstream::message;
@@ -67,6 +68,9 @@ pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: b
     let runtime = runtime()?;
     let conn = direct::open(context.database())?;
     let (total, unproven) = replay::count_published(&conn)?;
+    if !context.uses_nats() {
+        return without_stream(total, as_json);
+    }
     let (source, used) = (context.source(&conn)?, subjects::read(&conn)?);
     let inspector = runtime
         .block_on(Inspector::connect(&context.config().nats))
@@ -92,6 +96,21 @@ pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: b
     run.report.seconds = started.elapsed().as_secs_f64();
     let exit = if run.report.rows.is_empty() { Exit::Ok } else { Exit::Partial };
     render::with_exit(show(&run.report, repair, as_json), exit)
+}
+
+/// Reports that there is no stream. That is an error only if `published` rows refer to one.
+fn without_stream(published: u64, as_json: bool) -> Result<Exit, CliError> {
+    if published > 0 {
+        let events = count(published, "event");
+        let message = format!("NATS is not enabled, so {events} published to a stream cannot be compared");
+        return Err(CliError::unavailable(message).fix("run the command again with OUTBOXD_NATS_ENABLED=true"));
+    }
+    let text = "there is no stream to compare with; `outboxd status` shows the deliveries to webhooks";
+    if as_json {
+        render::stderr(text);
+        return show(&VerifyReport::default(), false, true);
+    }
+    render::text(&format!("{text}\n"))
 }
 
 /// Creates a single-threaded runtime. The server is the bottleneck, so one thread is enough.

@@ -12,7 +12,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn check(config: &Config) -> Vec<Finding> {
     let handlers = config.inboxes().filter(|inbox| inbox.enabled).flat_map(|inbox| &inbox.handler);
-    let authorities: BTreeSet<String> = handlers.filter_map(Handler::http_authority).collect();
+    // An application behind a proxy need not be reachable directly.
+    let direct = handlers.filter(|handler| handler.proxy.is_empty());
+    let authorities: BTreeSet<String> = direct.filter_map(Handler::http_authority).collect();
     authorities.iter().map(|authority| check_listener(authority)).collect()
 }
 

@@ -4,10 +4,10 @@ use crate::cli::CliError;
 use crate::cli::context::Context;
 use crate::cli::doctor::nats;
 use crate::cli::render::duration;
-use crate::config::LoadedConfig;
+use crate::config::{DEFAULT_WEBHOOK, LoadedConfig};
 use crate::control::problems::LATE_SECONDS;
 use crate::control::protocol::Request;
-use crate::control::status::{PauseEnd, Status};
+use crate::control::status::{PauseEnd, Status, WebhookStatus};
 use crate::telemetry::shared_status::{DaemonState, LastReload, RelayRole};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
@@ -41,7 +41,9 @@ pub(super) fn check(
         Ok(Some(status)) => check_running(status, loaded),
         Err(error) => vec![Finding::fail(NAME, error.message.clone(), error.fix.clone().unwrap_or_default())],
         Ok(None) => {
-            let fix = "run `systemctl start outboxd` or `outboxd run`";
+            let needs_flag = context.config().nats.enabled && !context.uses_nats();
+            let command = if needs_flag { "outboxd run --webhook URL" } else { "outboxd run" };
+            let fix = format!("run `systemctl start outboxd` or `{command}`");
             vec![Finding::warn(NAME, "no daemon is running on this database, so nothing is published", fix)]
         }
     };
@@ -121,6 +123,9 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
             NAME,
             format!("{generation}; the daemon uses a different file or different OUTBOXD_ variables than this shell"),
         ),
+        Some(loaded) if has_webhook_flag(status, loaded) => {
+            Finding::ok(NAME, format!("{generation}; not compared with the file, because --webhook adds to it"))
+        }
         Some(loaded) if loaded.digest != config.digest => Finding::warn(
             NAME,
             format!("{} has changed since the daemon loaded it", loaded.path.display()),
@@ -128,6 +133,12 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
         ),
         Some(_) | None => Finding::ok(NAME, generation),
     }
+}
+
+/// Returns whether the daemon has the webhook that `run --webhook` adds.
+fn has_webhook_flag(status: &Status, loaded: &LoadedConfig) -> bool {
+    let is_default = |webhook: &WebhookStatus| webhook.name == DEFAULT_WEBHOOK && !webhook.url.is_empty();
+    status.webhooks.iter().any(is_default) && loaded.config.webhook(DEFAULT_WEBHOOK).is_none()
 }
 
 fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&Status>) -> Vec<Finding> {
@@ -141,6 +152,10 @@ fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&Status>) -> V
              `outboxd events discard ID --reason WHY`",
         ),
     }];
+    // Without a stream, these are the failures that the webhooks report.
+    if counts.is_summarizing && counts.webhooks.iter().any(|webhook| webhook.backlog.failed > 0) {
+        findings.clear();
+    }
     if let Some(status) = status.filter(|s| s.outbox.parked_aggregates > 0) {
         let first = status.outbox.parked.first().map_or(String::new(), |p| format!(": {}, {}", p.aggregate, p.reason));
         findings.push(Finding::warn(

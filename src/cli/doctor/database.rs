@@ -26,7 +26,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The disk counts as full below this much free space, or below 5% of its size if that is less.
 const MIN_FREE_BYTES: u64 = 64 << 20;
 
-/// The disk should have room for a NATS outage that lasts a weekend.
+/// The disk should have room for an outage that lasts a weekend.
 const OUTAGE_DAYS: f64 = 3.0;
 
 /// A timestamp further in the future indicates a wrong clock rather than drift.
@@ -141,7 +141,7 @@ fn check_disk(path: &Path, diagnostics: &DatabaseDiagnostics) -> Finding {
     if let (Some(days), Some(growth)) = (days, diagnostics.growth) {
         let days = duration(days * 86_400.0);
         detail.push_str(&format!(
-            "; without NATS the outbox would grow by {} per day and fill the disk in {days}",
+            "; during an outage the outbox would grow by {} per day and fill the disk in {days}",
             bytes(growth as u64)
         ));
     }

@@ -13,6 +13,7 @@ mod database;
 mod nats;
 mod permissions;
 pub(crate) mod processes;
+mod webhooks;
 
 use crate::cli::context::Context;
 use crate::cli::{CliError, Exit, findings, render};
@@ -51,6 +52,7 @@ fn run_checks(options: &LoadOptions) -> Vec<Finding> {
         diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables),
     ));
     found.extend(nats::check(&context, diagnostics.as_ref(), daemon::status(&daemon)));
+    found.extend(webhooks::check(&context, diagnostics.as_ref(), daemon::status(&daemon)));
     found.extend(application::check(context.config()));
     found.extend(daemon::check(&context, &daemon, loaded.as_ref(), diagnostics.as_ref()));
     found

@@ -46,6 +46,16 @@ pub(super) fn check(
     if !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
         return vec![Finding::ok("nats", "not used: relay.enabled and inbox.enabled are false")];
     }
+    if !config.nats.enabled {
+        return vec![Finding::ok("nats", "not used: nats.enabled is false")];
+    }
+    if daemon.is_some_and(|status| !status.nats.enabled) {
+        return vec![Finding::ok("nats", "not used: the daemon runs without a broker")];
+    }
+    if !context.uses_nats() {
+        let detail = "not used: this database last ran with webhooks only; set nats.enabled = true to check it anyway";
+        return vec![Finding::ok("nats", detail)];
+    }
     let runtime = match verify::runtime() {
         Ok(runtime) => runtime,
         Err(error) => return vec![Finding::fail("nats", error.message, "free up memory or threads")],
@@ -77,6 +87,10 @@ async fn check_server(
                      credentials_file"
                 }
                 (true, false) => "check the host name in nats.urls, the files in [nats.tls], and this machine's clock",
+                (false, _) if daemon.is_none() && config.nats.urls == Config::default().nats.urls => {
+                    "start nats-server, or correct [nats]; to deliver events without a broker, use `outboxd run \
+                     --webhook URL` or set nats.enabled = false"
+                }
                 (false, _) => {
                     "start nats-server, or correct [nats]; events are kept and published in order once it is reachable"
                 }

@@ -173,21 +173,29 @@ fn evaluate(
 
 /// Checks that the daemon can read its configuration and secrets, and that secrets are not world-readable.
 ///
-/// `doctor` reads these files as the invoking user, so its NATS check can pass even though the daemon has no access.
+/// `doctor` reads these files as the invoking user, so its other checks can pass even though the daemon has no access.
 pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Finding {
     const NAME: &str = "secrets";
     let (nats, http) = (&loaded.config.nats, &loaded.config.http);
-    let handler_secrets = loaded.config.inboxes().flat_map(|inbox| &inbox.handler).map(|handler| &handler.secret_file);
+    let handlers = || loaded.config.inboxes().flat_map(|inbox| &inbox.handler);
+    let webhooks = || loaded.config.webhooks.iter();
+    let handler_secrets = handlers().map(|handler| &handler.secret_file);
     let secret = [&nats.password_file, &nats.token_file, &nats.nkey_seed_file, &nats.credentials_file]
         .into_iter()
-        .chain([&nats.tls.key_file, &http.token_file]);
+        .chain([&nats.tls.key_file, &http.token_file])
+        .chain(handlers().flat_map(|handler| [&handler.headers_file, &handler.key_file]))
+        .chain(webhooks().flat_map(|hook| [&hook.url_file, &hook.secret_file, &hook.headers_file, &hook.key_file]));
     // systemd credentials are protected by ACLs, which the mode does not show. The kernel's random values, used as a
     // token that no client has, differ for each reader.
     let is_exempt =
         |path: &&PathBuf| ["/run/credentials", "/proc/sys/kernel/random"].iter().any(|dir| path.starts_with(dir));
     let secret = secret.flatten().chain(handler_secrets.filter(|path| !path.as_os_str().is_empty()));
     let secret: Vec<&PathBuf> = secret.filter(|path| !is_exempt(path)).collect();
-    let public = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens].into_iter().flatten();
+    let public = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens]
+        .into_iter()
+        .chain(handlers().flat_map(|handler| [&handler.ca_file, &handler.cert_file]))
+        .chain(webhooks().flat_map(|webhook| [&webhook.ca_file, &webhook.cert_file]))
+        .flatten();
     let accounts = &SystemAccounts;
     let who = accounts.user_name(reader.uid);
     for path in secret.iter().copied().chain(public).chain([&loaded.path]) {
