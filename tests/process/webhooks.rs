@@ -1,6 +1,8 @@
 //! Webhooks, tested against a real HTTPS server. The submodules share these imports through `use super::*`.
 #![allow(unused_imports)]
 
+mod lifecycle;
+
 use outboxd_lab::application::{EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Request, Response};

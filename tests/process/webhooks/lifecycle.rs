@@ -106,7 +106,7 @@ fn reload_adds_changes_and_removes_a_webhook() {
     commit(4);
     assert!(node.stop(TIMEOUT).unwrap().success());
     assert_eq!(moved.requests().len(), 1);
-    assert_eq!(assert_received(&billing, &site.expected).repeated, 0);
+    assert_eq!(assert_received(&billing, &site.expected).repeated.len(), 0);
     assert_eq!(billing.connections(), 1, "an unchanged webhook keeps its connection");
 }
 
@@ -168,7 +168,7 @@ fn shutdown_waits_for_responses_so_that_nothing_is_repeated() {
 
     receiver.always(Response::ok());
     node.start().unwrap();
-    assert_eq!(assert_received(&receiver, &site.expected).repeated, 0);
+    assert_eq!(assert_received(&receiver, &site.expected).repeated.len(), 0);
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn delivery_continues_after_maintenance_with_the_reloaded_webhooks() {
     billing.always(Response::ok());
     site.application(&node).commit(&events.take(8)).unwrap();
     for receiver in [&billing, &audit] {
-        assert_eq!(assert_received(receiver, &site.expected).repeated, 0);
+        assert_eq!(assert_received(receiver, &site.expected).repeated.len(), 0);
     }
     await_status(&node, "the daemon to resume", TIMEOUT, |status| status["state"] == "running");
     assert!(node.log().contains("the database is closed"), "{}", node.log());
