@@ -2,6 +2,7 @@
 #![allow(unused_imports)]
 
 mod lifecycle;
+mod maintenance;
 
 use outboxd_lab::application::{EventGenerator, NewEvent};
 use outboxd_lab::node::Node;

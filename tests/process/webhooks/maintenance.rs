@@ -1,0 +1,1 @@
+//! Retention, backups and schema repair beside a daemon that delivers to webhooks.
