@@ -13,7 +13,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 /// The name, media type and content of each file.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 9] = [
     ("page.css", "text/css", include_str!("dashboard/page.css")),
     ("page.js", "text/javascript", include_str!("dashboard/page.js")),
     ("dom.js", "text/javascript", include_str!("dashboard/dom.js")),
@@ -21,6 +21,7 @@ const FILES: [(&str, &str, &str); 8] = [
     ("overview.js", "text/javascript", include_str!("dashboard/overview.js")),
     ("events.js", "text/javascript", include_str!("dashboard/events.js")),
     ("lists.js", "text/javascript", include_str!("dashboard/lists.js")),
+    ("webhooks.js", "text/javascript", include_str!("dashboard/webhooks.js")),
     ("icon.svg", "image/svg+xml", include_str!("dashboard/icon.svg")),
 ];
 

@@ -2,6 +2,8 @@
 //!
 //! Needs Chromium and chromedriver. axe-core is downloaded from PyPI.
 
+mod webhooks;
+
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -349,11 +351,28 @@ fn axe() -> String {
     std::fs::read_to_string(script).expect("the wheel contains axe.min.js")
 }
 
-#[test]
-fn every_view_is_accessible_and_fits_a_phone() {
+/// Checks each view, once it shows the expected text, in both color schemes and at the widths of a desktop and a phone.
+fn assert_accessible(browser: &Browser, address: &str, views: &[(&str, &str)]) {
     const FIND_VIOLATIONS: &str = "return axe.run(document, { resultTypes: ['violations'] }).then((found) =>
         found.violations.map(({ help, nodes }) => `${help}: ${nodes.map(({ html }) => html.slice(0, 200)).join(' | ')}`))";
     let axe = axe();
+    for (dark, width) in [(false, 1280), (true, 1280), (false, 360), (true, 360)] {
+        browser.emulate(dark, width);
+        for (view, expected) in views {
+            browser.open(&format!("{address}#/{view}"));
+            browser.await_text(expected);
+            browser.run(&format!("{axe}; window.axe = axe"));
+            let context = format!("{view:?}, dark {dark}, {width} px");
+            assert_eq!(browser.run(FIND_VIOLATIONS), serde_json::json!([]), "{context}");
+            let scroll_width = browser.run("return document.documentElement.scrollWidth");
+            assert_eq!(scroll_width, width, "{context}: the page scrolls horizontally");
+        }
+    }
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
+fn every_view_is_accessible_and_fits_a_phone() {
     let fixture = Fixture::new();
     fixture.commit_poison();
     fixture.await_status("evt-large", "failed");
@@ -366,17 +385,5 @@ fn every_view_is_accessible_and_fits_a_phone() {
         ("audit", "Operator actions, newest first"),
         ("failed?event=evt-large", "Timeline"),
     ];
-    for (dark, width) in [(false, 1280), (true, 1280), (false, 360), (true, 360)] {
-        fixture.browser.emulate(dark, width);
-        for (view, expected) in views {
-            fixture.browser.open(&format!("{}#/{view}", fixture.address));
-            fixture.browser.await_text(expected);
-            fixture.browser.run(&format!("{axe}; window.axe = axe"));
-            let context = format!("{view:?}, dark {dark}, {width} px");
-            assert_eq!(fixture.browser.run(FIND_VIOLATIONS), serde_json::json!([]), "{context}");
-            let scroll_width = fixture.browser.run("return document.documentElement.scrollWidth");
-            assert_eq!(scroll_width, width, "{context}: the page scrolls horizontally");
-        }
-    }
-    assert_eq!(fixture.browser.console_messages(), [""; 0]);
+    assert_accessible(&fixture.browser, &fixture.address, &views);
 }

@@ -2,6 +2,7 @@
 
 import { button, bytes, count, fact, fill, h, number, time, when, withTimes } from "./dom.js";
 import { actions, empty, heading, listing, ticked, ticks } from "./lists.js";
+import { deliveries, destinationChoice, destinations } from "./webhooks.js";
 
 /** What can be done with events of a state. */
 const ACTS = {
@@ -43,15 +44,17 @@ function local(at) {
   return new Date(date.getTime() - date.getTimezoneOffset() * 60000).toISOString().slice(0, 16);
 }
 
-export function events(root, { found, options }, tools) {
+export function events(root, { found, options, daemon }, tools) {
   const status = options.get("status") ?? "";
   const rows = found.events;
   const address = asked(options).toString();
-  const acts = ACTS[status];
+  const webhook = options.get("webhook") || undefined;
+  const acts = ACTS[status]?.map((one) => ({ ...one, webhook }));
   const tick = acts && ticks(rows, (row) => row.event_id, tools.redraw);
   const all = () => tools.matches(`/v1/events?${query(options)}&`, (row) => row.event_id, (row) => row.seq);
   fill(root, [
-    ["title", status, () => title(status)],
+    ["title", [status, webhook], () => title(status, webhook)],
+    ["destination", [destinations(daemon), address], ([choices]) => destinationChoice(choices, asked(options), place)],
     ["filter", address, () => filter(options, tools)],
     [
       "actions",
@@ -62,13 +65,14 @@ export function events(root, { found, options }, tools) {
   ]);
 }
 
-function title(status) {
+function title(status, webhook) {
   const leads = {
     failed:
       "Failed events are not retried automatically, and each blocks the later events of its aggregate. Fix the cause and retry, or discard them.",
     pending: "Committed by the application but not yet published, oldest first.",
   };
-  return heading(status ? `${status[0].toUpperCase()}${status.slice(1)} events` : "Events", leads[status]);
+  const name = status ? `${status[0].toUpperCase()}${status.slice(1)} events` : "Events";
+  return heading(webhook ? `${name} at webhook ${webhook}` : name, leads[status]);
 }
 
 /** The options of a filter, without the event that is open. */
@@ -85,8 +89,12 @@ const place = (wanted) => {
   return text ? `${path}?${text}` : path;
 };
 
+/** The options that select a list rather than filter it. */
+const SCOPE = ["status", "webhook"];
+
 function filter(options, { go }) {
   const status = options.get("status") ?? "";
+  const scope = [...options].filter(([name]) => SCOPE.includes(name));
   const choice = (value, name) => {
     const wanted = asked(options);
     if (value) wanted.set("status", value);
@@ -114,7 +122,7 @@ function filter(options, { go }) {
   const submit = (submitted) => {
     submitted.preventDefault();
     const { type, about, created, from, to } = submitted.target.elements;
-    const wanted = new URLSearchParams(status && { status });
+    const wanted = new URLSearchParams(scope);
     const text = about.value.trim();
     if (type.value.trim()) wanted.set("type", type.value.trim());
     if (text.includes("/")) wanted.set("aggregate", text);
@@ -124,7 +132,7 @@ function filter(options, { go }) {
     } else if (created.value) wanted.set("within", created.value);
     go(place(wanted));
   };
-  const isNarrow = [...asked(options).keys()].some((name) => name !== "status");
+  const isNarrow = [...asked(options).keys()].some((name) => !SCOPE.includes(name));
   return h(
     "form",
     { class: "filter", role: "search", submit },
@@ -158,7 +166,7 @@ function filter(options, { go }) {
     ),
     range,
     h("button", { type: "submit" }, "Filter"),
-    isNarrow && h("a", { href: place(new URLSearchParams(status && { status })), "data-key": "clear" }, "Clear"),
+    isNarrow && h("a", { href: place(new URLSearchParams(scope)), "data-key": "clear" }, "Clear"),
   );
 }
 
@@ -180,7 +188,7 @@ function list(found, options, tick, tools) {
   const rows = found.events;
   const long = searched(found, tools);
   if (rows.length === 0) {
-    const isNarrow = [...asked(options).keys()].some((name) => name !== "status");
+    const isNarrow = [...asked(options).keys()].some((name) => !SCOPE.includes(name));
     if (found.isOn) return empty("No matching events yet.", long);
     if (isNarrow || long) return empty("No events match the filter.", long);
     return {
@@ -208,7 +216,7 @@ function list(found, options, tick, tools) {
         h("small", {}, `version ${row.aggregate_version}`),
       ],
     },
-    { name: "State", value: (row) => [badge(row.status), h("small", {}, state(row))] },
+    { name: "State", value: (row) => [badge(row.status), h("small", {}, state(row, options.has("webhook")))] },
     { name: "Committed", kind: "when", value: (row) => time(row.created_at) },
   ];
   return listing("Events", tick ? [tick, ...columns] : columns, rows, tools, long);
@@ -219,7 +227,8 @@ function badge(status) {
 }
 
 /** Where it is, why it failed, or what it waits for. */
-function state(row) {
+function state(row, isAtWebhook) {
+  if (row.status === "published" && (isAtWebhook || row.stream === "<webhooks>")) return null;
   if (row.status === "published") {
     return row.stream_seq == null ? "by another program" : `${row.stream} ${row.stream_seq}`;
   }
@@ -236,15 +245,17 @@ function linked(text, behind) {
 }
 
 /** One event: facts, its way, and on request what it carries. */
-export function whole({ event: of, timeline }, tools) {
+export function whole({ event: of, timeline }, tools, webhook) {
   const path = `/v1/events/${encodeURIComponent(of.event_id)}/payload`;
   const aggregate = `${of.aggregate_type}/${of.aggregate_id}`;
-  const act = (one) => {
-    const confirm = () => tools.confirm({ ...one, noun: "event", ids: [of.event_id] });
+  const act = (one, webhook) => {
+    const confirm = () => tools.confirm({ ...one, noun: "event", ids: [of.event_id], webhook });
     return one.verb === "events_retry"
       ? button(one.name, confirm, { class: "first" })
       : button(`${one.name}…`, confirm);
   };
+  const buttons = ({ name, status }) => (ACTS[status] ?? []).map((one) => act(one, name));
+  const everywhere = `#/events?${new URLSearchParams({ event: of.event_id })}`;
   return [
     h("h2", { id: "whole" }, of.event_type, " ", badge(of.status)),
     h(
@@ -253,10 +264,12 @@ export function whole({ event: of, timeline }, tools) {
       fact("Event id", h("span", { class: "id" }, of.event_id)),
       fact("Aggregate", h("a", { href: `#/events?${new URLSearchParams({ aggregate })}`, class: "id" }, aggregate)),
       fact("Version", number(of.aggregate_version)),
+      fact("Webhook", webhook && [webhook, " · ", h("a", { href: everywhere }, "Show all destinations")]),
       fact("Stream and sequence", of.stream_seq != null && `${of.stream} ${of.stream_seq}`),
       fact("Attempts", of.attempt_count > 0 && number(of.attempt_count)),
       fact("Crashes while in flight", of.crashes > 0 && number(of.crashes)),
     ),
+    ...(of.webhooks && !webhook ? deliveries(of.webhooks, buttons) : []),
     h("h3", {}, "Timeline"),
     h(
       "ol",
@@ -272,7 +285,7 @@ export function whole({ event: of, timeline }, tools) {
     ),
     h("h3", {}, "Payload"),
     carried(path, `Show ${bytes(of.payload_bytes)}`, tools),
-    h("div", { class: "actions" }, ACTS[of.status].map(act)),
+    h("div", { class: "actions" }, buttons({ name: webhook, status: of.status })),
   ];
 }
 

@@ -2,6 +2,7 @@
 
 import { button, bytes, count, fact, fill, h, number, span, time, withTimes } from "./dom.js";
 import { chart } from "./chart.js";
+import { cards, failures } from "./webhooks.js";
 
 const SPANS = { hour: 3600, day: 86400 };
 
@@ -29,25 +30,30 @@ export function headline(status, found) {
   if (status.relay.role === "standby") return ["good", "Standby: another daemon is the leader for this database"];
   const { pending, published } = status.outbox;
   if (pending > 0) return ["good", `Healthy: ${count(pending, "event")} pending`];
+  const behind = status.webhooks.find((webhook) => webhook.pending > 0);
+  if (behind) return ["good", `Healthy: ${count(behind.pending, "event")} pending at webhook ${behind.name}`];
   if (published + status.inbox.processed === 0) {
     return ["good", "Ready: the outbox is empty", "`outboxd capture add TABLE` creates an event for every change to a table."];
   }
-  return ["good", "Healthy: all events are published"];
+  return ["good", `Healthy: all events are ${status.nats.enabled ? "published" : "delivered"}`];
 }
 
 export function overview(root, { status, span: covered, history, log }, { order, cover, pause }) {
   const found = findings(status);
-  const samples = history[covered];
+  const hasBroker = status.nats.enabled;
+  // The charts mark the samples without a connection as an outage.
+  const samples = hasBroker ? history[covered] : history[covered].map((sample) => ({ ...sample, nats_connected: true }));
   const delivered = history.hour.findLast((sample) => sample.latency_p95_seconds != null);
   const { outbox, rates } = status;
-  const { failed, held_aggregates: held, oldest_pending_age_seconds: age } = outbox;
+  const { oldest_pending_age_seconds: age } = outbox;
+  const { total: failed, blocked: held, address } = failures(status);
   const { dead, processed } = status.inbox;
   fill(root, [
     ["title", null, () => h("h1", { class: "hidden" }, "Overview")],
     ["verdict", [headline(status, found), found], ([[level, text, hint]]) => verdict(level, text, hint, found, order)],
     [
       "figures",
-      [outbox, rates, dead, delivered],
+      [outbox, rates, dead, delivered, failures(status)],
       () =>
         h(
           "dl",
@@ -58,15 +64,17 @@ export function overview(root, { status, span: covered, history, log }, { order,
           figure(
             "Latency",
             delivered ? span(delivered.latency_p50_seconds) : "–",
-            delivered ? `p95 ${span(delivered.latency_p95_seconds)}` : "commit to ack",
+            delivered ? `p95 ${span(delivered.latency_p95_seconds)}` : `commit to ${hasBroker ? "ack" : "response"}`,
           ),
-          figure("Failed", number(failed), `${count(held, "aggregate")} blocked`, failed > 0 && "bad", "#/failed"),
-          figure("Dead letters", number(dead), `${number(processed)} applied`, dead > 0 && "warn", "#/inbox"),
+          figure("Failed", number(failed), `${count(held, "aggregate")} blocked`, failed > 0 && "bad", address),
+          (hasBroker || dead > 0) &&
+            figure("Dead letters", number(dead), `${number(processed)} applied`, dead > 0 && "warn", "#/inbox"),
         ),
     ],
+    ["webhooks", status.webhooks, (webhooks) => cards(webhooks, { order, pause })],
     ["charts", [covered, samples.length, samples.at(-1)?.at], () => charts(samples, covered, cover)],
     ["log", log, () => lines(log)],
-    ["facts", { ...status, uptime_seconds: 0, outbox: 0, rates: 0, stuck: 0 }, () => facts(status, pause)],
+    ["facts", { ...status, uptime_seconds: 0, outbox: 0, rates: 0, stuck: 0, webhooks: 0 }, () => facts(status, () => pause())],
   ]);
 }
 
@@ -178,7 +186,7 @@ function facts(status, pause) {
     h(
       "div",
       { class: "facts" },
-      list(
+      nats.enabled && list(
         "NATS",
         ["Relay", nats.connected ? "connected" : "unreachable"],
         ["Since", time(nats.since)],

@@ -4,6 +4,7 @@ import { button, count, fill, h, instant, number, time, when } from "./dom.js";
 import * as outbox from "./events.js";
 import * as lists from "./lists.js";
 import { overview } from "./overview.js";
+import { failures } from "./webhooks.js";
 
 const STATUS_EVERY = 2000;
 const HISTORY_EVERY = 10000;
@@ -115,7 +116,7 @@ function shut(error) {
 const readStatus = every(STATUS_EVERY, async () => {
   known.status = await request("/v1/status").catch(shut);
   frame();
-  if (route().view === "overview") draw();
+  if (route().view === "overview" || known.status.webhooks.length > 0) draw();
 });
 
 const readHistory = every(HISTORY_EVERY, async () => {
@@ -138,7 +139,7 @@ const readList = every(LIST_EVERY, async () => {
   const last = known.list?.of === of ? known.list.data : null;
   const data = await views[view]
     .read(options, last)
-    .catch((error) => (error.status === 401 || error.status === 400 ? error : Promise.reject(error)));
+    .catch((error) => ([400, 401, 404].includes(error.status) ? error : Promise.reject(error)));
   if (data === last) return null;
   // a later look is under way
   if (look !== looks) return false;
@@ -170,12 +171,19 @@ const events = async (options, last) => {
 };
 const views = {
   events: { name: "Events", show: outbox.events, read: events },
-  failed: { name: "Failed", show: outbox.events, read: events, badge: (status) => status.outbox.failed },
+  failed: {
+    name: "Failed",
+    show: outbox.events,
+    read: events,
+    badge: (status) => failures(status).total,
+    address: (status) => failures(status).address,
+  },
   inbox: {
     name: "Inbox",
     show: lists.inbox,
     read: async () => ({ letters: await request(`/v1/inbox?limit=${known.rows}`) }),
     badge: (status) => status.inbox.dead,
+    isHidden: (status) => !status.nats.enabled && status.inbox.dead === 0,
   },
   audit: {
     name: "Audit",
@@ -229,7 +237,7 @@ function draw() {
     shown = wanted;
   }
   if (data instanceof Error) fill(main, [["refused", data.message, () => refused(data)]]);
-  else if (data) views[view].show(main, { ...data, options }, tools);
+  else if (data) views[view].show(main, { ...data, options, daemon: known.status }, tools);
   else if (view === "overview" && known.status) overview(main, known, tools);
 }
 
@@ -265,14 +273,15 @@ function frame() {
   fill(document.getElementById("views"), [
     [
       "links",
-      [view, status.outbox.failed, status.inbox.dead],
+      [view, failures(status), status.inbox.dead, status.nats.enabled],
       () =>
         h(
           "div",
           {},
           link("Overview", "#/", view === "overview"),
-          Object.entries(views).map(([path, { name, badge }]) =>
-            link(name, `#/${path}`, view === path, badge?.(status)),
+          Object.entries(views).map(
+            ([path, { name, badge, address, isHidden }]) =>
+              !isHidden?.(status) && link(name, address?.(status) ?? `#/${path}`, view === path, badge?.(status)),
           ),
         ),
     ],
@@ -336,8 +345,11 @@ function said({ verb }, result) {
   say(parts.filter(Boolean).join(" "), left.length > 0);
 }
 
-function outcome({ verb }, result) {
-  if (verb === "resume") return "Publishing resumed.";
+function outcome({ verb, webhook }, result) {
+  if (result.relay_paused) return `Webhook ${webhook} resumed, but publishing is still paused.`;
+  if (result.paused_webhooks?.length > 0) return `Publishing resumed. Still paused: ${result.paused_webhooks.join(", ")}.`;
+  if (verb === "resume") return `${webhook ? `Webhook ${webhook}` : "Publishing"} resumed.`;
+  if (webhook) return `Webhook ${webhook} is paused${result.obeyed ? "" : ", but requests in flight may still arrive"}.`;
   return result.obeyed ? "Publishing is paused." : "Publishing is paused, but events in flight may still be published.";
 }
 
@@ -417,14 +429,16 @@ function question(label, { title, text, fields, send, cancel, ...attributes }, a
 }
 
 /** Does what was chosen. What takes a reason, what cannot be seen on the page and what goes out twice is asked for first. */
-function confirm({ name, verb, why, noun, ids, isAll }) {
+function confirm({ name, verb, why, noun, ids, isAll, webhook }) {
   const isDiscard = verb.endsWith("discard");
-  if (!isDiscard && !isAll && verb !== "events_replay") return order({ verb, ids });
+  if (!isDiscard && !isAll && verb !== "events_replay") return order({ verb, ids, webhook });
   const many = count(ids.length, noun);
-  const kept = "Discarded items are never published or applied. Their payloads are kept in the audit log.";
+  const kept = webhook
+    ? "Discarded events are not sent to this webhook. Other destinations are not affected."
+    : "Discarded items are never published or applied. Their payloads are kept in the audit log.";
   const reason = { name: "reason", required: true, maxlength: 500, autofocus: true, autocomplete: "off" };
   const asked = {
-    title: `${name} ${many}?`,
+    title: `${name} ${many}${webhook ? ` at webhook ${webhook}` : ""}?`,
     text: h("p", {}, isDiscard ? kept : why),
     fields: isDiscard && h("label", {}, "Reason", h("input", reason)),
     send: `${name} ${many}`,
@@ -432,7 +446,7 @@ function confirm({ name, verb, why, noun, ids, isAll }) {
     ...(isDiscard ? { class: "danger" } : { autofocus: true }),
   };
   question("confirming", asked, (given) =>
-    order(isDiscard ? { verb, ids, reason: given.reason.value } : { verb, ids }),
+    order(isDiscard ? { verb, ids, webhook, reason: given.reason.value } : { verb, ids, webhook }),
   );
 }
 
@@ -441,7 +455,7 @@ async function show(path) {
   if (answer) dialog("carried", h("h2", { id: "carried" }, "Payload"), outbox.payload(answer));
 }
 
-function pause() {
+function pause(webhook) {
   const choices = [
     [15, "15 minutes"],
     [60, "1 hour"],
@@ -451,13 +465,13 @@ function pause() {
   const kept = "New events are kept and published in order after the pause. A pause persists across restarts.";
   const options = choices.map(([value, name]) => h("option", { value }, name));
   const asked = {
-    title: "Pause publishing?",
+    title: webhook ? `Pause webhook ${webhook}?` : "Pause publishing?",
     text: h("p", {}, kept),
     fields: h("label", {}, "For ", h("select", { name: "minutes" }, options)),
     send: "Pause",
     cancel: "Cancel",
   };
-  question("pausing", asked, ({ minutes }) => order({ verb: "pause", minutes: Number(minutes.value) || null }));
+  question("pausing", asked, ({ minutes }) => order({ verb: "pause", webhook, minutes: Number(minutes.value) || null }));
 }
 
 /** Asks for a key; `refusedNow`: something was tried without a good one. */
@@ -507,14 +521,16 @@ let open = null;
 async function event() {
   const id = route().options.get("event");
   if (!id) return open?.close();
-  const found = await request(`/v1/events/${encodeURIComponent(id)}`).catch((error) => {
+  const webhook = route().options.get("webhook") || undefined;
+  const narrowed = webhook ? `?${new URLSearchParams({ webhook })}` : "";
+  const found = await request(`/v1/events/${encodeURIComponent(id)}${narrowed}`).catch((error) => {
     // one that is shown and gone was discarded just now
     if (!open || error.status !== 404) excuse(error);
     return null;
   });
   if (route().options.get("event") !== id) return;
   if (!found) return open ? open.close() : close();
-  const content = outbox.whole(found, tools);
+  const content = outbox.whole(found, tools, webhook);
   if (open) return open.querySelector(".whole-event").replaceChildren(...content.filter(Boolean));
   open = dialog("whole", h("div", { class: "whole-event" }, content));
   open.classList.add("side");

@@ -1,0 +1,214 @@
+// @ts-check
+// Webhooks: their cards in the overview, the choice of a destination in event lists, and an event's deliveries.
+// Responses and errors come from other servers, so they only ever become text nodes.
+
+import { button, count, fact, h, number, span, time } from "./dom.js";
+
+/**
+ * @typedef {object} Webhook An entry of `webhooks` in the status.
+ * @property {string} name
+ * @property {string} url
+ * @property {string} state
+ * @property {number} pending
+ * @property {number} scheduled
+ * @property {number} failed
+ * @property {number} held_aggregates
+ * @property {number} oldest_pending_age_seconds
+ * @property {string} last_response
+ * @property {?string} last_response_at
+ * @property {string} last_error
+ * @property {?string} last_error_at
+ * @property {?string} outage_since
+ * @property {?string} paused_until
+ *
+ * @typedef {object} Status
+ * @property {Webhook[]} webhooks
+ * @property {{ enabled: boolean }} nats
+ * @property {{ failed: number, held_aggregates: number }} outbox
+ *
+ * @typedef {object} Delivery The state of an event at one webhook.
+ * @property {string} name
+ * @property {string} status
+ * @property {number} attempt_count
+ * @property {?string} last_error
+ * @property {?string} next_attempt_at
+ * @property {?{ event_id: string, status: string }} behind
+ *
+ * @typedef {object} Tools
+ * @property {(order: { verb: string, webhook: string }) => void} order
+ * @property {(webhook: string) => void} pause
+ */
+
+/**
+ * The class of the badge for each state of a webhook that is not neutral.
+ * @type {Record<string, string>}
+ */
+const BADGES = { active: "published", outage: "failed", paused: "pending", removed: "pending" };
+
+/**
+ * Returns the address of a webhook's events.
+ * @param {string} webhook
+ * @param {string} [status]
+ */
+function listAddress(webhook, status) {
+  const query = new URLSearchParams(status === "pending" ? { status, webhook } : { webhook });
+  return `#/${status === "failed" ? "failed" : "events"}?${query}`;
+}
+
+/**
+ * Counts the failed events and blocked aggregates of all destinations, and returns the address of a list with failures.
+ * @param {Status} status
+ */
+export function failures({ webhooks, nats, outbox }) {
+  /** @param {"failed" | "held_aggregates"} field */
+  const sum = (field) => {
+    const atWebhooks = webhooks.reduce((total, webhook) => total + webhook[field], 0);
+    // Without a stream, the outbox counts the same events as the webhooks.
+    return nats.enabled ? outbox[field] + atWebhooks : Math.max(outbox[field], atWebhooks);
+  };
+  const first = webhooks.find(({ failed }) => failed > 0);
+  return {
+    total: sum("failed"),
+    blocked: sum("held_aggregates"),
+    address: first && outbox.failed === 0 ? listAddress(first.name, "failed") : "#/failed",
+  };
+}
+
+/**
+ * Returns the overview's section with a card for each webhook.
+ * @param {Webhook[]} webhooks
+ * @param {Tools} tools
+ */
+export function cards(webhooks, tools) {
+  if (webhooks.length === 0) return h("div");
+  const all = webhooks.map((webhook) => card(webhook, tools));
+  return h(
+    "section",
+    { "aria-labelledby": "webhooks" },
+    h("h2", { id: "webhooks" }, "Webhooks"),
+    h("div", { class: "webhooks" }, all),
+  );
+}
+
+/**
+ * @param {Webhook} webhook
+ * @param {Tools} tools
+ */
+function card(webhook, { order, pause }) {
+  const { name, state, pending, scheduled, failed, held_aggregates: blocked, paused_until: until } = webhook;
+  /** @type {(status: string, total: number) => HTMLElement} */
+  const link = (status, total) =>
+    h("a", { href: listAddress(name, status), "data-key": `${status} ${name}` }, count(total, "event"));
+  /** @type {(text: string, at: ?string) => unknown} */
+  const result = (text, at) => at && [h("span", { class: "cut", title: text }, text), h("small", {}, time(at))];
+  const age = webhook.oldest_pending_age_seconds;
+  const attributes = { "data-key": `pause ${name}` };
+  const toggle = until
+    ? button("Resume", () => order({ verb: "resume", webhook: name }), { ...attributes, class: "first" })
+    : button("Pause…", () => pause(name), attributes);
+  return h(
+    "article",
+    { "aria-label": `Webhook ${name}` },
+    h("h3", {}, name, " ", h("span", { class: `badge ${BADGES[state] ?? "neutral"}` }, state)),
+    webhook.url && h("small", { class: "id" }, webhook.url),
+    h(
+      "dl",
+      { class: "whole" },
+      fact("Outage since", state === "outage" && time(webhook.outage_since)),
+      fact("Paused", until && ["until ", until === "until resume" ? "resumed" : time(until)]),
+      fact("Pending", [
+        link("pending", pending),
+        age > 0 && h("small", {}, `oldest due for ${span(age)}`),
+        scheduled > 0 && h("small", {}, `${number(scheduled)} scheduled`),
+      ]),
+      fact("Failed", [link("failed", failed), blocked > 0 && h("small", {}, `${count(blocked, "aggregate")} blocked`)]),
+      fact("Last response", result(webhook.last_response, webhook.last_response_at)),
+      fact(
+        "Last error",
+        webhook.last_error !== webhook.last_response && result(webhook.last_error, webhook.last_error_at),
+      ),
+    ),
+    h(
+      "div",
+      { class: "actions" },
+      h("a", { href: listAddress(name), class: "button", "data-key": `events ${name}` }, "Events"),
+      state !== "removed" && toggle,
+    ),
+  );
+}
+
+/**
+ * Returns the destinations whose events can be listed, with the number of failed events at each. `name` is empty for
+ * the outbox itself.
+ * @param {?Status} status
+ */
+export function destinations(status) {
+  if (!status?.webhooks.length) return [];
+  return [
+    { name: "", label: status.nats.enabled ? "Stream" : "All webhooks", failed: status.outbox.failed },
+    ...status.webhooks.map(({ name, failed }) => ({ name, label: name, failed })),
+  ];
+}
+
+/**
+ * Returns links that switch a list of events between destinations.
+ * @param {ReturnType<typeof destinations>} choices
+ * @param {URLSearchParams} filter
+ * @param {(filter: URLSearchParams) => string} address
+ */
+export function destinationChoice(choices, filter, address) {
+  const links = choices.map(({ name, label, failed }) => {
+    const changed = new URLSearchParams(filter);
+    if (name) changed.set("webhook", name);
+    else changed.delete("webhook");
+    const isCurrent = name === (filter.get("webhook") ?? "");
+    return h(
+      "a",
+      { href: address(changed), "aria-current": isCurrent && "true", "data-key": `destination ${name}` },
+      label,
+      failed > 0 && h("span", { class: "count" }, number(failed), h("span", { class: "hidden" }, " failed")),
+    );
+  });
+  return h(
+    "div",
+    {},
+    links.length > 0 && h("div", { class: "choice", role: "group", "aria-label": "Destination" }, links),
+  );
+}
+
+/**
+ * Returns the part of an event's details that shows its state at each webhook.
+ * @param {Delivery[]} all
+ * @param {(delivery: Delivery) => HTMLElement[]} buttons
+ */
+export function deliveries(all, buttons) {
+  const items = all.map((delivery) =>
+    h(
+      "li",
+      {},
+      h(
+        "div",
+        {},
+        h("b", {}, delivery.name),
+        " ",
+        h("span", { class: `badge ${delivery.status}` }, delivery.status),
+        progress(delivery).map((line) => h("small", {}, line)),
+      ),
+      h("div", { class: "actions" }, buttons(delivery)),
+    ),
+  );
+  return [h("h3", {}, "Webhooks"), h("ul", { class: "deliveries" }, items)];
+}
+
+/**
+ * Returns the lines that explain the state of a delivery.
+ * @param {Delivery} delivery
+ */
+function progress({ status, attempt_count: attempts, last_error: error, next_attempt_at: next, behind }) {
+  return [
+    status === "skipped" && "Its type is not in the webhook's event_types.",
+    error && (attempts > 0 ? `${count(attempts, "attempt")}: ${error}` : error),
+    behind && `Behind ${behind.event_id} (${behind.status}) of the same aggregate`,
+    next && ["Next attempt at ", time(next)],
+  ].filter(Boolean);
+}

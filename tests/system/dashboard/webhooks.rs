@@ -1,0 +1,120 @@
+//! The dashboard of a daemon that delivers to webhooks and has no broker.
+
+use outboxd_lab::application::NewEvent;
+use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::receiver::{Receiver, Response};
+
+use super::assert_accessible;
+use crate::browser::Browser;
+use crate::support::webhooks::{Site, TIMEOUT, await_webhook};
+
+/// A response body that would change the page if it were treated as markup.
+const MARKUP: &str = "bad <h1 id=injected>total</h1>";
+
+/// A daemon whose webhook `billing` has rejected the first of two events, both of which `crm` has accepted. The fields
+/// are declared in drop order.
+struct Fixture {
+    browser: Browser,
+    node: Node,
+    billing: Receiver,
+    crm: Receiver,
+    address: String,
+    site: Site,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let site = Site::new();
+        let mut node = site.node("shop");
+        let (billing, crm) = (site.webhook(&mut node, "billing"), site.webhook(&mut node, "crm"));
+        billing.always(Response::status(422).body(format!("{MARKUP}{}", "x".repeat(300))));
+        node.set("http.listen", "127.0.0.1:0").set_webhook("billing", "retry_schedule", vec!["100ms"]);
+        node.start().expect("start");
+        let events = [NewEvent::asset("evt-1", "tank", 1, "Tank"), NewEvent::asset("evt-2", "tank", 2, "Tank")];
+        site.application(&node).commit(&events).expect("commit");
+        await_webhook(&node, "billing", "a failed event", |webhook| webhook["held_aggregates"] == 1);
+        await_webhook(&node, "crm", "an empty backlog", |webhook| webhook["pending"] == 0);
+        let browser = Browser::start(site.path());
+        browser.open(node.cli(&["dashboard"]).and_then(CommandOutput::ok).expect("an address").trim());
+        let address = format!("http://{}/", node.http_address().expect("an HTTP address"));
+        Self { browser, node, billing, crm, address, site }
+    }
+
+    fn open(&self, view: &str) {
+        self.browser.open(&format!("{}#/{view}", self.address));
+    }
+}
+
+#[test]
+fn operator_retries_and_replays_at_one_webhook() {
+    let fixture = Fixture::new();
+    let Fixture { browser, billing, crm, .. } = &fixture;
+    let assert_shown_as_text = || {
+        browser.await_text(MARKUP);
+        assert_eq!(browser.run("return document.getElementById('injected')"), serde_json::Value::Null);
+    };
+    browser.await_text("1 event failed at webhook billing");
+    browser.await_text("HTTP 204");
+    assert_shown_as_text();
+    let page = browser.run("return document.body.innerText").to_string();
+    assert!(!page.contains("NATS") && !page.contains("Inbox"), "{page}");
+
+    fixture.open("events?event=evt-2");
+    browser.await_text("Behind evt-1 (failed)");
+    browser.await_text("crm published");
+
+    fixture.open("failed");
+    browser.await_text("All webhooks");
+    browser.run("document.querySelector('[data-key=\"destination billing\"]').click()");
+    browser.await_text("Failed events at webhook billing");
+    assert_shown_as_text();
+    billing.always(Response::ok());
+    browser.click("Select evt-1");
+    browser.click("Retry 1");
+    browser.await_text("1 requeued.");
+    billing.wait_for_accepted(2, TIMEOUT).expect("the retry and its successor");
+
+    fixture.open("events?webhook=crm&event=evt-1");
+    browser.await_text("Show all destinations");
+    browser.click("Replay…");
+    browser.await_text("Replay 1 event at webhook crm?");
+    browser.click("Replay 1 event");
+    crm.wait_for_requests(3, TIMEOUT).expect("the replay");
+    assert_eq!(billing.accepted().len(), 2);
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
+fn operator_pauses_discards_and_resumes_at_one_webhook() {
+    let fixture = Fixture::new();
+    let Fixture { browser, node, billing, crm, site, .. } = &fixture;
+    // The first button is that of `billing`.
+    browser.click("Pause…");
+    browser.await_text("Pause webhook billing?");
+    browser.click("Pause");
+    browser.await_text("Webhook billing is paused.");
+    billing.always(Response::ok());
+    site.application(node).commit(&[NewEvent::asset("evt-3", "tank", 3, "Tank")]).expect("commit");
+    crm.wait_for_accepted(3, TIMEOUT).expect("the other webhook continues");
+
+    fixture.open("events?event=evt-1");
+    browser.await_text("2 attempts: HTTP 422");
+    browser.click("Discard…");
+    browser.await_text("Discard 1 event at webhook billing?");
+    browser.run("document.querySelector('[name=reason]').value = 'a test order'");
+    browser.click("Discard 1 event");
+    browser.await_text("1 discarded.");
+
+    fixture.open("");
+    browser.click("Resume");
+    browser.await_text("Healthy: all events are delivered");
+    assert_eq!(billing.accepted_ids(), ["evt-2", "evt-3"]);
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
+fn views_of_webhooks_are_accessible_and_fit_a_phone() {
+    let fixture = Fixture::new();
+    let views = [("", "Last response"), ("failed?webhook=billing", "All webhooks"), ("events?event=evt-1", "Timeline")];
+    assert_accessible(&fixture.browser, &fixture.address, &views);
+}
