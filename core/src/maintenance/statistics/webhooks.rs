@@ -114,9 +114,11 @@ const LAST_ERROR: &str = "SELECT last_error_at, last_error FROM (
 
 /// Returns the number of scheduled deliveries whose time has come, and when the oldest due delivery became due.
 fn due_deliveries(conn: &Connection, name: &str, now: Millis) -> rusqlite::Result<(u64, Option<Millis>)> {
-    // `due_at` is set when a delivery reaches the head of its queue, so the first attempt counts from the event's time.
+    // A delivery that has just reached the head of its queue has a `due_at` of 0. It counts from the event's time, as
+    // does one that only an outage has delayed.
     const HEADS: &str = "SELECT count(*) FILTER (WHERE state = 'scheduled' AND due_at <= ?3),
-            min(due_at) FILTER (WHERE due_at <= ?3), min(seq) FILTER (WHERE state = 'pending' AND attempts = 0)
+            min(due_at) FILTER (WHERE due_at BETWEEN 1 AND ?3),
+            min(seq) FILTER (WHERE due_at = 0 OR state = 'pending' AND attempts = 0)
         FROM (SELECT seq, state, attempts, due_at FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
             WHERE webhook = ?1 AND due_at IS NOT NULL ORDER BY due_at LIMIT ?2)";
     const TIMES: &str = "SELECT created_at, available_at FROM outbox_events WHERE seq = ?1";

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::event::time;
+use crate::event::{AggregateKey, time};
 use crate::maintenance::{self, statistics};
+use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::settings::WebhookSettings;
 
 const NOW: Millis = 1_800_000_000_000;
@@ -97,7 +98,10 @@ fn events_behind_a_failed_or_rejected_one_are_not_late() {
     db.delivery(3, "pending", 1, Some(-7));
     db.delivery(6, "scheduled", 0, Some(-3));
     assert_eq!(db.counts().backlog, WebhookBacklog { scheduled: 0, oldest_pending_age_seconds: 7.0, ..expected });
-    db.delivery(5, "pending", 0, Some(0));
+    db.delivery(5, "pending", 0, None);
+    let tx = db.conn.unchecked_transaction().unwrap();
+    deliveries::promote(&tx, Queue { webhook: "crm", key: &AggregateKey::new("order", "alone") }).unwrap();
+    tx.commit().unwrap();
     assert_eq!(db.counts().backlog.oldest_pending_age_seconds, 400.0);
     assert_eq!(db.counts().last_error, Some((3, "error of 3".into())));
 }
