@@ -25,7 +25,7 @@ fuzz_target!(|input: &str| {
     }
     match result {
         Ok(loaded) => check_accepted(&loaded),
-        Err(problems) => check_rejected(&problems, lines.len().max(1)),
+        Err(problems) => check_rejected(&problems, text.split(['\r', '\n']).count()),
     }
 });
 

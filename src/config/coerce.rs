@@ -61,6 +61,12 @@ pub(super) fn default_field<T: Field + Default>(kind: &ValueKind, default: &str,
 pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, String> {
     let mismatch = || format!(", not {}", describe_value(value));
     match kind {
+        // The errors below quote the value, and a misplaced URL may be a secret.
+        ValueKind::Size { .. } | ValueKind::Duration { .. } | ValueKind::DurationList { .. } | ValueKind::Choice(_)
+            if value.as_str().is_some_and(|text| text.contains("://")) =>
+        {
+            Err(mismatch())
+        }
         ValueKind::Text { normalize, check, .. } => {
             text(value.as_str().ok_or_else(mismatch)?, *normalize, *check).map(Value::Text)
         }

@@ -147,7 +147,7 @@ fn property<T>(key: &Key<T>) -> Json {
     let default = json!(key.default.parse::<toml::Value>().expect("defaults are valid TOML"));
     match key.attribute {
         Attribute::Required => property["examples"] = json!([default]),
-        Attribute::None | Attribute::Secret | Attribute::Url => property["default"] = default,
+        Attribute::None | Attribute::Secret | Attribute::Url | Attribute::Unlogged => property["default"] = default,
     }
     let description = format!("{}\nMust be {}. On reload: {}.", key.doc, key.kind.describe(), key.class.as_str());
     property["description"] = description.into();

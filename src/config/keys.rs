@@ -117,6 +117,8 @@ pub enum Attribute {
     Secret,
     /// Output shows only the scheme, host and port of the value.
     Url,
+    /// The value may embed a token, so `config show` prints it, but a reload does not log it.
+    Unlogged,
 }
 
 /// The definition of a configuration key, whose value is stored in a `T`.
@@ -155,8 +157,12 @@ impl<T> Key<T> {
 
     /// Returns the name of the environment variable that overrides the key.
     pub fn env_var(&self) -> String {
-        format!("{ENV_PREFIX}{}", self.path.replace('.', "_").to_uppercase())
+        env_var(self.path)
     }
+}
+
+pub(super) fn env_var(path: &str) -> String {
+    format!("{ENV_PREFIX}{}", path.replace('.', "_").to_uppercase())
 }
 
 /// The prefix of outboxd's environment variables.
@@ -501,7 +507,7 @@ keys! {
         filter: String, EXPRESSION, "\"\"", Hot,
             "Sends only the events for which this expression is true, such as json_extract(:data, '$.total') > 100. \
              It has the parameters of an inbox's SQL handler and cannot read tables.";
-        body: String, EXPRESSION, "\"\"", Hot,
+        body(Unlogged): String, EXPRESSION, "\"\"", Hot,
             "Computes the request body, such as json_object('text', 'Order ' || :aggregate_id || ' paid'). It has \
              the same parameters as filter. If empty, format decides.";
         format: BodyFormat, Choice(names::<BodyFormat>), "\"envelope\"", Hot,

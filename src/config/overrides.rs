@@ -8,13 +8,24 @@ use crate::config::load::LoadOptions;
 use crate::config::normalize;
 use crate::config::parser::{ConfigParser, DATABASE_PATH, ValueSource};
 use crate::config::problem::{Problem, did_you_mean};
-use crate::config::tables::WEBHOOK;
+use crate::config::tables::{WEBHOOK, shorthand};
 
 /// The name of the webhook that `--webhook` adds.
 pub const DEFAULT_WEBHOOK: &str = "default";
 
 fn key(path: &str) -> &'static Key {
     keys::find(path).expect("the key exists")
+}
+
+fn is_webhook_key(key: &Key) -> bool {
+    key.path.starts_with("webhook.")
+}
+
+/// Returns the key that a variable sets.
+fn key_of_variable(name: &str) -> Option<&'static Key> {
+    name.strip_prefix(ENV_PREFIX)?;
+    let key = KEYS.iter().find(|key| key.env_var() == name);
+    key.or_else(|| keys::tables().into_iter().find(|table| keys::env_var(table) == name).and_then(shorthand))
 }
 
 impl ConfigParser {
@@ -57,24 +68,27 @@ impl ConfigParser {
 
     /// Applies the variables that have the `OUTBOXD_` prefix. Those of webhook keys apply to the table at `webhook`,
     /// or to a new one.
-    fn read_environment(&mut self, options: &LoadOptions, mut webhook: Option<usize>) {
+    fn read_environment(&mut self, options: &LoadOptions, webhook: Option<usize>) {
+        // Templates leave unused variables blank, which must not add a webhook.
+        let needs_webhook = |(name, text): &(&str, &str)| {
+            key_of_variable(name).is_some_and(is_webhook_key) && !normalize::unquote(text.trim()).is_empty()
+        };
+        let webhook = webhook.or_else(|| {
+            let (name, _) = options.variables().find(needs_webhook)?;
+            self.add_default_webhook(&ValueSource::Variable(name))
+        });
         for (name, text) in options.variables() {
             if !name.starts_with(ENV_PREFIX) || RESERVED_ENV_VARS.contains(&name) {
                 continue;
             }
             let source = ValueSource::Variable(name);
-            let Some(key) = KEYS.iter().find(|key| key.env_var() == name) else {
+            let Some(key) = key_of_variable(name) else {
                 let known: Vec<String> = KEYS.iter().map(Key::env_var).collect();
                 let hint = did_you_mean(name, known.iter().map(String::as_str).chain(RESERVED_ENV_VARS));
                 self.warn(&source, 0..0, format!("ignored because it matches no configuration key{hint}"));
                 continue;
             };
-            let is_webhook_key = key.path.starts_with("webhook.");
-            // Templates leave unused variables blank, which must not add a webhook.
-            if is_webhook_key && webhook.is_none() && !normalize::unquote(text.trim()).is_empty() {
-                webhook = self.add_default_webhook(&source);
-            }
-            let Some(index) = (if is_webhook_key { webhook } else { Some(0) }) else { continue };
+            let Some(index) = (if is_webhook_key(key) { webhook } else { Some(0) }) else { continue };
             if text.contains(char::REPLACEMENT_CHARACTER) {
                 self.add_problem(&source, 0..0, "the value is not UTF-8".into());
                 self.keys.invalid.insert((key.path, index));

@@ -338,9 +338,12 @@ impl ConfigParser {
     }
 }
 
-/// Removes a byte order mark, converts CRLF to LF and lowercases the values `True` and `False`.
+/// Removes a byte order mark, converts line endings to LF and lowercases the values `True` and `False`.
 fn normalize_file(text: &str) -> String {
     let mut text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    if !text.contains('\n') {
+        text = text.replace('\r', "\n");
+    }
     // Only the parser can tell such a value from a part of a string, a comment or a key.
     let errors = DeTable::parse_recoverable(&text).1;
     for error in errors.iter().filter(|error| error.message().contains("boolean")) {
@@ -355,15 +358,14 @@ fn normalize_file(text: &str) -> String {
 
 /// Returns the message for an unknown key or table, with a suggestion if there is one.
 fn unknown_name(table: &str, name: &str, value: &DeValue<'_>) -> String {
-    if value.is_table()
-        || value.as_array().and_then(|items| items.first()).is_some_and(|item| item.get_ref().is_table())
-    {
+    let here: Vec<&str> = KEYS.iter().map(Key::split).filter(|(t, _)| *t == table).map(|(_, n)| n).collect();
+    let first = value.as_array().and_then(|items| items.first()).map_or(value, Spanned::get_ref);
+    if first.is_table() && file_key(name, &here).is_none() {
         let path = if table.is_empty() { name.to_owned() } else { format!("{table}.{name}") };
         let known: Vec<&str> = keys::tables().into_iter().filter(|t| !t.is_empty()).collect();
         let hint = did_you_mean(&path, known.iter().copied());
         return format!("unknown table [{path}]{hint} (known tables: {})", known.join(", "));
     }
-    let here: Vec<&str> = KEYS.iter().map(Key::split).filter(|(t, _)| *t == table).map(|(_, n)| n).collect();
     let elsewhere: Vec<String> = KEYS
         .iter()
         .map(Key::split)
@@ -377,8 +379,13 @@ fn unknown_name(table: &str, name: &str, value: &DeValue<'_>) -> String {
     unknown_key(name, &place, &here)
 }
 
+/// Returns the key that takes the value of `name` from a file, such as `secret_file` for `secret`.
+fn file_key<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
+    known.iter().copied().find(|key| key.strip_suffix("_file") == Some(name))
+}
+
 fn unknown_key(name: &str, place: &str, known: &[&str]) -> String {
-    let hint = match known.iter().find(|key| key.strip_suffix("_file") == Some(name)) {
+    let hint = match file_key(name, known) {
         Some(key) => format!("; put the value in a file and set {key} to its path"),
         None => did_you_mean(name, known.iter().copied()),
     };
@@ -405,6 +412,8 @@ fn line_at(text: &str, offset: usize) -> Option<&str> {
 fn syntax_hint(text: &str, line: &str) -> Option<&'static str> {
     if text.trim_start().starts_with('{') {
         Some("the file looks like JSON")
+    } else if line.starts_with("```") {
+        Some("the line is a Markdown code fence; remove it")
     } else if line.contains(['\u{a0}', '\u{200b}', '\u{202f}', '\u{3000}', '\u{feff}']) {
         Some("the line contains a no-break or invisible space; retype it")
     } else {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::config::keys::{Attribute, Config, Handler, Inbox, KEYS, Webhook};
+use crate::config::keys::{Attribute, Config, Handler, Inbox, KEYS, Relay, Webhook};
 use crate::config::parser::ConfigParser;
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem};
 use crate::config::tables::{REPEATED_TABLES, RepeatedTable};
@@ -209,6 +209,8 @@ fn warnings(config: &Config) -> Vec<Violation> {
     if config.nats.enabled {
         stream_warnings(config, &mut violations);
         nats_warnings(config, &mut violations);
+    } else {
+        stream_only_warnings(&config.relay, &mut violations);
     }
     retention_warnings(config, &mut violations);
     http_warnings(config, &mut violations);
@@ -260,6 +262,23 @@ fn stream_warnings(config: &Config, violations: &mut Vec<Violation>) {
         let message =
             format!("stream.subjects {one} and {other} overlap, so the server will refuse to create the stream");
         violations.push((&["stream.subjects"], message));
+    }
+}
+
+/// Warns about keys of the relay that look as if they applied to webhooks, which have keys of their own.
+fn stream_only_warnings(relay: &Relay, violations: &mut Vec<Violation>) {
+    let default = Relay::default();
+    let candidates: [(bool, &'static [&'static str], &str); 5] = [
+        (relay.format != default.format, &["relay.format"], "format"),
+        (relay.on_failed != default.on_failed, &["relay.on_failed"], "on_failed"),
+        (relay.max_attempts != default.max_attempts, &["relay.max_attempts"], "retry_schedule"),
+        (relay.max_rate.events > 0, &["relay.max_rate.events"], "max_rate"),
+        (relay.max_rate.bytes > 0, &["relay.max_rate.bytes"], "max_rate.bytes"),
+    ];
+    for (_, keys, counterpart) in candidates.into_iter().filter(|(is_set, ..)| *is_set) {
+        let message =
+            format!("{} applies only to the stream, and NATS is disabled; set {counterpart} in [[webhook]]", keys[0]);
+        violations.push((keys, message));
     }
 }
 

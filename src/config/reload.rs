@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::keys::{Config, ReloadClass};
+use crate::config::keys::{Attribute, Config, ReloadClass};
 use crate::config::load::LoadedConfig;
 use crate::config::tables::{REPEATED_TABLES, RepeatedTable, WEBHOOK, entries};
 
@@ -19,6 +19,13 @@ pub struct KeyChange {
     pub old: String,
     pub new: String,
     pub class: ReloadClass,
+}
+
+impl KeyChange {
+    /// Creates a change whose values are not shown.
+    fn of_content(key: String, class: ReloadClass) -> Self {
+        Self { key, old: "(old content)".into(), new: "(new content)".into(), class }
+    }
 }
 
 impl std::fmt::Display for KeyChange {
@@ -89,8 +96,7 @@ pub fn plan(running: &LoadedConfig, next: &LoadedConfig) -> ReloadPlan {
         if let Some(error) = stamp.error() {
             plan.unreadable.push(error);
         } else if before.is_some_and(|old| old.hash != stamp.hash) {
-            let (old, new) = ("(old content)".to_owned(), "(new content)".to_owned());
-            plan.changed.push(KeyChange { key: stamp.key.clone(), old, new, class: stamp.class });
+            plan.changed.push(KeyChange::of_content(stamp.key.clone(), stamp.class));
         }
     }
     plan
@@ -101,7 +107,10 @@ pub fn diff(running: &Config, next: &Config) -> ReloadPlan {
     let before: HashMap<_, _> = entries(running).into_iter().map(|entry| (entry.name.clone(), entry)).collect();
     let changed_keys = entries(next).into_iter().filter_map(|new| {
         let old = before.get(&new.name).filter(|old| old.value != new.value)?;
-        Some(KeyChange { old: old.text(), new: new.text(), class: new.key.class, key: new.name })
+        Some(match new.key.attribute {
+            Attribute::Unlogged => KeyChange::of_content(new.name, new.key.class),
+            _ => KeyChange { old: old.text(), new: new.text(), class: new.key.class, key: new.name },
+        })
     });
     let changed_tables = REPEATED_TABLES.into_iter().flat_map(|table| added_and_removed(table, running, next));
     ReloadPlan { changed: changed_keys.chain(changed_tables).collect(), unreadable: Vec::new() }

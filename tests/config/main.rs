@@ -8,12 +8,14 @@ mod relations;
 mod reload;
 mod sources;
 mod spellings;
+mod webhook_overrides;
+mod webhooks;
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use outboxd::config::keys::{KEYS, tables};
+use outboxd::config::keys::{Attribute, HANDLER_KEYS, KEYS, Key, tables};
 use outboxd::config::{self, Apply, Config, LoadedConfig, Problem, Problems};
 use proptest::prelude::*;
 
@@ -37,6 +39,19 @@ fn problems(text: &str) -> Vec<String> {
 fn warnings(text: &str) -> Vec<String> {
     let loaded = parse(text).unwrap_or_else(|p| panic!("expected no error for:\n{text}\n{p}"));
     loaded.warnings.iter().map(|p| p.to_string().replace(&format!("{PATH}:"), "")).collect()
+}
+
+/// Returns whether the default configuration has a value for this key.
+fn is_in_defaults(key: &Key) -> bool {
+    !key.path.starts_with("webhook.")
+}
+
+/// Returns a file that sets `key` to `value`, and otherwise only what its table requires.
+fn file_with(key: &Key, value: &str) -> String {
+    let url = if key.path == "webhook.url" { ("webhook.url_file", "'url'") } else { ("webhook.url", "'https://a'") };
+    let others =
+        [("webhook.name", "'a'"), url].into_iter().filter(|(path, _)| !is_in_defaults(key) && *path != key.path);
+    others.chain([(key.path, value)]).map(|(path, value)| format!("{path} = {value}\n")).collect()
 }
 
 #[track_caller]
@@ -76,24 +91,37 @@ fn reference() -> String {
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/configuration.md")).unwrap();
     let mut text = page.split_once("\n## Top level\n").expect("the first generated heading").0.to_owned();
     for table in tables() {
-        match table {
-            "" => text.push_str("\n## Top level\n"),
-            _ => text.push_str(&format!("\n## [{table}]\n")),
+        let heading = match table {
+            "" => "Top level".to_owned(),
+            "webhook" => format!("[[{table}]]"),
+            _ => format!("[{table}]"),
+        };
+        let keys = KEYS.iter().filter(|key| key.split().0 == table);
+        text += &reference_table(&heading, keys, |key| format!("`{}`", key.env_var()));
+        if table == "inbox" {
+            text += &reference_table("[[inbox.handler]]", HANDLER_KEYS.iter(), |_| "none".into());
         }
-        text.push_str(
-            "\n| Key | Default | Must be | Reload | Environment variable | Description |\n|---|---|---|---|---|---|\n",
-        );
-        for key in KEYS.iter().filter(|key| key.split().0 == table) {
-            let cells = [
-                format!("`{}`", key.split().1),
-                format!("`{}`", key.default),
-                key.kind.describe(),
-                key.class.as_str().to_owned(),
-                format!("`{}`", key.env_var()),
-                key.doc.to_owned(),
-            ];
-            text.push_str(&format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | ")));
-        }
+    }
+    text
+}
+
+fn reference_table<'a, T: 'a>(
+    heading: &str,
+    keys: impl Iterator<Item = &'a Key<T>>,
+    variable: fn(&Key<T>) -> String,
+) -> String {
+    let mut text = format!("\n## {heading}\n");
+    text += "\n| Key | Default | Must be | Reload | Environment variable | Description |\n|---|---|---|---|---|---|\n";
+    for key in keys {
+        let cells = [
+            format!("`{}`", key.split().1),
+            if key.attribute == Attribute::Required { "required".into() } else { format!("`{}`", key.default) },
+            key.kind.describe(),
+            key.class.as_str().to_owned(),
+            variable(key),
+            key.doc.to_owned(),
+        ];
+        text.push_str(&format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | ")));
     }
     text
 }
@@ -113,10 +141,15 @@ fn config_toml_contains_the_defaults() {
 }
 
 #[test]
-fn config_toml_sets_every_key_except_handlers() {
+fn config_toml_sets_every_key_except_handlers_and_webhooks() {
     let loaded = parse(&checked_in_file()).unwrap();
     let set: BTreeSet<&str> = loaded.origins.keys().map(String::as_str).collect();
-    let all: BTreeSet<&str> = KEYS.iter().map(|key| key.path).filter(|path| *path != "inbox.handler").collect();
+    let all: BTreeSet<&str> = KEYS
+        .iter()
+        .filter(|key| is_in_defaults(key))
+        .map(|key| key.path)
+        .filter(|path| *path != "inbox.handler")
+        .collect();
     assert_eq!(set, all);
 }
 
@@ -133,18 +166,27 @@ fn every_field_of_the_configuration_is_a_key() {
             None => {}
         }
     }
-    assert!(fields.len() > KEYS.len(), "{fields:?}");
+    assert!(fields.len() > KEYS.iter().filter(|key| is_in_defaults(key)).count(), "{fields:?}");
     fields.retain(|field| !KEYS.iter().any(|key| key.path == field));
-    assert_eq!(fields, ["more_inboxes"], "these fields have no key, so they cannot be set");
+    assert_eq!(fields, ["webhooks", "more_inboxes"], "only the lists of repeated tables may lack a key");
+}
+
+/// Returns the commented-out lines of `config.toml` from `header` to the next plain table, uncommented.
+fn example(header: &str) -> String {
+    let text = checked_in_file();
+    let lines = text[text.find(&format!("\n# {header}")).unwrap()..].lines().take_while(|line| !line.starts_with('['));
+    lines.map(|line| format!("{}\n", line.strip_prefix("# ").unwrap_or(line))).collect()
 }
 
 #[test]
-fn handler_example_in_config_toml_is_valid_when_uncommented() {
-    let text = checked_in_file();
-    let start = text.find("# [[inbox.handler]]").unwrap();
-    let example: String = text[start..].lines().take(4).map(|line| format!("{}\n", &line[2..])).collect();
-    let loaded = parse(&example).unwrap();
+fn examples_in_config_toml_are_valid_when_uncommented() {
+    let loaded = parse(&example("[[inbox.handler]]")).unwrap();
     assert_eq!((loaded.config.inbox.handler.len(), loaded.config.inbox.handler[0].apply), (1, Apply::Assets));
+
+    let (name, url) = ("billing".to_owned(), "https://example.com".to_owned());
+    let loaded = parse(&example("[[webhook]]").replace("\nurl = \"\"", &format!("\nurl = '{url}'"))).unwrap();
+    assert_eq!(loaded.config.webhooks, [config::Webhook { name, url, ..Default::default() }]);
+    assert_eq!(loaded.origins.len(), KEYS.iter().filter(|key| !is_in_defaults(key)).count());
 }
 
 #[test]
@@ -160,7 +202,7 @@ fn empty_file_gives_the_defaults() {
 
 #[test]
 fn default_of_each_key_can_be_written_in_a_file() {
-    for key in KEYS {
+    for key in KEYS.iter().filter(|key| is_in_defaults(key)) {
         let text = match key.path.rsplit_once('.') {
             Some((table, name)) => format!("[{table}]\n{name} = {}\n", key.default),
             None => format!("{} = {}\n", key.path, key.default),
@@ -189,7 +231,7 @@ fn schema_has_every_key_with_its_default() {
     for key in KEYS {
         let pointer: String = key.path.split('.').map(|part| format!("/properties/{part}")).collect();
         let property = schema.pointer(&pointer).unwrap_or_else(|| panic!("{} is not in the schema", key.path));
-        assert!(!property["default"].is_null(), "{}", key.path);
+        assert_eq!(property["default"].is_null(), key.attribute == Attribute::Required, "{}", key.path);
         assert!(property["description"].as_str().is_some_and(|d| d.starts_with(key.doc)), "{}", key.path);
     }
     assert_eq!(schema["additionalProperties"], false);

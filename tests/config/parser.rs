@@ -6,8 +6,9 @@ use std::time::Duration;
 use outboxd::config::Apply;
 use outboxd::config::keys::{KEYS, ValueKind};
 use outboxd::telemetry::logging::check_level;
+use outboxd_core::inbox::types::{HandlerAction, HttpTarget};
 
-use super::{assert_one, parse, problems};
+use super::{assert_one, file_with, parse, problems, warnings};
 
 #[test]
 fn misspelled_key_is_reported_with_a_location_and_a_suggestion() {
@@ -77,9 +78,7 @@ fn syntax_error_has_its_line_and_column() {
 fn wrong_type_is_rejected_for_every_key() {
     // No key accepts a time of day, and each message names its key.
     for key in KEYS {
-        let (table, name) = key.path.rsplit_once('.').unwrap_or(("", key.path));
-        let header = if table.is_empty() { String::new() } else { format!("[{table}]\n") };
-        assert_one(&problems(&format!("{header}{name} = 07:32:00\n")), "", &[key.path, " must be ", "07:32:00"]);
+        assert_one(&problems(&file_with(key, "07:32:00")), "", &[key.path, " must be ", "07:32:00"]);
     }
 }
 
@@ -127,10 +126,9 @@ fn logger_accepts_every_valid_level() {
 #[test]
 fn only_retention_max_age_and_linger_may_be_zero() {
     for key in KEYS.iter().filter(|key| matches!(key.kind, ValueKind::Duration { .. })) {
-        let (table, name) = key.split();
-        let Err(problems) = parse(&format!("[{table}]\n{name} = \"0s\"\n")) else {
+        let Err(problems) = parse(&file_with(key, "'0s'")) else {
             assert!(
-                table == "retention" || ["stream.max_age", "relay.linger"].contains(&key.path),
+                key.split().0 == "retention" || ["stream.max_age", "relay.linger"].contains(&key.path),
                 "{} accepted 0s",
                 key.path
             );
@@ -204,6 +202,29 @@ fn http_handlers_resolve_the_secret_file_and_share_one_application() {
 }
 
 #[test]
+fn http_handler_may_use_https_and_other_hosts() {
+    let text = |rest: &str| {
+        handler(&format!("event_type = '*'\napply = 'http'\nsecret_file = 's'\n{rest}")) + "[inbox]\nenabled = true"
+    };
+    let keys =
+        "url = 'https://shop/a'\nheaders_file = 'h'\nca_file = 'ca'\ncert_file = 'c'\nkey_file = 'k'\nproxy = 'env'";
+    let loaded = parse(&text(keys)).unwrap();
+    let file = |name: &str| Some(PathBuf::from("/srv/app").join(name));
+    let target = HttpTarget {
+        url: "https://shop/a".into(),
+        secret_file: "/srv/app/s".into(),
+        headers_file: file("h"),
+        ca_file: file("ca"),
+        cert_file: file("c"),
+        key_file: file("k"),
+        proxy: Some("env".into()),
+    };
+    assert_eq!(loaded.config.inbox.settings("a").handlers, [("*".to_owned(), HandlerAction::Http(target))]);
+    assert_eq!(loaded.warnings, []);
+    assert_one(&warnings(&text("url = 'http://shop/a'")), "1:1: ", &["http://shop is plain HTTP"]);
+}
+
+#[test]
 fn invalid_handlers_are_rejected() {
     let cases = [
         ("event_type = \"*\"", "1:1: ", "is missing apply"),
@@ -215,14 +236,20 @@ fn invalid_handlers_are_rejected() {
         ("event_type = \"*\"\napply = \"sql\"\nsql = \"  \"", "3:9: ", "needs statements"),
         ("event_type = \"*\"\napply = \"store\"\nsql = \"DELETE\"", "4:7: ", "sql is only valid with apply = \"sql\""),
         ("event_type = \"*\"\napply = \"store\"\nevent = \"x\"", "4:1: ", "unknown key \"event\" in [[inbox.handler]]"),
-        ("event_type = 1\napply = \"store\"", "2:14: ", "inbox.handler.event_type must be a string, not 1"),
+        ("event_type = 1\napply = \"store\"", "2:14: ", "inbox.handler.event_type must be a string (an event"),
         ("event_type = \"*\"\napply = \"http\"\nsecret_file = \"s\"", "3:9: ", "apply = \"http\" needs url"),
         ("event_type = \"*\"\napply = \"http\"\nurl = \"http://localhost:1\"", "3:9: ", "whsec_$(head"),
         (
-            "event_type = \"*\"\napply = \"http\"\nurl = \"http://hub:3000/a\"\nsecret_file = \"s\"",
+            "event_type = \"*\"\napply = \"http\"\nurl = \"http://169.254.7.1/a\"\nsecret_file = \"s\"",
             "4:7: ",
-            "\"hub:3000\" is not a loopback address",
+            "is a link-local address",
         ),
+        (
+            "event_type = '*'\napply = 'http'\nurl = 'https://hub'\nsecret_file = 's'\ncert_file = 'c'",
+            "6:13: ",
+            "cert_file and key_file must be set together",
+        ),
+        ("event_type = '*'\napply = 'store'\nca_file = 'c'", "4:11: ", "ca_file is only valid with apply = \"http\""),
         (
             "event_type = \"*\"\napply = \"store\"\nurl = \"http://[::1]\"",
             "4:7: ",

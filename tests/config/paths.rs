@@ -197,7 +197,7 @@ fn tilde_is_the_home_directory_except_in_the_file() {
 #[test]
 fn relative_path_in_the_environment_prefers_a_file_next_to_the_configuration() {
     use outboxd::config::keys::{KEYS, ValueKind};
-    for key in KEYS {
+    for key in KEYS.iter().filter(|key| super::is_in_defaults(key)) {
         let value = match key.kind {
             ValueKind::Path { .. } => "x",
             ValueKind::Handlers => {

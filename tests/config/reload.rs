@@ -86,7 +86,7 @@ fn unreadable_credentials_file_rejects_a_reload_and_warns_at_startup() {
 #[test]
 fn every_key_is_listed_in_file_order() {
     let shown: Vec<String> = parse("").unwrap().effective_values().into_iter().map(|shown| shown.key).collect();
-    let table: Vec<&str> = KEYS.iter().map(|key| key.path).collect();
+    let table: Vec<&str> = KEYS.iter().filter(|key| super::is_in_defaults(key)).map(|key| key.path).collect();
     assert_eq!(shown, table);
 }
 

@@ -135,6 +135,7 @@ fn encodings_and_line_endings_give_the_same_configuration() {
     for saved in [windows.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
         assert_eq!(load(&saved).unwrap(), expected);
     }
+    assert_eq!(load(text.replace('\n', "\r").as_bytes()).unwrap(), expected);
     let error = parse_env(&[("OUTBOXD_DATABASE_PATH", "b\u{fffd}r.db")]).unwrap_err().to_string();
     assert!(error.contains("not UTF-8"), "{error}");
 }
@@ -145,6 +146,7 @@ fn syntax_error_names_a_cause_that_is_hard_to_see() {
         ("source =\u{a0}\"shop\"", "no-break"),
         ("# note\nsource = “shop”", "typographic quotes"),
         ("{\"source\": \"shop\"}", "looks like JSON"),
+        ("```toml\nsource = 'shop'\n```\n", "Markdown code fence"),
     ] {
         assert!(problems(text)[0].contains(cause), "{:?}", problems(text));
     }
