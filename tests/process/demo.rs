@@ -30,7 +30,8 @@ fn demo_completes_and_passes_its_checks() {
     let output = String::from_utf8_lossy(&std::fs::read(&out).expect("read output")).into_owned();
     let status = status.unwrap_or_else(|error| panic!("{error}\n{output}"));
     assert!(status.success(), "{status}\n{output}");
-    for label in ["committed", "applied once", "lost", "out of order", "applied twice", "duplicates stopped"] {
+    let stream = ["committed", "applied once", "lost", "out of order", "applied twice", "duplicates stopped"];
+    for label in stream.into_iter().chain(["delivered to the webhook", "valid signatures"]) {
         assert!(output.contains(label), "the summary does not contain {label:?}\n{output}");
     }
     assert!(!output.contains('\x1b'), "colored output without a terminal\n{output}");

@@ -1,11 +1,13 @@
-//! `outboxd demo`: runs an application, two daemons with their own databases, and a nats-server on this machine.
+//! `outboxd demo`: runs an application, three daemons with their own databases, a nats-server and an HTTP endpoint on
+//! this machine.
 //!
-//! The demo kills processes and stops the broker while events flow, and then verifies the result. It exits with 0 only
-//! if no event was lost, duplicated, reordered or altered.
+//! The demo kills processes and stops the broker and the endpoint while events flow, and then verifies the result. It
+//! exits with 0 only if no event was lost, stored or applied twice, reordered or altered.
 
 mod console;
 mod scenarios;
 mod verification;
+mod webhook;
 
 use std::time::Instant;
 
@@ -15,6 +17,7 @@ use crate::{LabError, server_binary, wait};
 
 use console::Console;
 use scenarios::Demo;
+use webhook::WebhookDemo;
 
 /// Options for [`run`].
 #[derive(Clone, Copy, Debug)]
@@ -44,11 +47,12 @@ fn run_scenarios(console: &mut Console, options: DemoOptions) -> Result<bool, La
     let started = Instant::now();
     console.title(
         "outboxd demo",
-        "events committed in SQLite reach NATS JetStream in order and are applied once to a second database",
+        "events committed in SQLite reach NATS JetStream and webhooks in order, and are applied once to a second database",
     );
     console.line(
         "\n  plant-a.db ──commit──▶ outboxd ──publish──▶ JetStream ──▶ outboxd ──apply──▶ plant-b.db\
-         \n                                                  └───────▶ plain NATS subscribers\n",
+         \n                                                  └───────▶ plain NATS subscribers\
+         \n  plant-c.db ──commit──▶ outboxd ──POST─────▶ HTTP endpoint\n",
     );
     // Find the server first, so that a failed download is reported before any step starts.
     let server = server_binary::nats_server()?;
@@ -60,14 +64,16 @@ fn run_scenarios(console: &mut Console, options: DemoOptions) -> Result<bool, La
     console.line(&format!("  nats-server  {} on port {}", server_binary::version_string(&server), nats.port()));
     console.line(&format!("  files        {}", dir.path().display()));
 
-    let mut demo = Demo::new(&crate::current_executable()?, dir.path(), nats, options.fast)?;
+    let executable = crate::current_executable()?;
+    let mut demo = Demo::new(&executable, dir.path(), nats, options.fast)?;
     demo.commit_and_roll_back(console)?;
     demo.relay_and_apply(console)?;
     demo.kill_between_ack_and_record(console)?;
     demo.broker_outage(console)?;
     demo.poison_event(console)?;
     demo.reload(console)?;
-    let passed = demo.verify(console)?;
+    let webhook = WebhookDemo::new(&executable, dir.path())?.run(console)?;
+    let passed = demo.verify(console, &webhook)?;
     if passed {
         console.finish(true, &format!("all checks passed in {:.0} s", started.elapsed().as_secs_f64()));
     } else {

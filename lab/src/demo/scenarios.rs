@@ -23,7 +23,7 @@ const RAISED_PAYLOAD_LIMIT: &str = "max_payload: 1MB";
 pub(super) const STREAM: &str = "EVENTS";
 
 /// How long to wait for a condition, allowing for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Triggers for node b that log every change to `assets`, so that an event that is applied twice can be detected.
 const EFFECT_LOG_DDL: &str = "CREATE TABLE demo_effects (asset_id TEXT NOT NULL, version INTEGER NOT NULL);\

@@ -1,4 +1,5 @@
-//! The demo's final check, which compares the committed events with the stream and with the effects at node b.
+//! The demo's final check, which compares the committed events with the stream, the effects at node b and the
+//! requests to the webhook.
 
 use std::time::Duration;
 
@@ -6,11 +7,12 @@ use crate::application::{self, NewEvent};
 use crate::checker::DeliveryReport;
 use crate::demo::console::Console;
 use crate::demo::scenarios::{Demo, STREAM};
+use crate::demo::webhook::WebhookOutcome;
 use crate::{LabError, ensure, wait};
 
 impl Demo {
     /// Sends a last event, stops the daemons and prints the summary table. Returns whether all checks passed.
-    pub(super) fn verify(&mut self, console: &mut Console) -> Result<bool, LabError> {
+    pub(super) fn verify(&mut self, console: &mut Console, webhook: &WebhookOutcome) -> Result<bool, LabError> {
         console.section("Verification");
         let inbox_duplicates = self.b.status()?["inbox"]["duplicates"].as_u64().unwrap_or(0);
         console.step("sending a last event and stopping the daemons", || {
@@ -42,6 +44,8 @@ impl Demo {
         let all = |n: i64| (n.to_string(), Some(n == expected));
         let any = |n: i64| (n.to_string(), Some(n > 0));
         let none = |n: usize| (n.to_string(), Some(n == 0));
+        let posted = (webhook.report.stored.to_string(), Some(webhook.report.passed()));
+        let signed = (webhook.signed.to_string(), Some(webhook.signed == webhook.requests));
         let rows: Vec<SummaryRow> = vec![
             ("committed", any(expected), "events written at plant-a"),
             ("published", all(published), "marked in the outbox with their stream sequence"),
@@ -53,7 +57,9 @@ impl Demo {
             ("applied twice", none((effects - applied).max(0) as usize), ""),
             ("altered or unknown", none(report.altered.len() + report.unexpected.len()), ""),
             ("identical assets", (assets.to_string(), Some(same)), "both databases compared row by row"),
-            ("kill -9", (self.kills.to_string(), None), ""),
+            ("delivered to the webhook", posted, "every event of plant-c, unaltered and in order"),
+            ("valid signatures", signed, "every request, including repeats and rejections"),
+            ("kill -9", ((self.kills + webhook.kills).to_string(), None), ""),
             ("duplicates stopped", any(suppressed), "stored but not yet recorded at a kill, or redelivered"),
             ("commit to stream, p50", (millis(steady.latency(0.50)), None), "at 200 transactions per second"),
             ("commit to stream, p95", (millis(steady.latency(0.95)), None), ""),
@@ -62,8 +68,8 @@ impl Demo {
         for (name, (value, passed), note) in &rows {
             console.row(name, value, *passed, note);
         }
-        if !report.passed() {
-            console.quote(&report.to_string());
+        for failed in [&report, &webhook.report].into_iter().filter(|report| !report.passed()) {
+            console.quote(&failed.to_string());
         }
         Ok(report.passed() && rows.iter().all(|(_, (_, passed), _)| *passed != Some(false)))
     }
