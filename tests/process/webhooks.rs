@@ -3,6 +3,7 @@
 
 mod lifecycle;
 mod maintenance;
+mod status;
 
 use outboxd_lab::application::{EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
