@@ -31,6 +31,10 @@ const RESERVED_PREFIXES: [&str; 2] = ["ce-", "outboxd-"];
 
 /// Parses the file. An error has the line number but not the line, since a malformed one may be a bare token.
 pub(super) fn parse(text: &str, redactor: &mut Redactor) -> Result<HeaderMap, String> {
+    // A file is empty while it is being rewritten, and a request without its credentials could cost an attempt.
+    if text.trim().is_empty() {
+        return Err("the file is empty; add a line like `Authorization: Bearer TOKEN`, or remove headers_file".into());
+    }
     let mut headers = HeaderMap::new();
     for (number, line) in text::trimmed_lines(text).filter(|(_, line)| !line.starts_with('#')) {
         let (name, value) = parse_line(line).map_err(|reason| format!("line {number} {reason}"))?;
@@ -94,6 +98,7 @@ mod tests {
             let error = parse(&format!("X-First: 1\n\n{line}"), &mut Redactor::default()).unwrap_err();
             assert!(error.starts_with(&format!("line 3 {expected}")) && !error.contains("hunter2"), "{error}");
         }
+        assert!(parse("\r\n", &mut Redactor::default()).unwrap_err().starts_with("the file is empty"));
         let many: String = (0..=MAX_HEADERS).map(|index| format!("X-{index}: 1\n")).collect();
         assert!(parse(&many, &mut Redactor::default()).unwrap_err().contains("more than 64"));
     }
