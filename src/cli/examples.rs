@@ -239,6 +239,15 @@ stream and all webhooks. A request to a webhook that is already in flight may st
   outboxd webhook list
   outboxd webhook list --json | jq '.[] | select(.failed > 0)'
 
+## webhook test
+  outboxd webhook test billing
+  outboxd webhook test slack --data '{"total":150}' --json
+
+The sample has the type outboxd.test and a new id. It is built, signed and sent once like a real
+event, whatever event_types and filter say. No daemon is needed, and nothing is stored.
+Exits with 0 after a 2xx response, with 69 after 429, 503 or no response, with 1 after any other
+response, and with 78 if a file is unusable.
+
 ## webhook remove
   outboxd webhook remove billing --dry-run       Count the events that would be given up
   outboxd webhook remove billing

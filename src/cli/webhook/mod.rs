@@ -2,6 +2,7 @@
 
 mod list;
 mod remove;
+mod test;
 
 use clap::Subcommand;
 
@@ -17,6 +18,8 @@ pub(super) enum WebhookCommand {
         #[command(flatten)]
         json: JsonFlag,
     },
+    /// Send a sample event to a webhook, and explain the response
+    Test(test::TestArgs),
     /// Remove a webhook that is no longer configured, and give up the events that it has not received
     Remove {
         /// Name of the webhook
@@ -30,6 +33,7 @@ pub(super) fn dispatch(load: &LoadOptions, command: WebhookCommand) -> Result<Ex
     let available = || Context::load_lenient(load).and_then(maintenance::reject_during_maintenance);
     match command {
         WebhookCommand::List { json } => list::list(&available()?, json.json),
+        WebhookCommand::Test(args) => test::test(&Context::load(load)?, &args),
         WebhookCommand::Remove { name, change } => remove::remove(&available()?, load, &name, change),
     }
 }
