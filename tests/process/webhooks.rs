@@ -1,9 +1,11 @@
 //! Webhooks, tested against a real HTTPS server. The submodules share these imports through `use super::*`.
 #![allow(unused_imports)]
 
+mod client;
 mod lifecycle;
 mod maintenance;
 mod status;
+mod test_command;
 
 use outboxd_lab::application::{EventGenerator, NewEvent};
 use outboxd_lab::node::Node;

@@ -1,0 +1,105 @@
+//! `outboxd webhook test`.
+
+use serde_json::{Value, json};
+
+use super::client::tunnel_proxy;
+use super::*;
+
+/// Runs the command for the webhook `billing`, and returns its exit code and its report.
+fn test(node: &Node) -> (Option<i32>, Value) {
+    test_with(node, &[])
+}
+
+fn test_with(node: &Node, environment: &[(&str, &str)]) -> (Option<i32>, Value) {
+    let mut command = node.command(&["webhook", "test", "billing", "--json"]);
+    let output = command.envs(environment.iter().copied()).output().unwrap();
+    let error = json!(String::from_utf8_lossy(&output.stderr));
+    (output.status.code(), serde_json::from_slice(&output.stdout).unwrap_or(error))
+}
+
+#[test]
+fn sample_is_signed_and_marked_and_bypasses_the_filters() {
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let receiver = site.webhook(&mut node, "billing");
+    node.set_webhook("billing", "event_types", vec!["order.*"]).set_webhook("billing", "filter", "0");
+    node.write_config().unwrap();
+    let text = node.cli(&["webhook", "test", "billing"]).unwrap().ok().unwrap();
+    assert!(text.contains("HTTP 204") && text.contains("as delivered") && !text.contains("/events"), "{text}");
+    let (code, report) = test(&node);
+    let [first, second] = &receiver.requests()[..] else { panic!("expected two requests") };
+    assert!(is_signed(first, SECRET) && first.header("webhook-id") != second.header("webhook-id"));
+    assert_eq!((first.header("ce-type"), &first.json()["data"]["test"]), ("outboxd.test", &json!(true)));
+    assert_eq!((code, &report["webhook_id"]), (Some(0), &json!(second.header("webhook-id"))));
+    assert_eq!(node.cli(&["events", "list", "--json"]).unwrap().ok().unwrap().trim(), "[]");
+}
+
+#[test]
+fn exit_code_and_report_follow_the_response() {
+    let site = Site::new();
+    let mut node = site.bare_node("shop");
+    let mut receiver = site.webhook(&mut node, "billing");
+    for (status, exit, result) in [(422, 1, "rejected"), (401, 1, "ambiguous"), (410, 1, "gone"), (503, 69, "outage")] {
+        receiver.always(Response::status(status).header("retry-after", "7").body("not now"));
+        let (code, report) = test(&node);
+        assert_eq!((code, &report["result"], &report["status"]), (Some(exit), &json!(result), &json!(status)));
+        assert_eq!(report["response"], format!("HTTP {status}: not now"));
+        assert!(report["fix"].is_string() && report["retry_after_seconds"] == 7, "{report}");
+    }
+    receiver.stop();
+    let (code, report) = test(&node);
+    assert!(code == Some(69) && report["response"].as_str().unwrap().contains("connection refused"), "{report}");
+
+    write_file(&node, "billing.secret", "");
+    let (code, error) = test(&node);
+    assert!(code == Some(78) && error.as_str().unwrap().contains("billing.secret: the file is empty"), "{error}");
+    let unknown = node.cli(&["webhook", "test", "biling"]).unwrap();
+    assert!(unknown.code == Some(1) && unknown.stderr.contains("use one of: billing"), "{unknown:?}");
+    assert!(!node.database().exists());
+}
+
+#[test]
+fn body_expression_is_applied_to_the_given_data() {
+    let site = Site::new();
+    let mut node = site.bare_node("shop");
+    let receiver = site.webhook(&mut node, "billing");
+    node.set_webhook("billing", "body", "'Total: ' || (:data ->> 'total')").write_config().unwrap();
+    let (code, error) = test(&node);
+    assert!(code == Some(1) && error.as_str().unwrap().contains("--data"), "{error}");
+    assert_eq!(node.cli(&["webhook", "test", "billing", "--data", "[]"]).unwrap().code, Some(2));
+    node.cli(&["webhook", "test", "billing", "--data", r#"{"total": 7}"#]).unwrap().ok().unwrap();
+    assert_eq!(receiver.requests().iter().map(Request::text).collect::<Vec<_>>(), ["Total: 7"]);
+}
+
+#[test]
+fn system_roots_come_from_the_environment_and_are_needed_only_for_https() {
+    let site = Site::new();
+    let (secure, plain) = (Receiver::start_tls(site.ca.server(&["127.0.0.1"])).unwrap(), Receiver::start().unwrap());
+    let mut node = site.bare_node("shop");
+    let roots = write_file(&node, "roots.pem", &site.ca.pem());
+    let test = |node: &Node| test_with(node, &[("SSL_CERT_FILE", &roots), ("SSL_CERT_DIR", "")]);
+    node.add_webhook("billing", &secure.url()).write_config().unwrap();
+    assert_eq!(test(&node).0, Some(0));
+
+    write_file(&node, "roots.pem", "");
+    let (code, error) = test(&node);
+    assert!(code == Some(78) && error.as_str().unwrap().contains("install the ca-certificates"), "{error}");
+    node.set_webhook("billing", "url", plain.url()).write_config().unwrap();
+    assert_eq!(test(&node).0, Some(0));
+}
+
+#[test]
+fn proxy_in_the_environment_is_used_only_if_asked() {
+    let site = Site::new();
+    let mut node = site.bare_node("shop");
+    let receiver = site.webhook(&mut node, "billing");
+    let (address, seen) = tunnel_proxy(receiver.port());
+    let proxy = format!("http://me:hunter2@{address}");
+    let run = |node: &Node, exempt: &str| {
+        (test_with(node, &[("HTTPS_PROXY", &proxy), ("NO_PROXY", exempt)]).0, seen.lock().unwrap().len())
+    };
+    assert_eq!(run(&node, "other.example"), (Some(0), 0));
+    node.set_webhook("billing", "proxy", "env").write_config().unwrap();
+    assert_eq!(run(&node, "127.0.0.1"), (Some(0), 0));
+    assert_eq!(run(&node, "other.example"), (Some(0), 1));
+}
