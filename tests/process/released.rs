@@ -6,6 +6,7 @@
 mod captures;
 mod interface;
 mod scenario;
+mod webhooks;
 
 use std::path::{Path, PathBuf};
 
