@@ -69,7 +69,8 @@ const KNOWN: &[Framework] = &[
         name: "Gitea",
         signature: &[("repository", "lower_name"), ("repo_unit", "repo_id")],
         settings: "under [database] in app.ini: SQLITE_TIMEOUT = 30000 and SQLITE_JOURNAL_MODE = WAL; Gitea already uses \
-            BEGIN IMMEDIATE",
+            BEGIN IMMEDIATE, but also SQLite's shared cache, so concurrent requests can still fail with \"database is \
+            locked\" and must be retried",
     },
     Framework {
         name: "PocketBase",
