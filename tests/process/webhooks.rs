@@ -1,7 +1,9 @@
 //! Webhooks, tested against a real HTTPS server. The submodules share these imports through `use super::*`.
-#![allow(unused_imports)]
 
+mod bench;
 mod client;
+mod delivery;
+mod failures;
 mod lifecycle;
 mod maintenance;
 mod status;
