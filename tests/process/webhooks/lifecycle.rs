@@ -275,6 +275,25 @@ fn commands_without_a_configuration_do_not_look_for_nats_after_run_with_webhook(
 }
 
 #[test]
+fn webhook_flag_signs_its_requests_and_survives_a_reload() {
+    let site = Site::new();
+    let (node, receiver) = (site.node("shop"), Receiver::start().unwrap());
+    let (mut application, mut events) = (site.application(&node), EventGenerator::new("a", 1));
+    let secret_file = write_file(&node, "secret", SECRET);
+    let arguments = ["run", "--webhook", &receiver.url(), "--webhook-secret-file", &secret_file];
+    let daemon = spawn_bare(&node, &mut bare_command(&node, &arguments));
+    application.commit(&events.take(1)).unwrap();
+    assert!(is_signed(&receiver.wait_for_accepted(1, TIMEOUT).unwrap()[0], SECRET));
+
+    write_file(&node, "secret", NEXT_SECRET);
+    let reload = printed(&bare_command(&node, &["reload"]).output().unwrap());
+    assert!(reload.contains("webhook[default].secret_file") && !reload.contains("absent"), "{reload}");
+    application.commit(&events.take(1)).unwrap();
+    assert!(is_signed(receiver.wait_for_accepted(2, TIMEOUT).unwrap().last().unwrap(), NEXT_SECRET));
+    stop_bare(daemon);
+}
+
+#[test]
 fn webhook_flag_refuses_a_database_that_has_published_until_nats_is_disabled() {
     let world = World::new();
     let mut node = world.node("shop");
