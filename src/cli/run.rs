@@ -17,7 +17,7 @@ pub struct RunArgs {
     /// Maximum time for a graceful shutdown after SIGTERM or SIGINT
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
     grace: Duration,
-    /// Post events to this URL as the webhook `default`, without NATS unless that is configured
+    /// Post events to this URL as the webhook `default`, without NATS unless nats.enabled is set
     #[arg(long, value_name = "URL", value_hint = ValueHint::Url)]
     webhook: Option<String>,
     /// Sign the requests of --webhook with the secret in this file

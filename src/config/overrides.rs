@@ -107,30 +107,23 @@ impl ConfigParser {
         })
     }
 
-    /// Turns NATS off for `--webhook`, unless the file or the environment shows that it is in use.
+    /// Turns NATS off for `--webhook`, unless `nats.enabled` is set or an inbox needs it. Other keys do not count,
+    /// because a packaged configuration names a server whether or not there is one.
     fn disable_unconfigured_nats(&mut self, flag: &ValueSource<'_>) {
-        let (enabled, locations) = (key("nats.enabled"), &self.keys.locations);
-        if locations.contains_key(&(enabled.path, 0)) {
+        let (enabled, locations) = (key("nats.enabled"), &mut self.keys.locations);
+        if locations.contains_key(&(enabled.path, 0)) || self.config.inboxes().any(|inbox| inbox.enabled) {
             return;
         }
-        let uses_nats = |path: &str, index: usize| match path {
-            "inbox.enabled" => self.config.inboxes().nth(index).is_some_and(|inbox| inbox.enabled),
-            _ => path.starts_with("nats.") || path.starts_with("stream."),
-        };
-        match locations.iter().find(|((path, index), _)| uses_nats(path, *index)) {
-            Some(((path, _), location)) => {
-                let message = format!(
-                    "{path} is set, so NATS stays enabled next to --webhook; set nats.enabled (or {}) to false to run \
-                     without a broker, or to true to silence this warning",
-                    enabled.env_var()
-                );
-                self.warnings.push(Problem { location: location.clone(), message });
-            }
-            None => {
-                self.config.nats.enabled = false;
-                self.keys.locations.insert((enabled.path, 0), flag.location(0..0));
-                self.is_nats_implicitly_disabled = true;
-            }
+        let is_for_nats = |path: &str| path.starts_with("nats.") || path.starts_with("stream.");
+        if let Some(((path, _), location)) = locations.iter().find(|((path, _), _)| is_for_nats(path)) {
+            let message = format!(
+                "{path} has no effect, because --webhook runs without a broker; set nats.enabled (or {}) to true to \
+                 publish to the stream as well, or to false to silence this warning",
+                enabled.env_var()
+            );
+            self.warnings.push(Problem { location: location.clone(), message });
         }
+        locations.insert((enabled.path, 0), flag.location(0..0));
+        (self.config.nats.enabled, self.is_nats_implicitly_disabled) = (false, true);
     }
 }

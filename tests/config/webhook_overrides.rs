@@ -38,16 +38,16 @@ fn flag_needs_neither_a_file_nor_a_broker() {
 }
 
 #[test]
-fn flag_keeps_nats_where_it_is_configured() {
+fn flag_keeps_nats_only_if_it_is_enabled_or_an_inbox_needs_it() {
     let inbox = "[inbox]\nenabled = true\nhandler = [{ event_type = '*', apply = 'store' }]";
     // The file, and then whether NATS is enabled, whether the flag disabled it, and the number of warnings.
     let cases = [
         ("log.level = 'debug'\ninbox.enabled = false", (false, true, 0)),
         ("nats.enabled = false", (false, false, 0)),
         ("nats.enabled = true", (true, false, 0)),
-        ("nats.urls = ['hub']", (true, false, 1)),
-        ("stream.name = 'ORDERS'", (true, false, 1)),
-        (inbox, (true, false, 1)),
+        ("nats.urls = ['hub']", (false, true, 1)),
+        ("stream.name = 'ORDERS'", (false, true, 1)),
+        (inbox, (true, false, 0)),
     ];
     for (text, expected) in cases {
         let loaded = load(Some(URL), text, &[]).unwrap();
@@ -56,7 +56,7 @@ fn flag_keeps_nats_where_it_is_configured() {
     }
     let loaded = load(Some(URL), "", &[("OUTBOXD_NATS_URLS", "hub")]).unwrap();
     let warning = loaded.warnings[0].to_string();
-    assert!(loaded.config.nats.enabled && warning.contains("nats.urls is set, so NATS stays enabled"), "{warning}");
+    assert!(!loaded.config.nats.enabled && warning.contains("nats.urls has no effect"), "{warning}");
 }
 
 #[test]
