@@ -94,7 +94,7 @@ fn select_events(
         page.after = last.seq;
         let matching: Vec<String> =
             events.into_iter().filter(|event| is_match(event)).map(|event| event.event_id).collect();
-        ids.extend(if to_webhooks { operations::would_replay(&conn, webhook, &matching)?.done } else { matching });
+        ids.extend(if to_webhooks { operations::replay_candidates(&conn, webhook, &matching)? } else { matching });
     }
 }
 

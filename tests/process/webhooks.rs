@@ -6,6 +6,7 @@ mod delivery;
 mod failures;
 mod lifecycle;
 mod maintenance;
+mod operations;
 mod status;
 mod test_command;
 

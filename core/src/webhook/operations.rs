@@ -92,10 +92,24 @@ pub fn would_replay(conn: &Connection, webhook: Option<&str>, ids: &[String]) ->
     select_replay(conn, webhook, ids).map(Selection::into_result)
 }
 
+/// Returns those of the events that the replay of a time range is about. Besides the ones that [`replay`] queues, these
+/// are the ones that were discarded ahead of the position, so that the operator learns why they are skipped.
+pub fn replay_candidates(conn: &Connection, webhook: Option<&str>, ids: &[String]) -> Result<Vec<String>> {
+    let is_candidate = |state: &EventState| matches!(state, EventState::Done | EventState::Discarded);
+    Ok(Selection::read(conn, &replay_targets(conn, webhook)?, ids, |event| event.keep(is_candidate))?
+        .into_result()
+        .done)
+}
+
+/// A `discarded` row is not replayed, because the leader may have read it and be about to pass the event.
 fn select_replay(conn: &Connection, webhook: Option<&str>, ids: &[String]) -> Result<Selection> {
+    Selection::read(conn, &replay_targets(conn, webhook)?, ids, |event| event.keep(|state| *state == EventState::Done))
+}
+
+fn replay_targets(conn: &Connection, webhook: Option<&str>) -> Result<Vec<store::StoredWebhook>> {
     let mut webhooks = selection::webhooks(conn, webhook)?;
     webhooks.retain(|stored| stored.is_configured || webhook.is_some());
-    Selection::read(conn, &webhooks, ids, |event| event.keep(|state| *state == EventState::Done))
+    Ok(webhooks)
 }
 
 fn enqueue_all(

@@ -234,6 +234,8 @@ fn discard_above_the_position_is_remembered() {
     assert_eq!((db.rows("picky"), db.statuses()), ("1:discarded".into(), "published pending".into()));
     assert!(db.discard("picky", &["a1"]).done.is_empty());
     assert_eq!(db.list("picky", with_status("pending")), "");
+    assert_eq!(operations::replay_candidates(&db.conn, Some("picky"), &ids(&["a1", "b1"])).unwrap(), ["a1"]);
+    assert!(db.replay(Some("picky"), &["a1"]).left[0].1.contains("has not reached it yet"));
 }
 
 #[test]
