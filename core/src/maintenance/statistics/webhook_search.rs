@@ -16,7 +16,8 @@ const STEP: &str = "list the events of a webhook";
 /// Each source is the end of a query that yields candidates in list order without sorting. `?1` is the webhook, `?2`
 /// its position and `?3` the cursor.
 const FAILED: &str = "(SELECT seq AS queued FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_inactive
-    WHERE webhook = ?1 AND state <> 'pending' AND seq > ?3) CROSS JOIN outbox_events ON seq = queued ORDER BY queued";
+    WHERE webhook = ?1 AND state <> 'pending' AND state = 'failed' AND seq > ?3)
+    CROSS JOIN outbox_events ON seq = queued ORDER BY queued";
 const QUEUED: &str =
     "(SELECT seq AS queued FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq > ?3 AND seq <= ?2)
     CROSS JOIN outbox_events ON seq = queued ORDER BY queued";
