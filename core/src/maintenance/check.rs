@@ -271,9 +271,9 @@ const ROW_CHECKS: &[RowCheck] = &[
     },
 ];
 
-/// Each check is one statement, and tests only what every transaction preserves, so it holds beside a running daemon and
-/// after a crash. What the daemon catches up on in the background is not reported: deliveries of deleted events, and
-/// pending events that no webhook is owed. A published event may be queued, because a new webhook can start before it.
+/// Each check is one statement and tests only what every transaction preserves, so it holds beside a running daemon
+/// and after a crash. What the daemon catches up on in the background is not reported: deliveries of deleted events,
+/// and pending events that no webhook is owed. A published event may be queued, as a new webhook can start before it.
 const WEBHOOK_CHECKS: &[RowCheck] = &[
     RowCheck {
         check: "webhook deliveries",
@@ -308,7 +308,7 @@ const WEBHOOK_CHECKS: &[RowCheck] = &[
                 AND NOT EXISTS (SELECT 1 FROM outboxd_webhooks w CROSS JOIN outboxd_webhook_deliveries d
                     WHERE d.webhook = w.name AND d.seq = e.seq AND d.state = 'failed')), 0)",
         description: "events have a status that contradicts their deliveries to webhooks",
-        fix: "compare `outboxd events list --status failed` with and without --webhook NAME, then retry or discard them",
+        fix: "compare `outboxd events list --status failed` with and without --webhook NAME, then retry or discard",
     },
 ];
 

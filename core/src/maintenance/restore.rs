@@ -137,8 +137,8 @@ fn ensure_unused(database: &Path) -> Result<()> {
     )))
 }
 
-/// Opens the database that is about to be replaced, without checking the schema version, which is newer than ours during
-/// a downgrade. An empty file is not opened, because SQLite would delete its WAL.
+/// Opens the database that is about to be replaced, without checking the schema version, which is newer than ours
+/// during a downgrade. An empty file is not opened, because SQLite would delete its WAL.
 fn open_replaced(database: &Path) -> Option<Connection> {
     std::fs::metadata(database).ok().filter(|found| found.len() > 0)?;
     // See `checkpoint` for why this avoids `connection::open`.

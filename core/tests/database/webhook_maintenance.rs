@@ -75,7 +75,8 @@ impl TestDb {
 
     /// Writes one event for each letter, which is its aggregate.
     fn emit(&self, aggregates: &str) {
-        const SQL: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('o', ?1, 'o.made', '{}')";
+        const SQL: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+            VALUES ('o', ?1, 'o.made', '{}')";
         self.write(|tx| {
             aggregates.chars().for_each(|id| assert!(tx.execute(SQL, [id.to_string()]).is_ok()));
             Ok(())

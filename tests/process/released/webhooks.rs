@@ -18,7 +18,8 @@ fn upgrade_with_webhook(release: &str) -> (World, Node) {
     node.start().expect("daemon starts");
     sql(
         &node,
-        "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data) VALUES ('owed', 'a', 1, 'a.made', '{}')",
+        "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data)
+        VALUES ('owed', 'a', 1, 'a.made', '{}')",
     );
     await_rows(&node, "SELECT status FROM outbox_events WHERE event_id = 'owed'", &["published"]);
     node.stop(s(30)).expect("stopped");
