@@ -145,7 +145,7 @@ function card(webhook, { order, pause }) {
 export function destinations(status) {
   if (!status?.webhooks.length) return [];
   return [
-    { name: "", label: status.nats.enabled ? "Stream" : "All webhooks", failed: status.outbox.failed },
+    { name: "", label: status.nats.enabled ? "Stream" : "Outbox", failed: status.outbox.failed },
     ...status.webhooks.map(({ name, failed }) => ({ name, label: name, failed })),
   ];
 }

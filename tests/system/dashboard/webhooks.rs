@@ -64,7 +64,7 @@ fn operator_retries_and_replays_at_one_webhook() {
     browser.await_text("crm published");
 
     fixture.open("failed");
-    browser.await_text("All webhooks");
+    browser.await_text("Outbox");
     browser.run("document.querySelector('[data-key=\"destination billing\"]').click()");
     browser.await_text("Failed events at webhook billing");
     assert_shown_as_text();
@@ -115,6 +115,6 @@ fn operator_pauses_discards_and_resumes_at_one_webhook() {
 #[test]
 fn views_of_webhooks_are_accessible_and_fit_a_phone() {
     let fixture = Fixture::new();
-    let views = [("", "Last response"), ("failed?webhook=billing", "All webhooks"), ("events?event=evt-1", "Timeline")];
+    let views = [("", "Last response"), ("failed?webhook=billing", "Outbox"), ("events?event=evt-1", "Timeline")];
     assert_accessible(&fixture.browser, &fixture.address, &views);
 }
