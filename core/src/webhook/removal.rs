@@ -25,7 +25,7 @@ const STEP: &str = "remove the webhook";
 
 /// The events that a webhook has not finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unfinished {
+pub struct UnfinishedCounts {
     /// The events that it is owed, including any that its `filter` would drop.
     pub pending: u64,
     pub failed: u64,
@@ -35,7 +35,7 @@ pub struct Unfinished {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalStep {
     /// The result of [`count_unfinished`], for the audit log. Only the first step has it.
-    pub given_up: Option<Unfinished>,
+    pub given_up: Option<UnfinishedCounts>,
     /// Whether the caller has read a configuration that lacks the webhook. The database knows only the configuration
     /// of the last leader, which is outdated if the file was edited after that leader stopped.
     pub is_unconfigured: bool,
@@ -57,7 +57,7 @@ pub fn find_removable(conn: &Connection, name: &str, is_unconfigured: bool) -> R
 }
 
 /// Counts the events that removing a webhook gives up. This scans its backlog, so call it on a read connection.
-pub fn count_unfinished(conn: &Connection, name: &str) -> Result<Unfinished> {
+pub fn count_unfinished(conn: &Connection, name: &str) -> Result<UnfinishedCounts> {
     const DELIVERIES: &str = "SELECT count(*) FILTER (WHERE d.state IN ('pending', 'scheduled')),
             count(*) FILTER (WHERE d.state = 'failed')
         FROM outboxd_webhook_deliveries d CROSS JOIN outbox_events e ON e.seq = d.seq WHERE d.webhook = ?1";
@@ -71,7 +71,7 @@ pub fn count_unfinished(conn: &Connection, name: &str) -> Result<Unfinished> {
         while let Some(row) = rows.next()? {
             pending += i64::from(matches_event_type(&webhook.event_types, &text(row, 0)?));
         }
-        Ok(Unfinished { pending: pending.unsigned_abs(), failed: failed.unsigned_abs() })
+        Ok(UnfinishedCounts { pending: pending.unsigned_abs(), failed: failed.unsigned_abs() })
     };
     count().step("count the events of a webhook")
 }
@@ -82,7 +82,7 @@ pub fn count_unfinished(conn: &Connection, name: &str) -> Result<Unfinished> {
 /// See [`find_removable`].
 pub fn remove_step(tx: &Transaction<'_>, actor: &str, name: &str, step: RemovalStep, now: Millis) -> Result<bool> {
     let webhook = find_removable(tx, name, step.is_unconfigured)?;
-    if let Some(Unfinished { pending, failed }) = step.given_up {
+    if let Some(UnfinishedCounts { pending, failed }) = step.given_up {
         audit::write(
             tx,
             actor,

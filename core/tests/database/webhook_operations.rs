@@ -13,7 +13,7 @@ use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::lock_file::LeaderLock;
 use outboxd_core::webhook::deliveries::{self, Queue};
-use outboxd_core::webhook::removal::{self, RemovalStep, Unfinished};
+use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::{operations, store, summary};
 use rusqlite::{Connection, Transaction};
@@ -339,7 +339,7 @@ fn removal_takes_several_transactions_and_corrects_the_summary() {
     db.fail("easy", 2_300, false);
     db.configure(&["easy"]);
     let unfinished = removal::count_unfinished(&db.conn, "picky").unwrap();
-    assert_eq!(unfinished, Unfinished { pending: 2_398, failed: 1 });
+    assert_eq!(unfinished, UnfinishedCounts { pending: 2_398, failed: 1 });
 
     let mut step = RemovalStep { given_up: Some(unfinished), is_unconfigured: false };
     let mut steps = 1;

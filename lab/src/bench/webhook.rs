@@ -112,7 +112,7 @@ fn backlog() -> EventGenerator {
 }
 
 /// The results of one round. Rates are in events per second.
-struct RoundResult {
+struct WebhookRound {
     rate: f64,
     bare_rate: f64,
     cpu_us_per_event: f64,
@@ -149,7 +149,7 @@ fn throughput(ctx: &BenchContext<'_>, workload: &Workload) -> Result<Value, LabE
 }
 
 /// Drains a backlog with outboxd and then posts the same events with the bare client. The receiver times both.
-fn run_round(ctx: &BenchContext<'_>, workload: &Workload, events: usize) -> Result<RoundResult, LabError> {
+fn run_round(ctx: &BenchContext<'_>, workload: &Workload, events: usize) -> Result<WebhookRound, LabError> {
     let mut fixture = WebhookFixture::new(ctx, workload.concurrency)?;
     fixture.fill(events)?;
     let tally = Tally::ordered(&fixture.receiver, workload.delay);
@@ -165,7 +165,7 @@ fn run_round(ctx: &BenchContext<'_>, workload: &Workload, events: usize) -> Resu
     let tally = Tally::unordered(&fixture.receiver, workload.delay);
     BareClient::new(&fixture.receiver.url(), &first)?.post_all(bodies, workload.concurrency)?;
     let (bare_rate, _) = tally.wait_for(events, TIMEOUT)?;
-    Ok(RoundResult { rate, bare_rate, cpu_us_per_event })
+    Ok(WebhookRound { rate, bare_rate, cpu_us_per_event })
 }
 
 fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {

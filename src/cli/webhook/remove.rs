@@ -12,7 +12,7 @@ use crate::cli::{CliError, Exit, render};
 use crate::config::{self, LoadOptions};
 use crate::control::protocol::WebhookAction;
 use outboxd_core::maintenance::direct;
-use outboxd_core::webhook::removal::{self, RemovalStep, Unfinished};
+use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
 
 pub(super) fn remove(context: &Context, load: &LoadOptions, name: &str, flags: ChangeFlags) -> Result<Exit, CliError> {
     if context.config().webhook(name).is_some() {
@@ -28,7 +28,7 @@ pub(super) fn remove(context: &Context, load: &LoadOptions, name: &str, flags: C
     if !flags.dry_run {
         run_steps(context, name, RemovalStep { given_up: Some(unfinished), is_unconfigured })?;
     }
-    let Unfinished { pending, failed } = unfinished;
+    let UnfinishedCounts { pending, failed } = unfinished;
     if flags.json.json {
         return render::json(&json!({"name": name, "pending": pending, "failed": failed, "removed": !flags.dry_run}));
     }

@@ -16,7 +16,7 @@ use crate::maintenance::direct;
 use crate::outbox::{generation, reconcile};
 use crate::sqlite::error::{Result, Step, chain};
 use crate::sqlite::statements::CachedStatements;
-use crate::webhook::removal::{self, Unfinished};
+use crate::webhook::removal::{self, UnfinishedCounts};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::store::{self, StoredWebhook};
 
@@ -108,7 +108,7 @@ fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
                  `outboxd webhook remove {name}`"
             ));
         }
-        let Unfinished { pending, failed } = removal::count_unfinished(conn, name)?;
+        let UnfinishedCounts { pending, failed } = removal::count_unfinished(conn, name)?;
         let mut text = match pending {
             0 => format!("webhook {name}: nothing will be sent again"),
             owed => format!(
