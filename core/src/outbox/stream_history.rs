@@ -5,6 +5,7 @@ use rusqlite::Connection;
 use crate::outbox::generation::highest_seq;
 use crate::outbox::reconcile::STREAM_KEY;
 use crate::schema::meta_get;
+use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -13,7 +14,7 @@ const STEP: &str = "look for events that were published to a stream";
 /// Returns the name of a stream that this database has published to.
 ///
 /// A relay records its stream before it connects, so that alone proves nothing. It counts once events have been
-/// deleted, because retention may have removed all the published ones.
+/// deleted, because retention may have removed all the published ones, unless the latest of those went to webhooks.
 pub fn published_stream(conn: &Connection) -> Result<Option<String>> {
     const PUBLISHED: &str =
         "SELECT stream FROM outbox_events WHERE stream_seq IS NOT NULL AND typeof(stream) = 'text' LIMIT 1";
@@ -21,6 +22,9 @@ pub fn published_stream(conn: &Connection) -> Result<Option<String>> {
         return Ok(Some(stream));
     }
     let Some(stream) = meta_get(conn, STREAM_KEY)? else { return Ok(None) };
+    if conn.exists("SELECT 1 FROM outbox_events WHERE stream = ?1", [SUMMARY_MARKER]).step(STEP)? {
+        return Ok(None);
+    }
     let rows: i64 = conn.fetch_one("SELECT count(*) FROM outbox_events", [], |row| row.get(0)).step(STEP)?;
     Ok((rows < highest_seq(conn)?).then_some(stream))
 }
@@ -40,12 +44,14 @@ mod tests {
             published_stream(&tx).unwrap()
         };
         let insert = "INSERT INTO outbox_events (event_id, event_type, aggregate_type, aggregate_id, aggregate_version,
-            payload_json) VALUES ('e1', 'order.paid', 'order', '1', 1, '{}')";
+            schema_version, payload_json) VALUES ('e1', 'order.paid', 'order', '1', 1, 1, '{}')";
         assert_eq!(after(insert), None);
         schema::meta_set(&tx, STREAM_KEY, "EVENTS").unwrap();
         assert_eq!(published_stream(&tx).unwrap(), None, "a relay ran, but never reached NATS");
         let publish = "UPDATE outbox_events SET status = 'published', stream = 'ORDERS', stream_seq = 1";
         assert_eq!(after(publish).as_deref(), Some("ORDERS"));
         assert_eq!(after("DELETE FROM outbox_events").as_deref(), Some("EVENTS"));
+        after(&insert.replace("'e1'", "'e2'").replace("'1'", "'2'"));
+        assert_eq!(after("UPDATE outbox_events SET status = 'published', stream = '<webhooks>'"), None);
     }
 }
