@@ -13,6 +13,7 @@ use std::time::Duration;
 use outboxd::rusqlite::Connection;
 use outboxd::{Daemon, Error, Event};
 use outboxd_lab::nats_client::Client;
+use outboxd_lab::receiver::Receiver;
 use outboxd_lab::server::NatsServer;
 use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
@@ -68,6 +69,25 @@ fn two_embedded_daemons_publish_and_consume_without_signal_handlers() {
     daemon.stop().expect("stop daemon");
     let restarted = Daemon::builder().config(config(&shop, &nats.url())).start().expect("restart daemon");
     drop(restarted);
+}
+
+#[test]
+fn embedded_daemon_delivers_to_a_webhook_without_a_broker() {
+    let (dir, receiver) = (Workdir::new("library").expect("create work directory"), Receiver::start().expect("listen"));
+    let (database, url) = (dir.path().join("shop.db"), receiver.url());
+    outboxd::init(&database).expect("initialize database");
+    let config = format!(
+        "database.path = {database:?}\nnats.enabled = false\nhttp.listen = ''\n[[webhook]]\nname = 'crm'\nurl = {url:?}"
+    );
+    let error = Daemon::builder().config(format!("{config}\nsecret_file = {:?}", dir.path().join("missing"))).start();
+    assert!(matches!(&error, Err(Error::Ended(why)) if why.contains("webhook crm: secret_file")), "{error:?}");
+
+    let daemon = Daemon::builder().config(config).start().expect("start daemon");
+    orders::run(database.to_str().expect("UTF-8 path")).expect("run the example");
+    let requests = receiver.wait_for_accepted(2, TIMEOUT).expect("both events arrive");
+    let types: Vec<&str> = requests.iter().map(|request| request.header("ce-type")).collect();
+    assert_eq!(types, ["order.placed", "order.shipped"]);
+    daemon.stop().expect("stop daemon");
 }
 
 #[test]

@@ -97,3 +97,22 @@ pub(super) async fn refuse_to_abandon_stream(store: &Store) -> Result<(), StartE
     );
     Err(fail(exit::CONFIGURATION, "cannot start", &why))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config;
+
+    #[test]
+    fn only_a_changed_webhook_gets_a_new_client() {
+        let webhook =
+            |name: &str| Webhook { name: name.into(), url: "http://127.0.0.1:1".into(), ..Webhook::default() };
+        let running = Config { webhooks: vec![webhook("kept"), webhook("changed")], ..Config::default() };
+        let mut next = running.clone();
+        next.webhooks[1].concurrency += 1;
+        let Ok(in_use) = WebhookClients::start(&running, SharedDatabaseStatus::default()) else { panic!("rejected") };
+        let PreparedClients(prepared) = in_use.prepare(&next, &config::diff(&running, &next)).unwrap();
+        let is_kept = |name: &str| Arc::ptr_eq(&in_use.clients[name], &prepared[name]);
+        assert!(is_kept("kept") && !is_kept("changed"));
+    }
+}

@@ -9,9 +9,11 @@ use std::process::{Command, Stdio};
 use outboxd_lab::application::{self, NewEvent};
 use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
+use outboxd_lab::receiver::Response;
 use rustix::process::Signal;
 
 use super::support::doctor::DoctorReport;
+use super::support::webhooks::{Site, await_webhook};
 use super::support::{World, await_published, eventually, executable, s};
 
 fn execute(database: &Path, script: &str) {
@@ -591,6 +593,28 @@ fn invalid_handler_fails_and_missing_table_warns() {
     report.assert_finding("inbox handler", "warn", "no such table: orders", "run the application's migrations");
 }
 
+#[test]
+fn damaged_webhook_deliveries_are_reported() {
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let receiver = site.webhook(&mut node, "billing");
+    receiver.always(Response::status(422));
+    node.set_webhook("billing", "retry_schedule", vec!["100ms"]);
+    site.application(&node).commit(&[NewEvent::asset("e1", "a", 1, "n")]).expect("commit");
+    node.start().expect("start daemon");
+    await_webhook(&node, "billing", "a failed event", |webhook| webhook["failed"] == 1);
+    assert!(node.stop(s(30)).expect("stop daemon").success());
+
+    execute(&node.database(), "UPDATE outboxd_webhook_deliveries SET state = 'pending'");
+    let report = DoctorReport::run(&node);
+    report.assert_finding("webhook summary", "warn", "contradicts", "--webhook NAME");
+    let fix = report.assert_finding("webhook queues", "fail", "stuck", "UPDATE");
+    execute(&node.database(), fix.split_once("then: ").expect("a statement").1);
+    DoctorReport::run(&node).assert_finding("webhook queues", "ok", "", "");
+    execute(&node.database(), "UPDATE outboxd_webhook_deliveries SET state = 'done'");
+    DoctorReport::run(&node).assert_finding("webhook deliveries", "fail", "invalid state", "db restore");
+}
+
 /// Extracts the check names from the source code and requires a test that expects a warning or failure for each.
 #[test]
 fn every_check_has_a_failing_case() {
@@ -613,7 +637,8 @@ fn every_check_has_a_failing_case() {
         checks.extend(names.map(str::to_owned));
     }
     assert!(checks.len() > 25, "{checks:?}");
-    let tests = strip_whitespace(concat!(include_str!("doctor.rs"), include_str!("../system/doctor.rs")));
+    let tests = [include_str!("doctor.rs"), include_str!("webhooks/lifecycle.rs"), include_str!("../system/doctor.rs")];
+    let tests = strip_whitespace(&tests.concat());
     checks.retain(|name| !["warn", "fail"].iter().any(|level| tests.contains(&format!("(\"{name}\",\"{level}\""))));
     assert!(checks.is_empty(), "no test triggers these checks: {checks:?}");
 }

@@ -74,7 +74,6 @@ fn reload_adds_changes_and_removes_a_webhook() {
     let site = Site::new();
     let mut node = site.node("shop");
     let billing = site.webhook(&mut node, "billing");
-    node.set_webhook("billing", "concurrency", 1);
     node.start().unwrap();
     let (mut application, mut events) = (site.application(&node), EventGenerator::new("a", 1));
     let mut commit = |total: usize| {
@@ -107,7 +106,6 @@ fn reload_adds_changes_and_removes_a_webhook() {
     assert!(node.stop(TIMEOUT).unwrap().success());
     assert_eq!(moved.requests().len(), 1);
     assert_eq!(assert_received(&billing, &site.expected).repeated.len(), 0);
-    assert_eq!(billing.connections(), 1, "an unchanged webhook keeps its connection");
 }
 
 #[test]
