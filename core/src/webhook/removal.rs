@@ -1,8 +1,8 @@
 //! Removes a webhook that is no longer configured, and gives up the events that it is owed.
 //!
 //! A webhook may have a million deliveries, so it is removed in many short transactions. Its row goes last, and its
-//! deliveries go newest first, which leaves every queue with its head. An interrupted removal can therefore be repeated,
-//! and a webhook that is configured again in between continues with what is left.
+//! deliveries go newest first, which leaves every queue with its head. An interrupted removal can therefore be
+//! repeated, and a webhook that is configured again in between continues with what is left.
 
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
