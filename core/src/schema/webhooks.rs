@@ -3,6 +3,8 @@
 //! The rules of [`ddl`](super::ddl) apply to these statements too. The `webhook` module describes how the tables are
 //! used.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
 use rusqlite::{Connection, Transaction};
 
 use crate::schema::ddl::{SchemaObject, index, table};
@@ -153,7 +155,10 @@ pub fn bump_revision(tx: &Transaction<'_>, name: Option<&str>) -> Result<()> {
 }
 
 /// Returns a number that changes with every [`bump_revision`]. The tables must exist.
+///
+/// It is a hash, because in a sum the removal of one webhook could cancel out a change to another.
 pub fn revisions(conn: &Connection) -> Result<i64> {
-    conn.fetch_one("SELECT coalesce(sum(revision + 1), 0) FROM outboxd_webhooks", [], |row| row.get(0))
-        .step("read the webhooks")
+    const SQL: &str = "SELECT name, revision FROM outboxd_webhooks ORDER BY name";
+    let revisions: Vec<(String, i64)> = conn.fetch_all(SQL, [], |row| row.try_into()).step("read the webhooks")?;
+    Ok(BuildHasherDefault::<DefaultHasher>::default().hash_one(revisions).cast_signed())
 }

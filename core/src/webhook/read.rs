@@ -68,7 +68,7 @@ pub enum Standing {
     Ready,
     /// Its aggregate has earlier deliveries that are unfinished or have failed.
     Queued,
-    Scheduled(Millis),
+    Scheduled,
     Discarded,
 }
 
@@ -149,8 +149,8 @@ impl ReadJob {
         for event in events {
             let standing = if discarded.binary_search(&event.seq).is_ok() {
                 Standing::Discarded
-            } else if let Some(at) = scheduled_at(conn, &event, self.now)? {
-                Standing::Scheduled(at)
+            } else if is_scheduled(conn, &event, self.now)? {
+                Standing::Scheduled
             } else if has_queues && deliveries::head(conn, Queue { webhook, key: &event.key })?.is_some() {
                 Standing::Queued
             } else {
@@ -189,7 +189,7 @@ impl ReadJob {
             // An operator may have queued an earlier event in front of this one.
             let is_head = is_pending && deliveries::head(conn, Queue { webhook, key: &key })? == Some(seq);
             match if is_head { rows::read_event(conn, seq)? } else { None } {
-                Some(event) if scheduled_at(conn, &event, self.now)?.is_none() => {
+                Some(event) if !is_scheduled(conn, &event, self.now)? => {
                     bytes += event.approx_size();
                     let (attempts, failed_at) = (row.get(5).step(STEP)?, row.get(6).step(STEP)?);
                     output.due.push(ReadEvent { attempts, failed_at, ..ReadEvent::new(event, Standing::Ready) });
@@ -201,10 +201,8 @@ impl ReadJob {
     }
 }
 
-/// Returns the time for which the application has scheduled an event, if that is still ahead.
-fn scheduled_at(conn: &Connection, event: &PendingEvent, now: Millis) -> Result<Option<Millis>> {
-    if !event.is_scheduled(now) {
-        return Ok(None);
-    }
-    Ok(sweep::event_state(conn, event.seq, now)?.and_then(|state| state.scheduled_at))
+/// Returns whether the application has scheduled an event for a time that is still ahead.
+fn is_scheduled(conn: &Connection, event: &PendingEvent, now: Millis) -> Result<bool> {
+    Ok(event.due_at > Some(now)
+        && sweep::event_state(conn, event.seq, now)?.is_some_and(|state| state.scheduled_at.is_some()))
 }

@@ -202,15 +202,15 @@ impl WebhookStateMachine {
     pub fn step(
         &mut self,
         input: WebhookInput,
-        env: WebhookEnv,
+        clocks: WebhookEnv,
         random: &mut dyn FnMut() -> f64,
         effects: &mut Vec<WebhookEffect>,
     ) {
-        let step = &mut Step { now: env.now, monotonic: env.monotonic, random, effects, wake_at: None };
+        let step = &mut Step { now: clocks.now, monotonic: clocks.monotonic, random, effects, wake_at: None };
         if let Phase::Created(delay) = self.phase {
-            (self.phase, self.reader.not_before) = (Phase::Running, env.monotonic + delay);
+            (self.phase, self.reader.not_before) = (Phase::Running, clocks.monotonic + delay);
         }
-        self.follow_clock(env);
+        self.follow_clock(clocks);
         match input {
             WebhookInput::Drain if self.phase == Phase::Stopped => step.effects.push(WebhookEffect::Drained),
             _ if self.phase == Phase::Stopped => {}
@@ -243,9 +243,9 @@ impl WebhookStateMachine {
     }
 
     /// Sweeps after the system clock was set back, because retries would be late by as much.
-    fn follow_clock(&mut self, env: WebhookEnv) {
+    fn follow_clock(&mut self, clocks: WebhookEnv) {
         const TOLERANCE: Millis = 1_000;
-        let offset = env.now - env.monotonic;
+        let offset = clocks.now - clocks.monotonic;
         if self.clock_offset.replace(offset).is_some_and(|before| offset < before - TOLERANCE) {
             self.reader.request_sweep();
             self.sender.last_success = None;
@@ -257,7 +257,7 @@ impl WebhookStateMachine {
             Notice::NewEvents => self.reader.has_new = true,
             Notice::Modified(keys) => {
                 let keys: HashSet<AggregateKey> = keys.iter().cloned().collect();
-                self.window.requeue(|key| keys.contains(key));
+                self.requeue(|key| keys.contains(key));
                 self.reader.on_modified(keys);
             }
             Notice::Operator => self.withdraw_confirmation(),
@@ -267,7 +267,7 @@ impl WebhookStateMachine {
     fn reconfigure(&mut self, settings: Arc<WebhookSettings>) {
         if settings != self.settings {
             self.settings = settings;
-            self.window.requeue(|_| true);
+            self.requeue(|_| true);
             self.reader.ignore_outstanding();
             self.sender.rate_limiter = RateLimiter::default();
         }
@@ -288,7 +288,7 @@ impl WebhookStateMachine {
             // A read and a write overlapped, and the other one was later.
             Some(known) if control.revision < known.revision => return,
             Some(known) if control.revision > known.revision => {
-                self.window.requeue(|_| true);
+                self.requeue(|_| true);
                 self.sender.health.probe_now();
                 self.reader.expect_due(Some(0));
                 self.reader.request_sweep();

@@ -39,8 +39,10 @@ pub(super) struct EventState {
 }
 
 pub(super) fn event_state(conn: &Connection, seq: Seq, now: Millis) -> Result<Option<EventState>> {
-    // The relay also sets `available_at` when it retries an event in the stream, which is no schedule.
-    const SQL: &str = "SELECT available_at, created_at, status = 'pending' AND attempt_count IS 0,
+    // The relay also sets `available_at` when it retries an event in the stream, which is no schedule. An event that
+    // no webhook selected is published before its time, which still applies to a webhook that is added later.
+    const SQL: &str = "SELECT available_at, created_at,
+        status = 'pending' AND attempt_count IS 0 OR status = 'published' AND stream IS ?2,
         status = 'pending' AND stream IS ?2 FROM outbox_events WHERE seq = ?1";
     let read = |row: &Row<'_>| {
         let (created, is_untried): (_, bool) = (rows::timestamp(row, 1)?, row.get(2)?);

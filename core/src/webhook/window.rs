@@ -125,7 +125,7 @@ impl Window {
     pub(super) fn activate(&mut self, seq: Seq, key: &AggregateKey) {
         self.active.insert(key.clone());
         if !self.has_row(seq) {
-            self.unrecorded.insert(seq, Unfinished { seq, key: key.clone(), scheduled_at: None });
+            self.unrecorded.insert(seq, Unfinished { seq, key: key.clone(), is_scheduled: false });
         }
     }
 

@@ -43,7 +43,7 @@ pub struct WriteJob {
 pub struct Unfinished {
     pub seq: Seq,
     pub key: AggregateKey,
-    pub scheduled_at: Option<Millis>,
+    pub is_scheduled: bool,
 }
 
 /// The new state of a delivery.
@@ -114,8 +114,10 @@ impl WriteJob {
             WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3 AND state = 'discarded'";
         let webhook = &*self.fence.webhook;
         let mut changed_queues = HashSet::default();
-        for Unfinished { seq, key, scheduled_at } in &self.unfinished {
-            deliveries::insert(tx, Queue { webhook, key }, *seq, *scheduled_at)?;
+        for Unfinished { seq, key, is_scheduled } in &self.unfinished {
+            // The event may have been rescheduled or deleted since it was read, and the sweep has found no row for it.
+            let state = if *is_scheduled { sweep::event_state(tx, *seq, self.now)? } else { None };
+            deliveries::insert(tx, Queue { webhook, key }, *seq, state.and_then(|state| state.scheduled_at))?;
             changed_queues.insert(key);
         }
         for result in self.results.iter().filter(|result| self.has_row(result)) {

@@ -183,13 +183,13 @@ impl WebhookStateMachine {
         }
         for event in output.new {
             self.window.pass(event.seq);
-            let scheduled_at = if let Standing::Scheduled(at) = event.standing { Some(at) } else { None };
+            let is_scheduled = event.standing == Standing::Scheduled;
             match event.content {
                 Prepared::Skip => {}
                 _ if event.standing == Standing::Ready && !self.window.holds(&event.key) => {
                     self.activate(event, Origin::Outbox, read, step);
                 }
-                _ => self.window.defer(Unfinished { seq: event.seq, key: event.key, scheduled_at }),
+                _ => self.window.defer(Unfinished { seq: event.seq, key: event.key, is_scheduled }),
             }
         }
     }

@@ -3,7 +3,7 @@
 use foldhash::HashMap;
 
 use super::{Step, WebhookEffect, WebhookReport, WebhookStateMachine};
-use crate::event::{Millis, Seq};
+use crate::event::{AggregateKey, Millis, Seq};
 use crate::rate_limiter::RateLimiter;
 use crate::text::sanitize_reason;
 use crate::webhook::health::{Attempt, EndpointHealth};
@@ -29,6 +29,8 @@ pub(super) struct InFlight {
     attempt: Attempt,
     /// On the monotonic clock.
     sent_at: Millis,
+    /// The event may have changed in the database, so it must be read again before another request.
+    is_outdated: bool,
 }
 
 impl WebhookStateMachine {
@@ -53,13 +55,24 @@ impl WebhookStateMachine {
             sender.rate_limiter.consume(1, delivery.request.body.len(), settings.max_rate, step.monotonic);
             step.effects.push(WebhookEffect::Post(delivery.seq, delivery.request.clone()));
             let attempt = sender.health.start(delivery.is_first);
-            sender.in_flight.insert(delivery.seq, InFlight { delivery, attempt, sent_at: step.monotonic });
+            let request = InFlight { delivery, attempt, sent_at: step.monotonic, is_outdated: false };
+            sender.in_flight.insert(request.delivery.seq, request);
         }
         false
     }
 
+    /// Hands events back to the database, because they may have changed there. Those in flight follow if they fail.
+    pub(super) fn requeue(&mut self, is_affected: impl Fn(&AggregateKey) -> bool) {
+        for request in self.sender.in_flight.values_mut() {
+            request.is_outdated |= is_affected(&request.delivery.key);
+        }
+        self.window.requeue(is_affected);
+    }
+
     pub(super) fn on_posted(&mut self, seq: Seq, result: PostResult, step: &mut Step<'_>) {
-        let Some(InFlight { delivery, attempt, sent_at }) = self.sender.in_flight.remove(&seq) else { return };
+        let Some(InFlight { delivery, attempt, sent_at, is_outdated }) = self.sender.in_flight.remove(&seq) else {
+            return;
+        };
         let (elapsed, created) = (step.monotonic - sent_at, delivery.created);
         let was_failing = self.sender.health.is_failing();
         self.sender.health.finish(attempt);
@@ -71,6 +84,7 @@ impl WebhookStateMachine {
         } else {
             match self.on_failure(&delivery, attempt, &result, step) {
                 Some(outcome) => self.window.finish(seq, delivery.key, outcome),
+                None if is_outdated => self.window.finish(seq, delivery.key, Outcome::Requeued),
                 None => self.window.push(Delivery { is_first: false, ..delivery }),
             }
         }

@@ -9,7 +9,7 @@ use crate::limits;
 use crate::outbox::lease::Fenced;
 use crate::sqlite::error::Result;
 use crate::webhook::window::Origin;
-use crate::webhook::write::{WriteJob, WriteOutput};
+use crate::webhook::write::{Outcome, WriteJob, WriteOutput};
 
 /// How long results are collected.
 const RESULT_DELAY: Millis = 10;
@@ -137,7 +137,14 @@ impl WebhookStateMachine {
         let Some((job, WriteState::Committed(output))) = self.writer.outstanding.take_if(is_due) else { return };
         self.window.committed(&job);
         self.on_control(output.control, self.writer.confirms_until);
+        // After a notice, this state may be older than one that a read has returned for the same revision.
+        self.reader.needs_control |= self.writer.confirms_until == 0;
         self.reader.expect_due(output.next_due);
+        // If the clock was set back, the sweep for that may have run before these retries were written.
+        let is_ahead = |outcome: &Outcome| matches!(outcome, Outcome::Retry { failed_at, .. } if *failed_at > step.now);
+        if job.results.iter().any(|result| is_ahead(&result.outcome)) {
+            self.reader.request_sweep();
+        }
         if output.published > 0 {
             step.report(WebhookReport::Published(output.published));
         }
