@@ -109,11 +109,17 @@ impl Configuration {
         Self { subject: 0, format: BodyFormat::Envelope, hold, rate_settings, publishers, lease, ack_wait }
     }
 
+    /// Returns a configuration for the simulation of webhooks, in which only the leader election reads it.
+    pub(crate) fn with_lease(lease: Millis) -> Self {
+        let (format, rate_settings) = (BodyFormat::Envelope, RateSettings::ALL[0]);
+        Self { subject: 0, format, hold: true, rate_settings, publishers: 1, lease, ack_wait: 1_000 }
+    }
+
     pub(crate) fn next_subject(&mut self) {
         self.subject = (self.subject + 1) % SUBJECTS.len();
     }
 
-    fn settings(&self, stream: &str) -> RelaySettings {
+    pub(crate) fn settings(&self, stream: &str) -> RelaySettings {
         let millis = |millis: Millis| Duration::from_millis(millis.unsigned_abs());
         RelaySettings {
             barrier: true,
@@ -591,12 +597,12 @@ impl Simulator {
     }
 }
 
-fn millis(time: Duration) -> Millis {
+pub(crate) fn millis(time: Duration) -> Millis {
     time.as_millis().try_into().expect("the duration fits")
 }
 
 /// Returns an `SQLITE_FULL` error.
-fn disk_full<T>() -> Result<T> {
+pub(crate) fn disk_full<T>() -> Result<T> {
     let error = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_FULL);
     Err::<T, _>(rusqlite::Error::SqliteFailure(error, None)).step("write")
 }

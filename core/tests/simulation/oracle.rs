@@ -13,14 +13,8 @@ use outboxd_core::outbox::lease::{self, Epoch, LeaseGrant, RecordRequest};
 use outboxd_core::outbox::pause;
 use rusqlite::{Connection, OptionalExtension};
 
+use super::runner::Violation;
 use super::stream_model::StreamModel;
-
-/// A violated invariant and a description of the violation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Violation {
-    pub(crate) invariant: Invariant,
-    pub(crate) detail: String,
-}
 
 /// An invariant of the relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,7 +103,7 @@ pub(crate) struct Oracle {
     skips_failed: bool,
     /// The incarnation of the publisher that holds each lease.
     lease_holders: BTreeMap<LeaseToken, u64>,
-    pub(crate) violation: Option<Violation>,
+    pub(crate) violation: Option<Violation<Invariant>>,
 }
 
 /// A row of `outbox_events`.

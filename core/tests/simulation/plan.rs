@@ -3,10 +3,8 @@
 //! The whole plan is generated before the run starts, so that shrinking can remove steps without changing the others.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use outboxd_core::event::Millis;
-use outboxd_core::outbox::lease;
 use outboxd_core::rate_limiter::MaxRate;
 
 use super::faults::Fault;
@@ -130,7 +128,7 @@ pub(crate) struct SeedPlan {
     pub(crate) rate_settings: RateSettings,
     pub(crate) commits: Vec<PlannedCommit>,
     pub(crate) faults: Vec<PlannedFault>,
-    /// The steps that remain after shrinking, numbered as in [`Self::steps`]. `None` means all of them.
+    /// The steps that remain after shrinking, or `None` for all of them. Commits are numbered first, then faults.
     pub(crate) only: Option<BTreeSet<usize>>,
 }
 
@@ -207,15 +205,8 @@ impl SeedPlan {
         }
     }
 
-    /// Returns a copy of the plan that has only the given steps.
-    pub(crate) fn with_only(&self, only: BTreeSet<usize>) -> Self {
-        Self { only: Some(only), ..self.clone() }
-    }
-
-    /// Returns the numbers of the remaining steps. Commits are numbered first, then faults.
-    pub(crate) fn steps(&self) -> BTreeSet<usize> {
-        let all = 0..self.commits.len() + self.faults.len();
-        all.filter(|step| self.has_step(*step)).collect()
+    pub(crate) fn step_count(&self) -> usize {
+        self.commits.len() + self.faults.len()
     }
 
     pub(crate) fn has_commit(&self, index: usize) -> bool {
@@ -251,20 +242,4 @@ fn random_fault(kind: EffectKind, rng: &mut Rng) -> PlannedFault {
     let nth = if prerequisite(kind).is_some() { 1 } else { rng.between(1, 6) as u32 };
     let phase = rng.pick(&[Phase::Before, Phase::After]);
     PlannedFault { trigger: Trigger::At { kind, nth, phase }, fault: rng.pick(&Fault::ALL) }
-}
-
-/// A set of step numbers in the command-line format, such as `0-3,7`.
-pub(crate) struct StepList<'a>(pub &'a BTreeSet<usize>);
-
-impl fmt::Display for StepList<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let numbers: Vec<i64> = self.0.iter().map(|step| *step as i64).collect();
-        f.write_str(&lease::format_ranges(&numbers))
-    }
-}
-
-impl StepList<'_> {
-    pub(crate) fn parse(text: &str) -> BTreeSet<usize> {
-        outboxd_core::outbox::lease::parse_ranges(text).into_iter().filter_map(|step| step.try_into().ok()).collect()
-    }
 }

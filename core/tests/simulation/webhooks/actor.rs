@@ -1,0 +1,329 @@
+//! Simulated webhook actors. Like the real ones, they only perform effects and leave all decisions to the state machine.
+
+use std::sync::Arc;
+
+use outboxd_core::event::{Millis, PendingEvent, Seq};
+use outboxd_core::leader::election::LeaderInput;
+use outboxd_core::outbox::lease::{Epoch, Fenced};
+use outboxd_core::webhook::read::ReadJob;
+use outboxd_core::webhook::request::RequestBuilder;
+use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::state_machine::{WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
+use outboxd_core::webhook::types::WebhookRequest;
+use outboxd_core::webhook::write::WriteJob;
+
+use super::super::daemon::disk_full;
+use super::super::database::SOURCE;
+use super::daemon::WriterJob;
+use super::injected_bugs::InjectedBug;
+use super::oracle::Invariant;
+use super::pacing::Pacing;
+use super::plan::{FaultPoint, WEBHOOKS};
+use super::receiver::TIMEOUT;
+use super::simulator::{DaemonEvent, SimEvent, Simulator, Stage};
+use super::trace;
+
+/// The actor of one webhook in one daemon. A restarted webhook is a new actor.
+pub(crate) struct Actor {
+    pub(crate) daemon: usize,
+    pub(crate) webhook: usize,
+    pub(crate) epoch: Epoch,
+    /// The webhook is no longer configured, and the actor is draining.
+    pub(crate) is_retired: bool,
+    state: ActorState,
+    machine: WebhookStateMachine,
+    preparer: Arc<Preparer>,
+    /// The number of reads, writes and requests in progress. They outlive the actor.
+    tasks: usize,
+    alarm: Option<Millis>,
+    pacing: Pacing,
+    /// Its last write has committed but reported an error, so it will run again.
+    repeats_write: bool,
+    /// How far the actor's monotonic clock is behind, which only an injected bug causes.
+    pub(crate) clock_lag: Millis,
+}
+
+enum ActorState {
+    /// An earlier actor of the webhook still runs or has tasks, so these messages wait.
+    Waiting(Vec<WebhookInput>),
+    Running,
+    Stopped,
+}
+
+/// The settings under which a read was started, and their request builder.
+pub(crate) struct Preparer {
+    settings: Arc<WebhookSettings>,
+    builder: RequestBuilder,
+}
+
+impl Actor {
+    pub(crate) fn settings(&self) -> &WebhookSettings {
+        &self.preparer.settings
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        matches!(self.state, ActorState::Stopped)
+    }
+
+    pub(crate) fn is_configured(&self) -> bool {
+        !self.is_stopped() && !self.is_retired
+    }
+}
+
+impl Simulator {
+    /// Returns the actors of a daemon that have not stopped.
+    pub(crate) fn actors_of(&self, daemon: usize) -> Vec<usize> {
+        (0..self.actors.len())
+            .filter(|id| self.actors[*id].daemon == daemon && !self.actors[*id].is_stopped())
+            .collect()
+    }
+
+    /// Returns whether a write that has committed will run again. It would undo a retry or replay of its events in the
+    /// meantime, so operators wait. In practice, a commit that fails is not visible until the next recovery of the WAL.
+    pub(crate) fn repeats_write(&self) -> bool {
+        self.actors.iter().any(|actor| actor.repeats_write && (!actor.is_stopped() || self.may_still_write(actor)))
+    }
+
+    fn may_still_write(&self, actor: &Actor) -> bool {
+        actor.tasks > 0 && self.daemons[actor.daemon].is_alive
+    }
+
+    pub(crate) fn start_actor(&mut self, daemon: usize, epoch: Epoch, machine: WebhookStateMachine) {
+        let settings = machine.settings().clone();
+        self.actors.push(Actor {
+            daemon,
+            webhook: WEBHOOKS.iter().position(|name| *name == settings.name).expect("a known webhook"),
+            epoch,
+            is_retired: false,
+            state: ActorState::Waiting(self.first_inputs(&settings)),
+            machine,
+            preparer: self.preparer(settings),
+            tasks: 0,
+            alarm: None,
+            pacing: Pacing::new(self.now),
+            repeats_write: false,
+            clock_lag: 0,
+        });
+        self.pass_turn(self.actors.len() - 1);
+    }
+
+    fn preparer(&self, settings: Arc<WebhookSettings>) -> Arc<Preparer> {
+        Arc::new(Preparer { builder: RequestBuilder::new(self.corrupt_settings(&settings), SOURCE), settings })
+    }
+
+    /// Lets the next actor of the same daemon and webhook run, if its predecessors have finished.
+    fn pass_turn(&mut self, actor: usize) {
+        let Actor { daemon, webhook, .. } = self.actors[actor];
+        let is_busy = |other: &Actor| {
+            (other.daemon, other.webhook) == (daemon, webhook) && (!other.is_stopped() || other.tasks > 0)
+        };
+        if let Some(next) = self.actors.iter().position(is_busy)
+            && let ActorState::Waiting(inputs) = &mut self.actors[next].state
+        {
+            let inputs = std::mem::take(inputs);
+            self.actors[next].state = ActorState::Running;
+            inputs.into_iter().for_each(|input| self.deliver(next, input));
+        }
+    }
+
+    pub(crate) fn stop_actors(&mut self, daemon: usize) {
+        self.actors
+            .iter_mut()
+            .filter(|actor| actor.daemon == daemon)
+            .for_each(|actor| actor.state = ActorState::Stopped);
+    }
+
+    pub(crate) fn crash_actor(&mut self, actor: usize) {
+        let Actor { daemon, webhook, .. } = self.actors[actor];
+        if self.actors[actor].is_configured() {
+            // The supervisor reports the crash only if it has not dismissed the actor by then, so no input may
+            // overtake this one.
+            self.actors[actor].state = ActorState::Stopped;
+            let crash = LeaderInput::WebhookCrashed { webhook: WEBHOOKS[webhook].into(), reason: "a bug".into() };
+            self.step_leader(daemon, crash);
+            self.pass_turn(actor);
+        }
+    }
+
+    pub(crate) fn send_message(&mut self, actor: usize, input: WebhookInput) {
+        let event = DaemonEvent::Message { actor, input: Box::new(input) };
+        self.schedule(0, SimEvent::Daemon(self.actors[actor].daemon, event));
+    }
+
+    fn reply(&mut self, actor: usize, delay: Millis, input: WebhookInput) {
+        let event = DaemonEvent::Reply { actor, input: Box::new(input) };
+        self.schedule(delay, SimEvent::Daemon(self.actors[actor].daemon, event));
+    }
+
+    pub(crate) fn on_reply(&mut self, actor: usize, input: WebhookInput) {
+        self.actors[actor].tasks -= 1;
+        if let WebhookInput::Posted(seq, result) = &input {
+            let Actor { webhook, pacing, .. } = &mut self.actors[actor];
+            let is_first_failure = self.oracle.on_result(*webhook, *seq, result);
+            pacing.on_result(*seq, result, is_first_failure, self.now);
+        }
+        self.deliver(actor, input);
+        if self.actors[actor].is_stopped() {
+            self.pass_turn(actor);
+        }
+    }
+
+    pub(crate) fn on_alarm(&mut self, actor: usize) {
+        if self.actors[actor].alarm.take_if(|at| *at <= self.now).is_some() {
+            self.deliver(actor, WebhookInput::Tick);
+        }
+    }
+
+    /// Feeds an input to the actor's state machine and performs its effects.
+    pub(crate) fn deliver(&mut self, id: usize, input: WebhookInput) {
+        match &mut self.actors[id].state {
+            ActorState::Waiting(inputs) => return inputs.push(input),
+            ActorState::Stopped => return,
+            ActorState::Running => {}
+        }
+        let label = trace::label(id, &self.actors[id]);
+        self.log(|| format!("{label} < {}", trace::format_input(&input)));
+        if let WebhookInput::Reconfigure(settings) = &input {
+            let has_changed = **settings != *self.actors[id].settings();
+            self.actors[id].pacing.on_reload(has_changed);
+            self.actors[id].preparer = self.preparer(settings.clone());
+        }
+        let checked = self.actors[id].pacing.on_input(&input, self.now, matches!(self.stage, Stage::Idle(_)));
+        self.oracle.report(checked);
+        let (input, now, mut effects) = (self.corrupt_input(input), self.system_time(), Vec::new());
+        let Actor { machine, clock_lag, .. } = &mut self.actors[id];
+        let env = WebhookEnv { now, monotonic: self.now - *clock_lag };
+        machine.step(input, env, &mut || self.rng.next_f64(), &mut effects);
+        self.oracle.check_memory(machine.events_in_memory());
+        for effect in effects {
+            if !matches!(effect, WebhookEffect::WakeAt(_) | WebhookEffect::Report(_)) {
+                self.log(|| format!("{label} > {}", trace::format_effect(&effect)));
+            }
+            self.perform(id, self.corrupt_effect(effect));
+        }
+    }
+
+    fn perform(&mut self, actor: usize, effect: WebhookEffect) {
+        let Actor { daemon, epoch, clock_lag, .. } = self.actors[actor];
+        if let WebhookEffect::Read(_) | WebhookEffect::Write(_) | WebhookEffect::Post(..) = effect {
+            self.actors[actor].tasks += 1;
+        }
+        match effect {
+            WebhookEffect::Read(job) => {
+                self.fault_point(FaultPoint::BeforeRead, actor, None);
+                let (job, preparer) = (Box::new(job), self.actors[actor].preparer.clone());
+                let delay = self.rng.between(0, 3);
+                self.schedule(delay, SimEvent::Daemon(daemon, DaemonEvent::Read { actor, job, preparer }));
+            }
+            WebhookEffect::Write(job) => {
+                self.fault_point(FaultPoint::BeforeWrite, actor, self.subject_of(&job));
+                self.submit_write(daemon, WriterJob::Webhook { actor, job });
+            }
+            WebhookEffect::Post(seq, request) => self.post(actor, seq, &request),
+            WebhookEffect::WakeAt(at) => {
+                let at = (at + clock_lag).max(self.now + 1);
+                if self.actors[actor].alarm.is_none_or(|armed| at < armed) {
+                    self.actors[actor].alarm = Some(at);
+                    self.schedule(at - self.now, SimEvent::Daemon(daemon, DaemonEvent::Alarm { actor }));
+                }
+            }
+            WebhookEffect::Report(_) => {}
+            WebhookEffect::Drained => {
+                self.actors[actor].state = ActorState::Stopped;
+                self.exit_if_drained(daemon);
+                self.pass_turn(actor);
+            }
+            WebhookEffect::Fenced => self.send_to_leader(daemon, 0, LeaderInput::Fenced(epoch)),
+        }
+    }
+
+    /// Returns an event that the job concerns, for a fault to aim at.
+    fn subject_of(&self, job: &WriteJob) -> Option<Seq> {
+        let seqs: Vec<Seq> = job.results.iter().map(|r| r.seq).chain(job.unfinished.iter().map(|u| u.seq)).collect();
+        seqs.get(self.now as usize % seqs.len().max(1)).copied()
+    }
+
+    pub(crate) fn run_read(&mut self, actor: usize, job: &ReadJob, preparer: &Preparer) {
+        let result = if self.now < self.faults.reads_fail_until { disk_full() } else { self.read_events(job) };
+        let mut subject = None;
+        if let Ok(Fenced::Applied(output)) = &result
+            && output.has_events()
+        {
+            subject = output.new.last().or(output.due.last()).map(|event| event.seq);
+            if self.bug != Some(InjectedBug::SkipsBarrier) || output.new.iter().all(|e| self.oracle.is_durable(e.seq)) {
+                self.sync_database();
+            }
+        }
+        let webhook = self.actors[actor].webhook;
+        // Slow expressions can use up the time of a read.
+        let has_time = !preparer.builder.runs_sql() || !self.rng.one_in(3);
+        let prepare = |event: &PendingEvent| {
+            self.oracle.on_read(webhook, event.seq, &preparer.settings);
+            preparer.builder.prepare(event)
+        };
+        let result = result.map(|found| match found {
+            Fenced::Applied(output) => Fenced::Applied(output.prepare(prepare, || has_time)),
+            Fenced::Lost => Fenced::Lost,
+        });
+        self.fault_point(FaultPoint::AfterRead, actor, subject);
+        let delay = self.rng.between(0, 3) + std::mem::take(&mut self.faults.next_read_delay);
+        self.reply(actor, delay, WebhookInput::Read(result));
+    }
+
+    pub(crate) fn run_write(&mut self, actor: usize, job: &WriteJob) {
+        let Actor { daemon, webhook, epoch, .. } = self.actors[actor];
+        let changes = self.database.conn().total_changes();
+        let mut result = if self.now < self.faults.writes_fail_until { disk_full() } else { self.write_results(job) };
+        if let Err(error) = &result
+            && self.now >= self.faults.writes_fail_until
+        {
+            self.oracle.violate(Invariant::Delivered, format!("a write fails by itself: {error:?}"));
+        }
+        if self.database.conn().total_changes() != changes {
+            if epoch != self.oracle.epoch {
+                self.oracle.violate(Invariant::Fenced, "a write of an earlier epoch changed the database".into());
+            }
+            // The oracle cannot take back that an event was queued again.
+            if job.outdated.iter().any(|seq| self.oracle.event(*seq).is_reset) {
+                self.sync_database();
+            }
+            if self.oracle.on_write(self.database.conn(), webhook, job) {
+                self.actors[actor].pacing.on_progress(self.now);
+            }
+            self.oracle.check_idle(webhook, self.actors[actor].pacing.in_flight());
+            self.notify_commit(Some(daemon));
+        }
+        if result.is_ok() {
+            self.actors[actor].repeats_write = std::mem::take(&mut self.faults.hides_next_commit);
+            result = if self.actors[actor].repeats_write { disk_full() } else { result };
+        }
+        self.fault_point(FaultPoint::AfterWrite, actor, self.subject_of(job));
+        let delay = self.rng.between(0, 3) + std::mem::take(&mut self.faults.next_write_delay);
+        self.reply(actor, delay, WebhookInput::Written(result));
+    }
+
+    fn post(&mut self, actor: usize, seq: Seq, request: &WebhookRequest) {
+        let Actor { webhook, epoch, pacing, preparer, .. } = &mut self.actors[actor];
+        let webhook = *webhook;
+        self.oracle.on_send(webhook, *epoch, seq, request);
+        let checked = pacing.on_send(seq, &preparer.settings, self.oracle.pause_commands, self.now);
+        self.oracle.report(checked);
+        let exchange = self.receivers[webhook].handle(self.oracle.poison(webhook, seq), self.now, &mut self.rng);
+        self.fault_point(FaultPoint::Request, actor, Some(seq));
+        if let Some(delay) = exchange.processed_after {
+            let arrival = SimEvent::Arrival { actor, seq, is_late: delay > TIMEOUT };
+            let delay = self.corrupt_arrival(delay);
+            self.schedule(delay, arrival);
+        }
+        self.reply(actor, exchange.result_after, WebhookInput::Posted(seq, exchange.result));
+    }
+
+    /// A request that has timed out, or whose daemon has been replaced, may be processed after its successor.
+    pub(crate) fn on_arrival(&mut self, actor: usize, seq: Seq, is_late: bool) {
+        let Actor { daemon, webhook, .. } = self.actors[actor];
+        self.log(|| format!("endpoint {} processes {seq}", WEBHOOKS[webhook]));
+        if !is_late && daemon == self.oracle.leader {
+            self.oracle.on_arrival(webhook, seq);
+        }
+    }
+}

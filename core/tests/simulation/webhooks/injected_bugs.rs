@@ -1,0 +1,197 @@
+//! Deliberate bugs that verify that the simulation detects invariant violations.
+//!
+//! Each bug is injected from outside the product, by altering an input, an effect or a job. The product has no hooks
+//! for them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outboxd_core::event::{Millis, PendingEvent};
+use outboxd_core::outbox::lease::Fenced;
+use outboxd_core::rate_limiter::MaxRate;
+use outboxd_core::sqlite::error::Result;
+use outboxd_core::webhook::fence::Control;
+use outboxd_core::webhook::read::{ReadJob, ReadOutput, Standing};
+use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::state_machine::{Notice, WebhookEffect, WebhookInput};
+use outboxd_core::webhook::types::PostResult;
+use outboxd_core::webhook::write::{Outcome, WriteJob, WriteOutput};
+
+use super::oracle::Invariant;
+use super::simulator::Simulator;
+
+/// Defines the enum together with a list of its variants and the invariants that they violate.
+macro_rules! bugs {
+    ($($(#[$doc:meta])* $name:ident => $invariant:ident,)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum InjectedBug {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl InjectedBug {
+            pub(crate) const ALL: &[(InjectedBug, Invariant)] = &[$((InjectedBug::$name, Invariant::$invariant),)*];
+        }
+    };
+}
+
+bugs! {
+    TreatsTimeoutAsSuccess => NoLoss,
+    /// The position passes scheduled events without adding their rows.
+    ForgetsScheduledEvents => NoLoss,
+    /// A new event is sent although its aggregate has a queue.
+    IgnoresQueues => Recorded,
+    TreatsRefusalAsRejection => Attempts,
+    /// Every recorded failure is counted, including those of an outage.
+    CountsEveryFailure => Attempts,
+    /// A replaced leader writes with its successor's epoch.
+    SkipsFencing => Fenced,
+    /// A confirmation does not expire while the daemon is frozen.
+    StopsClockWhenFrozen => OneLeader,
+    IgnoresSchedule => Scheduled,
+    /// A read does not sync the database for new events.
+    SkipsBarrier => Durable,
+    /// An event becomes `published` when the first webhook has delivered it.
+    PublishesEarly => Summary,
+    /// The client reports a response before the endpoint has the request.
+    RespondsEarly => InOrder,
+    IgnoresEventTypes => Owed,
+    /// An event that was discarded before it was read is sent.
+    IgnoresDiscards => Discarded,
+    IgnoresPauses => Paused,
+    RetriesAtOnce => Backoff,
+    /// A refused connection is taken for a problem of one event.
+    OverlooksOutage => OneProbe,
+    IgnoresRetryAfter => RetryAfter,
+    IgnoresConcurrency => Concurrency,
+    IgnoresRateLimit => RateLimit,
+    /// A read returns all new events.
+    ReadsEverything => Memory,
+    /// Every timer fires at once.
+    Spins => Quiet,
+    /// A 500 for one event makes the whole webhook wait.
+    BacksOffForPoison => Isolated,
+    /// A webhook does not learn that an event was rescheduled or deleted.
+    MissesModifications => Delivered,
+}
+
+impl Simulator {
+    /// Applies the injected bug, if any, to the settings that an actor works with.
+    pub(crate) fn corrupt_settings(&self, settings: &Arc<WebhookSettings>) -> Arc<WebhookSettings> {
+        let mut settings = settings.clone();
+        match self.bug {
+            Some(InjectedBug::IgnoresEventTypes) => Arc::make_mut(&mut settings).event_types = vec!["*".into()],
+            Some(InjectedBug::IgnoresConcurrency) => Arc::make_mut(&mut settings).concurrency += 1,
+            Some(InjectedBug::IgnoresRateLimit) => Arc::make_mut(&mut settings).max_rate = MaxRate::default(),
+            _ => {}
+        }
+        settings
+    }
+
+    /// Returns the first inputs of an actor, which replace its settings if the injected bug affects them.
+    pub(crate) fn first_inputs(&self, settings: &Arc<WebhookSettings>) -> Vec<WebhookInput> {
+        let is_affected = self.corrupt_settings(settings) != *settings;
+        [WebhookInput::Tick]
+            .into_iter()
+            .chain(is_affected.then(|| WebhookInput::Reconfigure(settings.clone())))
+            .collect()
+    }
+
+    pub(crate) fn corrupt_input(&self, mut input: WebhookInput) -> WebhookInput {
+        let Some(bug) = self.bug else { return input };
+        match &mut input {
+            WebhookInput::Reconfigure(settings) => *settings = self.corrupt_settings(settings),
+            WebhookInput::Posted(_, result) => corrupt_result(bug, result),
+            WebhookInput::Written(Ok(Fenced::Applied(output))) => corrupt_control(bug, &mut output.control),
+            WebhookInput::Read(Ok(Fenced::Applied(output))) => {
+                corrupt_control(bug, &mut output.control);
+                for event in &mut output.new {
+                    if let (InjectedBug::IgnoresQueues, Standing::Queued)
+                    | (InjectedBug::IgnoresSchedule, Standing::Scheduled) = (bug, event.standing)
+                    {
+                        event.standing = Standing::Ready;
+                    }
+                }
+            }
+            WebhookInput::Notice(Notice::Modified(_)) if bug == InjectedBug::MissesModifications => {
+                return WebhookInput::Tick;
+            }
+            _ => {}
+        }
+        input
+    }
+
+    pub(crate) fn corrupt_effect(&self, effect: WebhookEffect) -> WebhookEffect {
+        match effect {
+            WebhookEffect::WakeAt(_) if self.bug == Some(InjectedBug::Spins) => WebhookEffect::WakeAt(0),
+            effect => effect,
+        }
+    }
+
+    pub(crate) fn corrupt_arrival(&mut self, delay: Millis) -> Millis {
+        if self.bug == Some(InjectedBug::RespondsEarly) { self.rng.between(0, 100) } else { delay }
+    }
+
+    /// Runs a read, with the injected bug if any.
+    pub(crate) fn read_events(&self, job: &ReadJob) -> Result<Fenced<ReadOutput<Box<PendingEvent>>>> {
+        let mut found = job.run(self.database.conn())?;
+        while let Fenced::Applied(output) = &mut found
+            && self.bug == Some(InjectedBug::ReadsEverything)
+            && output.has_more_new
+            && let Some(last) = output.new.last()
+            && let Fenced::Applied(more) =
+                (ReadJob { new_after: Some(last.seq), ..job.clone() }).run(self.database.conn())?
+        {
+            output.new.extend(more.new);
+            output.has_more_new = more.has_more_new;
+        }
+        if let (Fenced::Applied(output), Some(InjectedBug::IgnoresDiscards)) = (&mut found, self.bug) {
+            let discarded = output.new.iter_mut().filter(|event| event.standing == Standing::Discarded);
+            discarded.for_each(|event| event.standing = Standing::Ready);
+        }
+        Ok(found)
+    }
+
+    /// Runs a write, with the injected bug if any.
+    pub(crate) fn write_results(&mut self, job: &WriteJob) -> Result<Fenced<WriteOutput>> {
+        const PUBLISH: &str = "UPDATE outbox_events SET status = 'published', stream = '<webhooks>' WHERE seq = ?1";
+        let Some(bug) = self.bug else { return self.database.write(|tx| job.run(tx)) };
+        let (mut job, mut published) = (job.clone(), Vec::new());
+        if bug == InjectedBug::SkipsFencing {
+            job.fence.epoch = self.oracle.epoch;
+        }
+        job.unfinished.retain(|event| bug != InjectedBug::ForgetsScheduledEvents || !event.is_scheduled);
+        for result in &mut job.results {
+            match (bug, &mut result.outcome) {
+                (InjectedBug::CountsEveryFailure, Outcome::Retry { attempts: attempts @ 0, .. }) => *attempts = 1,
+                (InjectedBug::RetriesAtOnce, Outcome::Retry { failed_at, due_at, .. }) => *due_at = *failed_at,
+                (InjectedBug::PublishesEarly, Outcome::Finished) if !self.configuration.has_stream => {
+                    published.push(result.seq);
+                }
+                _ => {}
+            }
+        }
+        self.database.write(|tx| {
+            let output = job.run(tx)?;
+            published.iter().try_for_each(|seq| tx.execute(PUBLISH, [seq]).map(drop))?;
+            Ok(output)
+        })
+    }
+}
+
+fn corrupt_result(bug: InjectedBug, result: &mut PostResult) {
+    let response = |status, retry_after| PostResult::Response { status, retry_after, detail: String::new() };
+    *result = match (bug, &*result) {
+        (InjectedBug::TreatsTimeoutAsSuccess, PostResult::NoResponse(_)) => response(200, None),
+        (InjectedBug::TreatsRefusalAsRejection, PostResult::NotSent(_)) => response(422, None),
+        (InjectedBug::OverlooksOutage, PostResult::NotSent(_)) => response(500, None),
+        (InjectedBug::IgnoresRetryAfter, PostResult::Response { status, .. }) => response(*status, None),
+        (InjectedBug::BacksOffForPoison, PostResult::Response { status: 500, .. }) => {
+            response(503, Some(Duration::from_secs(10)))
+        }
+        _ => return,
+    };
+}
+
+fn corrupt_control(bug: InjectedBug, control: &mut Control) {
+    control.paused_until.take_if(|_| bug == InjectedBug::IgnoresPauses);
+}

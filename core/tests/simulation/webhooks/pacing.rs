@@ -1,0 +1,125 @@
+//! Checks when and how much one actor sends, and that it does not spin. A new actor knows nothing of its predecessor's
+//! requests, so neither do these checks.
+
+use std::collections::BTreeMap;
+
+use outboxd_core::event::{Millis, Seq};
+use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::state_machine::WebhookInput;
+use outboxd_core::webhook::types::PostResult;
+
+use super::super::daemon::millis;
+use super::oracle::{Checked, Invariant, ensure};
+
+/// The credit that an idle rate limiter accumulates.
+const BURST_WINDOW: Millis = 100;
+
+/// What an actor has sent and been told.
+#[derive(Debug, Default)]
+pub(crate) struct Pacing {
+    in_flight: BTreeMap<Seq, Request>,
+    /// The end of the delay that `Retry-After` asked for.
+    retry_after: Millis,
+    /// The earliest time at which the rate limit allows a request.
+    next_allowed: Millis,
+    /// The number of events that have failed for the first time since the endpoint last accepted or rejected one.
+    new_failures: u32,
+    is_in_outage: bool,
+    /// Set by a 410, to the number of pause commands before its request.
+    gone_after: Option<u32>,
+    /// The last time that the actor had a reason to work, and its steps since.
+    busy_at: Millis,
+    idle_steps: Millis,
+    /// Its reads and writes while the whole simulation is idle.
+    idle_jobs: u32,
+}
+
+#[derive(Debug)]
+struct Request {
+    /// It was sent during the current outage.
+    is_probe: bool,
+    pause_commands: u32,
+}
+
+impl Pacing {
+    pub(crate) fn new(now: Millis) -> Self {
+        Self { busy_at: now, ..Self::default() }
+    }
+
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    /// Checks a request. `pause_commands` is how often operators have paused or resumed anything.
+    pub(crate) fn on_send(
+        &mut self,
+        seq: Seq,
+        settings: &WebhookSettings,
+        pause_commands: u32,
+        now: Millis,
+    ) -> Checked {
+        let has_probe = self.in_flight.values().any(|request| request.is_probe);
+        let repeated = self.in_flight.insert(seq, Request { is_probe: self.is_in_outage, pause_commands });
+        let (count, early) = (self.in_flight.len(), self.next_allowed - now);
+        if let Some(cost) = 1_000_u64.checked_div(settings.max_rate.events) {
+            self.next_allowed = self.next_allowed.max(now - BURST_WINDOW) + cost.cast_signed();
+        }
+        ensure(repeated.is_none(), Invariant::Concurrency, || format!("{seq} is in flight twice"))?;
+        ensure(count <= settings.concurrency, Invariant::Concurrency, || format!("{count} requests are in flight"))?;
+        ensure(early <= 0, Invariant::RateLimit, || format!("{seq} is sent {early} ms too early"))?;
+        ensure(now >= self.retry_after, Invariant::RetryAfter, || {
+            format!("{seq} is sent before {}", self.retry_after)
+        })?;
+        ensure(!has_probe, Invariant::OneProbe, || format!("{seq} is sent while a probe is in flight"))?;
+        ensure(self.gone_after != Some(pause_commands), Invariant::Paused, || format!("{seq} is sent after a 410"))
+    }
+
+    /// Follows the table of responses in the manual, without relying on [`PostResult::class`].
+    pub(crate) fn on_result(&mut self, seq: Seq, result: &PostResult, is_first_failure: bool, now: Millis) {
+        let Some(request) = self.in_flight.remove(&seq) else { return };
+        match result {
+            PostResult::Response { status: 200..=299 | 400 | 413 | 422, .. } => {
+                (self.is_in_outage, self.new_failures) = (false, 0);
+                self.in_flight.values_mut().for_each(|request| request.is_probe = false);
+            }
+            PostResult::Response { status: 410, .. } => self.gone_after = Some(request.pause_commands),
+            PostResult::Response { status: 429 | 503, retry_after, .. } => {
+                self.retry_after = self.retry_after.max(now + retry_after.map_or(0, millis));
+                self.is_in_outage = true;
+            }
+            PostResult::NotSent(_) => self.is_in_outage = true,
+            PostResult::Response { .. } | PostResult::NoResponse(_) => {
+                self.new_failures += u32::from(is_first_failure);
+                self.is_in_outage |= self.new_failures >= 2;
+            }
+        }
+    }
+
+    /// A reload may have changed the URL, so the endpoint's wishes no longer apply.
+    pub(crate) fn on_reload(&mut self, has_changed: bool) {
+        self.retry_after = 0;
+        if has_changed {
+            self.next_allowed = 0;
+        }
+    }
+
+    pub(crate) fn on_progress(&mut self, now: Millis) {
+        (self.busy_at, self.idle_steps) = (now, 0);
+    }
+
+    /// Checks that the actor takes few steps that neither have an outside cause nor change the database.
+    pub(crate) fn on_input(&mut self, input: &WebhookInput, now: Millis, is_all_idle: bool) -> Checked {
+        match input {
+            WebhookInput::Tick => self.idle_steps += 1,
+            WebhookInput::Read(Ok(_)) | WebhookInput::Written(Ok(_)) => {
+                self.idle_steps += 1;
+                self.idle_jobs += u32::from(is_all_idle);
+            }
+            _ => self.on_progress(now),
+        }
+        let (steps, elapsed) = (self.idle_steps, now - self.busy_at);
+        ensure(steps <= 50 + elapsed / 1_000, Invariant::Quiet, || format!("{steps} useless steps in {elapsed} ms"))?;
+        // A few sweeps may still follow the operator's last command.
+        ensure(self.idle_jobs <= 12, Invariant::Quiet, || "the database is used although nothing is left".into())
+    }
+}

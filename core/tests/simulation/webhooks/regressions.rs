@@ -1,0 +1,118 @@
+//! Scripted runs for the bugs that the simulation has found. Unlike a seed, they survive a change of the plan.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outboxd_core::event::Millis;
+use outboxd_core::webhook::settings::WebhookSettings;
+
+use super::plan::{Configuration, EventType, HOUR, PlannedEvent, SeedPlan, WEBHOOKS};
+use super::receiver::Misbehavior;
+use super::simulator::{SimEvent, Simulator};
+
+const EVENT: PlannedEvent = PlannedEvent::plain(1);
+const SCHEDULED: PlannedEvent = PlannedEvent { delay: Some(HOUR), ..EVENT };
+const REJECTED: PlannedEvent = PlannedEvent { poison: Some((0, Misbehavior::Responds(422))), ..EVENT };
+
+fn settings(webhook: usize) -> WebhookSettings {
+    WebhookSettings { event_types: vec!["order.*".into()], ..WebhookSettings::new(WEBHOOKS[webhook]) }
+}
+
+/// Starts a relay without a stream. Its stage of faults lasts for a minute.
+fn start(settings: impl IntoIterator<Item = WebhookSettings>) -> Simulator {
+    let mut settings = settings.into_iter().map(Arc::new);
+    let configuration = Configuration { webhooks: [(); 3].map(|()| settings.next()), has_stream: false, lease: 30_000 };
+    let plan = SeedPlan { configuration, latencies: [2; 3], steps: Vec::new() };
+    let mut world = Simulator::new(plan, &1.into(), None, true);
+    world.faults.last_until(60_000);
+    world.run_for(1_000);
+    world
+}
+
+impl Simulator {
+    fn run_for(&mut self, duration: Millis) {
+        let end = self.now + duration;
+        // This event has no effect, but keeps the clock from skipping the end.
+        self.schedule(duration, SimEvent::Publish);
+        self.run_until(|world| world.now >= end);
+    }
+
+    /// Runs until a new line of the trace contains the text.
+    fn run_until_traced(&mut self, text: &str) {
+        let start = self.trace.iter().flatten().count();
+        let is_traced = |world: &Self| world.trace.iter().flatten().skip(start).any(|line| line.contains(text));
+        self.run_until(is_traced);
+        assert!(is_traced(self), "never traced: {text}");
+    }
+
+    fn assert_invariants_hold(mut self) {
+        self.run_to_end();
+        assert_eq!(self.oracle.violation, None, "{}", self.trace.unwrap_or_default().join("\n"));
+    }
+}
+
+#[test]
+fn event_that_is_discarded_during_a_probe_is_not_sent_again() {
+    let mut world = start([settings(0)]);
+    world.receivers[0].outage = Some((Misbehavior::Responds(503), 10_000));
+    world.receivers[0].latency = 900;
+    world.commit(&[EVENT]);
+    world.run_until_traced("post 1");
+    world.discard(Some(0), &[1]);
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn event_that_is_rescheduled_before_it_has_a_row_is_sent_at_the_new_time() {
+    let mut world = start([settings(0)]);
+    world.commit(&[SCHEDULED]);
+    world.faults.writes_fail_until = Millis::MAX;
+    world.run_until_traced("written: error");
+    world.faults.writes_fail_until = 0;
+    assert!(world.reschedule(1, 0));
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn new_webhook_waits_for_the_time_of_an_event_that_is_already_published() {
+    let mut world = start([settings(0)]);
+    world.commit(&[SCHEDULED, PlannedEvent { event_type: EventType::Invoice, ..SCHEDULED }]);
+    world.run_for(1_000);
+    world.configuration.webhooks[1] = Some(Arc::new(WebhookSettings::new(WEBHOOKS[1])));
+    world.reload();
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn retry_is_not_delayed_if_the_clock_is_set_back_before_it_is_recorded() {
+    let mut world = start([WebhookSettings { retry_schedule: vec![Duration::from_secs(1)], ..settings(0) }]);
+    world.commit(&[REJECTED]);
+    world.faults.writes_fail_until = world.now + 2_000;
+    world.run_until_traced("result of 1");
+    world.clock_offset -= HOUR;
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn retry_is_noticed_if_another_webhook_is_removed_at_the_same_time() {
+    let mut world = start([settings(0), settings(1)]);
+    world.commit(&[REJECTED]);
+    world.run_for(1_000);
+    world.configuration.webhooks[1] = None;
+    world.reload();
+    world.run_for(1_000);
+    // The last stage removes the webhook and retries the event.
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn pause_takes_effect_again_after_a_reload() {
+    let mut world = start([settings(0)]);
+    world.faults.next_write_delay = 2_000;
+    world.pause(Some(0), None);
+    world.run_until_traced("idle Some");
+    world.run_for(100);
+    world.configuration.webhooks[1] = Some(Arc::new(settings(1)));
+    world.reload();
+    world.assert_invariants_hold();
+}
