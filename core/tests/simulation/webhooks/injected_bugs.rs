@@ -146,7 +146,7 @@ impl Simulator {
         }
         if let (Fenced::Applied(output), Some(InjectedBug::IgnoresDiscards)) = (&mut found, self.bug) {
             let discarded = output.new.iter_mut().filter(|event| event.standing == Standing::Discarded);
-            discarded.for_each(|event| event.standing = Standing::Ready);
+            discarded.filter(|event| event.content.due_at.is_none()).for_each(|event| event.standing = Standing::Ready);
         }
         Ok(found)
     }
