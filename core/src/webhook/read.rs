@@ -204,5 +204,5 @@ impl ReadJob {
 /// Returns whether the application has scheduled an event for a time that is still ahead.
 fn is_scheduled(conn: &Connection, event: &PendingEvent, now: Millis) -> Result<bool> {
     Ok(event.due_at > Some(now)
-        && sweep::event_state(conn, event.seq, now)?.is_some_and(|state| state.scheduled_at.is_some()))
+        && sweep::event_facts(conn, event.seq, now)?.is_some_and(|facts| facts.scheduled_at.is_some()))
 }

@@ -31,14 +31,14 @@ impl SweepCursor {
 }
 
 /// What matters to a webhook about an existing event.
-pub(super) struct EventState {
+pub(super) struct EventFacts {
     /// The time for which the application has scheduled it, if that is still ahead.
     pub(super) scheduled_at: Option<Millis>,
     /// Another program has set it to pending after the webhooks had finished with it.
     was_reset: bool,
 }
 
-pub(super) fn event_state(conn: &Connection, seq: Seq, now: Millis) -> Result<Option<EventState>> {
+pub(super) fn event_facts(conn: &Connection, seq: Seq, now: Millis) -> Result<Option<EventFacts>> {
     // The relay also sets `available_at` when it retries an event in the stream, which is no schedule. An event that
     // no webhook selected is published before its time, which still applies to a webhook that is added later.
     const SQL: &str = "SELECT available_at, created_at,
@@ -47,7 +47,7 @@ pub(super) fn event_state(conn: &Connection, seq: Seq, now: Millis) -> Result<Op
     let read = |row: &Row<'_>| {
         let (created, is_untried): (_, bool) = (rows::timestamp(row, 1)?, row.get(2)?);
         let is_ahead = |at: &Millis| is_untried && *at > now && created.is_none_or(|created| *at > created);
-        Ok(EventState { scheduled_at: rows::timestamp(row, 0)?.filter(is_ahead), was_reset: row.get(3)? })
+        Ok(EventFacts { scheduled_at: rows::timestamp(row, 0)?.filter(is_ahead), was_reset: row.get(3)? })
     };
     conn.fetch_optional(SQL, (seq, SUMMARY_MARKER), read).step(STEP)
 }
@@ -97,7 +97,7 @@ pub(super) fn scan(
             );
             let page = conn.fetch_all(&sql, (webhook, after, PAGE as i64), StoredDelivery::read).step(STEP)?;
             for delivery in &page {
-                let is_outdated = event_state(conn, delivery.seq, now)?
+                let is_outdated = event_facts(conn, delivery.seq, now)?
                     .is_none_or(|event| delivery.is_scheduled && event.scheduled_at != delivery.due_at);
                 if is_outdated || delivery.is_from_the_future(now) {
                     outdated.push(delivery.seq);
@@ -120,7 +120,7 @@ pub(super) fn scan(
 /// Makes an event's delivery to this webhook agree with the event. The caller updates the summary status afterwards.
 pub(super) fn repair(tx: &Transaction<'_>, webhook: &str, seq: Seq, now: Millis) -> Result<()> {
     const SET_DUE: &str = "UPDATE outboxd_webhook_deliveries SET due_at = ?3, last_error_at = min(last_error_at, ?4) WHERE webhook = ?1 AND seq = ?2";
-    let event = event_state(tx, seq, now)?;
+    let event = event_facts(tx, seq, now)?;
     if event.as_ref().is_some_and(|event| event.was_reset) && store::is_summarizing(tx)? {
         send_again(tx, seq)?;
     }

@@ -116,8 +116,8 @@ impl WriteJob {
         let mut changed_queues = HashSet::default();
         for Unfinished { seq, key, is_scheduled } in &self.unfinished {
             // The event may have been rescheduled or deleted since it was read, and the sweep has found no row for it.
-            let state = if *is_scheduled { sweep::event_state(tx, *seq, self.now)? } else { None };
-            deliveries::insert(tx, Queue { webhook, key }, *seq, state.and_then(|state| state.scheduled_at))?;
+            let facts = if *is_scheduled { sweep::event_facts(tx, *seq, self.now)? } else { None };
+            deliveries::insert(tx, Queue { webhook, key }, *seq, facts.and_then(|facts| facts.scheduled_at))?;
             changed_queues.insert(key);
         }
         for result in self.results.iter().filter(|result| self.has_row(result)) {
@@ -150,7 +150,7 @@ impl WriteJob {
                 (webhook, seq, "pending", true, Some(*due_at), attempts, reason, *failed_at)
             }
             // An event that was deleted in the meantime must not block its aggregate.
-            Outcome::Failed { attempts, reason, blocks } if sweep::event_state(tx, seq, self.now)?.is_some() => {
+            Outcome::Failed { attempts, reason, blocks } if sweep::event_facts(tx, seq, self.now)?.is_some() => {
                 (webhook, seq, "failed", *blocks, None, attempts, reason, self.now)
             }
             Outcome::Finished | Outcome::Failed { .. } => return deliveries::delete(tx, webhook, seq).map(drop),
