@@ -18,7 +18,7 @@ use outboxd_core::webhook::types::PostResult;
 use outboxd_core::webhook::write::{Outcome, WriteJob, WriteOutput};
 
 use super::oracle::Invariant;
-use super::simulator::Simulator;
+use super::simulator::{Simulator, Stage};
 
 /// Defines the enum together with a list of its variants and the invariants that they violate.
 macro_rules! bugs {
@@ -100,6 +100,9 @@ impl Simulator {
         let Some(bug) = self.bug else { return input };
         match &mut input {
             WebhookInput::Reconfigure(settings) => *settings = self.corrupt_settings(settings),
+            // In an earlier stage, this bug would violate another invariant first.
+            WebhookInput::Posted(..)
+                if bug == InjectedBug::BacksOffForPoison && !matches!(self.stage, Stage::Blocked(_)) => {}
             WebhookInput::Posted(_, result) => corrupt_result(bug, result),
             WebhookInput::Written(Ok(Fenced::Applied(output))) => corrupt_control(bug, &mut output.control),
             WebhookInput::Read(Ok(Fenced::Applied(output))) => {

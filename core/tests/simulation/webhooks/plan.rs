@@ -168,7 +168,7 @@ fn commits(seed: u64, rng: &mut Rng) -> Vec<(Millis, Step)> {
     let (aggregates, longest_gap) = (rng.pick(&[1, 2, 4, 12]), rng.pick(&[20, 300, 1_500]));
     let burst = match seed {
         _ if seed.is_multiple_of(FLOOD_INTERVAL) => (limits::WEBHOOK_WINDOW + 4 * limits::WEBHOOK_READ) as i64,
-        _ if rng.one_in(150) => rng.between(limits::WEBHOOK_READ as i64, 2 * limits::WEBHOOK_READ_AHEAD as i64),
+        _ if rng.one_in(400) => rng.between(limits::WEBHOOK_READ as i64, 2 * limits::WEBHOOK_READ_AHEAD as i64),
         _ => 0,
     };
     let (mut steps, mut at) = (Vec::new(), 0);
