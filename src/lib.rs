@@ -72,6 +72,7 @@
 #![allow(rustdoc::private_intra_doc_links)]
 
 mod library;
+mod platform;
 
 pub use library::{Builder, Daemon, Error, Inbound, Status, init};
 pub use outboxd_core::{EnqueueError, Event, Receipt, rusqlite};

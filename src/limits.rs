@@ -102,8 +102,11 @@ pub const LOW_DISK_BYTES: u64 = 1_024 * 1_024;
 /// The interval of the commit watcher's fallback poll, in case inotify misses a commit.
 pub const SAFETY_POLL: Duration = Duration::from_millis(500);
 
-/// The maximum length of a Unix socket path: Linux's `sun_path` without the terminating NUL.
-pub const SOCKET_PATH: usize = 107;
+/// How often the commit watcher looks for commits without inotify.
+pub const COMMIT_POLL: Duration = Duration::from_millis(10);
+
+/// The maximum length of a Unix socket path: `sun_path` without the terminating NUL.
+pub const SOCKET_PATH: usize = crate::platform::SUN_PATH_BYTES - 1;
 
 /// How long a loop may go without a heartbeat before it counts as stuck and `/livez` fails. An fsync on a slow SD card
 /// occasionally takes a second.

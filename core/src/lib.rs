@@ -89,6 +89,9 @@ pub mod maintenance;
 pub mod outbox;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
+pub mod platform;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
 pub mod publisher;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]

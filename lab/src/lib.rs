@@ -20,6 +20,7 @@ pub mod http;
 pub mod lock_sampler;
 pub mod nats_client;
 pub mod node;
+mod platform;
 pub mod process;
 pub mod producer;
 pub mod receiver;

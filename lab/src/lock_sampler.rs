@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::background::BackgroundThread;
+use crate::platform::procfs;
 use crate::{LabError, cannot};
 
 /// The offset of the write lock in the -shm file.
@@ -41,7 +42,7 @@ impl LockSampler {
             while !stopped.load(Ordering::Relaxed) {
                 locks.clear();
                 // An unreadable file counts as no lock.
-                let _ = File::open("/proc/locks").and_then(|mut list| list.read_to_string(&mut locks));
+                let _ = File::open(procfs::LOCKS).and_then(|mut list| list.read_to_string(&mut locks));
                 samples += 1;
                 held += u64::from(locks.lines().any(|line| is_held(line, &owner, &inode_suffix)));
                 std::thread::sleep(SAMPLE_INTERVAL);

@@ -1,4 +1,4 @@
-//! Child processes that cannot outlive this process, and their statistics from `/proc`.
+//! Child processes that cannot outlive this process.
 //!
 //! Each child has a guard: a shell that reads from a pipe whose write end only this process holds. When this process
 //! exits, even by SIGKILL, the pipe closes and the guard kills its process group. The guard starts first and the child
@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{LabError, cannot, wait};
+pub use crate::platform::procfs::{cpu_seconds, resident_bytes, wakeups};
+use crate::{LabError, cannot, platform, wait};
 
 /// A running child and its guard.
 #[derive(Debug)]
@@ -72,12 +73,8 @@ impl Process {
     /// Sends SIGSTOP and waits until all threads have stopped, because the signal is delivered asynchronously.
     pub fn freeze(&mut self) -> Result<(), LabError> {
         self.signal(Signal::STOP)?;
-        let is_running = |stat: &String| !stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'));
         wait::until("the process to stop", Duration::from_secs(5), || {
-            read_thread_files(self.id(), "stat")?
-                .into_iter()
-                .find(is_running)
-                .map_or(Ok(()), |stat| Err(LabError::Failed(stat)))
+            if platform::is_stopped(self.id())? { Ok(()) } else { Err(LabError::failed("still running")) }
         })
     }
 
@@ -127,54 +124,6 @@ pub fn write_script(path: &Path, text: &str) -> Result<(), LabError> {
     }
 }
 
-/// The unit of times in `/proc/*/stat`. It is 100 on every Linux ABI that Rust supports.
-const TICKS_PER_SECOND: f64 = 100.0;
-
-/// Returns a process's user and system CPU time in seconds, with a resolution of 10 ms.
-pub fn cpu_seconds(id: u32) -> Result<f64, LabError> {
-    let stat = proc_file(id, "stat")?;
-    // Skip the name in parentheses, which may contain spaces. utime and stime are fields 14 and 15 of the line.
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
-    let ticks: u64 = fields.iter().skip(11).take(2).filter_map(|f| f.parse::<u64>().ok()).sum();
-    Ok(ticks as f64 / TICKS_PER_SECOND)
-}
-
-/// Returns a process's current and peak resident memory in bytes.
-pub fn resident_bytes(id: u32) -> Result<(u64, u64), LabError> {
-    let status = proc_file(id, "status")?;
-    let bytes = |name: &str| {
-        let kib = status_field(&status, name);
-        kib.map(|k| k * 1024).ok_or_else(|| LabError::failed(format!("no {name} in /proc/{id}/status")))
-    };
-    Ok((bytes("VmRSS:")?, bytes("VmHWM:")?))
-}
-
-/// Returns the number of voluntary context switches of a process's live threads.
-pub fn wakeups(id: u32) -> Result<u64, LabError> {
-    Ok(read_thread_files(id, "status")?
-        .iter()
-        .filter_map(|status| status_field(status, "voluntary_ctxt_switches:"))
-        .sum())
-}
-
-/// Parses a numeric field of a `/proc/*/status` file.
-fn status_field(status: &str, name: &str) -> Option<u64> {
-    status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
-}
-
-/// Reads `/proc/{id}/task/*/{name}` for every thread of a process.
-pub(crate) fn read_thread_files(id: u32, name: &str) -> Result<Vec<String>, LabError> {
-    let dir = format!("/proc/{id}/task");
-    let threads = std::fs::read_dir(&dir).map_err(cannot(format!("read {dir}")))?;
-    // Read errors are ignored because a thread may exit at any time.
-    Ok(threads.flatten().filter_map(|thread| std::fs::read_to_string(thread.path().join(name)).ok()).collect())
-}
-
-fn proc_file(id: u32, name: &str) -> Result<String, LabError> {
-    let path = format!("/proc/{id}/{name}");
-    std::fs::read_to_string(&path).map_err(cannot(format!("read {path}")))
-}
-
 impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.kill();
@@ -198,8 +147,7 @@ mod tests {
 
     fn alive(pid: u32) -> bool {
         // A zombie has exited and is only waiting to be reaped.
-        std::fs::read_to_string(format!("/proc/{pid}/stat"))
-            .is_ok_and(|stat| !stat.rsplit(')').next().unwrap_or("").trim_start().starts_with('Z'))
+        platform::portable::state(pid).expect("ps runs").is_some_and(|state| state != 'Z')
     }
 
     fn sleeper() -> Process {
@@ -213,6 +161,15 @@ mod tests {
         let pid = child.id();
         drop(child);
         assert!(!alive(pid));
+    }
+
+    #[test]
+    fn ps_reports_a_frozen_child_as_stopped() {
+        let mut child = sleeper();
+        let is_stopped = |child: &Process| platform::portable::is_stopped(child.id()).expect("ps runs");
+        assert!(!is_stopped(&child));
+        child.freeze().expect("frozen");
+        assert!(is_stopped(&child));
     }
 
     #[test]

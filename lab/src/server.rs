@@ -215,10 +215,7 @@ fn check_greeting(port: u16, name: &str) -> Result<(), String> {
 /// restart.
 pub fn unused_port() -> Result<u16, LabError> {
     static RETURNED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let first_ephemeral = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
-        .ok()
-        .and_then(|text| text.split_whitespace().next()?.parse::<u16>().ok())
-        .unwrap_or(32_768);
+    let first_ephemeral = crate::platform::procfs::first_ephemeral_port().unwrap_or(32_768);
     let below = first_ephemeral.clamp(12_000, 32_768);
     let mut returned = RETURNED.lock().unwrap_or_else(PoisonError::into_inner);
     for _ in 0..1_000 {

@@ -67,8 +67,7 @@ impl Drop for Workdir {
 
 /// Flushes the file system that contains `dir`, so that writes from the setup do not affect a measurement.
 pub fn sync_filesystem(dir: &Path) -> Result<(), LabError> {
-    let written = std::fs::File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(&dir)?));
-    written.map_err(cannot(format!("sync the file system of {}", dir.display())))
+    crate::platform::sync_filesystem(dir).map_err(cannot(format!("sync the file system of {}", dir.display())))
 }
 
 #[cfg(test)]

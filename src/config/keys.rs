@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::coerce::default_field;
 use crate::config::value::{
-    Apply, Checkpoint, Deliver, Field, LogFormat, Manage, OnFailed, OnGap, Ordering, Value, names,
+    Apply, Checkpoint, Deliver, Field, LogFormat, Manage, OnFailed, OnGap, Ordering, Value, Watch, names,
 };
 use crate::config::{endpoint_url, normalize, tables, validate};
 use outboxd_core::backoff::Jitter;
@@ -326,6 +326,9 @@ keys! {
         checkpoint: Checkpoint, Choice(names::<Checkpoint>), "\"passive\"", Restart,
             "How a large WAL is truncated. \"passive\" truncates it if that blocks other connections for at most 5 \
              ms, \"truncate\" waits up to 50 ms for readers, and \"off\" leaves checkpoints to Litestream.";
+        watch: Watch, Choice(names::<Watch>), "\"auto\"", Restart,
+            "How commits are noticed. \"auto\" uses inotify on Linux, and polls on macOS or if inotify is unavailable. \
+             \"poll\" looks every 10 ms.";
     }
 
     [nats] Nats {

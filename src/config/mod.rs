@@ -30,7 +30,7 @@ pub use outboxd_core::sqlite::connection::Synchronous;
 pub use overrides::DEFAULT_WEBHOOK;
 pub use problem::{Location, MAX_PROBLEMS, Problem, Problems};
 pub use reload::{KeyChange, ReloadPlan, diff, plan};
-pub use value::{Apply, Checkpoint, Deliver, LogFormat, Manage, OnFailed, Ordering};
+pub use value::{Apply, Checkpoint, Deliver, LogFormat, Manage, OnFailed, Ordering, Watch};
 
 /// The prefix of an `http.listen` value that names a Unix socket.
 pub const UNIX_PREFIX: &str = "unix:";

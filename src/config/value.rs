@@ -277,6 +277,7 @@ macro_rules! own_choices {
 
 own_choices! {
     Checkpoint { Passive = "passive", Truncate = "truncate", Off = "off" }
+    Watch { Auto = "auto", Poll = "poll" }
     Manage { Create = "create", Check = "check", Off = "off" }
     Ordering { Aggregate = "aggregate", None = "none" }
     OnFailed { Hold = "hold", Skip = "skip" }

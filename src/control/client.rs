@@ -8,13 +8,15 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect as connect_socket, socket_with};
+use rustix::io::Errno;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{SocketAddrUnix, connect as connect_socket};
 
 use crate::control::protocol::{
     self, Fault, GREETING_TIMEOUT, Greeting, MAX_LINE_BYTES, Reply, Request, RequestEnvelope,
 };
 use crate::control::socket::is_trusted_server;
+use crate::platform;
 use outboxd_core::event::Millis;
 
 /// The outcome of a request to the daemon.
@@ -45,19 +47,18 @@ fn exchange(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> 
         Ok(stream) => stream,
         Err(error) => return connect_failure(path, &error),
     };
-    match socket_peercred(&stream) {
-        Ok(peer) if is_trusted_server(path, peer.uid.as_raw(), owner) => {}
-        Ok(peer) => {
+    match platform::peer_uid(&stream) {
+        Ok(uid) if is_trusted_server(path, uid, owner) => {}
+        Ok(uid) => {
             return RequestOutcome::Forbidden(Fault::unavailable(
                 format!(
-                    "untrusted uid {} is listening on {}, which is in a world-writable directory",
-                    peer.uid.as_raw(),
+                    "untrusted uid {uid} is listening on {}, which is in a world-writable directory",
                     path.display()
                 ),
                 "if that is the daemon, set admin.socket to a path in a private directory",
             ));
         }
-        Err(error) => return unresponsive(path, &error.into()),
+        Err(error) => return unresponsive(path, &error),
     }
     let mut reader = BufReader::new(&stream);
     let greeting: Greeting = match read_line(&mut reader, GREETING_TIMEOUT) {
@@ -112,15 +113,19 @@ fn unresponsive(path: &Path, error: &io::Error) -> RequestOutcome {
 
 /// Connects with a timeout that also applies while the listener's backlog is full.
 pub(super) fn connect(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
-    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    // On Linux, the send timeout also limits connect(2) on a Unix socket.
+    let socket = platform::unix_socket()?;
+    // On Linux, the send timeout also limits connect(2) on a Unix socket. macOS refuses the connection instead.
     set_socket_timeout(&socket, Timeout::Send, Some(timeout))?;
     connect_socket(&socket, &SocketAddrUnix::new(path)?)?;
     Ok(UnixStream::from(socket))
 }
 
 fn read_line<T: serde::de::DeserializeOwned>(reader: &mut BufReader<&UnixStream>, timeout: Duration) -> io::Result<T> {
-    reader.get_ref().set_read_timeout(Some(timeout))?;
+    match reader.get_ref().set_read_timeout(Some(timeout)) {
+        // macOS rejects the option once the peer has closed the connection. The read cannot block then.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => {}
+        result => result?,
+    }
     let mut line = Vec::new();
     reader.take(MAX_LINE_BYTES as u64).read_until(b'\n', &mut line).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => {

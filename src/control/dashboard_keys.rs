@@ -58,7 +58,8 @@ impl DashboardKeys {
 /// Fails if the kernel cannot provide random bytes.
 pub(crate) fn random_hex() -> io::Result<String> {
     let mut bytes = [0_u8; 32];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
+    ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut bytes)
+        .map_err(|_| io::Error::other("the kernel provides no random bytes"))?;
     Ok(bytes.map(|byte| format!("{byte:02x}")).concat())
 }
 

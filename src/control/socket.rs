@@ -4,28 +4,27 @@
 //!
 //! - The socket file appears with its final mode, because it is bound under a temporary name and then renamed.
 //! - A socket that accepts connections is never replaced.
-//! - A peer of the control socket must be root, the daemon's user or the owner of the database, according to
-//!   `SO_PEERCRED`.
+//! - A peer of the control socket must be root, the daemon's user or the owner of the database, according to the
+//!   kernel.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::future::Future;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use rustix::fs::OFlags;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::net::SocketAddrUnix;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::control::client;
 use crate::control::protocol::{self, Fault, Greeting, MAX_LINE_BYTES, Reply, RequestEnvelope};
 use crate::limits::SOCKET_PATH;
+use crate::platform;
 use outboxd_core::event::fnv1a;
 
 /// Further connections from the same user are rejected. Other users are not affected.
@@ -96,10 +95,10 @@ impl BoundSocket {
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let temp_path = path.with_file_name(format!(".ob{}.{count}", std::process::id()));
         let _ = std::fs::remove_file(&temp_path);
-        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+        let socket = platform::unix_socket()?;
+        rustix::io::ioctl_fionbio(&socket, true)?;
         rustix::net::bind(&socket, &SocketAddrUnix::new(&temp_path)?)?;
-        match set_owner_and_mode(&temp_path, mode, owner)
+        match platform::set_socket_owner_and_mode(&temp_path, mode, owner)
             .and_then(|inode| std::fs::rename(&temp_path, path).map(|()| inode))
         {
             Ok(inode) => Ok(Self { socket, path: path.to_path_buf(), inode }),
@@ -179,28 +178,6 @@ impl Drop for SocketListener {
             let _ = std::fs::remove_file(&self.socket.path);
         }
     }
-}
-
-/// Sets the socket's owner and mode, and returns its device and inode.
-///
-/// This works through a file descriptor because, in another user's directory, the path may have been replaced by a
-/// symlink.
-fn set_owner_and_mode(temp_path: &Path, mode: u32, owner: Option<(u32, u32)>) -> io::Result<(u64, u64)> {
-    let file = File::options()
-        .read(true)
-        .custom_flags((OFlags::PATH | OFlags::NOFOLLOW).bits().cast_signed())
-        .open(temp_path)?;
-    let metadata = file.metadata()?;
-    if !metadata.file_type().is_socket() || metadata.uid() != rustix::process::geteuid().as_raw() {
-        return Err(io::Error::other("the socket was replaced by another file"));
-    }
-    // `fchmod` does not work on an `O_PATH` descriptor.
-    let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    if let Some((uid, gid)) = owner {
-        chown(&fd_path, Some(uid), Some(gid))?;
-    }
-    std::fs::set_permissions(fd_path, std::fs::Permissions::from_mode(mode))?;
-    Ok((metadata.dev(), metadata.ino()))
 }
 
 /// Returns the user ID that owns the database, if the file exists.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-use crate::config::{Config, ReloadPlan};
+use crate::config::{Config, ReloadPlan, Watch};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::capture_monitor;
 use crate::daemon::inboxes::{self, HandlerProblem, RunningInboxes};
@@ -100,7 +100,7 @@ impl Database {
         let actors =
             ActorTree::start(args).await.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))?;
         let pause_changed = Arc::new(Notify::new());
-        let watcher = start_watcher(&context, is_embedded, relay, pause_changed.clone())?;
+        let watcher = start_watcher(&context, is_embedded, config.database.watch, relay, pause_changed.clone())?;
         let mut tasks = JoinSet::new();
         if let Some(gate) = gate {
             tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
@@ -170,6 +170,7 @@ async fn resolve_source(config: &Config, store: &Store) -> Result<String, StartE
 fn start_watcher(
     context: &DatabaseContext,
     is_embedded: bool,
+    watch: Watch,
     relay: ActorSlot<RelayMsg>,
     pause_changed: Arc<Notify>,
 ) -> Result<CommitWatcher, StartError> {
@@ -183,7 +184,7 @@ fn start_watcher(
         WatchEvent::WebhooksChanged => relay.cast(RelayMsg::Input(LeaderInput::WebhooksChanged)),
         WatchEvent::Heartbeat => heartbeat.beat(),
     };
-    commit_watcher::spawn(&context.store, is_embedded, report).map_err(store_failure)
+    commit_watcher::spawn(&context.store, is_embedded, watch == Watch::Poll, report).map_err(store_failure)
 }
 
 /// Copies every change of the connection state that the relay sees to the database status.

@@ -99,10 +99,7 @@ impl Clock for SystemClock {
 ///
 /// The caller initializes logging and passes the handle so that a reload can change the level.
 pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>) -> u8 {
-    // On systems that enable transparent huge pages for all processes, 2 MiB pages triple the memory use.
-    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-        tracing::debug!(%error, "cannot disable transparent huge pages");
-    }
+    crate::platform::disable_huge_pages();
     // The user must be switched before any thread is spawned.
     let user = match DaemonUser::drop_privileges(&loaded.config) {
         Ok(user) => user,

@@ -11,18 +11,14 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-
-use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::process::{Gid, Uid};
-use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 use crate::config::Config;
 use crate::control::server;
 use crate::control::socket::PreboundSockets;
 use crate::http;
+use crate::platform::{self, PrivateCopy};
 use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
 
 /// What the daemon retains after dropping root privileges. Empty if it did not switch users.
@@ -31,7 +27,7 @@ pub(super) struct DaemonUser {
     /// The new uid and gid.
     switched_to: Option<(u32, u32)>,
     /// In-memory copies of the files that only root can read.
-    copies: Vec<(PathBuf, File)>,
+    copies: Vec<(PathBuf, PrivateCopy)>,
     /// The configured Unix sockets.
     pub(super) sockets: PreboundSockets,
 }
@@ -43,10 +39,9 @@ impl DaemonUser {
     /// over other users' files either.
     ///
     /// # Errors
-    /// Fails if the kernel rejects a step. Some privileges may have been dropped by then.
+    /// Fails on macOS, or if the kernel rejects a step. Some privileges may have been dropped by then.
     pub(super) fn drop_privileges(config: &Config) -> io::Result<Self> {
-        let needed = CapabilitySet::SETUID | CapabilitySet::SETGID;
-        if !rustix::process::geteuid().is_root() || !thread::capabilities(None)?.effective.contains(needed) {
+        if !rustix::process::geteuid().is_root() || !platform::is_privileged()? {
             return Ok(Self::default());
         }
         // A missing database is reported when it is opened.
@@ -58,15 +53,13 @@ impl DaemonUser {
         let socket_paths: Vec<_> = control_socket.into_iter().chain(http::unix_socket(&config.http.listen)).collect();
         // An NSS module may start a thread, so the lookup must precede the check.
         let groups = supplementary_groups(uid);
-        if std::fs::read_dir("/proc/self/task")?.count() != 1 {
-            return Err(io::Error::other("the process has more than one thread"));
-        }
+        platform::ensure_can_switch_user()?;
         let sockets = PreboundSockets::bind(&socket_paths, (uid, gid));
-        switch_user(uid, gid, &groups)?;
+        platform::switch_user(uid, gid, &groups)?;
         let mut copies = Vec::new();
         for (file, path) in opened.into_iter().filter(|(_, path)| is_denied(path)) {
             match file {
-                Some(file) => copies.push((path, copy_to_memory(file)?)),
+                Some(file) => copies.push((path, PrivateCopy::new(file)?)),
                 None => tracing::warn!(
                     path = %path.display(),
                     "skipping a file that only root can read, because its path contains another user's symbolic link"
@@ -87,7 +80,7 @@ impl DaemonUser {
         let mut config = config.clone();
         config.visit_files(|_, path| {
             let (_, copy) = self.copies.iter().find(|(original, _)| original == path)?;
-            Some(format!("/proc/self/fd/{}", copy.as_raw_fd()).into())
+            Some(copy.path())
         });
         config
     }
@@ -124,7 +117,7 @@ fn configured_files(config: &Config) -> Vec<(String, PathBuf)> {
 fn open_trusted(path: &Path) -> Option<File> {
     let file = File::open(path).ok()?;
     // Compare with the file that was actually opened, because a link may have existed only during the open.
-    let opened = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
+    let opened = platform::path_of(&file).ok()?;
     (resolve_root_links(path)? == opened).then_some(file)
 }
 
@@ -159,34 +152,6 @@ fn is_denied(path: &Path) -> bool {
     let read = std::fs::metadata(path)
         .and_then(|metadata| if metadata.is_file() { File::open(path).map(drop) } else { Ok(()) });
     read.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
-}
-
-/// Copies a file into a memfd. Only this process can open it, because the kernel hides the descriptors of a process
-/// that has switched users.
-fn copy_to_memory(mut file: File) -> io::Result<File> {
-    const NAME: &str = "outboxd";
-    // Some systems require `NOEXEC_SEAL`, but kernels before 6.3 reject it.
-    let sealed = memfd_create(NAME, MemfdFlags::CLOEXEC | MemfdFlags::NOEXEC_SEAL);
-    let mut copy = File::from(sealed.or_else(|_| memfd_create(NAME, MemfdFlags::CLOEXEC))?);
-    io::copy(&mut file, &mut copy)?;
-    Ok(copy)
-}
-
-/// Permanently switches to this user. Keeps only `CAP_NET_BIND_SERVICE`, so that a reload can bind a port below 1024.
-fn switch_user(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
-    let kept = thread::capabilities(None)?.permitted & CapabilitySet::NET_BIND_SERVICE;
-    thread::set_keep_capabilities(true)?;
-    thread::set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
-    thread::set_thread_res_gid(gid, gid, gid)?;
-    thread::set_thread_res_uid(uid, uid, uid)?;
-    thread::set_capabilities(
-        None,
-        CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() },
-    )?;
-    // Prevent a setuid program from regaining privileges.
-    thread::set_no_new_privs(true)?;
-    Ok(())
 }
 
 /// Returns the groups that the user has after a login. A uid without an account, as is common in containers, has none.

@@ -8,7 +8,9 @@
 //!
 //! When the daemon is embedded in another program, that program's locks are invisible to it. The thread then polls
 //! until nothing has changed for 30 ms. It waits for the daemon's own transactions to finish, and a slow poll is the
-//! fallback if inotify does not work.
+//! fallback if inotify misses a write.
+//!
+//! Without inotify, [`WalWatcher`] reports commits every [`limits::COMMIT_POLL`], and the rest works the same way.
 //!
 //! Only changes that matter to the relay are reported: new or modified rows, an outbox that was emptied or restored,
 //! a pause, and an operator's change to a webhook. The relay responds to a schema change by starting a new epoch, which is a write and could make the next
@@ -83,10 +85,15 @@ struct OutboxMarkers {
 
 /// Starts the watcher thread.
 ///
-/// `is_embedded` means that other connections in this process may write. `report` is called on the thread and must not
-/// block.
-pub fn spawn(store: &Store, is_embedded: bool, report: impl Fn(WatchEvent) + Send + 'static) -> Result<CommitWatcher> {
-    let mut watch = WatcherThread::new(store.clone(), is_embedded)?;
+/// `is_embedded` means that other connections in this process may write, and `must_poll` rules out inotify. `report` is
+/// called on the thread and must not block.
+pub fn spawn(
+    store: &Store,
+    is_embedded: bool,
+    must_poll: bool,
+    report: impl Fn(WatchEvent) + Send + 'static,
+) -> Result<CommitWatcher> {
+    let mut watch = WatcherThread::new(store.clone(), is_embedded, must_poll)?;
     let (stop, wal_watcher) = (watch.stop.clone(), watch.wal_watcher.clone());
     let thread = std::thread::Builder::new()
         .name("outboxd-watch".into())
@@ -123,18 +130,11 @@ struct WatcherThread {
 }
 
 impl WatcherThread {
-    fn new(store: Store, is_embedded: bool) -> Result<Self> {
+    fn new(store: Store, is_embedded: bool, must_poll: bool) -> Result<Self> {
         let conn = connection::open(store.path(), Access::Read, &ConnectionSettings::default())?.conn;
-        let wal_watcher = Arc::new(WalWatcher::new(store.path())?);
+        let wal_watcher = Arc::new(WalWatcher::new(store.path(), must_poll));
         if !is_embedded {
             store.set_wal_watcher(wal_watcher.clone());
-        }
-        if !wal_watcher.uses_inotify() {
-            tracing::warn!(
-                path = %store.path().display(),
-                poll_ms = limits::SAFETY_POLL.as_millis() as u64,
-                "cannot watch the database directory with inotify; falling back to polling"
-            );
         }
         let (identity, data_version) = (FileIdentity::from_path(store.path()), data_version(&conn)?);
         // The first poll reports all existing work. The pause is read now so that its end is reported too.
@@ -196,7 +196,8 @@ impl WatcherThread {
                 own_writes_finished && self.store.writes().wait_for_watched_writes(Duration::ZERO) == own;
             if has_changed {
                 changed_at = Instant::now();
-                if !is_ours && self.last.schema != schema {
+                // One polling interval often contains commits of both sides, and a migration must not lose its grace.
+                if (!is_ours || self.wal_watcher.is_polling()) && self.last.schema != schema {
                     self.store.yielder().schema_changed();
                 }
                 if !is_ours && no_own_write {
@@ -323,7 +324,7 @@ mod tests {
     async fn own_commit_is_reported_after_a_slow_fsync() {
         let (_dir, store) = open_store().await;
         for is_embedded in [false, true] {
-            let mut watch = WatcherThread::new(store.clone(), is_embedded).unwrap();
+            let mut watch = WatcherThread::new(store.clone(), is_embedded, false).unwrap();
             let own = store.writes().begin(true);
             let is_reported = std::thread::scope(|scope| {
                 let waiter = scope.spawn(|| {
@@ -345,7 +346,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_restore_is_reported_as_a_schema_change() {
         let (dir, store) = open_store().await;
-        let mut watch = WatcherThread::new(store.clone(), false).unwrap();
+        let mut watch = WatcherThread::new(store.clone(), false, false).unwrap();
         let mut is_reported = || {
             let is_reported = Cell::new(false);
             assert!(
@@ -369,7 +370,7 @@ mod tests {
     #[tokio::test]
     async fn migration_is_reported_when_finished_or_at_the_next_event() {
         let (_dir, store) = open_store().await;
-        let mut watch = WatcherThread::new(store.clone(), false).unwrap();
+        let mut watch = WatcherThread::new(store.clone(), false, false).unwrap();
         let poll = |watch: &mut WatcherThread| {
             let events = std::cell::RefCell::new(Vec::new());
             watch.poll(&|event| events.borrow_mut().push(event));
@@ -396,7 +397,7 @@ mod tests {
     async fn end_of_a_preexisting_pause_is_reported() {
         let (_dir, store) = open_store().await;
         commit(&store, |tx| assert!(pause::begin(tx, "ann", 0, None).is_ok()));
-        let mut watch = WatcherThread::new(store.clone(), false).unwrap();
+        let mut watch = WatcherThread::new(store.clone(), false, false).unwrap();
         commit(&store, |tx| assert!(pause::resume(tx, "ann").unwrap()));
         let is_reported = Cell::new(false);
         watch.poll(&|event| is_reported.set(is_reported.get() || event == WatchEvent::PauseChanged));

@@ -359,6 +359,7 @@ impl Store {
             Some((_, file)) => file,
             None => File::open(&path).map_err(unsynced)?,
         };
+        // On macOS, the standard library implements this with `F_FULLFSYNC`.
         file.sync_data().map_err(unsynced)?;
         *wal_file = Some((current, file));
         Ok(())

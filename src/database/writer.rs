@@ -421,7 +421,7 @@ fn run_transaction(
     let batch = take_jobs(batch);
     // We hold the write lock, so no other process's write can be missed while the watcher is muted.
     let is_relay_internal = batch.iter().all(|entry| entry.kind.is_relay_internal());
-    let mute_guard = store.wal_watcher().filter(|_| is_relay_internal).map(WalWatcher::mute);
+    let mute_guard = store.wal_watcher().filter(|_| is_relay_internal).and_then(WalWatcher::mute);
     let writing = store.writes().begin(mute_guard.is_none());
     let started = Instant::now();
     let changes_before = tx.total_changes();

@@ -10,7 +10,6 @@
 pub(super) mod probe;
 mod secrets;
 
-use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -24,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use crate::config::Nats;
 use crate::limits;
 use crate::nats::permissions::{self, PermissionError};
+use crate::platform::PrivateCopy;
 pub(super) use secrets::Secrets;
 
 /// Timeout for one address, covering TCP, TLS, INFO and the reply to CONNECT.
@@ -263,7 +263,7 @@ fn with_tls(
     mut options: ConnectOptions,
     nats: &Nats,
     secrets: &Secrets,
-    copies: &mut Vec<File>,
+    copies: &mut Vec<PrivateCopy>,
 ) -> Result<ConnectOptions, DialError> {
     if let Some(ca) = &secrets.ca {
         options = options.add_root_certificates(ca.path(copies)?).require_tls(true);

@@ -4,12 +4,12 @@
 //! read its socket, the message is dropped.
 
 use std::ffi::{OsStr, OsString};
-use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::platform;
 use crate::telemetry::shared_status::SharedStatus;
 
 /// The maximum length of `STATUS=`. `systemctl status` shows it on one line.
@@ -146,7 +146,7 @@ impl Notifier {
 /// ignored.
 fn address(path: &OsStr) -> Option<SocketAddr> {
     match path.as_bytes() {
-        [b'@', name @ ..] if !name.is_empty() => SocketAddr::from_abstract_name(name).ok(),
+        [b'@', name @ ..] if !name.is_empty() => platform::abstract_socket(name),
         [b'/', ..] => SocketAddr::from_pathname(path).ok(),
         _ => None,
     }
@@ -228,9 +228,10 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn abstract_socket_is_supported() {
         let name = format!("outboxd-test-{}", std::process::id());
-        let address = SocketAddr::from_abstract_name(&name).unwrap();
+        let address = platform::abstract_socket(name.as_bytes()).unwrap();
         let socket = UnixDatagram::bind_addr(&address).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         notifier(&[("NOTIFY_SOCKET", &format!("@{name}"))]).ready("up");

@@ -115,7 +115,6 @@ const FILE_ACCESS: &[&str] = &[
 /// The reviewed uses of [`FILE_ACCESS`], with the files that each one accesses.
 const MAY_ACCESS_FILES: &[(&str, &str)] = &[
     ("src/cli/doctor", "file metadata and credentials"),
-    ("src/cli/maintenance/child.rs", "the mask of ignored signals in /proc"),
     ("src/cli/shell.rs", "the manual pages that it writes"),
     ("src/config/load.rs", "the configuration file"),
     ("src/control/server.rs", "the metadata of the database"),
@@ -125,6 +124,7 @@ const MAY_ACCESS_FILES: &[(&str, &str)] = &[
     ("src/http", "token files"),
     ("src/http_client/files.rs", "the URL, secrets, headers and certificates of an endpoint"),
     ("src/nats", "credentials, keys and certificates"),
+    ("src/platform", "files in /proc, sockets, and copies of secrets"),
     ("src/telemetry", "the cgroup and /proc files of this process"),
 ];
 
@@ -135,6 +135,43 @@ fn only_reviewed_modules_access_files() {
     assert_none(unreviewed.flat_map(|source| source.mentions(FILE_ACCESS)));
     let text = "fn f() { let a = std::fs::read(p); OpenOptions::new().open(p); fs::read_dir(p) }";
     assert_eq!(Source::new("src/cli/x.rs", text).mentions(FILE_ACCESS).len(), 2);
+}
+
+const PLATFORM_MODULES: [&str; 3] = ["core/src/platform", "lab/src/platform", "src/platform"];
+
+/// Conditional compilation, and interfaces that only one of Linux and macOS has. `tools/cross-check` finds those that are
+/// missing here.
+const PLATFORM_SPECIFIC: &[&str] = &[
+    "target_os",
+    "target_vendor",
+    "os::linux",
+    "os::macos",
+    "libc",
+    "rustix::rand",
+    "rustix::thread",
+    "eventfd",
+    "getgrouplist",
+    "inotify",
+    "memfd_create",
+    "OFlags::PATH",
+    "set_parent_process_death_signal",
+    "socket_peercred",
+    "SocketFlags",
+    "statfs",
+    "syncfs",
+];
+
+fn platform_specific_code(source: &Source) -> Vec<String> {
+    let is_kernel_file = |text: &str| ["/proc", "/sys/"].iter().any(|dir| text.starts_with(dir));
+    let files = source.strings.iter().filter(|(text, _)| is_kernel_file(text));
+    files.map(|(text, line)| source.violation(*line, text)).chain(source.mentions(PLATFORM_SPECIFIC)).collect()
+}
+
+#[test]
+fn only_platform_modules_are_platform_specific() {
+    assert_none(all_sources().iter().filter(|source| !source.is_in(PLATFORM_MODULES)).flat_map(platform_specific_code));
+    let text = r#"#[cfg(target_os = "linux")] fn f() { rustix::fs::statfs(format!("/proc/{pid}")); }"#;
+    assert_eq!(platform_specific_code(&Source::new("src/cli/x.rs", text)).len(), 3);
 }
 
 #[test]

@@ -30,12 +30,14 @@ mod memory_limits;
 mod operator;
 mod outage;
 mod poison;
+mod polling;
 mod rate_limit;
 mod readme;
 mod rejections;
 mod released;
 mod reload;
 mod restore;
+#[cfg(target_os = "linux")]
 mod service_manager;
 mod shared_database;
 mod storage;

@@ -8,7 +8,8 @@
 //! - An `flock` determines who may have the database open. Every daemon holds it shared, until `outboxd maintenance`
 //!   takes it exclusively.
 //!
-//! The command that `maintenance` runs inherits neither.
+//! The command that `maintenance` runs inherits neither. On macOS the two kinds of lock conflict, so the request has a
+//! file of its own.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 use crate::maintenance::session;
+use crate::platform;
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::lock_file;
@@ -34,6 +36,11 @@ pub fn path(database: &Path) -> PathBuf {
     sidecar(&session::resolve(database), ".outboxd.maintenance")
 }
 
+/// Returns the path of the file that carries the request.
+pub fn request_path(database: &Path) -> PathBuf {
+    sidecar(&path(database), if platform::LOCK_KINDS_ARE_INDEPENDENT { "" } else { "-request" })
+}
+
 /// Checks that no other process has requested maintenance. A user who cannot open the lock file sees no request.
 ///
 /// Must not be called by the holder of the [`ExclusiveLock`]: closing any descriptor of a file releases a POSIX lock.
@@ -41,7 +48,7 @@ pub fn path(database: &Path) -> PathBuf {
 /// # Errors
 /// [`StoreError::Maintenance`].
 pub fn check(database: &Path) -> Result<()> {
-    let Ok(file) = lock_file::open_lock_file(&path(database), database, false) else { return Ok(()) };
+    let Ok(file) = lock_file::open_lock_file(&request_path(database), database, false) else { return Ok(()) };
     request(&file).map_or(Ok(()), Err)
 }
 
@@ -50,11 +57,11 @@ fn request(file: &File) -> Option<StoreError> {
     Some(StoreError::Maintenance { pid: lock.pid.map(|pid| pid.as_raw_nonzero().get()) })
 }
 
-fn open(database: &Path) -> Result<File> {
+fn open(path: &Path, database: &Path) -> Result<File> {
     if !database.exists() {
         return Err(StoreError::missing_or_inaccessible(database));
     }
-    lock_file::open_lock_file(&path(database), database, true).map_err(|error| unusable(database, &error))
+    lock_file::open_lock_file(path, database, true).map_err(|error| unusable(database, &error))
 }
 
 fn unusable(database: &Path, error: &dyn std::fmt::Display) -> StoreError {
@@ -69,8 +76,8 @@ impl SharedLock {
     /// # Errors
     /// [`StoreError::Maintenance`] during maintenance, and [`StoreError::Unsuitable`] if the lock file cannot be used.
     pub fn acquire(database: &Path) -> Result<Self> {
-        let file = open(database)?;
-        request(&file).map_or(Ok(()), Err)?;
+        let file = open(&path(database), database)?;
+        check(database)?;
         match flock(&file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => Ok(Self(file)),
             Err(Errno::WOULDBLOCK) => Err(StoreError::Maintenance { pid: None }),
@@ -89,6 +96,7 @@ impl Drop for SharedLock {
 #[derive(Debug)]
 pub struct ExclusiveLock {
     _file: File,
+    _request_file: File,
 }
 
 impl ExclusiveLock {
@@ -98,11 +106,11 @@ impl ExclusiveLock {
     /// [`StoreError::Maintenance`] if another process holds the lock, and [`StoreError::Refused`] if a daemon does not
     /// respond.
     pub fn acquire(database: &Path) -> Result<Self> {
-        let file = open(database)?;
-        match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
+        let (file, request_file) = (open(&path(database), database)?, open(&request_path(database), database)?);
+        match fcntl_lock(&request_file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(Errno::AGAIN | Errno::ACCESS) => {
-                return Err(request(&file).unwrap_or(StoreError::Maintenance { pid: None }));
+                return Err(request(&request_file).unwrap_or(StoreError::Maintenance { pid: None }));
             }
             Err(error) => return Err(unusable(database, &error)),
         }
@@ -119,7 +127,7 @@ impl ExclusiveLock {
                  it and try again"
             )));
         }
-        Ok(Self { _file: file })
+        Ok(Self { _file: file, _request_file: request_file })
     }
 }
 

@@ -33,8 +33,10 @@ pub struct Maintenance {
 }
 
 /// Returns the paths of the files that maintenance may create beside a database.
-pub fn files(database: &Path) -> [PathBuf; 2] {
-    [lock::path(database), baseline::path(&resolve(database))]
+pub fn files(database: &Path) -> Vec<PathBuf> {
+    let mut files = vec![lock::path(database), lock::request_path(database), baseline::path(&resolve(database))];
+    files.dedup();
+    files
 }
 
 /// Returns true if [`Maintenance::finish`] has not completed since the last [`Maintenance::prepare`].

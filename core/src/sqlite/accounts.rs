@@ -3,9 +3,9 @@
 //! Lookups go through the C library. With glibc they follow nsswitch.conf(5), and so include LDAP and SSSD accounts. A
 //! static musl build reads /etc/passwd and /etc/group, and finds other accounts only through nscd.
 
-use std::ffi::CString;
+use nix::unistd::{Gid, Group, Uid, User};
 
-use nix::unistd::{self, Gid, Group, Uid, User};
+use crate::platform;
 
 /// A user and group database. A failed lookup is treated like a missing entry.
 pub trait Accounts {
@@ -54,9 +54,7 @@ impl Accounts for SystemAccounts {
     }
 
     fn group_list(&self, uid: u32, gid: u32) -> Vec<u32> {
-        let name = find_user(uid).and_then(|user| CString::new(user.name).ok());
-        let groups = name.and_then(|name| unistd::getgrouplist(&name, Gid::from_raw(gid)).ok());
-        groups.map_or_else(|| vec![gid], |groups| groups.into_iter().map(Gid::as_raw).collect())
+        find_user(uid).and_then(|user| platform::group_list(&user.name, gid)).unwrap_or_else(|| vec![gid])
     }
 }
 

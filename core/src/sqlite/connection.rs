@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
+use crate::platform::{self, FileSystem};
 use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
 use crate::sqlite::permissions;
 use crate::sqlite::values;
@@ -241,6 +242,8 @@ pub fn configure(conn: &Connection, access: Access, settings: &ConnectionSetting
         if access == Access::Read { "ON" } else { "OFF" }
     ))
     .step(STEP)?;
+    // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore these settings.
+    conn.execute_batch("PRAGMA fullfsync = ON; PRAGMA checkpoint_fullfsync = ON").step(STEP)?;
     wal::install_commit_hook(conn, settings.autocheckpoint);
     set_synchronous(conn, Synchronous::Full)?;
     values::register(conn)?;
@@ -307,15 +310,14 @@ fn check_suitable(path: &Path) -> Result<()> {
             meta.nlink()
         ));
     }
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    if std::fs::canonicalize(path).is_ok_and(|path| is_mount_point(&mounts, &path)) {
+    if platform::is_mounted_file(path) {
         return unsuitable(
             "it is mounted without its directory, so programs on the other side of the mount use a different WAL; \
              mount the directory (`-v /srv/data:/data`, not `-v /srv/data/app.db:/data/app.db`)"
                 .into(),
         );
     }
-    if let Some(kind) = file_system_magic(path).and_then(network_file_system) {
+    if let FileSystem::Network(kind) = platform::file_system(path) {
         return unsuitable(format!(
             "it is on a network file system ({kind}), where locks and shared memory are unreliable; move it to a \
              local disk"
@@ -324,51 +326,15 @@ fn check_suitable(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether `path` is a mount point. `mounts` is in the format of proc_pid_mountinfo(5): the mount point is the
-/// fifth field, with white space and backslashes escaped in octal.
-fn is_mount_point(mounts: &str, path: &Path) -> bool {
-    let mut escaped = Vec::new();
-    for byte in path.as_os_str().as_bytes() {
-        match byte {
-            b' ' | b'\t' | b'\n' | b'\\' => escaped.extend(format!("\\{byte:03o}").bytes()),
-            _ => escaped.push(*byte),
-        }
-    }
-    mounts.lines().any(|line| line.split(' ').nth(4).is_some_and(|at| at.as_bytes() == escaped))
-}
-
-/// Returns the statfs(2) magic number of the file system that contains `path`.
-fn file_system_magic(path: &Path) -> Option<u64> {
-    rustix::fs::statfs(path).ok().map(|s| s.f_type as u64 & 0xffff_ffff)
-}
-
 /// Returns a warning if the database is on a file system that is only safe while no other machine uses it.
 pub fn file_system_warning(path: &Path) -> Option<String> {
-    // virtiofs shares its magic number with FUSE.
-    let shared = file_system_magic(path) == Some(0x6573_5546);
+    let shared = platform::file_system(path) == FileSystem::Fuse;
     shared.then(|| {
         format!(
             "{} is on FUSE or virtiofs, where locks and shared memory work only within this machine; do not use the \
              file from the host or another machine at the same time, and prefer a local disk",
             path.display()
         )
-    })
-}
-
-/// Returns the name of the network file system with this statfs(2) magic number.
-fn network_file_system(magic: u64) -> Option<&'static str> {
-    Some(match magic {
-        0x6969 => "NFS",
-        0x517b | 0xfe53_4d42 | 0xff53_4d42 => "SMB",
-        0x5346_414f | 0x6b41_4653 => "AFS",
-        0x00c3_6400 => "Ceph",
-        0x0bd0_0bd0 => "Lustre",
-        0x7375_7245 => "Coda",
-        0x564c => "NCP",
-        0x0116_1970 => "GFS2",
-        0x7461_636f => "OCFS2",
-        0x0102_1997 => "9p, a directory shared by the host",
-        _ => return None,
     })
 }
 
@@ -549,13 +515,11 @@ mod tests {
     }
 
     #[test]
-    fn file_mount_is_distinguished_from_directory_mount() {
-        let mounts = "36 35 98:0 / / rw,noatime master:1 - ext4 /dev/root rw\n\
-                      37 36 98:0 /srv/data /data rw - ext4 /dev/root rw\n\
-                      38 36 98:0 /srv/my\\040app.db /my\\040data/app.db rw - ext4 /dev/root rw\n";
-        assert!(is_mount_point(mounts, Path::new("/my data/app.db")));
-        for path in ["/data/app.db", "/my data/app", "/my data", "/srv/my app.db"] {
-            assert!(!is_mount_point(mounts, Path::new(path)), "{path}");
+    fn syncs_reach_the_medium_on_macos() {
+        let dir = dir();
+        let conn = try_open(&dir.path().join("a.db"), Access::Create).unwrap().conn;
+        for pragma in ["fullfsync", "checkpoint_fullfsync"] {
+            assert!(conn.pragma_query_value(None, pragma, |row| row.get::<_, bool>(0)).unwrap(), "{pragma}");
         }
     }
 

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
+use crate::platform;
 use crate::sqlite::wal::index::{READ_MARKS, WalIndexHeader};
 use crate::sqlite::writes::policy::LockState;
 
@@ -46,6 +47,16 @@ pub(super) fn keep_open(path: &Path) -> Option<Arc<File>> {
 /// each transaction.
 pub fn is_open_elsewhere(database: &Path) -> bool {
     LockInspector::new(database).conflicting_lock(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE).is_some()
+}
+
+/// Returns the ID of one other process that has this WAL-mode database open.
+pub fn connected_pid(database: &Path) -> Option<u32> {
+    holder_pid(&LockInspector::new(database).conflicting_lock(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE)?)
+}
+
+/// A lock that belongs to an open file description has the PID -1.
+fn holder_pid(lock: &Flock) -> Option<u32> {
+    lock.pid?.as_raw_nonzero().get().try_into().ok()
 }
 
 /// Queries the locks that other processes hold on one file.
@@ -115,15 +126,16 @@ impl LockInspector {
     }
 
     fn describe_holder(&self, kind: FlockType, start: u64, length: u64) -> Option<String> {
+        let lock = self.conflicting_lock(kind, start, length)?;
         // The kernel reports no PID for a process in another PID namespace.
-        let Some(pid) = self.conflicting_lock(kind, start, length)?.pid else {
+        if lock.pid.is_none() {
             return Some("a process in another container".into());
-        };
-        let pid = pid.as_raw_nonzero();
+        }
+        let Some(pid) = holder_pid(&lock) else { return Some("another process".into()) };
         // The systemd sandbox hides the names of other users' processes.
-        Some(match std::fs::read_to_string(format!("/proc/{pid}/comm")) {
-            Ok(name) => format!("process {pid} ({})", name.trim()),
-            Err(_) => format!("process {pid}"),
+        Some(match platform::process_name(pid) {
+            Some(name) => format!("process {pid} ({name})"),
+            None => format!("process {pid}"),
         })
     }
 }

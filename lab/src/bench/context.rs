@@ -9,6 +9,7 @@ use crate::application::{Application, EventGenerator, ExpectedEvents};
 use crate::bench::{BenchOptions, PAYLOAD_BYTES};
 use crate::nats_client::Client;
 use crate::node::Node;
+use crate::platform::is_in_memory;
 use crate::producer::Producer;
 use crate::server::{NatsServer, ServerOptions};
 use crate::workdir::{Workdir, sync_filesystem};
@@ -165,11 +166,4 @@ impl BenchFixture {
         }
         sync_filesystem(self.dir.path())
     }
-}
-
-/// Returns whether `dir` is on an in-memory file system, where syncing is free.
-fn is_in_memory(dir: &Path) -> bool {
-    const TMPFS: u64 = 0x0102_1994;
-    const RAMFS: u64 = 0x8584_58f6;
-    rustix::fs::statfs(dir).is_ok_and(|fs| [TMPFS, RAMFS].contains(&(fs.f_type as u64)))
 }

@@ -114,6 +114,7 @@ pub fn run(options: BenchOptions) -> u8 {
 }
 
 fn run_benchmarks(options: &BenchOptions) -> Result<Value, LabError> {
+    crate::platform::procfs::ensure_available()?;
     wait::install_signal_handlers();
     let server = options.benchmarks.iter().any(Benchmark::needs_server).then(server_binary::nats_server).transpose()?;
     let ctx = BenchContext::new(options)?;

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use crate::application::EventGenerator;
 use crate::bench::latency::{verify_delivery, wait_until_published};
 use crate::bench::{BenchContext, PAYLOAD_BYTES, at_rates, micros_per_event, millis};
-use crate::process::{Process, read_thread_files, wakeups};
+use crate::platform::procfs::read_thread_files;
+use crate::process::{Process, wakeups};
 use crate::{LabError, cannot, wait};
 
 /// Transactions per second, with one event each.

@@ -46,11 +46,8 @@ fn run_checks(options: &LoadOptions) -> Vec<Finding> {
     let (database_findings, diagnostics) = database::check(&context, &neighbours);
     found.extend(database_findings);
     found.extend(captures::check(context.database()));
-    found.push(processes::check_sqlite_versions(&neighbours));
-    found.push(processes::check_attached(
-        &neighbours,
-        diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables),
-    ));
+    let alone = diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables);
+    found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));
     found.extend(nats::check(&context, diagnostics.as_ref(), daemon::status(&daemon)));
     found.extend(webhooks::check(&context, diagnostics.as_ref(), daemon::status(&daemon)));
     found.extend(application::check(context.config()));

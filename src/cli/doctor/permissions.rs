@@ -9,18 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::config::LoadedConfig;
+use crate::platform::{self, Credentials};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_core::sqlite::connection::sidecar;
 
 const NAME: &str = "owner and mode";
-
-/// The user and groups that the daemon runs as, or would run as.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Credentials {
-    uid: u32,
-    groups: Vec<u32>,
-}
 
 /// The owner and mode of a file or directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,24 +33,10 @@ pub(super) fn daemon_credentials(daemon: Option<u32>, config: Option<&Path>) -> 
     let service_credentials =
         || config.filter(|path| path.starts_with("/etc/outboxd")).and_then(|_| service_credentials());
     let credentials = daemon
-        .and_then(|pid| process_credentials(&pid.to_string()))
+        .and_then(platform::process_credentials)
         .or_else(service_credentials)
-        .or_else(|| process_credentials("self"));
+        .or_else(|| platform::process_credentials(std::process::id()));
     credentials.unwrap_or_else(|| Credentials { uid: rustix::process::geteuid().as_raw(), groups: Vec::new() })
-}
-
-/// Reads the effective IDs from `/proc/PID/status`.
-fn process_credentials(pid: &str) -> Option<Credentials> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let numbers = |name: &str| -> Vec<u32> {
-        let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-        line.split_whitespace().filter_map(|n| n.parse().ok()).collect()
-    };
-    // The fields are the real, effective, saved and file system IDs.
-    let (uid, gid) = (*numbers("Uid:").get(1)?, *numbers("Gid:").get(1)?);
-    let mut groups = numbers("Groups:");
-    groups.push(gid);
-    Some(Credentials { uid, groups })
 }
 
 /// Asks systemd for the user and groups of outboxd.service, including its drop-ins.
@@ -185,10 +165,7 @@ pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Find
         .chain([&nats.tls.key_file, &http.token_file])
         .chain(handlers().flat_map(|handler| [&handler.headers_file, &handler.key_file]))
         .chain(webhooks().flat_map(|hook| [&hook.url_file, &hook.secret_file, &hook.headers_file, &hook.key_file]));
-    // systemd credentials are protected by ACLs, which the mode does not show. The kernel's random values, used as a
-    // token that no client has, differ for each reader.
-    let is_exempt =
-        |path: &&PathBuf| ["/run/credentials", "/proc/sys/kernel/random"].iter().any(|dir| path.starts_with(dir));
+    let is_exempt = |path: &&PathBuf| platform::SPECIAL_SECRET_DIRS.iter().any(|dir| path.starts_with(dir));
     let secret = secret.flatten().chain(handler_secrets.filter(|path| !path.as_os_str().is_empty()));
     let secret: Vec<&PathBuf> = secret.filter(|path| !is_exempt(path)).collect();
     let public = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens]

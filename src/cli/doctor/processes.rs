@@ -14,6 +14,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use memchr::memmem;
+
+use crate::platform;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::sqlite::connection::FileIdentity;
 
@@ -64,27 +66,17 @@ pub(super) fn inspect(database: &Path, daemon: Option<u32>) -> Vec<OtherProcess>
 }
 
 /// Lists the processes that have the database open, except this one and the daemon. Only processes whose descriptors
-/// this user may inspect are found.
+/// this user may inspect are found, and on macOS at most one.
 pub(in crate::cli) fn list(database: &Path, daemon: Option<u32>) -> Vec<OtherProcess> {
-    let (Some(file), Ok(all)) = (FileIdentity::from_path(database), std::fs::read_dir("/proc")) else {
-        return Vec::new();
-    };
     let own = std::process::id();
-    let pids = all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
-    // `stat` follows the descriptor's link without opening the file.
-    let has_open = |pid: u32| descriptors(pid).any(|d| FileIdentity::from_path(&d) == Some(file));
-    let others = pids.filter(|pid| *pid != own && Some(*pid) != daemon && has_open(*pid));
+    let others = platform::processes_using(database).into_iter().filter(|pid| *pid != own && Some(*pid) != daemon);
     let with_name = |pid| {
-        let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        OtherProcess { pid, name: name.trim_end().to_owned(), sqlite: None, other_databases: Vec::new() }
+        let name = outboxd_core::platform::process_name(pid).unwrap_or_default();
+        OtherProcess { pid, name, sqlite: None, other_databases: Vec::new() }
     };
     let mut found: Vec<OtherProcess> = others.map(with_name).collect();
     found.sort_by_key(|n| n.pid);
     found
-}
-
-fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
-    std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|d| d.path())
 }
 
 /// Returns the databases other than `file` that a process has open, recognized by their headers.
@@ -97,7 +89,7 @@ fn other_databases(pid: u32, file: FileIdentity) -> Vec<PathBuf> {
         let is_file = std::fs::metadata(&d).is_ok_and(|m| m.is_file());
         (!is_sidecar && is_file && FileIdentity::from_path(&d) != Some(file) && is_database(&d)).then_some(path)
     };
-    let others: BTreeSet<PathBuf> = descriptors(pid).filter_map(other).collect();
+    let others: BTreeSet<PathBuf> = platform::descriptors(pid).into_iter().filter_map(other).collect();
     others.into_iter().collect()
 }
 
@@ -108,23 +100,15 @@ fn is_database(path: &Path) -> bool {
 
 /// Returns a process's SQLite version, from a mapped library with "sqlite" in its name or else from the executable.
 fn sqlite_version(pid: u32) -> Option<SqliteVersion> {
-    let program = PathBuf::from(format!("/proc/{pid}/exe"));
-    if FileIdentity::from_path(&program) == FileIdentity::from_path(Path::new("/proc/self/exe")) {
+    let program = platform::executable(pid)?;
+    if FileIdentity::from_path(&program) == FileIdentity::from_path(&platform::executable(std::process::id())?) {
         // This is another outboxd process, such as a daemon that does not respond.
         let own = rusqlite::version_number().unsigned_abs();
         return Some(SqliteVersion(own / 1_000 % 1_000, own % 1_000));
     }
-    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;
-    let mut libraries: Vec<&str> = maps
-        .lines()
-        // Consider executable mappings only. SQLite also maps the `-shm` file, which must never be opened here.
-        .filter(|line| line.split_whitespace().nth(1).is_some_and(|permissions| permissions.contains('x')))
-        .filter_map(|line| line.find('/').map(|at| &line[at..]))
-        .filter(|path| path.rsplit('/').next().is_some_and(|name| name.to_ascii_lowercase().contains("sqlite")))
-        .collect();
-    libraries.dedup();
-    let paths = libraries.into_iter().map(|path| PathBuf::from(format!("/proc/{pid}/root{path}")));
-    paths.chain([program]).find_map(|path| version_in(&path))
+    let is_sqlite =
+        |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().to_lowercase().contains("sqlite"));
+    platform::libraries(pid).into_iter().filter(is_sqlite).chain([program]).find_map(|path| version_in(&path))
 }
 
 /// Larger binaries are not scanned.
@@ -169,11 +153,21 @@ fn version_at(bytes: &[u8], at: usize) -> Option<SqliteVersion> {
     (version.0 >= 7).then_some(version)
 }
 
+/// Checks the other processes. If the platform cannot inspect them, says what was not checked instead.
+pub(super) fn check(processes: &[OtherProcess], alone: bool, can_inspect: bool) -> Vec<Finding> {
+    if can_inspect {
+        return vec![check_sqlite_versions(processes), check_attached(processes, alone)];
+    }
+    let detail = "not checked on macOS: whether they use a SQLite with the WAL-reset bug (fixed in 3.51.3), or write \
+                  to ATTACHed databases";
+    vec![Finding::ok("other programs", detail)]
+}
+
 /// Warns if a process may write its data and its events to different databases.
 ///
 /// `alone` means that this database has no application tables. If it has some, other open databases are probably
 /// unrelated.
-pub(super) fn check_attached(processes: &[OtherProcess], alone: bool) -> Finding {
+fn check_attached(processes: &[OtherProcess], alone: bool) -> Finding {
     const NAME: &str = "attached databases";
     let Some(process) = processes.iter().find(|n| alone && !n.other_databases.is_empty()) else {
         return Finding::ok(NAME, "");
@@ -191,7 +185,7 @@ pub(super) fn check_attached(processes: &[OtherProcess], alone: bool) -> Finding
 }
 
 /// Warns if a process uses a SQLite version with the WAL-reset bug.
-pub(super) fn check_sqlite_versions(processes: &[OtherProcess]) -> Finding {
+fn check_sqlite_versions(processes: &[OtherProcess]) -> Finding {
     const NAME: &str = "other programs";
     let list = |all: &[&OtherProcess]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let old: Vec<&OtherProcess> =
@@ -228,6 +222,12 @@ mod tests {
     fn own_sqlite_version_is_found_in_the_executable() {
         let SqliteVersion(minor, patch) = version_in(&std::env::current_exe().unwrap()).expect("SQLite is linked in");
         assert_eq!(format!("3.{minor}.{patch}"), rusqlite::version());
+    }
+
+    #[test]
+    fn what_cannot_be_inspected_is_reported_as_not_checked() {
+        let is_unchecked = |can_inspect| check(&[], true, can_inspect).iter().any(|f| f.detail.contains("not checked"));
+        assert!(is_unchecked(false) && !is_unchecked(true));
     }
 
     #[test]

@@ -14,6 +14,8 @@ use tokio::process::Command;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{self, SignalKind};
 
+use crate::platform;
+
 /// A signal within this time after the child's exit was meant for the child: supervisors signal a process and then its
 /// group.
 const LATE_SIGNAL_WINDOW: Duration = Duration::from_millis(500);
@@ -56,7 +58,7 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 impl Signals {
     fn install() -> io::Result<Self> {
         // A handler would undo `nohup`, for the child too.
-        let hangup = (!is_ignored(Signal::HUP)).then_some(Signal::HUP);
+        let hangup = (!platform::is_hangup_ignored()).then_some(Signal::HUP);
         let all = [Signal::TERM, Signal::INT, Signal::QUIT, Signal::USR1, Signal::USR2].into_iter().chain(hangup);
         let install = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
         all.map(install).collect::<io::Result<_>>().map(Self)
@@ -66,13 +68,6 @@ impl Signals {
         let (_, index, _) = select_all(self.0.iter_mut().map(|(_, stream)| Box::pin(stream.recv()))).await;
         self.0[index].0
     }
-}
-
-/// Reads the `SigIgn` mask of proc_pid_status(5).
-fn is_ignored(signal: Signal) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
 }
 
 /// Returns whether the signal probably came from the terminal, which signals the whole foreground group, including the

@@ -1,5 +1,6 @@
 //! Tests of the control socket with a real client and server.
 
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener as StdListener;
 use std::sync::Mutex;
 
@@ -256,6 +257,6 @@ fn setting_the_socket_mode_does_not_follow_symlinks() {
     std::fs::write(&other, "precious").unwrap();
     std::fs::set_permissions(&other, std::fs::Permissions::from_mode(0o600)).unwrap();
     std::os::unix::fs::symlink(&other, &link).unwrap();
-    assert!(set_owner_and_mode(&link, 0o660, None).is_err() && set_owner_and_mode(&other, 0o660, None).is_err());
+    assert!([&link, &other].iter().all(|path| platform::set_socket_owner_and_mode(path, 0o660, None).is_err()));
     assert_eq!(std::fs::metadata(&other).unwrap().mode() & 0o777, 0o600);
 }

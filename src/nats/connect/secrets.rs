@@ -6,16 +6,13 @@
 //! Errors name the key and the file, and never quote the contents.
 
 use std::fmt::Display;
-use std::fs::File;
-use std::io::Write;
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use async_nats::rustls::pki_types::pem::{PemObject, SectionKind};
-use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::{DialError, dial_error};
 use crate::config::Nats;
+use crate::platform::PrivateCopy;
 use outboxd_core::text;
 
 /// The contents of the files. Deliberately not `Debug`, so that they cannot be logged.
@@ -124,27 +121,21 @@ impl Pem {
 
     /// Returns a path for the client, which cannot take the contents directly.
     ///
-    /// If the client cannot parse the original, the path refers to a normalised in-memory copy that stays valid as long
+    /// If the client cannot parse the original, the path refers to a normalised private copy that stays valid as long
     /// as `copies` holds it.
-    pub(super) fn path(&self, copies: &mut Vec<File>) -> Result<PathBuf, DialError> {
+    pub(super) fn path(&self, copies: &mut Vec<PrivateCopy>) -> Result<PathBuf, DialError> {
         if !self.needs_copy {
             return Ok(self.path.clone());
         }
-        let copy = self.memory_copy().map_err(|error| {
+        let copy = PrivateCopy::new(self.text.as_bytes()).map_err(|error| {
             let path = self.path.display();
             dial_error(format!(
                 "cannot convert {path} ({error}); save it as UTF-8 without a byte order mark or indentation"
             ))
         })?;
-        let path = format!("/proc/self/fd/{}", copy.as_raw_fd()).into();
+        let path = copy.path();
         copies.push(copy);
         Ok(path)
-    }
-
-    fn memory_copy(&self) -> std::io::Result<File> {
-        let mut copy = File::from(memfd_create("outboxd-pem", MemfdFlags::CLOEXEC)?);
-        copy.write_all(self.text.as_bytes())?;
-        Ok(copy)
     }
 }
 

@@ -38,17 +38,26 @@ fn edit_is_locked_out(connection: &Connection, meanwhile: impl FnOnce()) -> bool
 }
 
 /// Starts a daemon with two publishers. It has no open lease, so every event needs a write before it is sent.
-fn start_relay(world: &World) -> Node {
+fn start_relay(world: &World, watch: &str) -> Node {
     let mut node = world.node("plant-a");
-    node.set("relay.publishers", 2);
+    node.set("relay.publishers", 2).set("database.watch", watch);
     node.start().expect("daemon starts");
     node
 }
 
 #[test]
 fn leases_and_row_updates_do_not_fail_deferred_transactions() {
+    edit_beside_the_relay("auto");
+}
+
+#[test]
+fn leases_and_row_updates_do_not_fail_deferred_transactions_with_polling() {
+    edit_beside_the_relay("poll");
+}
+
+fn edit_beside_the_relay(watch: &str) {
     let world = World::new();
-    let node = start_relay(&world);
+    let node = start_relay(&world, watch);
     let (editor, mut application) = (open_with_table(&node), world.application(&node));
     let mut events = EventGenerator::new("asset", 10);
     let failed = (0..ROUNDS).filter(|_| {
@@ -91,7 +100,7 @@ fn inbox_does_not_fail_deferred_transactions() {
 #[test]
 fn continuous_readers_do_not_delay_the_relay() {
     let world = World::new();
-    let node = start_relay(&world);
+    let node = start_relay(&world, "auto");
     let (client, mut application) = (world.client(), world.application(&node));
     let mut events = EventGenerator::new("asset", 10);
     let [permanent, first, second] = [(); 3].map(|()| application::open(&node.database()).expect("a reader"));
@@ -130,8 +139,17 @@ fn continuous_readers_do_not_delay_the_relay() {
 
 #[test]
 fn migration_with_back_to_back_deferred_transactions_completes() {
+    migrate_beside_the_relay("auto");
+}
+
+#[test]
+fn migration_with_back_to_back_deferred_transactions_completes_with_polling() {
+    migrate_beside_the_relay("poll");
+}
+
+fn migrate_beside_the_relay(watch: &str) {
     let world = World::new();
-    let node = start_relay(&world);
+    let node = start_relay(&world, watch);
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 10);
     application.commit(&events.take(1)).expect("committed");

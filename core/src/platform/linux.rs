@@ -1,0 +1,75 @@
+//! The implementation for Linux.
+
+use std::ffi::CString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use nix::unistd::{self, Gid};
+
+use super::FileSystem;
+
+/// Classifies the file system that contains `path` by its statfs(2) magic number.
+pub(crate) fn file_system(path: &Path) -> FileSystem {
+    let Ok(stat) = rustix::fs::statfs(path) else { return FileSystem::Local };
+    FileSystem::Network(match stat.f_type as u64 & 0xffff_ffff {
+        0x6969 => "NFS",
+        0x517b | 0xfe53_4d42 | 0xff53_4d42 => "SMB",
+        0x5346_414f | 0x6b41_4653 => "AFS",
+        0x00c3_6400 => "Ceph",
+        0x0bd0_0bd0 => "Lustre",
+        0x7375_7245 => "Coda",
+        0x564c => "NCP",
+        0x0116_1970 => "GFS2",
+        0x7461_636f => "OCFS2",
+        0x0102_1997 => "9p, a directory shared by the host",
+        // virtiofs shares its magic number with FUSE.
+        0x6573_5546 => return FileSystem::Fuse,
+        _ => return FileSystem::Local,
+    })
+}
+
+/// Returns whether the file is mounted without its directory.
+pub(crate) fn is_mounted_file(path: &Path) -> bool {
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    std::fs::canonicalize(path).is_ok_and(|path| is_mount_point(&mounts, &path))
+}
+
+/// Returns whether `path` is a mount point. `mounts` is in the format of proc_pid_mountinfo(5): the mount point is the
+/// fifth field, with white space and backslashes escaped in octal.
+fn is_mount_point(mounts: &str, path: &Path) -> bool {
+    let mut escaped = Vec::new();
+    for byte in path.as_os_str().as_bytes() {
+        match byte {
+            b' ' | b'\t' | b'\n' | b'\\' => escaped.extend(format!("\\{byte:03o}").bytes()),
+            _ => escaped.push(*byte),
+        }
+    }
+    mounts.lines().any(|line| line.split(' ').nth(4).is_some_and(|at| at.as_bytes() == escaped))
+}
+
+/// Returns the name of a process, unless it has exited or is hidden from this user.
+pub fn process_name(pid: u32) -> Option<String> {
+    Some(std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned())
+}
+
+/// Returns `gid` and the groups that list the user as a member.
+pub(crate) fn group_list(user: &str, gid: u32) -> Option<Vec<u32>> {
+    let groups = unistd::getgrouplist(&CString::new(user).ok()?, Gid::from_raw(gid)).ok()?;
+    Some(groups.into_iter().map(Gid::as_raw).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_mount_is_distinguished_from_directory_mount() {
+        let mounts = "36 35 98:0 / / rw,noatime master:1 - ext4 /dev/root rw\n\
+                      37 36 98:0 /srv/data /data rw - ext4 /dev/root rw\n\
+                      38 36 98:0 /srv/my\\040app.db /my\\040data/app.db rw - ext4 /dev/root rw\n";
+        assert!(is_mount_point(mounts, Path::new("/my data/app.db")));
+        for path in ["/data/app.db", "/my data/app", "/my data", "/srv/my app.db"] {
+            assert!(!is_mount_point(mounts, Path::new(path)), "{path}");
+        }
+    }
+}

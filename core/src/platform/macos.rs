@@ -1,0 +1,19 @@
+//! The implementation for macOS.
+
+use std::path::Path;
+
+pub(crate) use super::portable::group_list;
+pub use super::portable::process_name;
+use super::{FileSystem, portable};
+
+/// Classifies the file system that contains `path` by its statfs(2) type name.
+pub(crate) fn file_system(path: &Path) -> FileSystem {
+    let Ok(stat) = rustix::fs::statfs(path) else { return FileSystem::Local };
+    let name: Vec<u8> = stat.f_fstypename.iter().take_while(|c| **c != 0).map(|c| c.cast_unsigned()).collect();
+    portable::file_system_named(&String::from_utf8_lossy(&name))
+}
+
+/// macOS has no bind mounts.
+pub(crate) fn is_mounted_file(_: &Path) -> bool {
+    false
+}

@@ -1,0 +1,33 @@
+//! What differs between Linux and macOS: file systems, file locks, process names and group lists.
+//!
+//! `linux` and `macos` provide the same items. `macos` takes whatever it can from `portable`, which is tested on Linux
+//! too.
+
+#[cfg(not(target_os = "macos"))]
+mod linux;
+#[cfg(target_os = "macos")]
+mod macos;
+#[cfg(any(test, target_os = "macos"))]
+mod portable;
+
+#[cfg(not(target_os = "macos"))]
+use linux as os;
+#[cfg(target_os = "macos")]
+use macos as os;
+
+pub use os::process_name;
+pub(crate) use os::{file_system, group_list, is_mounted_file};
+
+/// Whether one file can carry an `flock` and a POSIX record lock that do not conflict. On macOS they do.
+pub(crate) const LOCK_KINDS_ARE_INDEPENDENT: bool = !cfg!(target_os = "macos");
+
+/// The kind of a file system, as far as it matters to SQLite's locks and shared memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileSystem {
+    /// A local file system, or an unknown one.
+    Local,
+    /// FUSE or virtiofs, whose files may also be visible on another machine.
+    Fuse,
+    /// A network file system, with its name.
+    Network(&'static str),
+}

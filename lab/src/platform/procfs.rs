@@ -1,0 +1,64 @@
+//! Statistics from `/proc`, for the benchmarks and the tests. They are available only on Linux.
+
+use crate::{LabError, cannot};
+
+/// Lists the file locks of all processes.
+pub(crate) const LOCKS: &str = "/proc/locks";
+
+/// Fails unless the statistics are available.
+pub(crate) fn ensure_available() -> Result<(), LabError> {
+    crate::ensure(cfg!(target_os = "linux"), || "the benchmarks read /proc, so they run only on Linux")
+}
+
+/// Returns the lowest port that the kernel assigns to outgoing connections.
+pub(crate) fn first_ephemeral_port() -> Option<u16> {
+    std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?.split_whitespace().next()?.parse().ok()
+}
+
+/// The unit of times in `/proc/*/stat`. It is 100 on every Linux ABI that Rust supports.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// Returns a process's user and system CPU time in seconds, with a resolution of 10 ms.
+pub fn cpu_seconds(id: u32) -> Result<f64, LabError> {
+    let stat = proc_file(id, "stat")?;
+    // Skip the name in parentheses, which may contain spaces. utime and stime are fields 14 and 15 of the line.
+    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
+    let ticks: u64 = fields.iter().skip(11).take(2).filter_map(|f| f.parse::<u64>().ok()).sum();
+    Ok(ticks as f64 / TICKS_PER_SECOND)
+}
+
+/// Returns a process's current and peak resident memory in bytes.
+pub fn resident_bytes(id: u32) -> Result<(u64, u64), LabError> {
+    let status = proc_file(id, "status")?;
+    let bytes = |name: &str| {
+        let kib = status_field(&status, name);
+        kib.map(|k| k * 1024).ok_or_else(|| LabError::failed(format!("no {name} in /proc/{id}/status")))
+    };
+    Ok((bytes("VmRSS:")?, bytes("VmHWM:")?))
+}
+
+/// Returns the number of voluntary context switches of a process's live threads.
+pub fn wakeups(id: u32) -> Result<u64, LabError> {
+    Ok(read_thread_files(id, "status")?
+        .iter()
+        .filter_map(|status| status_field(status, "voluntary_ctxt_switches:"))
+        .sum())
+}
+
+/// Parses a numeric field of a `/proc/*/status` file.
+fn status_field(status: &str, name: &str) -> Option<u64> {
+    status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
+}
+
+/// Reads `/proc/{id}/task/*/{name}` for every thread of a process.
+pub(crate) fn read_thread_files(id: u32, name: &str) -> Result<Vec<String>, LabError> {
+    let dir = format!("/proc/{id}/task");
+    let threads = std::fs::read_dir(&dir).map_err(cannot(format!("read {dir}")))?;
+    // Read errors are ignored because a thread may exit at any time.
+    Ok(threads.flatten().filter_map(|thread| std::fs::read_to_string(thread.path().join(name)).ok()).collect())
+}
+
+fn proc_file(id: u32, name: &str) -> Result<String, LabError> {
+    let path = format!("/proc/{id}/{name}");
+    std::fs::read_to_string(&path).map_err(cannot(format!("read {path}")))
+}

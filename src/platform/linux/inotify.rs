@@ -1,0 +1,94 @@
+//! Watches the WAL for writes with inotify.
+//!
+//! The directory is watched for new files only. Watching it for writes would cause a wake-up for every checkpointed
+//! page and for every line appended to a log file next to the database.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+
+use outboxd_core::sqlite::connection::{parent_dir, sidecar};
+
+/// An inotify watch on the WAL, plus an eventfd for explicit wake-ups.
+#[derive(Debug)]
+pub(crate) struct WalNotifier {
+    inotify: OwnedFd,
+    wal_path: PathBuf,
+    /// The file name of the database, without its directory.
+    database_name: Vec<u8>,
+    wakeup: OwnedFd,
+}
+
+const NEW_FILES: WatchFlags = WatchFlags::CREATE.union(WatchFlags::MOVED_TO);
+const WRITES: WatchFlags = WatchFlags::MODIFY;
+/// Used while muted, because inotify rejects an empty mask.
+const NO_WRITES: WatchFlags = WatchFlags::DELETE_SELF;
+
+impl WalNotifier {
+    /// Starts watching. The WAL must exist, which it does while any connection is open. Returns `None` only on a
+    /// platform without notifications.
+    pub(crate) fn new(database: &Path) -> io::Result<Option<Self>> {
+        let wakeup = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        let wal_path = sidecar(database, "-wal");
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        inotify::add_watch(&inotify, parent_dir(database), NEW_FILES)?;
+        inotify::add_watch(&inotify, &wal_path, WRITES)?;
+        let database_name = database.file_name().map(|name| name.as_encoded_bytes().to_owned()).unwrap_or_default();
+        Ok(Some(Self { inotify, wal_path, database_name, wakeup }))
+    }
+
+    /// Wakes [`wait`](Self::wait) for a change that inotify did not report.
+    pub(crate) fn wake(&self) {
+        let _ = rustix::io::write(&self.wakeup, &1u64.to_ne_bytes());
+    }
+
+    /// Sets whether writes to the WAL are ignored.
+    pub(crate) fn set_muted(&self, is_muted: bool) {
+        // Adding a watch for the same file replaces its mask. If that fails, the fallback poll still notices commits.
+        let _ = inotify::add_watch(&self.inotify, &self.wal_path, if is_muted { NO_WRITES } else { WRITES });
+    }
+
+    /// Blocks until the WAL is written or [`wake`](Self::wake) is called. Returns `false` on timeout or for an
+    /// unrelated file.
+    pub(crate) fn wait(&self, duration: Duration) -> bool {
+        let timeout = Timespec { tv_sec: duration.as_secs() as i64, tv_nsec: i64::from(duration.subsec_nanos()) };
+        let mut fds = [&self.wakeup, &self.inotify].map(|fd| PollFd::new(fd, PollFlags::IN));
+        let is_ready = poll(&mut fds, Some(&timeout)).unwrap_or(0) > 0;
+        let is_woken = !fds[0].revents().is_empty();
+        is_ready && (self.drain_events() || (is_woken && rustix::io::read(&self.wakeup, &mut [0; 8]).is_ok()))
+    }
+
+    /// Discards the queued inotify events, and returns whether any of them concerned the database.
+    pub(crate) fn drain_events(&self) -> bool {
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
+        let mut is_relevant = false;
+        while let Ok(event) = reader.next() {
+            // Events from the watch on the WAL itself carry no file name.
+            is_relevant |= event.file_name().is_none_or(|file| file.to_bytes().starts_with(&self.database_name));
+        }
+        is_relevant
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoints_and_unrelated_files_cause_no_wakeup() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name| std::fs::write(dir.path().join(name), "1").unwrap();
+        ["a.db", "a.db-wal", "app.log"].into_iter().for_each(write);
+        let notifier = WalNotifier::new(&dir.path().join("a.db")).unwrap().unwrap();
+        for (name, wakes) in [("a.db", false), ("app.log", false), ("a.db-wal", true)] {
+            write(name);
+            assert_eq!(rustix::io::ioctl_fionread(&notifier.inotify).unwrap() > 0, wakes, "{name}");
+        }
+    }
+}
