@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use rustix::fs::{AtFlags, CWD, Mode, chmodat};
 
-pub(crate) use super::portable::{PrivateCopy, is_hangup_ignored, process_credentials, processes_using, unix_socket};
+pub(crate) use super::portable::{
+    TemporaryCopy as PrivateCopy, is_hangup_ignored, process_credentials, processes_using, unix_socket,
+};
 
 pub(crate) const SUN_PATH_BYTES: usize = 104;
 

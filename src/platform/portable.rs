@@ -25,9 +25,9 @@ pub(crate) fn unix_socket() -> io::Result<OwnedFd> {
 ///
 /// An unlinked file would not do: opening `/dev/fd/N` on macOS shares the offset, so it could be read only once.
 #[derive(Debug)]
-pub(crate) struct PrivateCopy(PathBuf);
+pub(crate) struct TemporaryCopy(PathBuf);
 
-impl PrivateCopy {
+impl TemporaryCopy {
     pub(crate) fn new(mut contents: impl Read) -> io::Result<Self> {
         let path = std::env::temp_dir().join(format!("outboxd-{}", uuid::Uuid::now_v7()));
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
@@ -41,7 +41,7 @@ impl PrivateCopy {
     }
 }
 
-impl Drop for PrivateCopy {
+impl Drop for TemporaryCopy {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.0);
     }
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn copy_is_private_can_be_read_twice_and_is_removed() {
-        let copy = PrivateCopy::new(&b"secret"[..]).unwrap();
+        let copy = TemporaryCopy::new(&b"secret"[..]).unwrap();
         let path = copy.path();
         assert_eq!([(); 2].map(|()| std::fs::read(&path).unwrap()), [b"secret"; 2]);
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
