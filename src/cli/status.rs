@@ -11,7 +11,7 @@ use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render::{self, bytes, duration, escape_control};
 use crate::control::client::RequestOutcome;
-use crate::control::problems::{self, ProblemLevel, StatusProblem};
+use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::protocol::Request;
 use crate::control::status::{BACKFILL_MISSED, CaptureStatus, DurableStatus, Status, WithheldColumns};
 use crate::control::{Health, stats};
@@ -134,7 +134,7 @@ pub fn text(status: &Status) -> String {
         (false, false) => "not connected",
     };
     let InboxCounts { processed, duplicates, stale, missed, dead, emptied } = inbox.counts;
-    let summary = format!("{processed} processed, {duplicates} duplicates, {dead} dead");
+    let summary = format!("{processed} processed, {}, {dead} dead", count(duplicates, "duplicate"));
     let emptied = count_if_nonzero(emptied, "of them stored without content");
     let stale = count_if_nonzero(stale, "stale");
     let missed = count_if_nonzero(missed, "removed from the stream before they were received");
@@ -157,7 +157,9 @@ pub fn text(status: &Status) -> String {
     }
     let generation = format!("generation {}", config.generation);
     let last_reload = format!("last reload {}", config.last_reload);
-    line("config", &join(&[&generation, &last_reload, &config.last_reload_message]));
+    // The reasons for a rejection are listed with the problems.
+    let is_listed = status.troubles.iter().any(|problem| problem.about == ProblemTopic::Reload);
+    line("config", &join(&[&generation, &last_reload, if is_listed { "" } else { &config.last_reload_message }]));
     line("http", describe_listener(&status.http));
     line("socket", describe_listener(&status.admin));
     let size = bytes(database.sizes.bytes);
@@ -217,12 +219,21 @@ fn headline(status: &Status) -> String {
     if !doing.is_empty() && (status.troubles.is_empty() || status.pid.is_none()) {
         line.push_str(&format!("\n  {}", escape_control(doing)));
     }
-    for StatusProblem { level, text, detail, .. } in &status.troubles {
-        let mark = if *level == ProblemLevel::Fail { "!!" } else { "!" };
-        let colon = if detail.is_empty() { "" } else { ": " };
-        line.push_str(&format!("\n  {mark:<2} {}{colon}{}", escape_control(text), escape_control(detail)));
-    }
+    line.extend(status.troubles.iter().map(describe_problem));
     line
+}
+
+/// Renders a problem on a new line. Its items, if it has any, follow on lines of their own.
+fn describe_problem(StatusProblem { level, text, detail, items, advice, .. }: &StatusProblem) -> String {
+    let mark = if *level == ProblemLevel::Fail { "!!" } else { "!" };
+    let mut lines = format!("\n  {mark:<2} {}", escape_control(text));
+    if !items.is_empty() {
+        lines.extend(items.iter().map(|item| format!("\n       - {}", escape_control(item))));
+        lines.push_str(&format!("\n     {}", escape_control(advice)));
+    } else if !detail.is_empty() {
+        lines.push_str(&format!(": {}", escape_control(detail)));
+    }
+    lines
 }
 
 fn nats(status: &Status) -> String {
@@ -230,11 +241,12 @@ fn nats(status: &Status) -> String {
     let state = match (nats.connected, nats.reason.is_empty()) {
         (true, true) => "connected",
         (true, false) => "connected, cannot publish",
+        (false, _) if nats.connecting => return "connecting".into(),
         (false, _) => "not connected",
     };
     let since = nats.since.as_deref().map_or(String::new(), |since| format!(" since {since}"));
     let state = format!("{state}{since}");
-    join(&[&state, &nats.reason, &nats.server, &format!("{} reconnects", nats.reconnects)])
+    join(&[&state, &nats.reason, &nats.server, &count(nats.reconnects, "reconnect")])
 }
 
 fn describe_listener(listener: &ListenerStatus) -> &str {

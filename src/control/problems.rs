@@ -1,12 +1,13 @@
 //! Derives the list of problems from a [`Status`]. The CLI, the dashboard and the JSON status all show this list.
 
+mod lists;
 pub mod webhooks;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::status::{PauseEnd, Status};
+use crate::control::status::{PauseEnd, Status, startup};
 use crate::telemetry::humanize::{bytes, count, duration};
-use crate::telemetry::shared_status::{DaemonState, LastReload, RelayRole};
+use crate::telemetry::shared_status::{DaemonState, RelayRole};
 
 /// An event is late if it has been due for longer than this while nothing prevents publishing.
 pub const LATE_SECONDS: f64 = 60.0;
@@ -75,6 +76,22 @@ pub struct StatusProblem {
     pub text: String,
     /// The cause, the consequence or the remedy. May be empty.
     pub detail: String,
+    /// The causes or the things concerned, if the detail is long. They are shown with `advice` instead of `detail`.
+    #[serde(default)]
+    pub items: Vec<String>,
+    /// The consequence or the remedy that follows the items. Empty if there are none.
+    #[serde(default)]
+    pub advice: String,
+}
+
+impl StatusProblem {
+    fn new(about: ProblemTopic, level: ProblemLevel, text: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self { about, level, text: text.into(), detail: detail.into(), ..Self::default() }
+    }
+
+    fn with_list(self, items: Vec<String>, advice: impl Into<String>) -> Self {
+        if items.is_empty() { self } else { Self { items, advice: advice.into(), ..self } }
+    }
 }
 
 /// Returns all problems, most severe first. Within a severity, problems that stop everything come before partial ones.
@@ -82,58 +99,55 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
     use ProblemLevel::{Fail, Warn};
 
     let mut problems = Vec::new();
-    let mut add = |about, level, text: String, detail: String| {
-        problems.push(StatusProblem { about, level, text, detail });
-    };
     let Status { outbox, relay, inbox, database, nats, .. } = status;
     let (is_halted, has_relay) = (status.state == DaemonState::Halted, relay.role != RelayRole::Off);
     for stuck in &status.stuck {
-        add(ProblemTopic::Stuck, Fail, "A task of the daemon is stuck".into(), stuck.clone());
+        problems.push(StatusProblem::new(ProblemTopic::Stuck, Fail, "A task of the daemon is stuck", stuck));
     }
     if !database.problems.dropped.is_empty() {
-        add(ProblemTopic::Dropped, Fail, "outboxd's tables were dropped".into(), database.problems.dropped.clone());
+        let text = "outboxd's tables were dropped";
+        problems.push(StatusProblem::new(ProblemTopic::Dropped, Fail, text, &database.problems.dropped));
     }
-    if !database.missing.is_empty() {
-        let detail = format!(
-            "{}. The daemon will restore them shortly; run `outboxd db init` to restore them now.",
-            database.missing
-        );
-        add(ProblemTopic::Schema, Fail, "Some of outboxd's views, triggers or indexes are missing".into(), detail);
-    }
+    problems.extend(lists::missing_objects(&database.missing));
     if is_halted {
-        add(ProblemTopic::Halted, Fail, "The daemon has halted".into(), status.last_error.clone());
+        problems.push(StatusProblem::new(ProblemTopic::Halted, Fail, "The daemon has halted", &status.last_error));
     } else if !database.problems.unwritable.is_empty() {
         let detail = format!("{}. Publishing resumes automatically once it is writable.", database.problems.unwritable);
-        add(ProblemTopic::Unwritable, Fail, "The database is not writable".into(), detail);
+        problems.push(StatusProblem::new(ProblemTopic::Unwritable, Fail, "The database is not writable", detail));
     }
     let locked = database.locked_seconds;
     if locked > 1.0 {
         let by = if database.problems.locked_by.is_empty() { "Another program" } else { &database.problems.locked_by };
         let text = format!("{by} has held the write lock for {}", duration(locked));
         let level = if locked > LOCKED_SECONDS { Fail } else { Warn };
-        add(
+        problems.push(StatusProblem::new(
             ProblemTopic::Locked,
             level,
             text,
-            "All other writes are blocked until it is released. No events are lost.".into(),
-        );
+            "All other writes are blocked until it is released. No events are lost.",
+        ));
     }
     let can_publish = nats.connected && nats.reason.is_empty();
-    if nats.enabled && has_relay && !is_halted && !can_publish {
+    if nats.enabled && has_relay && !is_halted && !can_publish && !nats.connecting {
         let text = if nats.connected { "NATS is connected, but publishing is blocked" } else { "NATS is unreachable" };
         let since = nats.since.as_ref().map_or(String::new(), |since| format!("Since {since}. "));
         let reason = if nats.reason.is_empty() { String::new() } else { format!(" ({})", nats.reason) };
         let detail = format!("{since}Events are kept and will be published in order.{reason}");
-        add(ProblemTopic::Nats, Fail, text.into(), detail);
+        problems.push(StatusProblem::new(ProblemTopic::Nats, Fail, text, detail));
     }
     if let Some(free) = database.sizes.disk_free_bytes.filter(|_| database.sizes.is_disk_low()) {
         let detail = format!("Only {} is free. A full disk also stops the application.", bytes(free));
-        add(ProblemTopic::Disk, Fail, "The disk is nearly full".into(), detail);
+        problems.push(StatusProblem::new(ProblemTopic::Disk, Fail, "The disk is nearly full", detail));
     }
     let age = outbox.counts.oldest_pending_age_seconds;
     if !has_relay && status.state == DaemonState::Running && age > LATE_SECONDS {
         let text = format!("Events have been pending for {}, and this daemon does not publish", duration(age));
-        add(ProblemTopic::Late, Fail, text, "relay.enabled is false in its configuration.".into());
+        problems.push(StatusProblem::new(
+            ProblemTopic::Late,
+            Fail,
+            text,
+            "relay.enabled is false in its configuration.",
+        ));
     }
     let is_publishing = can_publish && relay.role == RelayRole::Active && status.state == DaemonState::Running;
     let can_write = locked <= 1.0 && database.problems.unwritable.is_empty();
@@ -144,7 +158,7 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
             Some(limit) => format!("relay.max_rate allows {limit}."),
             None => "Events are arriving faster than they are published.".into(),
         };
-        add(ProblemTopic::Late, Fail, text, detail);
+        problems.push(StatusProblem::new(ProblemTopic::Late, Fail, text, detail));
     }
     // Without a stream, the outbox's failed events are those of the webhooks, which are reported below.
     let is_summary = !nats.enabled && status.webhooks.iter().any(|webhook| webhook.backlog.failed > 0);
@@ -156,40 +170,54 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
                 count(blocked, "aggregate")
             ),
         };
-        add(ProblemTopic::Failed, Fail, format!("{} failed", count(outbox.counts.failed, "event")), detail);
+        let text = format!("{} failed", count(outbox.counts.failed, "event"));
+        problems.push(StatusProblem::new(ProblemTopic::Failed, Fail, text, detail));
     }
     if status.state == DaemonState::Maintenance {
-        let detail = "Events are kept and will be published when `outboxd maintenance` has finished.".into();
-        add(ProblemTopic::Maintenance, Warn, "The database is closed for maintenance".into(), detail);
+        let detail = "Events are kept and will be published when `outboxd maintenance` has finished.";
+        problems.push(StatusProblem::new(
+            ProblemTopic::Maintenance,
+            Warn,
+            "The database is closed for maintenance",
+            detail,
+        ));
     }
     if status.state == DaemonState::Paused {
         let detail = match &status.paused_until {
             None | Some(PauseEnd::OnResume) => "Until it is resumed.".into(),
             Some(PauseEnd::At(until)) => format!("Until {until}."),
         };
-        add(ProblemTopic::Paused, Warn, "Publishing is paused".into(), detail);
+        problems.push(StatusProblem::new(ProblemTopic::Paused, Warn, "Publishing is paused", detail));
     }
     if let Some(left) = database.disk_full_in_seconds.filter(|left| *left < DISK_WARNING_SECONDS) {
         let text = format!("The disk will be full in {}", duration(left));
-        add(ProblemTopic::Disk, Warn, text, "This estimate assumes the current rate of growth.".into());
+        problems.push(StatusProblem::new(
+            ProblemTopic::Disk,
+            Warn,
+            text,
+            "This estimate assumes the current rate of growth.",
+        ));
     }
-    for (about, text, detail) in [
-        (ProblemTopic::Wal, "The write-ahead log cannot be truncated", &database.problems.wal_kept),
-        (ProblemTopic::Capture, "Changes to a captured table have no event", &database.problems.uncaptured),
-        (ProblemTopic::Capture, "A capture is out of date", &database.problems.capture_drift),
-    ] {
-        if !detail.is_empty() {
-            add(about, Warn, text.into(), detail.clone());
-        }
+    if !database.problems.wal_kept.is_empty() {
+        let text = "The write-ahead log cannot be truncated";
+        problems.push(StatusProblem::new(ProblemTopic::Wal, Warn, text, &database.problems.wal_kept));
     }
+    problems.extend(lists::uncaptured_changes(&database.problems));
+    problems.extend(lists::drifted_captures(&database.problems));
     if !relay.twin.is_empty() {
         let detail =
             format!("It runs on {}. One of the two databases is a copy and needs its own `source`.", relay.twin);
-        add(ProblemTopic::DuplicateSource, Warn, "Another relay publishes under the same source".into(), detail);
+        let text = "Another relay publishes under the same source";
+        problems.push(StatusProblem::new(ProblemTopic::DuplicateSource, Warn, text, detail));
     }
     // Do not report a NATS outage a second time for the inbox.
-    if !inbox.reason.is_empty() && (nats.connected || !has_relay) {
-        add(ProblemTopic::Inbox, Warn, "The inbox is not receiving messages".into(), inbox.reason.clone());
+    if !inbox.reason.is_empty() && (nats.connected || !has_relay) && !startup::is_inbox_starting(status) {
+        problems.push(StatusProblem::new(
+            ProblemTopic::Inbox,
+            Warn,
+            "The inbox is not receiving messages",
+            &inbox.reason,
+        ));
     }
     for durable in inbox.durables.iter().filter(|durable| !durable.consumer.trouble.is_empty()) {
         let text = match durable.consumer.waiting {
@@ -197,13 +225,14 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
             1 => "1 inbound message is waiting".into(),
             waiting => format!("{waiting} inbound messages are waiting"),
         };
-        add(ProblemTopic::Inbox, Warn, text, format!("{}: {}", durable.counts.durable, durable.consumer.trouble));
+        problems.push(StatusProblem::new(
+            ProblemTopic::Inbox,
+            Warn,
+            text,
+            format!("{}: {}", durable.counts.durable, durable.consumer.trouble),
+        ));
     }
-    if outbox.parked_aggregates > 0 {
-        let text = format!("NATS is not accepting the events of {}", count(outbox.parked_aggregates, "aggregate"));
-        let named = outbox.parked.iter().take(3).map(|parked| format!("{}: {}", parked.aggregate, parked.reason));
-        add(ProblemTopic::Parked, Warn, text, named.collect::<Vec<_>>().join("; "));
-    }
+    problems.extend(lists::parked_aggregates(outbox));
     if inbox.counts.dead > 0 {
         let text = count(inbox.counts.dead, "inbound dead letter");
         let detail = match inbox.counts.emptied {
@@ -212,14 +241,9 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
                 format!("There are too many, so {emptied} of them keep only their subject, sequence and reason.")
             }
         };
-        add(ProblemTopic::DeadLetters, Warn, text, detail);
+        problems.push(StatusProblem::new(ProblemTopic::DeadLetters, Warn, text, detail));
     }
-    if status.config.last_reload == LastReload::Rejected {
-        let config = &status.config;
-        let detail =
-            format!("Configuration generation {} remains in effect. {}", config.generation, config.last_reload_message);
-        add(ProblemTopic::Reload, Warn, "The last reload was rejected".into(), detail);
-    }
+    problems.extend(lists::rejected_reload(&status.config));
     problems.extend(webhooks::find(&status.webhooks));
     if can_write {
         problems.extend(status.webhooks.iter().filter_map(webhooks::late));
@@ -231,7 +255,7 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::shared_status::{DatabasePhase, LiveStatus};
+    use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus};
     use outboxd_core::maintenance::statistics::{DatabaseStats, FileSizes};
 
     const GIB: u64 = 1 << 30;

@@ -4,6 +4,7 @@
 //! structure is filled from the database alone. The field names are a public interface, to which fields may be added.
 
 mod capture;
+pub(super) mod startup;
 mod webhook;
 
 use std::collections::BTreeMap;
@@ -187,7 +188,7 @@ impl Status {
             pid: Some(std::process::id()),
             started_at: Some(time::rfc3339(process.started_at)),
             uptime_seconds: age(process.started_at),
-            nats: live.nats(),
+            nats: NatsStatus { connecting: startup::is_connecting(live, now), ..live.nats() },
             webhooks: WebhookStatus::list(&stats.counts, database),
             config: process.config.clone(),
             http: process.http.clone(),

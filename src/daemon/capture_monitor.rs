@@ -13,7 +13,7 @@ use rusqlite::{Connection, Transaction};
 use crate::control::status::BACKFILL_MISSED;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
-use crate::telemetry::humanize::abridged;
+use crate::telemetry::humanize::{abridged, shortlist};
 use outboxd_core::capture::backfill::{self, missed, missed::MissedChanges};
 use outboxd_core::capture::{self, CaptureResult};
 use outboxd_core::event::Millis;
@@ -107,9 +107,12 @@ pub(super) async fn run(context: DatabaseContext, may_update: bool) {
             }
             let mut missed = store.read_for_monitoring(missed::list).await.unwrap_or_default();
             missed.retain(|missed| now - missed.to < ALERT_MILLIS);
-            let (uncaptured, drift) = (describe_gaps(&state.broken, &missed), describe_drift(&state.drifted));
-            shared_status
-                .update(|status| (status.problems.uncaptured, status.problems.capture_drift) = (uncaptured, drift));
+            let uncaptured = (describe_gaps(&state.broken, &missed), list_gaps(&state.broken, &missed));
+            let drift = (describe_drift(&state.drifted), list_drift(&state.drifted));
+            shared_status.update(|status| {
+                (status.problems.uncaptured, status.problems.uncaptured_tables) = uncaptured;
+                (status.problems.capture_drift, status.problems.drifted_tables) = drift;
+            });
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -259,10 +262,25 @@ fn describe_gaps(broken: &BTreeMap<String, BrokenCapture>, missed: &[MissedChang
     parts.join("; ")
 }
 
+/// Like [`describe_gaps`], with a line for each table.
+fn list_gaps(broken: &BTreeMap<String, BrokenCapture>, missed: &[MissedChanges]) -> Vec<String> {
+    let missed = missed.iter().filter(|missed| !broken.contains_key(&missed.table));
+    let missed = missed.map(|MissedChanges { table, from, to }| {
+        format!("{table}: between {} and {}", format_time(*from), time::rfc3339(*to))
+    });
+    shortlist(broken.iter().map(|(table, broken)| format!("{table}: {}", broken.reason)).chain(missed))
+}
+
 fn describe_drift(drifted: &BTreeMap<String, String>) -> String {
     let Some(first) = drifted.values().next() else { return String::new() };
     let what = if drifted.len() == 1 { first } else { "`outboxd capture list` shows what has changed" };
     format!("{}: {what}", abridged(&Vec::from_iter(drifted.keys())))
+}
+
+/// Like [`describe_drift`], with a line for each table and without the remedy, which they share.
+fn list_drift(drifted: &BTreeMap<String, String>) -> Vec<String> {
+    const REMEDY: &str = "; `outboxd capture refresh` fixes it";
+    shortlist(drifted.iter().map(|(table, what)| format!("{table}: {}", what.trim_end_matches(REMEDY))))
 }
 
 #[cfg(test)]

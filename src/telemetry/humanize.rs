@@ -45,6 +45,16 @@ pub fn abridged(names: &[impl AsRef<str>]) -> String {
     if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
 }
 
+/// Returns up to five lines, followed by one that counts the rest.
+pub fn shortlist(lines: impl Iterator<Item = impl Into<String>>) -> Vec<String> {
+    const SHOWN: usize = 5;
+    let mut lines = lines.fuse();
+    let mut shown: Vec<String> = lines.by_ref().take(SHOWN).map(Into::into).collect();
+    let rest = lines.count();
+    shown.extend((rest > 0).then(|| format!("and {rest} more")));
+    shown
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

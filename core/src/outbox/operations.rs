@@ -189,5 +189,6 @@ pub(crate) fn write_audit(tx: &Transaction<'_>, actor: &str, verb: &str, changed
     if changed.done.len() > MAX_AUDITED_IDS {
         target.push_str(&format!(" and {} more", changed.done.len() - MAX_AUDITED_IDS));
     }
-    audit::write(tx, actor, verb, &target, &format!("{} events", changed.done.len()))
+    let plural = if changed.done.len() == 1 { "" } else { "s" };
+    audit::write(tx, actor, verb, &target, &format!("{} event{plural}", changed.done.len()))
 }

@@ -8,6 +8,7 @@ use crate::config::{DEFAULT_WEBHOOK, LoadedConfig};
 use crate::control::problems::LATE_SECONDS;
 use crate::control::protocol::Request;
 use crate::control::status::{PauseEnd, Status, WebhookStatus};
+use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{DaemonState, LastReload, RelayRole};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
@@ -147,7 +148,7 @@ fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&Status>) -> V
         (0, _) => Finding::ok("failed events", "none"),
         (failed, held) => Finding::warn(
             "failed events",
-            format!("{failed} failed, {held} aggregates blocked behind a failed event"),
+            format!("{failed} failed, {} blocked behind a failed event", count(held, "aggregate")),
             "see the errors with `outboxd events list --status failed`, then run `outboxd events retry ID` or \
              `outboxd events discard ID --reason WHY`",
         ),
@@ -190,7 +191,7 @@ fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&Status>) -> V
     if missed > 0 {
         findings.push(Finding::warn(
             "inbound messages",
-            format!("the stream dropped {missed} messages before the inbox received them"),
+            format!("the stream dropped {} before delivery to the inbox", count(missed, "message")),
             "raise the stream's limits (max_age, max_msgs, max_bytes), and have the producers replay the events",
         ));
     }

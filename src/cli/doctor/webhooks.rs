@@ -75,7 +75,7 @@ fn describe(webhook: &WebhookStatus) -> Finding {
     Finding::ok(NAME, detail)
 }
 
-fn to_finding(StatusProblem { about, level, text, detail }: StatusProblem) -> Option<Finding> {
+fn to_finding(StatusProblem { about, level, text, detail, .. }: StatusProblem) -> Option<Finding> {
     let finding = if level == ProblemLevel::Fail { Finding::fail } else { Finding::warn };
     (about == ProblemTopic::Webhook).then(|| finding(NAME, text, detail))
 }

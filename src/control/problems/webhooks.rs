@@ -24,9 +24,8 @@ pub(super) fn late(WebhookStatus { name, state, backlog, .. }: &WebhookStatus) -
 fn interruption(webhook: &WebhookStatus) -> Option<StatusProblem> {
     let WebhookStatus { name, backlog, last_error, pause_reason, .. } = webhook;
     let resume = format!("run `outboxd resume --webhook {name}`");
-    let (level, text, detail) = match (webhook.state, &webhook.paused_until) {
+    let (text, detail) = match (webhook.state, &webhook.paused_until) {
         (WebhookState::Removed, _) => (
-            ProblemLevel::Warn,
             "is no longer configured",
             format!(
                 "Retention keeps the events that it has not received ({} pending, {} failed) and all new ones. \
@@ -36,24 +35,21 @@ fn interruption(webhook: &WebhookStatus) -> Option<StatusProblem> {
         ),
         (WebhookState::Outage, _) => {
             let since = webhook.outage_since.as_ref().map_or(String::new(), |since| format!("Since {since}. "));
-            let detail = format!(
+            let advice = format!(
                 "{since}Events are kept and will be delivered in order. To check the endpoint, run \
-                 `outboxd webhook test {name}`. ({last_error})"
+                 `outboxd webhook test {name}`."
             );
-            (ProblemLevel::Fail, "is unavailable", detail)
+            return Some(failure(format!("Webhook {name} is unavailable"), last_error, advice));
         }
         (_, None) => return None,
-        (_, Some(_)) if !pause_reason.is_empty() => (
-            ProblemLevel::Fail,
-            "was paused by its endpoint",
-            format!("Events are kept. Fix the endpoint or its URL, then {resume}. ({pause_reason})"),
-        ),
-        (_, Some(PauseEnd::OnResume)) => (ProblemLevel::Warn, "is paused", format!("Until you {resume}.")),
-        (_, Some(PauseEnd::At(end))) => {
-            (ProblemLevel::Warn, "is paused", format!("Until {end}, or until you {resume}."))
+        (_, Some(_)) if !pause_reason.is_empty() => {
+            let advice = format!("Events are kept. Fix the endpoint or its URL, then {resume}.");
+            return Some(failure(format!("Webhook {name} was paused by its endpoint"), pause_reason, advice));
         }
+        (_, Some(PauseEnd::OnResume)) => ("is paused", format!("Until you {resume}.")),
+        (_, Some(PauseEnd::At(end))) => ("is paused", format!("Until {end}, or until you {resume}.")),
     };
-    Some(problem(level, format!("Webhook {name} {text}"), detail))
+    Some(problem(ProblemLevel::Warn, format!("Webhook {name} {text}"), detail))
 }
 
 fn failed_events(WebhookStatus { name, state, backlog, .. }: &WebhookStatus) -> Option<StatusProblem> {
@@ -71,8 +67,13 @@ fn failed_events(WebhookStatus { name, state, backlog, .. }: &WebhookStatus) -> 
     Some(problem(ProblemLevel::Fail, format!("{} failed at webhook {name}", count(backlog.failed, "event")), detail))
 }
 
+/// Lists the endpoint's response apart from the advice, because it can be long.
+fn failure(text: String, response: &str, advice: String) -> StatusProblem {
+    problem(ProblemLevel::Fail, text, format!("{advice} ({response})")).with_list(vec![response.into()], advice)
+}
+
 fn problem(level: ProblemLevel, text: String, detail: String) -> StatusProblem {
-    StatusProblem { about: ProblemTopic::Webhook, level, text, detail }
+    StatusProblem::new(ProblemTopic::Webhook, level, text, detail)
 }
 
 #[cfg(test)]

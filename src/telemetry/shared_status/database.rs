@@ -104,6 +104,12 @@ pub struct DatabaseProblems {
     pub uncaptured: String,
     /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).
     pub capture_drift: String,
+    /// A line for each of the first few tables in `uncaptured`. Known only inside the daemon.
+    #[serde(skip)]
+    pub uncaptured_tables: Vec<String>,
+    /// The same for `capture_drift`.
+    #[serde(skip)]
+    pub drifted_tables: Vec<String>,
 }
 
 /// The current state of a database. Every status request clones it, so it must stay small.

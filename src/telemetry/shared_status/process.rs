@@ -16,6 +16,8 @@ pub struct NatsStatus {
     /// False if the daemon runs without a broker. The other fields then keep their defaults.
     pub enabled: bool,
     pub connected: bool,
+    /// The first attempt to connect is in progress, which is not an outage. Set only in the status document.
+    pub connecting: bool,
     /// Why publishing is not possible. Empty if it is.
     pub reason: String,
     /// When the current outage began or, if publishing works, when the connection was established (RFC 3339).
@@ -28,7 +30,7 @@ impl Default for NatsStatus {
     /// NATS is enabled by default, because the status of earlier releases has no such field.
     fn default() -> Self {
         let (reason, server) = Default::default();
-        Self { enabled: true, connected: false, reason, since: None, server, reconnects: 0 }
+        Self { enabled: true, connected: false, connecting: false, reason, since: None, server, reconnects: 0 }
     }
 }
 

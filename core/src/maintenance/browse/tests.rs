@@ -112,7 +112,7 @@ fn only_the_payload_query_returns_payloads() {
     tx.commit().unwrap();
     let changes = audit_entries(&conn, 10).unwrap();
     let entries: Vec<_> = changes.iter().map(|c| (c.verb.as_str(), c.target.as_str(), c.detail.as_str())).collect();
-    assert_eq!(entries, [("events discard", "a2", "made in error"), ("events retry", "a1", "1 events")]);
+    assert_eq!(entries, [("events discard", "a2", "made in error"), ("events retry", "a1", "1 event")]);
     let operated = event(&conn, "a1", NOW).unwrap().unwrap().operated;
     assert_eq!(operated.iter().map(|c| c.actor.as_str()).collect::<Vec<_>>(), ["uid 0"]);
 }
