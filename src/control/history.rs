@@ -5,11 +5,13 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::control::Services;
+use crate::control::status::startup;
 use crate::database::current_store::CurrentStore;
 use crate::limits;
 use crate::telemetry::metrics::{LatencyCounts, Totals};
@@ -17,7 +19,7 @@ use crate::telemetry::recent_log;
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::statistics;
 
-/// The interval between samples is at least this multiple of the time that the last sample took.
+/// The interval between samples is at least this multiple of the time that a sample takes.
 const COST_FACTOR: u32 = 200;
 
 /// The state at one point in time, or the worst of several merged samples.
@@ -35,7 +37,15 @@ pub struct Sample {
     /// published.
     pub latency_p50_seconds: Option<f64>,
     pub latency_p95_seconds: Option<f64>,
+    /// Inbound messages that are queued in the database, for a retry or for HTTP delivery.
+    pub inbox_waiting: u64,
+    /// `None` if the database could not be read.
+    pub dead_letters: Option<u64>,
     pub nats_connected: bool,
+    /// Unlike `!nats_connected`, this is false without a broker and during the first attempt to connect.
+    pub nats_unreachable: bool,
+    /// At least one webhook has an outage.
+    pub webhook_unavailable: bool,
 }
 
 impl Sample {
@@ -53,7 +63,11 @@ impl Sample {
             applied_per_second: mean(before.applied_per_second, self.applied_per_second),
             latency_p50_seconds: max(self.latency_p50_seconds, before.latency_p50_seconds),
             latency_p95_seconds: max(self.latency_p95_seconds, before.latency_p95_seconds),
+            inbox_waiting: self.inbox_waiting.max(before.inbox_waiting),
+            dead_letters: self.dead_letters.max(before.dead_letters),
             nats_connected: self.nats_connected && before.nats_connected,
+            nats_unreachable: self.nats_unreachable || before.nats_unreachable,
+            webhook_unavailable: self.webhook_unavailable || before.webhook_unavailable,
         }
     }
 }
@@ -126,10 +140,14 @@ impl CounterSnapshot {
 /// Takes samples until the future is dropped.
 pub async fn run(services: Services, store: CurrentStore) {
     let mut last = CounterSnapshot::read(&services);
+    let mut last_cost = Duration::ZERO;
     loop {
         let (started, at) = (Instant::now(), services.clock.now());
         let counts = async { store.get()?.read_for_monitoring(move |conn| statistics::counts(conn, at)).await };
-        let outbox = counts.await.ok().map(|counts| counts.outbox);
+        let counts = counts.await.ok();
+        let outbox = counts.as_ref().map(|counts| counts.outbox);
+        let live = services.shared_status().snapshot();
+        let nats = live.nats();
         let now = CounterSnapshot::read(&services);
         let seconds = now.at.duration_since(last.at).as_secs_f64();
         // The first sample is taken right after startup, too early to compute a rate.
@@ -144,10 +162,17 @@ pub async fn run(services: Services, store: CurrentStore) {
             applied_per_second: rate(now.totals.applied, last.totals.applied),
             latency_p50_seconds: latency(0.5),
             latency_p95_seconds: latency(0.95),
-            nats_connected: services.shared_status().snapshot().nats().connected,
+            inbox_waiting: live.database.inboxes.iter().map(|inbox| inbox.waiting + inbox.to_post).sum(),
+            dead_letters: counts.map(|counts| counts.inbox.dead),
+            nats_connected: nats.connected,
+            nats_unreachable: nats.enabled && !nats.connected && !startup::is_connecting(&live, at),
+            webhook_unavailable: live.database.webhooks.values().any(|webhook| webhook.outage.is_some()),
         });
         last = now;
-        tokio::time::sleep(limits::HISTORY_INTERVAL.max(started.elapsed() * COST_FACTOR)).await;
+        // One slow sample, such as the first with its cold cache, must not leave minutes without data.
+        let cost = started.elapsed();
+        tokio::time::sleep(limits::HISTORY_INTERVAL.max(cost.min(last_cost) * COST_FACTOR)).await;
+        last_cost = cost;
     }
 }
 

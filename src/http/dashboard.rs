@@ -13,11 +13,14 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 /// The name, media type and content of each file.
-const FILES: [(&str, &str, &str); 9] = [
+const FILES: &[(&str, &str, &str)] = &[
     ("page.css", "text/css", include_str!("dashboard/page.css")),
     ("page.js", "text/javascript", include_str!("dashboard/page.js")),
     ("dom.js", "text/javascript", include_str!("dashboard/dom.js")),
     ("chart.js", "text/javascript", include_str!("dashboard/chart.js")),
+    ("axes.js", "text/javascript", include_str!("dashboard/axes.js")),
+    ("history.js", "text/javascript", include_str!("dashboard/history.js")),
+    ("problems.js", "text/javascript", include_str!("dashboard/problems.js")),
     ("overview.js", "text/javascript", include_str!("dashboard/overview.js")),
     ("events.js", "text/javascript", include_str!("dashboard/events.js")),
     ("lists.js", "text/javascript", include_str!("dashboard/lists.js")),

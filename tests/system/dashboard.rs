@@ -2,6 +2,7 @@
 //!
 //! Needs Chromium and chromedriver. axe-core is downloaded from PyPI.
 
+mod overview;
 mod webhooks;
 
 use std::path::Path;

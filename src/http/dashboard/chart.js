@@ -1,5 +1,6 @@
 // A small chart over time. It is read by pointer, by arrow keys and by screen readers: a slider over its samples.
 
+import { timeTicks, valueScale } from "./axes.js";
 import { h, svg, when } from "./dom.js";
 
 const WIDTH = 600;
@@ -9,17 +10,17 @@ const HEIGHT = 96;
 const reading = new Map();
 
 /**
- * `series` are `{ name, pick }`, the first one filled; `samples` have `at` and `nats_connected`, and cover at most
- * `seconds` up to the last one.
+ * `series` are `{ name, pick }`, the first one filled. The x axis runs from `from` to `to`, and is shaded before
+ * `started`. `outage` is a `{ name, pick }` that tells which samples get a band.
  */
-export function chart({ title, samples, series, form, seconds }) {
-  const last = samples.at(-1)?.at ?? 0;
-  // a daemon that has just started has no past: what there is fills the chart
-  const from = Math.max(last - seconds * 1000, Math.min(samples[0]?.at ?? 0, last - (seconds * 1000) / 12));
-  const x = (at) => ((at - from) / (last - from || 1)) * WIDTH;
+export function chart({ title, unit, samples, series, form, from, to, started, outage }) {
+  const x = (at) => ((at - from) / (to - from)) * WIDTH;
   const values = series.flatMap(({ pick }) => samples.map(pick)).filter((value) => value != null);
-  const top = ceiling(Math.max(0, ...values));
-  const y = (value) => HEIGHT - (value / top) * (HEIGHT - 4) - 1;
+  const { top, labels } = valueScale(Math.max(0, ...values), unit);
+  const y = (value) => HEIGHT - (value / top) * HEIGHT;
+  const grid = labels.map((_, index) => `M0,${y((top * index) / (labels.length - 1))}H${WIDTH}`).join("");
+  // a label at the very edge would be cut off
+  const ticks = timeTicks(from, to).filter(({ at }) => x(at) > WIDTH * 0.02 && x(at) < WIDTH * 0.98);
 
   const lines = series.map(({ pick }, index) => {
     const runs = [[]];
@@ -31,7 +32,7 @@ export function chart({ title, samples, series, form, seconds }) {
     // a single sample between two gaps is a dot, which a line of no length would not show
     const drawn = runs
       .filter((run) => run.length > 0)
-      .map((run) => (run.length > 1 ? run : [run[0], [+run[0][0] + 2, run[0][1]]]));
+      .map((run) => (run.length > 1 ? run : [[run[0][0] - 3, run[0][1]], run[0]]));
     const line = drawn.map((points) => `M${points.join("L")}`).join("");
     const area = drawn
       .map((points) => `M${points[0][0]},${HEIGHT}L${points.join("L")}L${points.at(-1)[0]},${HEIGHT}Z`)
@@ -41,16 +42,19 @@ export function chart({ title, samples, series, form, seconds }) {
       svg("path", { class: `line line-${index}`, d: line }),
     ];
   });
-  const pace = samples.length > 1 ? x(samples[1].at) - x(samples[0].at) : 2;
   const away = [];
   samples.forEach((sample, index) => {
-    if (sample.nats_connected) return;
-    if (index > 0 && !samples[index - 1].nats_connected) away.at(-1).to = x(sample.at);
-    else away.push({ from: x(sample.at) - pace, to: x(sample.at) });
+    if (!outage.pick(sample)) return;
+    const before = samples[index - 1];
+    if (before && outage.pick(before)) away.at(-1).end = x(sample.at);
+    else away.push({ start: x(before?.at ?? Math.max(from, started)), end: x(sample.at) });
   });
-  const bands = away.map(({ from: start, to }) =>
-    svg("rect", { class: "away", x: start, width: to - start, y: 0, height: HEIGHT }),
-  );
+  const band = (name, start, end) =>
+    svg("rect", { class: name, x: start, width: Math.max(1, end - start), y: 0, height: HEIGHT });
+  const bands = [
+    started > from && band("unknown", 0, x(started)),
+    away.map(({ start, end }) => band("away", start, end)),
+  ];
   const cursor = svg("line", { class: "cursor", y1: 0, y2: HEIGHT, visibility: "hidden" });
 
   const said = h("output", {});
@@ -73,6 +77,7 @@ export function chart({ title, samples, series, form, seconds }) {
       "svg",
       { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
       bands,
+      svg("path", { class: "grid", d: grid + ticks.map(({ at }) => `M${x(at)},${HEIGHT}v4`).join("") }),
       lines,
       cursor,
     ),
@@ -94,7 +99,7 @@ export function chart({ title, samples, series, form, seconds }) {
     const read = reading.has(title);
     said.textContent = read ? `${when(sample.at)}  ${told}` : told;
     plot.setAttribute("aria-valuenow", index);
-    plot.setAttribute("aria-valuetext", `${when(sample.at)}: ${told}${sample.nats_connected ? "" : ", NATS unreachable"}`);
+    plot.setAttribute("aria-valuetext", `${when(sample.at)}: ${told}${outage.pick(sample) ? `, ${outage.name}` : ""}`);
     cursor.setAttribute("visibility", read ? "visible" : "hidden");
     cursor.setAttribute("x1", x(sample.at));
     cursor.setAttribute("x2", x(sample.at));
@@ -113,7 +118,7 @@ export function chart({ title, samples, series, form, seconds }) {
   }
   function pointermove(event) {
     const box = plot.getBoundingClientRect();
-    read(nearest(from + ((event.clientX - box.left) / box.width) * (last - from)));
+    read(nearest(from + ((event.clientX - box.left) / box.width) * (to - from)));
   }
   function leave() {
     reading.delete(title);
@@ -121,7 +126,7 @@ export function chart({ title, samples, series, form, seconds }) {
   }
   function keydown(event) {
     const here = reading.has(title) ? nearest(reading.get(title)) : samples.length - 1;
-    const to = {
+    const target = {
       ArrowLeft: here - 1,
       ArrowRight: here + 1,
       Home: 0,
@@ -129,9 +134,9 @@ export function chart({ title, samples, series, form, seconds }) {
       PageUp: here - 30,
       PageDown: here + 30,
     }[event.key];
-    if (to == null) return;
+    if (target == null) return;
     event.preventDefault();
-    read(to);
+    read(target);
   }
 
   show(reading.has(title) ? nearest(reading.get(title)) : samples.length - 1);
@@ -139,24 +144,16 @@ export function chart({ title, samples, series, form, seconds }) {
     "figure",
     { class: "chart" },
     h("figcaption", {}, h("span", {}, title), said),
-    plot,
     h(
       "div",
-      { class: "axis", "aria-hidden": "true" },
-      h("span", {}, last ? clip(from) : ""),
-      h("span", {}, values.length ? `up to ${form(top)}` : ""),
-      h("span", {}, last ? clip(last) : ""),
+      { class: "y-axis", "aria-hidden": "true" },
+      labels.toReversed().map((label) => h("span", {}, label)),
+    ),
+    plot,
+    svg(
+      "svg",
+      { class: "x-axis", "aria-hidden": "true" },
+      ticks.map(({ at, label }) => svg("text", { x: `${(x(at) / WIDTH) * 100}%`, y: "1.4em" }, label)),
     ),
   );
-}
-
-function clip(at) {
-  return when(at).replace(/:\d\d$/, "");
-}
-
-/** The next round number: 1, 2 or 5 times a power of ten. */
-function ceiling(value) {
-  if (value <= 0) return 1;
-  const power = 10 ** Math.floor(Math.log10(value));
-  return [1, 2, 5, 10].map((step) => step * power).find((round) => round >= value * 0.9999);
 }

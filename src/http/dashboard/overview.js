@@ -1,10 +1,9 @@
 // The first view: is all well, and if not, what is it and what helps.
 
-import { button, bytes, count, fact, fill, h, number, span, time, withTimes } from "./dom.js";
-import { chart } from "./chart.js";
+import { button, bytes, count, fact, fill, h, number, span, time } from "./dom.js";
+import { historySection, roles } from "./history.js";
+import { explanation, prose } from "./problems.js";
 import { cards, failures } from "./webhooks.js";
-
-const SPANS = { hour: 3600, day: 86400 };
 
 /** What helps against a trouble of the status, by what it is about. */
 const HELP = {
@@ -15,19 +14,24 @@ const HELP = {
 
 /** The troubles of a status, the worst first, as the command line has them: `{ level, text, detail, link, order }`. */
 export function findings({ troubles }) {
-  return troubles.map(({ about, level, text, detail }) => ({
+  return troubles.map(({ about, level, text, detail, items, advice }) => ({
     level: level === "fail" ? "bad" : "warn",
     text,
     detail,
+    items,
+    advice,
     ...HELP[about],
   }));
 }
 
 /** The state in one sentence: its level, its text, and what a beginner may do. */
-export function headline(status, found) {
+export function headline(status, found, { publishes }) {
   if (status.state === "starting" || status.state === "draining") return ["warn", `The daemon is ${status.state}`];
   if (found.length > 0) return [found[0].level, found[0].text];
   if (status.relay.role === "standby") return ["good", "Standby: another daemon is the leader for this database"];
+  if (status.nats.connecting) return ["good", "Connecting to NATS"];
+  if (!publishes && !status.inbox.connected) return ["good", "The inbox is starting"];
+  if (!publishes) return ["good", `${status.inbox.processed > 0 ? "Healthy" : "Ready"}: the inbox is receiving messages`];
   const { pending, published } = status.outbox;
   if (pending > 0) return ["good", `Healthy: ${count(pending, "event")} pending`];
   const behind = status.webhooks.find((webhook) => webhook.pending > 0);
@@ -41,38 +45,54 @@ export function headline(status, found) {
 export function overview(root, { status, span: covered, history, log }, { order, cover, pause }) {
   const found = findings(status);
   const hasBroker = status.nats.enabled;
-  // The charts mark the samples without a connection as an outage.
-  const samples = hasBroker ? history[covered] : history[covered].map((sample) => ({ ...sample, nats_connected: true }));
+  const sent = hasBroker ? "published" : "delivered";
+  const does = roles(status, history);
   const delivered = history.hour.findLast((sample) => sample.latency_p95_seconds != null);
   const { outbox, rates } = status;
   const { oldest_pending_age_seconds: age } = outbox;
   const { total: failed, blocked: held, address } = failures(status);
-  const { dead, processed } = status.inbox;
+  const { dead, processed, duplicates, durables } = status.inbox;
+  const waiting = durables.reduce((total, durable) => total + durable.waiting + durable.to_post, 0);
   fill(root, [
     ["title", null, () => h("h1", { class: "hidden" }, "Overview")],
-    ["verdict", [headline(status, found), found], ([[level, text, hint]]) => verdict(level, text, hint, found, order)],
+    ["verdict", [headline(status, found, does), found], ([[level, text, hint]]) => verdict(level, text, hint, found, order)],
     [
       "figures",
-      [outbox, rates, dead, delivered, failures(status)],
+      [outbox, rates, dead, processed, duplicates, waiting, does, delivered, failures(status)],
       () =>
         h(
           "dl",
           { class: "figures" },
-          figure("Pending", number(outbox.pending), "not yet published", null, "#/events?status=pending"),
-          figure("Oldest pending", span(age), "among due events", age > 30 && "warn"),
-          figure("Published", `${number(rates.published_per_second)}/s`, `${number(outbox.published)} retained`),
-          figure(
-            "Latency",
-            delivered ? span(delivered.latency_p50_seconds) : "–",
-            delivered ? `p95 ${span(delivered.latency_p95_seconds)}` : `commit to ${hasBroker ? "ack" : "response"}`,
-          ),
-          figure("Failed", number(failed), `${count(held, "aggregate")} blocked`, failed > 0 && "bad", address),
+          does.publishes && [
+            figure("Pending", number(outbox.pending), `not yet ${sent}`, null, "#/events?status=pending"),
+            figure("Oldest pending", span(age), "among due events", age > 30 && "warn"),
+            figure(
+              hasBroker ? "Published" : "Delivered",
+              `${number(rates.published_per_second)}/s`,
+              `${number(outbox.published)} retained`,
+            ),
+            figure(
+              "Latency",
+              delivered ? span(delivered.latency_p50_seconds) : "–",
+              delivered ? `p95 ${span(delivered.latency_p95_seconds)}` : `commit to ${hasBroker ? "ack" : "response"}`,
+            ),
+            figure("Failed", number(failed), `${count(held, "aggregate")} blocked`, failed > 0 && "bad", address),
+          ],
+          !does.publishes && [
+            figure("Applied", `${number(rates.applied_per_second)}/s`, "over the last 30 seconds"),
+            figure("Waiting", number(waiting), "received, not yet applied"),
+            figure("Duplicates", number(duplicates), "received again, skipped"),
+          ],
           (hasBroker || dead > 0) &&
             figure("Dead letters", number(dead), `${number(processed)} applied`, dead > 0 && "warn", "#/inbox"),
         ),
     ],
     ["webhooks", status.webhooks, (webhooks) => cards(webhooks, { order, pause })],
-    ["charts", [covered, samples.length, samples.at(-1)?.at], () => charts(samples, covered, cover)],
+    [
+      "charts",
+      [covered, does, status.started_at, history.hour.at(-1)?.at, history.day.at(-1)?.at],
+      () => historySection(status, history, covered, cover),
+    ],
     ["log", log, () => lines(log)],
     ["facts", { ...status, uptime_seconds: 0, outbox: 0, rates: 0, stuck: 0, webhooks: 0 }, () => facts(status, () => pause())],
   ]);
@@ -80,8 +100,8 @@ export function overview(root, { status, span: covered, history, log }, { order,
 
 function verdict(level, text, hint, found, order) {
   const [first, ...others] = found;
-  const help = ({ detail, link, label, order: does }) => [
-    detail && h("span", { class: "detail" }, withTimes(detail)),
+  const help = ({ link, label, order: does, ...problem }) => [
+    explanation(problem),
     link && h("a", { href: link, class: "button", "data-key": text }, label),
     does && button(label, () => order(does), { "data-key": label }),
   ];
@@ -89,11 +109,11 @@ function verdict(level, text, hint, found, order) {
     "section",
     { class: `verdict ${level}`, "aria-label": "State" },
     h("p", { class: "headline", role: "status" }, h("span", { class: "dot", "aria-hidden": "true" }), text),
-    (first || hint) && h("p", { class: "help" }, first ? help(first) : hint),
+    (first || hint) && h("div", { class: "help" }, first ? help(first) : prose(hint)),
     others.length > 0 &&
       h(
         "ul",
-        {},
+        { class: "others" },
         others.map((other) => h("li", { class: other.level }, h("b", {}, other.text), help(other))),
       ),
   );
@@ -103,37 +123,6 @@ function verdict(level, text, hint, found, order) {
 function figure(name, value, note, level, href) {
   const term = href ? h("a", { href, "data-key": name }, name) : name;
   return h("div", { class: level || null }, h("dt", {}, term), h("dd", {}, h("b", {}, value), h("small", {}, note)));
-}
-
-function charts(samples, covered, cover) {
-  const choose = (value, name) =>
-    button(name, () => cover(value), { "aria-pressed": String(covered === value), "data-key": name });
-  const draw = (title, form, ...series) => chart({ title, form, series, samples, seconds: SPANS[covered] });
-  return h(
-    "section",
-    { "aria-labelledby": "past" },
-    h(
-      "div",
-      { class: "head" },
-      h("h2", { id: "past" }, "History"),
-      h("div", { class: "choice" }, choose("hour", "Hour"), choose("day", "Day")),
-    ),
-    h(
-      "div",
-      { class: "charts" },
-      draw("Pending events", number, { pick: (s) => s.pending }),
-      draw("Oldest pending age", span, { pick: (s) => s.oldest_pending_age_seconds }),
-      draw("Published per second", number, { pick: (s) => s.published_per_second }),
-      draw(
-        "Latency",
-        span,
-        { name: "median", pick: (s) => s.latency_p50_seconds },
-        { name: "p95", pick: (s) => s.latency_p95_seconds },
-      ),
-    ),
-    samples.some((sample) => !sample.nats_connected) &&
-      h("p", { class: "note" }, h("span", { class: "swatch", "aria-hidden": "true" }), " NATS unreachable"),
-  );
 }
 
 function lines(log) {
@@ -188,7 +177,7 @@ function facts(status, pause) {
       { class: "facts" },
       nats.enabled && list(
         "NATS",
-        ["Relay", nats.connected ? "connected" : "unreachable"],
+        ["Relay", nats.connected ? "connected" : nats.connecting ? "connecting" : "unreachable"],
         ["Since", time(nats.since)],
         ["Server", nats.server],
         ["Reconnects", number(nats.reconnects)],

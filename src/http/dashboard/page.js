@@ -2,6 +2,7 @@
 
 import { button, count, fill, h, instant, number, time, when } from "./dom.js";
 import * as outbox from "./events.js";
+import { RANGES } from "./history.js";
 import * as lists from "./lists.js";
 import { overview } from "./overview.js";
 import { failures } from "./webhooks.js";
@@ -18,7 +19,7 @@ const MOST = 500;
 const part = ({ verb }) => (verb === "inbox_retry" ? 4 : 1000);
 
 const main = document.getElementById("main");
-const known = { status: null, span: "hour", history: { hour: [], day: [] }, log: [], rows: first() };
+const known = { status: null, span: range() ?? "hour", history: { hour: [], day: [] }, log: [], rows: first() };
 
 // ---- the key of `outboxd dashboard`, for as long as this tab is open
 
@@ -199,6 +200,12 @@ function route() {
   return { view: path in views ? path : "overview", options };
 }
 
+/** The time range of the charts, if the address names one. */
+function range() {
+  const name = new URLSearchParams(location.hash.split("?")[1]).get("range");
+  return Object.hasOwn(RANGES, name) ? name : null;
+}
+
 const tools = {
   ask,
   order,
@@ -220,6 +227,7 @@ const tools = {
   },
   cover: (span) => {
     known.span = span;
+    history.replaceState(null, "", `#/?range=${span}`);
     draw();
     readHistory();
   },
@@ -565,6 +573,7 @@ function navigate() {
     known.rows = first();
     lists.forget();
   }
+  if (range() && range() !== known.span) tools.cover(range());
   for (const box of document.querySelectorAll("dialog")) if (box !== open) box.close();
   frame();
   if (known.list?.view !== view) known.list = null;

@@ -1,0 +1,130 @@
+// @ts-check
+// The overview's History section: the choice of a time range, and the charts that fit what this daemon does.
+
+import { chart } from "./chart.js";
+import { button, h, instant, number, span, time } from "./dom.js";
+
+/**
+ * @typedef {object} Sample An entry of `/v1/history`.
+ * @property {number} at
+ * @property {?number} pending
+ * @property {?number} oldest_pending_age_seconds
+ * @property {number} published_per_second
+ * @property {number} applied_per_second
+ * @property {?number} latency_p50_seconds
+ * @property {?number} latency_p95_seconds
+ * @property {number} inbox_waiting
+ * @property {?number} dead_letters
+ * @property {boolean} nats_unreachable
+ * @property {boolean} webhook_unavailable
+ *
+ * @typedef {object} Status
+ * @property {string} started_at
+ * @property {number} uptime_seconds
+ * @property {{ enabled: boolean }} nats
+ * @property {{ pending: number, failed: number, published: number }} outbox
+ * @property {{ durables: { connected: boolean, reason: string }[] }} inbox
+ *
+ * @typedef {{ hour: Sample[], day: Sample[] }} History
+ * @typedef {{ publishes: boolean, consumes: boolean }} Roles
+ * @typedef {{ name?: string, pick: (sample: Sample) => ?number }} Series
+ * @typedef {{ title: string, unit: import("./axes.js").Unit, series: Series[] }} Chart
+ */
+
+/**
+ * The time ranges by their name in the address. `ring` names the samples that cover the range.
+ * @type {Record<string, { label: string, seconds: number, ring: keyof History }>}
+ */
+export const RANGES = {
+  "5min": { label: "5 min", seconds: 300, ring: "hour" },
+  hour: { label: "Hour", seconds: 3600, ring: "hour" },
+  day: { label: "Day", seconds: 86_400, ring: "day" },
+};
+
+/** @type {Chart[]} */
+const INBOX = [
+  { title: "Applied per second", unit: "rate", series: [{ pick: (sample) => sample.applied_per_second }] },
+  { title: "Waiting messages", unit: "count", series: [{ pick: (sample) => sample.inbox_waiting }] },
+  { title: "Dead letters", unit: "count", series: [{ pick: (sample) => sample.dead_letters }] },
+];
+
+/**
+ * @param {string} verb
+ * @returns {Chart[]}
+ */
+const outboxCharts = (verb) => [
+  { title: "Pending events", unit: "count", series: [{ pick: (sample) => sample.pending }] },
+  { title: "Oldest pending age", unit: "duration", series: [{ pick: (sample) => sample.oldest_pending_age_seconds }] },
+  { title: `${verb} per second`, unit: "rate", series: [{ pick: (sample) => sample.published_per_second }] },
+  {
+    title: "Latency",
+    unit: "duration",
+    series: [
+      { name: "median", pick: (sample) => sample.latency_p50_seconds },
+      { name: "p95", pick: (sample) => sample.latency_p95_seconds },
+    ],
+  },
+];
+
+/**
+ * Returns what the daemon does. The relay is enabled by default, so a daemon that consumes counts as publishing only
+ * if its outbox has been used.
+ * @param {Status} status
+ * @param {History} history
+ * @returns {Roles}
+ */
+export function roles({ outbox, inbox }, { hour, day }) {
+  // A durable consumer that is no longer configured is listed too, but is not connected and gives no reason.
+  const consumes = inbox.durables.some(({ connected, reason }) => connected || reason !== "");
+  const hasEvents = outbox.pending + outbox.failed + outbox.published > 0;
+  const hasPublished = [...hour, ...day].some((sample) => sample.published_per_second > 0);
+  return { consumes, publishes: !consumes || hasEvents || hasPublished };
+}
+
+/**
+ * Returns the History section.
+ * @param {Status} status
+ * @param {History} history
+ * @param {string} range A key of `RANGES`.
+ * @param {(range: string) => void} choose
+ */
+export function historySection(status, history, range, choose) {
+  const { seconds, ring } = RANGES[range];
+  const { publishes, consumes } = roles(status, history);
+  const hasBroker = status.nats.enabled;
+  // The times are the daemon's, because the browser's clock may differ.
+  const started = instant(status.started_at);
+  const to = Math.max(history[ring].at(-1)?.at ?? 0, history.hour.at(-1)?.at ?? started);
+  const from = to - seconds * 1000;
+  const samples = history[ring].filter(({ at }) => at >= Math.max(from, started));
+  const outage = hasBroker
+    ? { name: "NATS unreachable", pick: (/** @type {Sample} */ sample) => sample.nats_unreachable }
+    : { name: "Webhook unavailable", pick: (/** @type {Sample} */ sample) => sample.webhook_unavailable };
+
+  /** @type {(name: string, charts: Chart[]) => unknown} */
+  const group = (name, charts) => [
+    publishes && consumes && h("h3", {}, name),
+    h(
+      "div",
+      { class: "charts" },
+      charts.map((one) =>
+        chart({ ...one, form: one.unit === "duration" ? span : number, samples, from, to, started, outage }),
+      ),
+    ),
+  ];
+  const choices = Object.entries(RANGES).map(([name, { label }]) =>
+    button(label, () => choose(name), { "aria-pressed": String(name === range), "data-key": label }),
+  );
+  const legend = [
+    started > from && h("li", { class: "unknown" }, "No data before the daemon started at ", time(status.started_at)),
+    samples.some(outage.pick) && h("li", { class: "outage" }, outage.name),
+  ];
+  return h(
+    "section",
+    { class: "history", "aria-labelledby": "past" },
+    h("div", { class: "head" }, h("h2", { id: "past" }, "History"), h("div", { class: "choice" }, choices)),
+    publishes && group("Outbox", outboxCharts(hasBroker ? "Published" : "Delivered")),
+    consumes && group("Inbox", INBOX),
+    legend.some(Boolean) && h("ul", { class: "legend" }, legend),
+  );
+}
