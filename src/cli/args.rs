@@ -25,6 +25,8 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 pub(super) enum Command {
     /// Run the daemon, which publishes the outbox and consumes into the inbox
     Run(crate::cli::run::RunArgs),
+    /// Set up a database for development, start a private nats-server, and print each event with its data
+    Dev(crate::cli::dev::DevArgs),
     /// Show the state of the daemon, the NATS connection, the outbox and the inbox
     Status {
         #[command(flatten)]
@@ -307,6 +309,9 @@ pub(super) enum EventsCommand {
     },
     /// Print new events as they are committed, until interrupted
     Tail {
+        /// Also print each event's data; long data is shortened, except with --json
+        #[arg(long)]
+        data: bool,
         /// Print one JSON object per line
         #[arg(long)]
         json: bool,

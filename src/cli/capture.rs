@@ -52,6 +52,17 @@ pub(super) fn dispatch(context: &Context, command: CaptureCommand) -> Result<Exi
     }
 }
 
+/// Captures a table with the default options, and prints the result.
+pub(super) fn add_with_defaults(context: &Context, table: String) -> Result<Exit, CliError> {
+    let definition = capture::CaptureOptions { table, ..Default::default() };
+    let request = Request::CaptureAdd { definition, dry_run: false, skip_refused: false };
+    let (exit, result) = control::change(context, &request)?;
+    let reports: Vec<CaptureReport> = context::parse_result(result)?;
+    let written = render::text(&report::text(&reports, false));
+    report::warn(&reports);
+    render::with_exit(written, exit)
+}
+
 /// Runs `capture list`. Exits with 0 even if some triggers are out of date.
 pub fn list(database: &Path, as_json: bool) -> Result<Exit, CliError> {
     let captures = direct::read(database, capture::list)?;

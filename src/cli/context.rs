@@ -16,6 +16,7 @@ use crate::control::client::{self, RequestOutcome};
 use crate::control::protocol::{Fault, Reply, Request};
 use crate::control::socket;
 use outboxd_core::event::Millis;
+use outboxd_core::maintenance::dev::DevDirectory;
 use outboxd_core::maintenance::direct;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection;
@@ -31,6 +32,8 @@ pub struct Context {
     sockets: Vec<PathBuf>,
     /// Whether the configuration says, one way or the other, if there is a broker.
     decides_nats: bool,
+    /// Whether `outboxd dev` is running on the database, and its server replaces the configured one.
+    has_private_broker: bool,
 }
 
 impl Context {
@@ -59,7 +62,7 @@ impl Context {
     /// # Errors
     /// Returns the problems if the database cannot be determined.
     pub fn load_quietly(options: &LoadOptions) -> Result<Self, Problems> {
-        let (decides_nats, config, problems) = match config::load(options) {
+        let (decides_nats, mut config, problems) = match config::load(options) {
             Ok(loaded) => (decides_nats(&loaded), loaded.config, None),
             Err(problems) => match config::load_lenient(options) {
                 Some(config) => (false, config, Some(problems)),
@@ -70,7 +73,11 @@ impl Context {
             connection::disable_checkpoints(&config.database.path);
         }
         let sockets = socket::candidates(config.admin.socket.as_deref(), &config.database.path);
-        Ok(Self { config, problems, sockets, decides_nats })
+        let private_port = DevDirectory::of(&config.database.path).running_port();
+        if let Some(port) = private_port {
+            config.use_private_broker(port);
+        }
+        Ok(Self { config, problems, sockets, decides_nats, has_private_broker: private_port.is_some() })
     }
 
     /// Requires a valid configuration, as operations that run without a daemon do.
@@ -83,6 +90,11 @@ impl Context {
 
     pub fn config(&self) -> &Config {
         &self.config
+    }
+
+    /// Returns whether the configuration names the server of a running `outboxd dev`.
+    pub fn has_private_broker(&self) -> bool {
+        self.has_private_broker
     }
 
     /// Returns the path of the database.

@@ -224,12 +224,17 @@ pub fn resume(context: &Context, webhook: Option<&str>) -> Result<Exit, CliError
 
 /// Runs `dashboard`. Only users with access to the daemon's socket can obtain a key.
 pub fn dashboard(context: &Context) -> Result<Exit, CliError> {
+    render::text(&format!("{}\n", dashboard_link(context)?))
+}
+
+/// Returns the URL of the dashboard with a new key.
+pub(super) fn dashboard_link(context: &Context) -> Result<String, CliError> {
     let Some((_, result)) = context.call_daemon(&Request::Dashboard)? else {
         return Err(CliError::unavailable("no daemon is running on this database, so there is no dashboard")
             .fix("start it with `outboxd run`, or use `outboxd status`"));
     };
     // The key goes in the URL fragment, which browsers do not send, so logs and proxies never see it.
-    render::text(&format!("{}#key={}\n", cell(&result["address"]), cell(&result["key"])))
+    Ok(format!("{}#key={}", cell(&result["address"]), cell(&result["key"])))
 }
 
 /// Runs `token`, which adds a token to the `http.tokens` file. The daemon rereads the file when it changes.

@@ -60,7 +60,7 @@ pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> 
 }
 
 /// Returns the settings that the application needs to run alongside outboxd, and a pointer to the other limitations.
-fn application_advice(path: &Path) -> Result<String, CliError> {
+pub(super) fn application_advice(path: &Path) -> Result<String, CliError> {
     let conn = connection::open(path, connection::Access::Read, &connection::ConnectionSettings::default())?.conn;
     let mut lines: Vec<String> = frameworks::detect(&conn).iter().map(ToString::to_string).collect();
     lines.extend(frameworks::encoding_warning(&conn)?.map(|warning| format!("warning: {warning}")));

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::cli::args::{EventSelector, ListOptions};
 use crate::cli::render::{self, Listing};
-use crate::cli::{CliError, Exit};
+use crate::cli::{CliError, Exit, context, event_data};
 use crate::control::protocol;
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::maintenance::statistics::{self, EventFilter, EventSummary};
@@ -186,24 +187,58 @@ fn delivery_listing(deliveries: &[browse::WebhookDelivery]) -> Listing {
 /// The polling interval of `tail`. It feels immediate and puts little load on the database.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The amount of output after which `tail` leaves further events to its next poll.
+const MAX_TAIL_BYTES: usize = 16 << 20;
+
 /// Runs `events tail`, which prints new events until standard output is closed.
-pub fn tail(path: &Path, json: bool) -> Result<Exit, CliError> {
+pub fn tail(path: &Path, with_data: bool, json: bool) -> Result<Exit, CliError> {
     let newest = |conn: &_| Ok(statistics::list(conn, &EventFilter::default(), 1)?.first().map_or(0, |line| line.seq));
     let mut after: Seq = direct::read(path, newest)?;
     loop {
-        for line in direct::read(path, |conn| statistics::list_after(conn, after, 1_000))? {
-            after = line.seq;
-            render::text(&if json { protocol::encode_line(&line) } else { format_line(&line) })?;
-        }
+        // The database is closed while the output is written, which may block.
+        let read = |conn: &_| {
+            let mut text = String::new();
+            for line in statistics::list_after(conn, after, 1_000)? {
+                let event = with_data.then(|| browse::payload(conn, &line.event_id, context::now())).transpose()?;
+                let payload = event.flatten().map(|event| event.payload);
+                text +=
+                    &if json { json_line(&line, payload.as_deref()) } else { format_line(&line, payload.as_deref()) };
+                after = line.seq;
+                if text.len() > MAX_TAIL_BYTES {
+                    break;
+                }
+            }
+            Ok(text)
+        };
+        render::text(&direct::read(path, read)?)?;
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
+/// Formats an event as one line of JSON. Data that is not JSON becomes a string.
+fn json_line(event: &EventSummary, payload: Option<&str>) -> String {
+    #[derive(serde::Serialize)]
+    struct Line<'a> {
+        #[serde(flatten)]
+        event: &'a EventSummary,
+        data: Option<Box<RawValue>>,
+    }
+    let Some(data) = payload.map(event_data::extract) else { return protocol::encode_line(event) };
+    // Raw JSON keeps every digit of a number. A line break in it can only be white space.
+    let data = match serde_json::from_str::<&RawValue>(data) {
+        Ok(_) => RawValue::from_string(data.replace(['\n', '\r'], " ")),
+        Err(_) => serde_json::value::to_raw_value(data),
+    };
+    protocol::encode_line(&Line { event, data: data.ok() })
+}
+
 /// Formats an event as one line of text.
-fn format_line(event: &EventSummary) -> String {
+fn format_line(event: &EventSummary, payload: Option<&str>) -> String {
     let EventSummary { seq, event_id, event_type, created_at, .. } = event;
     let (kind, id, version) = (&event.aggregate_type, &event.aggregate_id, event.aggregate_version);
-    render::escape_control(&format!("{created_at} {seq} {event_type} {kind}/{id} v{version} {event_id}")) + "\n"
+    let line = render::escape_control(&format!("{created_at} {seq} {event_type} {kind}/{id} v{version} {event_id}"));
+    let data = payload.map_or(String::new(), |payload| format!(" {}", event_data::preview(payload)));
+    format!("{line}{data}\n")
 }
 
 /// Runs `audit`, which lists the audit log, newest first.

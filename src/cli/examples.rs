@@ -5,6 +5,7 @@ use clap::Command;
 pub(super) const OVERVIEW: &str = "\
 Examples:
   outboxd demo                                   Run a local demo with injected faults
+  outboxd dev --database app.db --capture users  See the events of your own table
   outboxd config default > config.toml           Create a configuration file
   outboxd db init                                Create outboxd's tables in your database
   outboxd run                                    Start the daemon
@@ -32,6 +33,15 @@ On SIGTERM or SIGINT, outboxd finishes in-flight work within --grace and exits w
 signal stops it immediately with exit code 1. No events are lost in either case.
 SIGHUP reloads the configuration, like `outboxd reload`.
 Exits with 69 if the database or its tables do not exist yet, and with 78 if an operator must act.
+
+## dev
+  outboxd dev --database shop.db --capture orders --capture customers
+  outboxd dev --database shop.db --capture orders --webhook http://localhost:3000/events
+
+The nats-server listens on loopback, and keeps its store in FILE.outboxd.dev for the next start. It
+is found or downloaded as for `outboxd demo`, and replaces any server in the configuration.
+Ctrl-C stops the daemon and the server. The tables and captures stay; dev prints how to remove them.
+Exits with 78 if the database has published to another stream, and with 69 if a daemon is running.
 
 ## status
   outboxd status
@@ -202,6 +212,7 @@ The daemon prunes continuously. Use this command for a database without a runnin
 
 ## events tail
   outboxd events tail
+  outboxd events tail --data
   outboxd events tail --json | jq .event_type
 
 ## events retry

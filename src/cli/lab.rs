@@ -1,10 +1,19 @@
-//! `outboxd demo` and `bench`, which run this binary as a child process. Server packages are built without them.
+//! `outboxd demo` and `bench`, which run this binary as a child process, and the nats-server of `dev`. Server packages
+//! are built without them.
+
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
 
 use clap::ValueEnum;
-use outboxd_lab::{bench, demo};
+use outboxd_lab::process::Process;
+use outboxd_lab::{LabError, bench, cannot, demo, server, server_binary};
+use rustix::process::Signal;
 
 use crate::cli::args::{BenchArgs, Benchmark, ServerProfile};
-use crate::cli::{CliError, Exit};
+use crate::cli::{CliError, Exit, render};
 
 pub(super) fn demo(fast: bool, keep: bool) -> Result<Exit, CliError> {
     Ok(Exit::from_code(demo::run(demo::DemoOptions { fast, keep })))
@@ -45,4 +54,83 @@ fn measure(measure: Benchmark) -> bench::Benchmark {
         Benchmark::Ingest => bench::Benchmark::INGEST,
         Benchmark::Webhook => bench::Benchmark::WEBHOOK,
     }
+}
+
+/// The nats-server of `dev`. It does not outlive this process.
+///
+/// It takes flags, because its directory can have any name. Its log tells when it is ready, so that nothing connects to
+/// another program that has the port.
+pub(super) struct PrivateServer {
+    directory: PathBuf,
+    port: u16,
+    process: Process,
+    log: Receiver<String>,
+}
+
+impl PrivateServer {
+    /// The time limit for each step of the start, which includes reading the store, and for stopping.
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Locates the executable, and downloads it if necessary.
+    pub(super) fn find() -> Result<(), CliError> {
+        server_binary::nats_server().map(drop).map_err(unavailable)
+    }
+
+    /// Starts the server with its store in `directory`, on `port` if that is free.
+    pub(super) fn start(directory: &Path, port: Option<u16>) -> Result<Self, CliError> {
+        if let Some(Ok(server)) = port.map(|port| Self::start_on(directory, port)) {
+            return Ok(server);
+        }
+        server::unused_port().and_then(|port| Self::start_on(directory, port)).map_err(unavailable)
+    }
+
+    fn start_on(directory: &Path, port: u16) -> Result<Self, LabError> {
+        let (output, input) = std::io::pipe().map_err(cannot("create a pipe"))?;
+        let mut command = Command::new(server_binary::nats_server()?);
+        command.args(["--jetstream", "--addr", "127.0.0.1", "--port", &port.to_string(), "--store_dir"]);
+        command.arg(directory.join("store")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(input);
+        let process = Process::spawn(&mut command, "nats-server")?;
+        // The command holds the other end of the pipe.
+        drop(command);
+        let (sender, log) = mpsc::channel::<String>();
+        let lines = BufReader::new(output).split(b'\n').map_while(Result::ok);
+        let mut lines = lines.map(|line| String::from_utf8_lossy(&line).into_owned());
+        std::thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
+        let mut last: String = "no output".into();
+        while let Ok(line) = log.recv_timeout(Self::TIMEOUT) {
+            last = line;
+            if last.contains("Listening for client connections") {
+                return Ok(Self { directory: directory.to_owned(), port, process, log });
+            }
+        }
+        Err(LabError::failed(format!("nats-server did not start: {last}")))
+    }
+
+    pub(super) fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Prints the errors that the server has logged, and returns its status if it has exited.
+    pub(super) fn poll(&mut self) -> Option<ExitStatus> {
+        let errors = self.log.try_iter().filter(|line| line.contains("[ERR]") || line.contains("[FTL]"));
+        errors.for_each(|line| render::stderr(&format!("nats-server: {line}")));
+        self.process.try_wait()
+    }
+
+    /// Starts a server that has exited again, on the same port.
+    pub(super) fn restart(&mut self) -> Result<(), CliError> {
+        *self = Self::start_on(&self.directory, self.port).map_err(unavailable)?;
+        Ok(())
+    }
+
+    /// Stops the server gracefully, if it is running.
+    pub(super) fn stop(mut self) -> Result<(), CliError> {
+        // This fails only if it has already exited.
+        let _ = self.process.signal(Signal::TERM);
+        self.process.wait(Self::TIMEOUT).map(drop).map_err(unavailable)
+    }
+}
+
+fn unavailable(error: LabError) -> CliError {
+    CliError::unavailable(error.to_string())
 }

@@ -10,8 +10,10 @@ pub mod config;
 pub mod context;
 pub mod control;
 pub mod db;
+mod dev;
 pub mod doctor;
 pub mod error;
+mod event_data;
 pub mod events;
 mod examples;
 pub mod explain;
@@ -107,6 +109,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     let loaded = || Context::load(&load).and_then(maintenance::reject_during_maintenance);
     match cli.command {
         Command::Run(args) => run::run(load, args),
+        Command::Dev(args) => dev::run(load, args),
         Command::Status { json, check: true, .. } => status::check(&find()?, json.json),
         Command::Status { json, watch, .. } => status::status(&find()?, json.json, watch),
         // This command needs no configuration.
@@ -189,7 +192,7 @@ fn dispatch_events(context: &Context, command: EventsCommand) -> Result<Exit, Cl
         EventsCommand::Show { id, webhook, json } => {
             events::show(path, &id, webhook.as_deref(), context::now(), json.json)
         }
-        EventsCommand::Tail { json } => events::tail(path, json),
+        EventsCommand::Tail { data, json } => events::tail(path, data, json),
         EventsCommand::Retry { which, change } => {
             let request =
                 |ids| Request::EventsRetry { ids, dry_run: change.dry_run }.narrowed(which.webhook.as_deref());

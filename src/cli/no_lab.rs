@@ -1,4 +1,7 @@
-//! Stubs of `demo` and `bench` for builds without the `lab` feature.
+//! Stubs of `demo`, `bench` and the nats-server of `dev` for builds without the `lab` feature.
+
+use std::path::Path;
+use std::process::ExitStatus;
 
 use crate::cli::args::BenchArgs;
 use crate::cli::{CliError, Exit};
@@ -14,4 +17,38 @@ pub(super) fn bench(_options: BenchArgs) -> Result<Exit, CliError> {
 fn not_included(command: &str) -> CliError {
     CliError::unavailable(format!("this build does not include `outboxd {command}`"))
         .fix(format!("run `cargo run --release -- {command}` in a source checkout"))
+}
+
+/// This build cannot start a server, so the type has no values.
+pub(super) enum PrivateServer {}
+
+impl PrivateServer {
+    pub(super) fn find() -> Result<(), CliError> {
+        Err(no_server())
+    }
+
+    pub(super) fn start(_directory: &Path, _port: Option<u16>) -> Result<Self, CliError> {
+        Err(no_server())
+    }
+
+    pub(super) fn port(&self) -> u16 {
+        match *self {}
+    }
+
+    pub(super) fn poll(&mut self) -> Option<ExitStatus> {
+        match *self {}
+    }
+
+    pub(super) fn restart(&mut self) -> Result<(), CliError> {
+        match *self {}
+    }
+
+    pub(super) fn stop(self) -> Result<(), CliError> {
+        match self {}
+    }
+}
+
+fn no_server() -> CliError {
+    CliError::unavailable("this build does not include the private nats-server of `outboxd dev`")
+        .fix("add --webhook URL, which needs no server, or install outboxd with Cargo or from the wheel")
 }

@@ -30,13 +30,16 @@ pub fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
     let RunArgs { grace, webhook, webhook_secret_file } = args;
     let load = LoadOptions { webhook, webhook_secret_file, ..load };
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
-    let format = match loaded.config.log.format {
+    let logging = init_logging(&loaded.config.log.level, loaded.config.log.format)?;
+    Ok(Exit::from_code(daemon::run(loaded, RunOptions { grace, load, handlers: Handlers::default() }, Some(logging))))
+}
+
+pub(super) fn init_logging(level: &str, format: LogFormat) -> Result<logging::LogHandle, CliError> {
+    let format = match format {
         LogFormat::Text => logging::LogFormat::Text,
         LogFormat::Json => logging::LogFormat::Json,
         LogFormat::Journald => logging::LogFormat::Journald,
         LogFormat::Auto => logging::LogFormat::Auto,
     };
-    let logging =
-        logging::init(&loaded.config.log.level, format).map_err(|error| CliError::config(error.to_string()))?;
-    Ok(Exit::from_code(daemon::run(loaded, RunOptions { grace, load, handlers: Handlers::default() }, Some(logging))))
+    logging::init(level, format).map_err(|error| CliError::config(error.to_string()))
 }

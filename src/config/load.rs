@@ -30,6 +30,8 @@ pub struct LoadOptions {
     pub webhook: Option<String>,
     /// `--webhook-secret-file`: the `secret_file` of that webhook.
     pub webhook_secret_file: Option<PathBuf>,
+    /// The port of the nats-server of `outboxd dev`, which replaces the configured server and its credentials.
+    pub private_broker: Option<u16>,
     /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.
     pub environment: Vec<(String, String)>,
     /// Paths to try if neither `--config` nor `OUTBOXD_CONFIG` is set. Only the first existing file is read.

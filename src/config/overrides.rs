@@ -1,9 +1,10 @@
 //! Applies the environment variables and the command-line flags, which override the file.
 
 use std::path::Path;
+use std::time::Duration;
 
 use crate::config::coerce::{parse_env_value, string};
-use crate::config::keys::{self, ENV_PREFIX, KEYS, Key, RESERVED_ENV_VARS};
+use crate::config::keys::{self, Config, ENV_PREFIX, KEYS, Key, Nats, RESERVED_ENV_VARS, Stream};
 use crate::config::load::LoadOptions;
 use crate::config::normalize;
 use crate::config::parser::{ConfigParser, DATABASE_PATH, ValueSource};
@@ -13,12 +14,33 @@ use crate::config::tables::{WEBHOOK, shorthand};
 /// The name of the webhook that `--webhook` adds.
 pub const DEFAULT_WEBHOOK: &str = "default";
 
+/// How long the stream of `outboxd dev` keeps messages, unless `stream.max_age` is set.
+const PRIVATE_MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3_600);
+
 fn key(path: &str) -> &'static Key {
     keys::find(path).expect("the key exists")
 }
 
 fn is_webhook_key(key: &Key) -> bool {
     key.path.starts_with("webhook.")
+}
+
+/// Returns whether a key says how to reach the configured server.
+fn describes_server(path: &str) -> bool {
+    path.starts_with("nats.") && path != "nats.enabled"
+}
+
+impl Config {
+    /// Replaces the configured server with the single, local one of `outboxd dev`.
+    pub fn use_private_broker(&mut self, port: u16) {
+        let default = Self::default();
+        self.nats = Nats { enabled: self.nats.enabled, urls: vec![format!("nats://127.0.0.1:{port}")], ..default.nats };
+        let Stream { domain, manage, replicas, .. } = default.stream;
+        self.stream = Stream { domain, manage, replicas, ..self.stream.clone() };
+        if self.stream.max_age.is_zero() {
+            self.stream.max_age = PRIVATE_MAX_AGE;
+        }
+    }
 }
 
 /// Returns the key that a variable sets.
@@ -39,6 +61,10 @@ impl ConfigParser {
         self.read_environment(options, webhook.or((!self.config.webhooks.is_empty()).then_some(0)));
         if let Some(database) = &options.database {
             self.read_database_flag(database);
+        }
+        if let Some(port) = options.private_broker {
+            self.config.use_private_broker(port);
+            self.keys.locations.retain(|(path, _), _| !describes_server(path));
         }
         let Some((url, index)) = options.webhook.as_ref().zip(webhook) else { return };
         self.read_key(&flag, key("webhook.url_file"), index, &string(""));
@@ -88,6 +114,9 @@ impl ConfigParser {
                 self.warn(&source, 0..0, format!("ignored because it matches no configuration key{hint}"));
                 continue;
             };
+            if options.private_broker.is_some() && describes_server(key.path) {
+                continue;
+            }
             let Some(index) = (if is_webhook_key(key) { webhook } else { Some(0) }) else { continue };
             if text.contains(char::REPLACEMENT_CHARACTER) {
                 self.add_problem(&source, 0..0, "the value is not UTF-8".into());

@@ -78,6 +78,11 @@ impl EmbeddedDaemon {
         reply_rx.recv().ok().transpose().map_err(|error| chain(&error))
     }
 
+    /// Returns whether the daemon has exited by itself.
+    pub fn has_exited(&self) -> bool {
+        self.thread.is_finished()
+    }
+
     /// Shuts the daemon down gracefully and returns the exit code it would have as a process.
     pub fn stop(self) -> u8 {
         // The send fails if the daemon has already exited.

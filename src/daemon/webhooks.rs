@@ -13,6 +13,7 @@ use crate::database::pool::Store;
 use crate::http_client::{ClientOptions, HttpClient};
 use crate::ports::{WebhookEndpoint, WebhookEndpoints};
 use crate::telemetry::shared_status::SharedDatabaseStatus;
+use outboxd_core::outbox::private_stream;
 use outboxd_core::outbox::stream_history::published_stream;
 use outboxd_core::webhook::store::is_summarizing;
 
@@ -85,9 +86,11 @@ impl WebhookClients {
 /// Fails if `--webhook` would take a database away from its stream.
 ///
 /// Without a stream, an event counts as published once the webhooks have it, so the stream's consumers would never
-/// receive it. The operator has to choose that explicitly, once.
+/// receive it. The operator has to choose that explicitly, once. The private stream of `outboxd dev` does not count.
 pub(super) async fn refuse_to_abandon_stream(store: &Store) -> Result<(), StartError> {
-    let stream = store.read(|conn| if is_summarizing(conn)? { Ok(None) } else { published_stream(conn) });
+    let stream = store.read(|conn| {
+        if is_summarizing(conn)? || private_stream::is_only_stream(conn)? { Ok(None) } else { published_stream(conn) }
+    });
     let Some(stream) = stream.await.map_err(store_failure)? else { return Ok(()) };
     let why = format!(
         "{} has published to the stream {stream}, which would receive no more events, because --webhook runs without \

@@ -12,6 +12,7 @@ mod cluster;
 mod compatibility;
 mod consuming;
 mod demo;
+mod dev;
 mod docs;
 mod doctor;
 mod examples;

@@ -14,7 +14,7 @@ use crate::event::Millis;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::outbox::rows::{self, ModifiedAggregate};
-use crate::outbox::{reconcile, subjects};
+use crate::outbox::{private_stream, reconcile, subjects};
 use crate::publisher::settings::RelaySettings;
 use crate::schema::{self, meta_number, meta_set};
 use crate::sqlite::error::{Result, Step};
@@ -146,6 +146,7 @@ pub fn record_destination(tx: &Transaction<'_>, settings: &RelaySettings) -> Res
     if !settings.has_stream {
         return Ok(Vec::new());
     }
+    private_stream::record_relay(tx)?;
     meta_set(tx, reconcile::STREAM_KEY, &settings.stream)?;
     subjects::record(tx, &settings.template.to_string())
 }

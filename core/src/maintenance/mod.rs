@@ -9,14 +9,17 @@
 //! | Inspection | [`statistics`], [`browse`], [`check`], [`diagnostics`] |
 //! | Access without a daemon | [`direct`] |
 //! | The `outboxd maintenance` command | [`session`], [`lock`] |
+//! | The `outboxd dev` command | [`dev`], [`feed`] |
 
 pub mod backup;
 pub mod browse;
 pub mod check;
 pub mod classic;
+pub mod dev;
 pub mod diagnostics;
 pub mod direct;
 pub mod dropped_tables;
+pub mod feed;
 mod init;
 pub mod lock;
 pub mod migrate;

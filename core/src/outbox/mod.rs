@@ -6,6 +6,7 @@
 //!
 //! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
 //! that was restored from a backup, and [`stream_history`] tells whether it has ever published to a stream.
+//! [`private_stream`] tells whether that was the stream of `outboxd dev`.
 
 pub mod audit;
 pub mod generation;
@@ -13,6 +14,7 @@ pub mod insert;
 pub mod lease;
 pub mod operations;
 pub mod pause;
+pub mod private_stream;
 pub mod reconcile;
 pub mod replay;
 pub mod rows;

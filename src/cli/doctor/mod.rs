@@ -51,7 +51,9 @@ fn run_checks(options: &LoadOptions) -> Vec<Finding> {
     found.extend(nats::check(&context, diagnostics.as_ref(), daemon::status(&daemon)));
     found.extend(webhooks::check(&context, diagnostics.as_ref(), daemon::status(&daemon)));
     found.extend(application::check(context.config()));
-    found.extend(daemon::check(&context, &daemon, loaded.as_ref(), diagnostics.as_ref()));
+    // `dev` overrides parts of the file, so its running configuration cannot be compared with it.
+    let comparable = loaded.as_ref().filter(|_| !context.has_private_broker());
+    found.extend(daemon::check(&context, &daemon, comparable, diagnostics.as_ref()));
     found
 }
 

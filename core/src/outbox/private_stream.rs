@@ -1,0 +1,46 @@
+//! Whether a database has published only to the private stream of `outboxd dev`.
+//!
+//! That stream has the same name as any other, so rows do not tell them apart. Instead, `dev` marks the database. When
+//! another process starts to relay it to a stream, the mark records the time of the latest publish, and it remains
+//! valid only while that is the latest. Merely starting a daemon that reaches no server therefore changes nothing.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rusqlite::{Connection, Transaction};
+
+use crate::schema::{meta_get, meta_set};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+/// The key of the mark in `outboxd_meta`. Its value is [`IN_USE`] or the result of [`latest_publish`].
+const KEY: &str = "private_stream";
+const IN_USE: &str = "in use";
+
+/// Whether this process is `outboxd dev`, which serves a single database.
+static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
+
+/// Records that this process publishes to the private stream.
+pub fn claim(tx: &Transaction<'_>) -> Result<()> {
+    IS_CLAIMED.store(true, Ordering::Relaxed);
+    meta_set(tx, KEY, IN_USE)
+}
+
+/// Records that this process is about to publish to a stream.
+pub(crate) fn record_relay(tx: &Transaction<'_>) -> Result<()> {
+    if IS_CLAIMED.load(Ordering::Relaxed) || meta_get(tx, KEY)?.as_deref() != Some(IN_USE) {
+        return Ok(());
+    }
+    meta_set(tx, KEY, latest_publish(tx)?)
+}
+
+/// Returns whether the database has used the private stream, and has published to no other since.
+pub fn is_only_stream(conn: &Connection) -> Result<bool> {
+    let Some(mark) = meta_get(conn, KEY)? else { return Ok(false) };
+    Ok(mark == IN_USE || mark == latest_publish(conn)?)
+}
+
+fn latest_publish(conn: &Connection) -> Result<String> {
+    const SQL: &str =
+        "SELECT 'until ' || coalesce(max(published_at), '') FROM outbox_events WHERE stream_seq IS NOT NULL";
+    conn.fetch_one(SQL, [], |row| row.get(0)).step("find the latest published event")
+}

@@ -1,0 +1,93 @@
+//! Decides whether `dev` may use a database, and then initializes it and captures the tables.
+
+use std::path::Path;
+
+use crate::cli::context::Context;
+use crate::cli::dev::undo::shell_path;
+use crate::cli::{CliError, Exit, capture, db, render};
+use crate::control::client::RequestOutcome;
+use crate::control::protocol::Request;
+use outboxd_core::maintenance::dev::{self, Additions, DevDirectory, StreamUse, Survey};
+use outboxd_core::maintenance::{self, direct};
+use outboxd_core::sqlite::connection;
+
+/// Makes every check that can refuse the database, without changing anything.
+pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[String]) -> Result<Survey, CliError> {
+    let database = context.database();
+    let shown = shell_path(database);
+    if database.try_exists().is_ok_and(|exists| !exists) {
+        return Err(CliError::unavailable(format!("{} does not exist", database.display())).fix(format!(
+            "pass your application's file with --database, or create an empty one with `outboxd db init {shown}`"
+        )));
+    }
+    if database.is_file()
+        && (!matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) || dev::has_relay(database))
+    {
+        return Err(already_running(database));
+    }
+    let survey = dev::survey(database, tables)?;
+    let has_stream = context.config().nats.enabled;
+    match &survey.stream {
+        StreamUse::Other(name) if has_stream || !survey.is_without_stream => Err(CliError::config(format!(
+            "{shown} has published to another stream, {}, whose consumers would never receive the events that dev \
+             publishes; nothing was changed",
+            render::escape_control(name)
+        ))
+        .fix(format!(
+            "use `outboxd run`, and watch with `outboxd events tail --data`; to start over, on a copy if the stream is \
+             in use, run `outboxd db uninstall --database {shown} --yes`"
+        ))),
+        StreamUse::Private if has_stream && !directory.has_store() => Err(CliError::config(format!(
+            "{shown} has published to the private stream in {}, whose store is gone; nothing was changed",
+            shell_path(directory.path())
+        ))
+        .fix(format!(
+            "put that directory back, or start over with `outboxd db uninstall --database {shown} --yes`, which \
+             removes the events and captures and keeps your tables"
+        ))),
+        StreamUse::None | StreamUse::Private | StreamUse::Other(_) => Ok(survey),
+    }
+}
+
+pub(super) fn already_running(database: &Path) -> CliError {
+    let shown = shell_path(database);
+    CliError::unavailable(format!(
+        "a daemon or another `outboxd dev` is already running on {shown}; nothing was changed"
+    ))
+    .fix(format!("stop it, or watch its events with `outboxd events tail --data --database {shown}`"))
+}
+
+/// Does the work of `db init` and `capture add`, and returns everything that `dev` has ever added to the database.
+pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, CliError> {
+    let (database, config) = (context.database(), context.config());
+    let wal_notice = connection::wal_conversion_notice(database)?;
+    if let Some(notice) = &wal_notice {
+        print(&format!("{notice}\n"))?;
+    }
+    let report = maintenance::init(database, &config.source, false)?;
+    let webhooks = config.webhooks.iter().map(|webhook| webhook.name.clone());
+    let new = Additions {
+        tables: report.created_tables,
+        wal_mode: wal_notice.is_some(),
+        captures: survey.uncaptured.iter().cloned().collect(),
+        webhooks: webhooks.filter(|name| !survey.webhooks.contains(name)).collect(),
+    };
+    let additions = dev::record_start(database, new, config.nats.enabled)?;
+    print(&report.restored.iter().map(|line| format!("{line}\n")).collect::<String>())?;
+    if report.created_tables {
+        let advice = db::migration_tools(database)? + &db::application_advice(database)?;
+        print(&format!("{}: created outboxd's tables\n{advice}", shell_path(database)))?;
+    }
+    for table in survey.uncaptured {
+        capture::add_with_defaults(context, table)?;
+    }
+    if direct::read(database, outboxd_core::capture::list)?.is_empty() {
+        print("no table is captured, so only custom events appear; add --capture TABLE to see a table's changes\n")?;
+    }
+    Ok(additions)
+}
+
+/// A closed output must not leave the database half prepared.
+fn print(text: &str) -> Result<Exit, CliError> {
+    render::with_exit(render::text(text), Exit::Ok)
+}
