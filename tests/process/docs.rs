@@ -118,10 +118,28 @@ impl Operator {
         });
     }
 
+    /// Runs the README's commands that pass `filter`. `dev` runs until it has shown the event that the page promises.
+    fn run_readme(&mut self, filter: impl Fn(&str) -> bool, endpoint: &str) {
+        let readme = page("README.md");
+        let mut commands = commands(&readme).into_iter().filter(|command| filter(command));
+        while let Some(command) = commands.next() {
+            self.run(&command.replace("https://example.com/events", endpoint));
+            if command.starts_with("outboxd dev ") {
+                self.run(&commands.next().expect("a change to the table"));
+                let promised = readme.lines().find(|line| line.starts_with("published ")).expect("an event");
+                eventually(promised, s(20), || {
+                    let output = self.run("cat daemon.log");
+                    if output.contains(promised) { Ok(()) } else { Err(output) }
+                });
+                self.stop();
+            }
+        }
+    }
+
     fn await_readme_event(&mut self) {
         eventually("the event is published", s(20), || {
-            let event = self.run("outboxd events list --aggregate order/4711");
-            if event.contains("order.created  published") { Ok(()) } else { Err(event) }
+            let event = self.run("outboxd events list --aggregate orders/4711");
+            if event.contains("orders.created  published") { Ok(()) } else { Err(event) }
         });
     }
 
@@ -160,7 +178,7 @@ impl Operator {
             }
             Some("status") => assert!(self.daemon.as_mut().is_some_and(|d| d.try_wait().is_none())),
             Some(other) => panic!("systemctl {other}"),
-            None if command.split(' ').take(2).eq(["outboxd", "run"]) => {
+            None if ["run", "dev"].iter().any(|name| command.split(' ').take(2).eq(["outboxd", *name])) => {
                 self.start_with(command.split(' ').skip(1).filter(|word| *word != "&"));
             }
             None => {
@@ -247,9 +265,7 @@ fn upgrade_security_and_performance_commands_succeed() {
 fn readme_commands_publish_an_event() {
     let mut operator = Operator::new();
     operator.location_var = ("OUTBOXD_DATABASE_PATH", operator.home().join("shop.db"));
-    for command in commands(&page("README.md")).iter().filter(|command| !command.contains("--webhook")) {
-        operator.run(command);
-    }
+    operator.run_readme(|command| !command.contains("--webhook"), "");
     operator.await_readme_event();
 }
 
@@ -260,9 +276,7 @@ fn readme_commands_deliver_an_event_to_an_https_endpoint() {
     // The test's CA stands in for the system's roots.
     std::fs::write(operator.home().join("roots.pem"), authority.pem()).expect("written");
     let receiver = Receiver::start_tls(authority.server(&["127.0.0.1"])).expect("a receiver");
-    for command in commands(&page("README.md")).iter().filter(|command| *command != "outboxd run &") {
-        operator.run(&command.replace("https://example.com/events", &receiver.url()));
-    }
+    operator.run_readme(|command| command != "outboxd run &", &receiver.url());
     operator.await_readme_event();
     assert_eq!(receiver.accepted()[0].json()["data"]["total"], 250);
 }
