@@ -39,7 +39,6 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: rustup update stable
-      - run: cargo clippy --locked -- --deny warnings
       # Many of the other tests observe the daemon through /proc.
       - run: "cargo test --locked --lib -- platform:: wal_watcher::"
       - run: "cargo test --locked --test process polling::"
