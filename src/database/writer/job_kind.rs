@@ -114,10 +114,10 @@ impl Durability {
     /// Returns when a job of this kind has to be on disk.
     ///
     /// Losing a recorded result in a power failure only repeats a publish, which the stream's deduplication or the
-    /// lookup before resending makes harmless. A webhook has neither, so it may then receive several events of an
-    /// aggregate again. The commit of a lease is the barrier against phantom events: once it is
-    /// on disk, so is everything that was read before it. Without the barrier, events are published without waiting for
-    /// the disk.
+    /// lookup before resending makes harmless. A webhook's result is synced by the barrier of its next read, before the
+    /// aggregate's next event is sent. The commit of a lease is the barrier against phantom events: once it is on disk,
+    /// so is everything that was read before it. Without the barrier, events are published without waiting for the
+    /// disk.
     pub(super) fn sync_point(self, kind: JobKind) -> SyncPoint {
         match kind {
             JobKind::Record(_) | JobKind::Webhook if self.record_results == Synchronous::Normal => SyncPoint::Deferred,
