@@ -242,12 +242,14 @@ impl WebhookStateMachine {
         self.writer.is_pausing() || until.is_some_and(|until| !step.has_reached_system(until))
     }
 
-    /// Sweeps after the system clock was set back, because retries would be late by as much.
+    /// Sweeps after the system clock was set back, because retries would be late by as much. A read in progress has the
+    /// old time, and could take a scheduled event to be due.
     fn follow_clock(&mut self, clocks: WebhookEnv) {
         const TOLERANCE: Millis = 1_000;
         let offset = clocks.now - clocks.monotonic;
         if self.clock_offset.replace(offset).is_some_and(|before| offset < before - TOLERANCE) {
             self.reader.request_sweep();
+            self.reader.ignore_outstanding();
             self.sender.last_success = None;
         }
     }

@@ -139,7 +139,9 @@ impl WebhookStateMachine {
         self.on_control(output.control, self.writer.confirms_until);
         // After a notice, this state may be older than one that a read has returned for the same revision.
         self.reader.needs_control |= self.writer.confirms_until == 0;
-        self.reader.expect_due(output.next_due);
+        // An operator may have queued events after this write, which reads skipped while their aggregates were active.
+        let is_overtaken = self.control.is_some_and(|known| known.revision > output.control.revision);
+        self.reader.expect_due(if is_overtaken { Some(0) } else { output.next_due });
         // If the clock was set back, the sweep for that may have run before these retries were written.
         let is_ahead = |outcome: &Outcome| matches!(outcome, Outcome::Retry { failed_at, .. } if *failed_at > step.now);
         if job.results.iter().any(|result| is_ahead(&result.outcome)) {

@@ -116,3 +116,23 @@ fn pause_takes_effect_again_after_a_reload() {
     world.reload();
     world.assert_invariants_hold();
 }
+
+#[test]
+fn event_that_is_replayed_before_the_reply_to_its_write_is_sent() {
+    let mut world = start([settings(0)]);
+    world.faults.next_write_delay = 2_000;
+    world.commit(&[EVENT]);
+    world.run_for(1_000);
+    world.replay(Some(0), &[1]);
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn scheduled_event_is_not_sent_by_a_read_from_before_the_clock_was_set_back() {
+    let mut world = start([settings(0)]);
+    world.commit(&[EVENT]);
+    world.run_until_traced("> read");
+    world.clock_offset -= 2 * HOUR;
+    world.commit(&[PlannedEvent { aggregate: 2, ..SCHEDULED }]);
+    world.assert_invariants_hold();
+}
