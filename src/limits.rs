@@ -118,7 +118,7 @@ pub const RECENT_LINES: usize = 50;
 /// Failed publish attempts that are remembered, across all events.
 pub const RECENT_ATTEMPTS: usize = 1_000;
 
-/// The sampling interval of the dashboard's history, which takes about 60 KiB in total.
+/// The sampling interval of the dashboard's history, which takes about 80 KiB in total.
 pub const HISTORY_INTERVAL: Duration = Duration::from_secs(10);
 /// Samples kept for the last hour.
 pub const HISTORY_HOUR: usize = 360;

@@ -108,7 +108,9 @@ fn missed_changes_are_summarized_and_survive_restart() {
     };
     node.start().expect("start daemon");
     await_status(&node, "the gap", s(20), has_gap);
-    assert_reported_once(&node);
+    let text = run(&node, "status");
+    assert_eq!((text.matches("- table_").count(), text.matches("--missed").count()), (5, 1), "{text}");
+    assert!(text.contains("- table_04: between ") && text.contains("- and 7 more\n"), "{text}");
     node.kill().expect("kill");
     assert_reported_once(&node);
     node.start().expect("start daemon");
