@@ -29,7 +29,7 @@ pub(super) struct Attempt {
 /// The health of an endpoint. It is not stored, so a new leader starts optimistically.
 #[derive(Debug, Default)]
 pub(super) struct EndpointHealth {
-    trouble: Option<Trouble>,
+    streak: Option<FailureStreak>,
     /// The end of the delay that `Retry-After` asked for.
     retry_after: Millis,
     is_probing: bool,
@@ -37,7 +37,7 @@ pub(super) struct EndpointHealth {
 
 /// A series of failures without a success.
 #[derive(Debug, Default)]
-struct Trouble {
+struct FailureStreak {
     /// The endpoint itself said that it is unavailable, or could not be reached.
     is_certain: bool,
     failed_new_events: u32,
@@ -45,7 +45,7 @@ struct Trouble {
     failed_events: ProbeTimer,
 }
 
-impl Trouble {
+impl FailureStreak {
     fn is_outage(&self) -> bool {
         self.is_certain || self.failed_new_events >= OUTAGE_THRESHOLD
     }
@@ -68,9 +68,9 @@ impl ProbeTimer {
 impl EndpointHealth {
     /// Returns the earliest time at which an event may be sent, or `None` if it must wait for the probe in flight.
     pub(super) fn allowed_at(&self, is_first: bool) -> Option<Millis> {
-        match &self.trouble {
-            Some(trouble) if !is_first || trouble.is_outage() => {
-                let timer = if is_first { &trouble.new_events } else { &trouble.failed_events };
+        match &self.streak {
+            Some(streak) if !is_first || streak.is_outage() => {
+                let timer = if is_first { &streak.new_events } else { &streak.failed_events };
                 (!self.is_probing).then_some(timer.next_at.max(self.retry_after))
             }
             _ => Some(self.retry_after),
@@ -79,7 +79,7 @@ impl EndpointHealth {
 
     /// Registers a request that [`allowed_at`](Self::allowed_at) permits.
     pub(super) fn start(&mut self, is_first: bool) -> Attempt {
-        let is_probe = self.trouble.as_ref().is_some_and(|trouble| !is_first || trouble.is_outage());
+        let is_probe = self.streak.as_ref().is_some_and(|streak| !is_first || streak.is_outage());
         self.is_probing |= is_probe;
         Attempt { is_first, is_probe }
     }
@@ -90,21 +90,21 @@ impl EndpointHealth {
     }
 
     pub(super) fn is_healthy(&self) -> bool {
-        self.trouble.is_none()
+        self.streak.is_none()
     }
 
     pub(super) fn is_outage(&self) -> bool {
-        self.trouble.as_ref().is_some_and(Trouble::is_outage)
+        self.streak.as_ref().is_some_and(FailureStreak::is_outage)
     }
 
-    /// Returns whether the trouble is worth reporting, which a single failure is not.
+    /// Returns whether the failures are worth reporting, which a single failure is not.
     pub(super) fn is_failing(&self) -> bool {
-        self.trouble.as_ref().is_some_and(|trouble| trouble.is_outage() || trouble.failed_events.failed_probes > 0)
+        self.streak.as_ref().is_some_and(|streak| streak.is_outage() || streak.failed_events.failed_probes > 0)
     }
 
     /// The endpoint accepted or refused an event. A response that may be older than a 429 or 503 does not override it.
     pub(super) fn responded(&mut self, attempt: Attempt) {
-        self.trouble.take_if(|trouble| attempt.is_probe || !trouble.is_certain);
+        self.streak.take_if(|streak| attempt.is_probe || !streak.is_certain);
     }
 
     /// The endpoint is unreachable or has asked for a break.
@@ -112,15 +112,15 @@ impl EndpointHealth {
         let delay = retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
         self.retry_after = self.retry_after.max(now + delay.as_millis() as Millis);
         self.failed(attempt, now, random);
-        self.trouble.get_or_insert_default().is_certain = true;
+        self.streak.get_or_insert_default().is_certain = true;
     }
 
     /// A request failed, and the event is not known to be the cause. Only probes make the backoff grow, so concurrent
     /// failures count as one.
     pub(super) fn failed(&mut self, attempt: Attempt, now: Millis, random: f64) {
-        let trouble = self.trouble.get_or_insert_default();
-        trouble.failed_new_events = trouble.failed_new_events.saturating_add(attempt.is_first.into());
-        for (timer, grows) in [(&mut trouble.new_events, attempt.is_first), (&mut trouble.failed_events, true)] {
+        let streak = self.streak.get_or_insert_default();
+        streak.failed_new_events = streak.failed_new_events.saturating_add(attempt.is_first.into());
+        for (timer, grows) in [(&mut streak.new_events, attempt.is_first), (&mut streak.failed_events, true)] {
             timer.failed_probes = timer.failed_probes.saturating_add((attempt.is_probe && grows).into());
             timer.restart(now, random);
         }
@@ -128,8 +128,8 @@ impl EndpointHealth {
 
     /// Allows a probe at once, because an operator may have fixed the cause.
     pub(super) fn probe_now(&mut self) {
-        if let Some(trouble) = &mut self.trouble {
-            (trouble.new_events.next_at, trouble.failed_events.next_at) = (0, 0);
+        if let Some(streak) = &mut self.streak {
+            (streak.new_events.next_at, streak.failed_events.next_at) = (0, 0);
         }
     }
 

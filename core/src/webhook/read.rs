@@ -55,7 +55,7 @@ pub struct ReadEvent<E = Prepared> {
     pub key: AggregateKey,
     pub event_id: String,
     pub created: Option<Millis>,
-    pub standing: Standing,
+    pub eligibility: Eligibility,
     pub attempts: u32,
     /// The time of its last failure, whether or not that was counted.
     pub failed_at: Option<Millis>,
@@ -64,7 +64,7 @@ pub struct ReadEvent<E = Prepared> {
 
 /// Whether the database allows an event to be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum Eligibility {
     Ready,
     /// Its aggregate has earlier deliveries that are unfinished or have failed.
     Queued,
@@ -87,12 +87,12 @@ impl ReadOutput<Box<PendingEvent>> {
     ) -> ReadOutput {
         let mut convert = |events: Vec<ReadEvent<Box<PendingEvent>>>| {
             let mut prepared = Vec::with_capacity(events.len());
-            for ReadEvent { seq, key, event_id, created, standing, attempts, failed_at, content } in events {
+            for ReadEvent { seq, key, event_id, created, eligibility, attempts, failed_at, content } in events {
                 if !prepared.is_empty() && !has_time() {
                     return (prepared, true);
                 }
-                let content = if standing == Standing::Discarded { Prepared::Skip } else { prepare(&content) };
-                prepared.push(ReadEvent { seq, key, event_id, created, standing, attempts, failed_at, content });
+                let content = if eligibility == Eligibility::Discarded { Prepared::Skip } else { prepare(&content) };
+                prepared.push(ReadEvent { seq, key, event_id, created, eligibility, attempts, failed_at, content });
             }
             (prepared, false)
         };
@@ -104,9 +104,9 @@ impl ReadOutput<Box<PendingEvent>> {
 }
 
 impl ReadEvent<Box<PendingEvent>> {
-    fn new(event: Box<PendingEvent>, standing: Standing) -> Self {
+    fn new(event: Box<PendingEvent>, eligibility: Eligibility) -> Self {
         let (seq, key, event_id, created) = (event.seq, event.key.clone(), event.event_id.clone(), event.created);
-        Self { seq, key, event_id, created, standing, attempts: 0, failed_at: None, content: event }
+        Self { seq, key, event_id, created, eligibility, attempts: 0, failed_at: None, content: event }
     }
 }
 
@@ -147,16 +147,16 @@ impl ReadJob {
         let has_queues = conn.exists(ANY_QUEUE, [webhook]).step(STEP)?;
         output.has_more_new = has_more;
         for event in events {
-            let standing = if discarded.binary_search(&event.seq).is_ok() {
-                Standing::Discarded
+            let eligibility = if discarded.binary_search(&event.seq).is_ok() {
+                Eligibility::Discarded
             } else if is_scheduled(conn, &event, self.now)? {
-                Standing::Scheduled
+                Eligibility::Scheduled
             } else if has_queues && deliveries::head(conn, Queue { webhook, key: &event.key })?.is_some() {
-                Standing::Queued
+                Eligibility::Queued
             } else {
-                Standing::Ready
+                Eligibility::Ready
             };
-            output.new.push(ReadEvent::new(event, standing));
+            output.new.push(ReadEvent::new(event, eligibility));
         }
         Ok(())
     }
@@ -192,7 +192,7 @@ impl ReadJob {
                 Some(event) if !is_scheduled(conn, &event, self.now)? => {
                     bytes += event.approx_size();
                     let (attempts, failed_at) = (row.get(5).step(STEP)?, row.get(6).step(STEP)?);
-                    output.due.push(ReadEvent { attempts, failed_at, ..ReadEvent::new(event, Standing::Ready) });
+                    output.due.push(ReadEvent { attempts, failed_at, ..ReadEvent::new(event, Eligibility::Ready) });
                 }
                 _ => output.outdated.push(seq),
             }

@@ -135,7 +135,7 @@ impl Window {
         self.ready[delivery.origin as usize].push_back(delivery);
     }
 
-    /// Takes the next ready event that `is_allowed`. It counts as in memory until [`landed`](Self::landed).
+    /// Takes the next ready event that `is_allowed`. It counts as in memory until [`release_body`](Self::release_body).
     pub(super) fn pop(&mut self, is_allowed: impl Fn(&Delivery) -> bool) -> Option<Delivery> {
         self.turn ^= 1;
         [self.turn, self.turn ^ 1].into_iter().find_map(|queue| {
@@ -144,8 +144,8 @@ impl Window {
         })
     }
 
-    /// Notes that the request for an event has ended.
-    pub(super) fn landed(&mut self, delivery: &Delivery) {
+    /// Stops counting the body of an event that was popped.
+    pub(super) fn release_body(&mut self, delivery: &Delivery) {
         self.bytes -= delivery.request.body.len();
     }
 
@@ -158,7 +158,7 @@ impl Window {
     /// Hands ready events back to the database, because they may have changed there.
     pub(super) fn requeue(&mut self, is_affected: impl Fn(&AggregateKey) -> bool) {
         for delivery in std::mem::take(&mut self.ready).into_iter().flatten() {
-            self.landed(&delivery);
+            self.release_body(&delivery);
             if is_affected(&delivery.key) {
                 self.finish(delivery.seq, delivery.key, Outcome::Requeued);
             } else {

@@ -9,7 +9,7 @@ use crate::event::{AggregateKey, Millis};
 use crate::limits;
 use crate::outbox::lease::Fenced;
 use crate::sqlite::error::Result;
-use crate::webhook::read::{ReadEvent, ReadJob, ReadOutput, Standing};
+use crate::webhook::read::{Eligibility, ReadEvent, ReadJob, ReadOutput};
 use crate::webhook::sweep::SweepCursor;
 use crate::webhook::types::Prepared;
 use crate::webhook::window::{Delivery, Origin};
@@ -183,10 +183,10 @@ impl WebhookStateMachine {
         }
         for event in output.new {
             self.window.pass(event.seq);
-            let is_scheduled = event.standing == Standing::Scheduled;
+            let is_scheduled = event.eligibility == Eligibility::Scheduled;
             match event.content {
                 Prepared::Skip => {}
-                _ if event.standing == Standing::Ready && !self.window.holds(&event.key) => {
+                _ if event.eligibility == Eligibility::Ready && !self.window.holds(&event.key) => {
                     self.activate(event, Origin::Outbox, read, step);
                 }
                 _ => self.window.defer(Unfinished { seq: event.seq, key: event.key, is_scheduled }),

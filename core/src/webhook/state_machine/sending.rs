@@ -76,7 +76,7 @@ impl WebhookStateMachine {
         let (elapsed, created) = (step.monotonic - sent_at, delivery.created);
         let was_failing = self.sender.health.is_failing();
         self.sender.health.finish(attempt);
-        self.window.landed(&delivery);
+        self.window.release_body(&delivery);
         if result.class() == ResultClass::Delivered {
             self.sender.last_success = self.sender.last_success.max(Some(step.now - elapsed));
             self.sender.health.responded(attempt);

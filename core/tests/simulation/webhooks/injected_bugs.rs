@@ -11,7 +11,7 @@ use outboxd_core::outbox::lease::Fenced;
 use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::fence::Control;
-use outboxd_core::webhook::read::{ReadJob, ReadOutput, Standing};
+use outboxd_core::webhook::read::{Eligibility, ReadJob, ReadOutput};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{Notice, WebhookEffect, WebhookInput};
 use outboxd_core::webhook::types::PostResult;
@@ -108,10 +108,10 @@ impl Simulator {
             WebhookInput::Read(Ok(Fenced::Applied(output))) => {
                 corrupt_control(bug, &mut output.control);
                 for event in &mut output.new {
-                    if let (InjectedBug::IgnoresQueues, Standing::Queued)
-                    | (InjectedBug::IgnoresSchedule, Standing::Scheduled) = (bug, event.standing)
+                    if let (InjectedBug::IgnoresQueues, Eligibility::Queued)
+                    | (InjectedBug::IgnoresSchedule, Eligibility::Scheduled) = (bug, event.eligibility)
                     {
-                        event.standing = Standing::Ready;
+                        event.eligibility = Eligibility::Ready;
                     }
                 }
             }
@@ -148,8 +148,10 @@ impl Simulator {
             output.has_more_new = more.has_more_new;
         }
         if let (Fenced::Applied(output), Some(InjectedBug::IgnoresDiscards)) = (&mut found, self.bug) {
-            let discarded = output.new.iter_mut().filter(|event| event.standing == Standing::Discarded);
-            discarded.filter(|event| event.content.due_at.is_none()).for_each(|event| event.standing = Standing::Ready);
+            let discarded = output.new.iter_mut().filter(|event| event.eligibility == Eligibility::Discarded);
+            discarded
+                .filter(|event| event.content.due_at.is_none())
+                .for_each(|event| event.eligibility = Eligibility::Ready);
         }
         Ok(found)
     }

@@ -48,7 +48,7 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
-    /// Decides the fate of a request that starts now. `poison` is how the endpoint fails this particular event.
+    /// Decides the result of a request that starts now. `poison` is how the endpoint fails this particular event.
     pub(crate) fn handle(&mut self, poison: Option<Misbehavior>, now: Millis, rng: &mut Rng) -> Exchange {
         let outage = self.outage.filter(|(_, until)| now < *until).map(|(misbehavior, _)| misbehavior);
         let arrival = rng.between(0, self.latency / 2);

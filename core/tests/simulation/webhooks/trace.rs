@@ -31,7 +31,7 @@ fn list<T>(items: &[T], format: impl Fn(&T) -> String) -> String {
 
 fn format_event(event: &ReadEvent) -> String {
     match event.content {
-        Prepared::Send(_) => format!("{} {:?}", event.seq, event.standing),
+        Prepared::Send(_) => format!("{} {:?}", event.seq, event.eligibility),
         Prepared::Skip => format!("{} skip", event.seq),
         Prepared::Invalid(_) => format!("{} invalid", event.seq),
     }
