@@ -59,7 +59,8 @@ pub(super) async fn authorize(
         return next.run(request).await;
     }
     match check(&app, access, is_write, &request) {
-        Ok((actor, guard)) => {
+        Ok((caller, actor, guard)) => {
+            request.extensions_mut().insert(caller);
             request.extensions_mut().insert(actor);
             guard.attach_to(next.run(request).await)
         }
@@ -75,38 +76,38 @@ fn check(
     access: Access,
     is_write: bool,
     request: &Request,
-) -> Result<(AuditActor, RequestGuard), (RejectReason, Problem)> {
+) -> Result<(Caller, AuditActor, RequestGuard), (RejectReason, Problem)> {
     // `connection::serve` attaches a handle to every request.
     let (headers, handle) = (request.headers(), request.extensions().get::<Arc<ConnectionHandle>>());
     let peer_uid = handle.and_then(|handle| handle.peer_uid());
     if access != Access::Monitor {
         check_same_origin(headers, &app.hosts).map_err(|problem| (RejectReason::cross_site, problem))?;
     }
-    let actor =
+    let (caller, actor) =
         identify_actor(app, access, headers, peer_uid).map_err(|problem| (RejectReason::unauthorised, problem))?;
     if is_write && !app.services.database.ingest.is_open() {
         return Err((RejectReason::stopping, http::shutting_down()));
     }
     let overloaded =
         || (RejectReason::busy, Problem::new(StatusCode::SERVICE_UNAVAILABLE, "too many requests").retry_after(1));
-    Ok((actor, handle.and_then(ConnectionHandle::begin_request).ok_or_else(overloaded)?))
+    Ok((caller, actor, handle.and_then(ConnectionHandle::begin_request).ok_or_else(overloaded)?))
 }
 
-/// Authenticates and authorizes the caller, and returns its name for the audit log.
+/// Authenticates and authorizes the caller, and returns it with its name for the audit log.
 fn identify_actor(
     app: &AppState,
     access: Access,
     headers: &HeaderMap,
     peer_uid: Option<u32>,
-) -> Result<AuditActor, Problem> {
+) -> Result<(Caller, AuditActor), Problem> {
     if let Some(holder) = app.services.keys.find_actor(|key| token::has_bearer(headers, key)) {
-        return Ok(AuditActor(format!("{holder}, dashboard")));
+        return Ok((Caller::Trusted, AuditActor(format!("{holder}, dashboard"))));
     }
     let (caller, name) = app.tokens.caller(headers, peer_uid)?;
     let (is_local, produce_without_token) = (app.is_local, app.produce_without_token);
     if access.allows(caller, ListenerPolicy { is_local, has_tokens: app.tokens.is_configured(), produce_without_token })
     {
-        return Ok(AuditActor(format!("{name}, http")));
+        return Ok((caller, AuditActor(format!("{name}, http"))));
     }
     let role = access.required_role().name();
     if let Caller::Token(other) = caller {

@@ -16,6 +16,7 @@
 mod assets;
 mod auth;
 mod body;
+mod captures;
 mod connection;
 mod dashboard;
 mod events;

@@ -1,7 +1,7 @@
 //! Read-only routes for the dashboard: events, dead letters, the audit log, metrics history and recent log lines.
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{Path, Query, State};
+use axum::extract::{Extension, Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
@@ -11,14 +11,17 @@ use crate::control::history::HistoryRange;
 use crate::control::timeline::{timeline, waits_for, webhooks};
 use crate::http::events::ingest_problem;
 use crate::http::problem::{Problem, bad_request};
+use crate::http::routes::Caller;
 use crate::http::{AppState, RouteResult, json_response};
 use crate::limits;
 use crate::telemetry::recent_log;
 use outboxd_core::event::time;
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::inbox::messages;
+use outboxd_core::jetstream::subject::SubjectFields;
 use outboxd_core::maintenance::browse;
 use outboxd_core::maintenance::statistics::EventFilter;
+use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
 
 /// The number of rows in a list if the request has no `limit`.
@@ -42,6 +45,8 @@ pub(super) struct EventsQuery {
     limit: Option<u32>,
     /// Lists the events with their state at this webhook.
     webhook: Option<String>,
+    /// Adds the start of each payload, if the caller may read payloads.
+    preview: Option<bool>,
 }
 
 /// The query parameters of `GET /v1/events/{id}`. Unknown ones are ignored.
@@ -83,32 +88,47 @@ pub(super) struct HistoryQuery {
     since: Option<String>,
 }
 
+impl EventsQuery {
+    fn into_filter(self) -> Result<EventFilter, Problem> {
+        let Self { status, aggregate, event_type, from, to, after, webhook, .. } = self;
+        let aggregate = match aggregate.as_deref().map(|text| text.split_once('/')) {
+            None => None,
+            Some(Some((kind, id))) => Some((kind.to_owned(), id.to_owned())),
+            Some(None) => {
+                return Err(bad_request("aggregate must have the form TYPE/ID, such as asset/asset-042"));
+            }
+        };
+        let status = status.map(|status| match status {
+            StatusFilter::Pending => "pending".to_owned(),
+            StatusFilter::Published => "published".to_owned(),
+            StatusFilter::Failed => "failed".to_owned(),
+        });
+        let created_since = from.map(|text| parse_time("from", &text)).transpose()?;
+        let created_before = to.map(|text| parse_upper_bound("to", &text)).transpose()?;
+        Ok(EventFilter { status, aggregate, event_type, created_since, created_before, after, webhook })
+    }
+}
+
 pub(super) async fn events(
     State(app): State<AppState>,
+    Extension(caller): Extension<Caller>,
     params: Result<Query<EventsQuery>, QueryRejection>,
 ) -> RouteResult {
-    let EventsQuery { status, aggregate, event_type, from, to, after, limit, webhook } = query_params(params)?;
-    let limit = row_limit(limit)?;
-    let aggregate = match aggregate.as_deref().map(|text| text.split_once('/')) {
-        None => None,
-        Some(Some((kind, id))) => Some((kind.to_owned(), id.to_owned())),
-        Some(None) => {
-            return Err(bad_request("aggregate must have the form TYPE/ID, such as asset/asset-042"));
-        }
-    };
-    let status = status.map(|status| match status {
-        StatusFilter::Pending => "pending".to_owned(),
-        StatusFilter::Published => "published".to_owned(),
-        StatusFilter::Failed => "failed".to_owned(),
-    });
-    let created_since = from.map(|text| parse_time("from", &text)).transpose()?;
-    let created_before = to.map(|text| parse_upper_bound("to", &text)).transpose()?;
-    let filter = EventFilter { status, aggregate, event_type, created_since, created_before, after, webhook };
+    let query = query_params(params)?;
+    let limit = row_limit(query.limit)?;
+    let has_previews = query.preview == Some(true) && caller.may_operate();
+    let filter = query.into_filter()?;
     let now = app.services.clock.now();
     // Run one search at a time, so that metrics and status always have a connection. The semaphore is never closed.
     let _permit = app.search_permit.acquire().await;
-    let search = move |conn: &_| browse::list(conn, &filter, limit, limits::HTTP_SEARCH_TIMEOUT, now);
-    let found =
+    let search = move |conn: &_| {
+        let found = browse::list(conn, &filter, limit, limits::HTTP_SEARCH_TIMEOUT, now)?;
+        let previewed = if has_previews { found.events.as_slice() } else { &[] };
+        let previews: Vec<_> =
+            previewed.iter().map(|event| browse::preview(conn, event.line.seq)).collect::<Result<_, StoreError>>()?;
+        Ok((found, previews))
+    };
+    let (found, previews) =
         app.services.database.ingest.read_for_monitoring(search).await.map_err(|error| ingest_problem(&app, &error))?;
     let status = app.services.shared_status().snapshot();
     let row = |event: &browse::ListedEvent| {
@@ -121,10 +141,27 @@ pub(super) async fn events(
         .into();
         row
     };
-    let rows: Vec<Value> = found.events.iter().map(row).collect();
+    let mut rows: Vec<Value> = found.events.iter().map(row).collect();
+    for (row, preview) in rows.iter_mut().zip(previews) {
+        row["preview"] = json!(preview);
+    }
     // Deprecated in favor of `next`: false if the search timed out before it reached the limit or the last event.
     let complete = found.next.is_none() || rows.len() >= limit as usize;
     Ok(json_response(StatusCode::OK, &json!({"events": rows, "next": found.next, "complete": complete})))
+}
+
+/// Counts the events that match the filters of [`events`], by state and by type.
+pub(super) async fn event_counts(
+    State(app): State<AppState>,
+    params: Result<Query<EventsQuery>, QueryRejection>,
+) -> RouteResult {
+    let query = query_params(params)?;
+    if query.after.is_some() || query.limit.is_some() || query.preview.is_some() {
+        return Err(bad_request("after, limit and preview apply only to /v1/events"));
+    }
+    let filter = query.into_filter()?;
+    let _permit = app.search_permit.acquire().await;
+    read_json(&app, move |conn| browse::counts(conn, &filter, limits::HTTP_SEARCH_TIMEOUT / 3)).await
 }
 
 pub(super) async fn event(
@@ -141,7 +178,28 @@ pub(super) async fn event(
     let shared_status = app.services.shared_status();
     let entries =
         timeline(&event, &shared_status.database.attempts().for_event(event.line.seq), &shared_status.snapshot(), now);
-    Ok(json_response(StatusCode::OK, &json!({"event": event, "timeline": entries})))
+    let mut body = json!({"event": event, "timeline": entries});
+    body["event"]["subject"] =
+        app.services.database.ingest.subject_rule().and_then(|rule| subject(&event, &rule)).into();
+    Ok(json_response(StatusCode::OK, &body))
+}
+
+/// Renders the subject under the current template, because it is not stored. Returns `None` if the subject is too long,
+/// or if the event is not bound for the stream or was finished without it.
+fn subject(event: &browse::EventOverview, rule: &SubjectRule) -> Option<String> {
+    let line = &event.line;
+    if event.describes_webhooks || (line.status == "published" && line.stream_seq.is_none()) {
+        return None;
+    }
+    let fields = SubjectFields {
+        aggregate_type: &line.aggregate_type,
+        aggregate_id: &line.aggregate_id,
+        event_type: &line.event_type,
+        event_id: &line.event_id,
+        schema_version: event.schema_version,
+        source: &rule.source,
+    };
+    rule.template.render(&fields).ok()
 }
 
 pub(super) async fn event_payload(State(app): State<AppState>, id: Result<Path<String>, PathRejection>) -> RouteResult {

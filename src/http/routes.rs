@@ -11,7 +11,7 @@ use axum::middleware::{self, Next};
 use axum::routing::{MethodFilter, MethodRouter, on};
 
 use crate::http::problem::Problem;
-use crate::http::{AppState, assets, auth, dashboard, events, health, operate, queries};
+use crate::http::{AppState, assets, auth, captures, dashboard, events, health, operate, queries};
 
 /// An entry of the route table.
 struct Endpoint {
@@ -68,6 +68,13 @@ pub(super) struct ListenerPolicy {
     pub(super) produce_without_token: bool,
 }
 
+impl Caller {
+    /// Returns whether the caller may run operator commands and read payloads, which is the same on every listener.
+    pub(super) fn may_operate(self) -> bool {
+        matches!(self, Caller::Trusted | Caller::Token(Role::Operate))
+    }
+}
+
 impl Access {
     /// Returns whether `caller` may use a route with this access level.
     pub(super) fn allows(self, caller: Caller, policy: ListenerPolicy) -> bool {
@@ -79,7 +86,7 @@ impl Access {
             (Access::Read, Caller::Token(role)) => role != Role::Produce,
             (Access::Produce, _) if policy.is_local && policy.produce_without_token => true,
             (Access::Produce, caller) => caller == Caller::Token(Role::Produce),
-            (Access::Operate, caller) => caller == Caller::Token(Role::Operate),
+            (Access::Operate, caller) => caller.may_operate(),
         }
     }
 
@@ -127,6 +134,8 @@ fn endpoints() -> Vec<Endpoint> {
         post(Produce, "/v1/events", events::post),
         get(Read, "/v1/events/{id}", queries::event),
         get(Operate, "/v1/events/{id}/payload", queries::event_payload),
+        get(Read, "/v1/event-counts", queries::event_counts),
+        get(Read, "/v1/captures", captures::list),
         get(Read, "/v1/inbox", queries::dead_letters),
         get(Operate, "/v1/inbox/{id}/payload", queries::inbox_payload),
         get(Read, "/v1/audit", queries::audit),

@@ -1,6 +1,7 @@
 //! Tests of the HTTP server over a real socket, with a real database and writer but stubbed status and statistics.
 
 mod access;
+mod browse;
 mod input;
 mod operate;
 mod write;

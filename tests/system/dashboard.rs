@@ -2,6 +2,7 @@
 //!
 //! Needs Chromium and chromedriver. axe-core is downloaded from PyPI.
 
+mod browse;
 mod overview;
 mod webhooks;
 
@@ -110,10 +111,10 @@ fn operator_inspects_retries_and_discards_failed_events() {
     fixture.browser.click("Show");
     fixture.browser.await_text("1 event is blocked");
 
-    // A payload is hidden until the operator asks for it.
+    // The details show the payload only when the operator asks for it.
     fixture.browser.open(&format!("{}#/events?event=evt-behind", fixture.address));
     fixture.browser.await_text("behind evt-large (failed)");
-    assert!(!fixture.browser.run("return document.body.innerText").to_string().contains("S45C"));
+    assert!(!fixture.browser.run("return document.querySelector('dialog').innerText").to_string().contains("S45C"));
     let size = NewEvent::asset("evt-behind", "tank", 2, "Tank").payload.len();
     fixture.browser.click(&format!("Show {size} B"));
     fixture.browser.await_text("\"material\": \"S45C\"");

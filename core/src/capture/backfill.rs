@@ -7,6 +7,7 @@
 //! Recreating the triggers resets the cursor, because rows before it may have changed while there were none.
 
 pub mod missed;
+pub mod position;
 
 use std::time::{Duration, Instant};
 

@@ -9,6 +9,7 @@
 //! | `install`, `recover` | Create the triggers, and recover a capture from them |
 //! | `backfill` | Write an event for every existing row |
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
+//! | `overview` | Describe each capture for the dashboard |
 //! | `warnings` | Warn the operator about the published columns |
 //!
 //! A rejected request changes nothing, and every change to a capture commits together with its audit row. Version
@@ -23,6 +24,7 @@ mod emit;
 mod index_sql;
 mod install;
 mod installed;
+pub mod overview;
 pub(crate) mod reconcile;
 mod record;
 mod recover;

@@ -2,9 +2,11 @@
 //!
 //! # Invariants
 //!
-//! - Only [`payload`] returns a payload. The copy in the audit entry of a discard is never returned.
+//! - Only [`payload`] and [`preview()`] return payloads. The copy in the audit entry of a discard is never returned.
 //! - A search stops at its time limit and returns a cursor, so that a viewer cannot tie up a reader connection.
 
+mod counts;
+mod preview;
 mod webhooks;
 
 use std::cell::OnceCell;
@@ -24,6 +26,8 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
 use crate::webhook::operations::find_webhook;
 use crate::webhook::store;
+pub use counts::{EventCounts, StateCount, TypeCount, counts};
+pub use preview::{PayloadPreview, preview};
 pub use webhooks::WebhookDelivery;
 
 /// How many of the newest audit entries are searched for an event's history.

@@ -29,11 +29,16 @@ impl CaptureStatus {
     pub fn new(captures: &CaptureStats) -> Self {
         Self { missed: captures.missed.clone(), withheld: captures.withheld.iter().map(WithheldColumns::new).collect() }
     }
+
+    /// Returns the command line that runs a subcommand of `outboxd capture` on a table.
+    pub fn command(subcommand: &str, table: &str) -> String {
+        format!("outboxd capture {subcommand} {}", shell_quote(table))
+    }
 }
 
 impl WithheldColumns {
     fn new(WithheldTable { table, columns, exclude, .. }: &WithheldTable) -> Self {
-        let add = format!("outboxd capture add {}", shell_quote(table));
+        let add = CaptureStatus::command("add", table);
         // --exclude replaces the list, so the command must repeat the columns that are excluded already.
         let excluded = [exclude.as_slice(), columns].concat();
         Self {

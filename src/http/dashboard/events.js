@@ -1,5 +1,6 @@
 // Events of the outbox: the filter, the list with what can be done with its rows, one event whole.
 
+import { facets, isExpanded, stateCounts } from "./counts.js";
 import { button, bytes, count, fact, fill, h, number, time, when, withTimes } from "./dom.js";
 import { actions, empty, heading, listing, ticked, ticks } from "./lists.js";
 import { deliveries, destinationChoice, destinations } from "./webhooks.js";
@@ -44,7 +45,7 @@ function local(at) {
   return new Date(date.getTime() - date.getTimezoneOffset() * 60000).toISOString().slice(0, 16);
 }
 
-export function events(root, { found, options, daemon }, tools) {
+export function events(root, { found, options, counts, daemon }, tools) {
   const status = options.get("status") ?? "";
   const rows = found.events;
   const address = asked(options).toString();
@@ -52,9 +53,15 @@ export function events(root, { found, options, daemon }, tools) {
   const acts = ACTS[status]?.map((one) => ({ ...one, webhook }));
   const tick = acts && ticks(rows, (row) => row.event_id, tools.redraw);
   const all = () => tools.matches(`/v1/events?${query(options)}&`, (row) => row.event_id, (row) => row.seq);
+  const byState = stateCounts(counts, asked(options), daemon);
   fill(root, [
     ["title", [status, webhook], () => title(status, webhook)],
     ["destination", [destinations(daemon), address], ([choices]) => destinationChoice(choices, asked(options), place)],
+    [
+      "counts",
+      [counts, byState, address, isExpanded()],
+      () => facets(counts, byState, asked(options), place, tools.redraw),
+    ],
     ["filter", address, () => filter(options, tools)],
     [
       "actions",
@@ -93,18 +100,7 @@ const place = (wanted) => {
 const SCOPE = ["status", "webhook"];
 
 function filter(options, { go }) {
-  const status = options.get("status") ?? "";
   const scope = [...options].filter(([name]) => SCOPE.includes(name));
-  const choice = (value, name) => {
-    const wanted = asked(options);
-    if (value) wanted.set("status", value);
-    else wanted.delete("status");
-    return h(
-      "a",
-      { href: place(wanted), "aria-current": status === value ? "true" : null, "data-key": `state ${value}` },
-      name,
-    );
-  };
   const field = (name, label, attributes) =>
     h(
       "label",
@@ -136,14 +132,6 @@ function filter(options, { go }) {
   return h(
     "form",
     { class: "filter", role: "search", submit },
-    h(
-      "div",
-      { class: "choice" },
-      choice("", "All"),
-      choice("pending", "Pending"),
-      choice("published", "Published"),
-      choice("failed", "Failed"),
-    ),
     field("type", "Type", { value: options.get("type"), placeholder: "order.placed" }),
     field("about", "Aggregate or event id", { value: options.get("aggregate"), placeholder: "order/4711" }),
     h(
@@ -217,9 +205,18 @@ function list(found, options, tick, tools) {
       ],
     },
     { name: "State", value: (row) => [badge(row.status), h("small", {}, state(row, options.has("webhook")))] },
+    // The daemon sends previews only to those who may read payloads.
+    ...(rows.some((row) => row.preview) ? [{ name: "Data", kind: "preview", value: preview }] : []),
     { name: "Committed", kind: "when", value: (row) => time(row.created_at) },
   ];
   return listing("Events", tick ? [tick, ...columns] : columns, rows, tools, long);
+}
+
+function preview({ preview }) {
+  if (!preview) return null;
+  if (preview.text === null) return h("small", {}, `${bytes(preview.payload_bytes)}, too large to preview`);
+  const text = preview.truncated ? `${preview.text}…` : preview.text;
+  return h("code", { class: "cut", title: text }, text);
 }
 
 function badge(status) {
@@ -265,6 +262,10 @@ export function whole({ event: of, timeline }, tools, webhook) {
       fact("Aggregate", h("a", { href: `#/events?${new URLSearchParams({ aggregate })}`, class: "id" }, aggregate)),
       fact("Version", number(of.aggregate_version)),
       fact("Webhook", webhook && [webhook, " · ", h("a", { href: everywhere }, "Show all destinations")]),
+      fact(
+        "Subject",
+        of.subject && [h("span", { class: "id" }, of.subject), h("small", {}, "from the current relay.subject")],
+      ),
       fact("Stream and sequence", of.stream_seq != null && `${of.stream} ${of.stream_seq}`),
       fact("Attempts", of.attempt_count > 0 && number(of.attempt_count)),
       fact("Crashes while in flight", of.crashes > 0 && number(of.crashes)),

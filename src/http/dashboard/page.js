@@ -1,5 +1,6 @@
 // The dashboard: asks the daemon while somebody looks, and shows the view that the address names.
 
+import { captures } from "./captures.js";
 import { button, count, fill, h, instant, number, time, when } from "./dom.js";
 import * as outbox from "./events.js";
 import { RANGES } from "./history.js";
@@ -149,9 +150,23 @@ const readList = every(LIST_EVERY, async () => {
   return data.found?.isOn;
 });
 
+/** Counts are read apart from the list, so that neither waits for the other and a failure leaves the list intact. */
+const readCounts = every(LIST_EVERY, async () => {
+  const { view, options } = route();
+  if (views[view]?.read !== events) return null;
+  const of = list();
+  const counts = await request(`/v1/event-counts?${outbox.query(options)}`).catch(() => null);
+  if (of === list()) {
+    known.counts = counts;
+    draw();
+  }
+  return null;
+});
+
 /** The list from its beginning, also where a long search would rest. */
 function again() {
   if (known.list) known.list.of = null;
+  readCounts();
   return readList();
 }
 
@@ -166,7 +181,8 @@ const events = async (options, last) => {
   const left = known.rows - begun.events.length;
   if (begun.at && (!begun.next || left <= 0)) return last;
   const after = begun.next ? `&after=${begun.next.seq}` : "";
-  const { events: more, next } = await request(`/v1/events?${outbox.query(options)}&limit=${left}${after}`);
+  const path = `/v1/events?${outbox.query(options)}&limit=${left}${after}&preview=true`;
+  const { events: more, next } = await request(path);
   const isOn = next !== null && more.length < left;
   return { found: { events: [...begun.events, ...more], next, isOn, at: (begun.at || isOn) && Date.now() } };
 };
@@ -178,6 +194,11 @@ const views = {
     read: events,
     badge: (status) => failures(status).total,
     address: (status) => failures(status).address,
+  },
+  captures: {
+    name: "Captures",
+    show: captures,
+    read: async () => ({ tables: await request("/v1/captures") }),
   },
   inbox: {
     name: "Inbox",
@@ -245,7 +266,7 @@ function draw() {
     shown = wanted;
   }
   if (data instanceof Error) fill(main, [["refused", data.message, () => refused(data)]]);
-  else if (data) views[view].show(main, { ...data, options, daemon: known.status }, tools);
+  else if (data) views[view].show(main, { ...data, options, counts: known.counts, daemon: known.status }, tools);
   else if (view === "overview" && known.status) overview(main, known, tools);
 }
 
@@ -508,7 +529,7 @@ function unlock(refusedNow, wanted) {
     sessionStorage.setItem("key", new URLSearchParams(given.split("#")[1] ?? "").get("key") ?? given);
     frame();
     if (wanted) order(wanted);
-    else readList();
+    else again();
   });
 }
 
@@ -516,6 +537,10 @@ document.getElementById("unlock").addEventListener("click", () => {
   if (!key()) return unlock(false);
   sessionStorage.removeItem("key");
   frame();
+  // Previews must not stay on a locked page, even if the daemon does not respond.
+  for (const row of known.list?.data.found?.events ?? []) delete row.preview;
+  draw();
+  again();
 });
 
 document.getElementById("skip").addEventListener("click", (clicked) => {
@@ -577,9 +602,11 @@ function navigate() {
   for (const box of document.querySelectorAll("dialog")) if (box !== open) box.close();
   frame();
   if (known.list?.view !== view) known.list = null;
+  if (views[view]?.read !== events) known.counts = null;
   if (main.className !== view) window.scrollTo(0, 0);
   draw();
   readList();
+  readCounts();
   event();
 }
 

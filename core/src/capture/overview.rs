@@ -1,0 +1,124 @@
+//! What the dashboard shows of each capture: the state of every column, drift and the backfill. Reads only.
+
+use std::time::{Duration, Instant};
+
+use rusqlite::Connection;
+use serde::Serialize;
+
+use super::backfill::missed;
+use super::backfill::position::BackfillPosition;
+use super::drift::{Drift, Initiator};
+use super::secrets::{extends, suggests_secret};
+use super::spec::{CaptureSpec, contains};
+use super::{Image, recorded, split_rejection};
+use crate::sqlite::error::{Result, Step};
+
+/// A captured table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct CaptureOverview {
+    pub table: String,
+    #[serde(rename = "type")]
+    pub aggregate_type: String,
+    pub image: Image,
+    pub columns: Vec<CapturedColumn>,
+    pub drift: Option<CaptureDrift>,
+    /// Whether changes may have had no event, or an incomplete one, since the last backfill.
+    pub missed: bool,
+    pub backfill: BackfillPosition,
+}
+
+/// A column of a captured table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct CapturedColumn {
+    pub name: String,
+    pub state: ColumnState,
+    /// Set if the column is withheld.
+    pub reason: Option<WithheldReason>,
+}
+
+/// Whether events carry a column, or why they do not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ColumnState {
+    Key,
+    Published,
+    /// Left out by `--exclude`, `--columns` or `--image key`.
+    Excluded,
+    /// May hold a secret, and waits for the operator's decision.
+    Withheld,
+    /// Added to a table that is captured with `--no-follow`, and waits for a refresh.
+    Pending,
+}
+
+/// Why a column is withheld. The record does not store this, so it is derived from the names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WithheldReason {
+    SecretName,
+    ResemblesExcluded,
+    /// It may hold the values of an excluded or withheld column that is gone.
+    ReplacesHidden,
+}
+
+/// A difference between a capture and its table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct CaptureDrift {
+    pub detail: String,
+    /// Whether `capture refresh` fixes it. Otherwise `detail` says what to do.
+    #[serde(skip)]
+    pub is_refreshable: bool,
+}
+
+/// Returns all captures, ordered by table. Counting the rows of unfinished backfills stops after `time_limit`.
+pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
+    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("list the captures")?;
+    let (started, missed) = (Instant::now(), missed::list(conn)?);
+    let describe = |(table, recorded): (String, CaptureSpec)| {
+        let backfill = BackfillPosition::read(conn, &table, &recorded, time_limit.saturating_sub(started.elapsed()))?;
+        let refreshed = Drift::detect(conn, table.clone(), recorded.clone(), Initiator::Operator)?;
+        let drift = match split_rejection(refreshed.plan(conn))? {
+            Ok((_, plan)) => refreshed.describe(&plan).map(|detail| CaptureDrift { detail, is_refreshable: true }),
+            Err(detail) => Some(CaptureDrift { detail, is_refreshable: false }),
+        };
+        // The columns are shown as they are published without an operator's refresh.
+        let Drift { spec, .. } = Drift::detect(conn, table.clone(), recorded, Initiator::Daemon)?;
+        Ok(CaptureOverview {
+            columns: spec.columns.iter().map(|name| column(&table, &spec, name)).collect(),
+            missed: missed.iter().any(|missed| missed.table == table),
+            aggregate_type: spec.aggregate_type,
+            image: spec.image,
+            table,
+            drift,
+            backfill,
+        })
+    };
+    recorded(conn)?.into_iter().map(describe).collect()
+}
+
+fn column(table: &str, spec: &CaptureSpec, name: &str) -> CapturedColumn {
+    let state = if contains(&spec.key, name) {
+        ColumnState::Key
+    } else if spec.image == Image::Key {
+        ColumnState::Excluded
+    } else if contains(&spec.withheld, name) {
+        ColumnState::Withheld
+    } else if contains(&spec.pending, name) {
+        ColumnState::Pending
+    } else if spec.publishes(name) {
+        ColumnState::Published
+    } else {
+        ColumnState::Excluded
+    };
+    let reason = (state == ColumnState::Withheld).then(|| withheld_reason(table, spec, name));
+    CapturedColumn { name: name.to_owned(), state, reason }
+}
+
+fn withheld_reason(table: &str, spec: &CaptureSpec, name: &str) -> WithheldReason {
+    if suggests_secret(table, name) {
+        WithheldReason::SecretName
+    } else if spec.exclude.iter().chain(&spec.retired).any(|excluded| extends(name, excluded)) {
+        WithheldReason::ResemblesExcluded
+    } else {
+        WithheldReason::ReplacesHidden
+    }
+}

@@ -1,0 +1,153 @@
+// @ts-check
+// The Captures page: each captured table with its columns, its drift and its backfill.
+
+import { count, fill, h, number } from "./dom.js";
+import { heading } from "./lists.js";
+import { prose } from "./problems.js";
+
+/**
+ * @typedef {object} Column
+ * @property {string} name
+ * @property {"key" | "published" | "excluded" | "withheld" | "pending"} state
+ * @property {?keyof typeof REASONS} reason
+ *
+ * @typedef {object} Backfill
+ * @property {"not_started" | "unfinished" | "finished"} state
+ * @property {?{ done: number, total: number }} [rows]
+ * @property {?number} [percent]
+ *
+ * @typedef {object} Capture An entry of `/v1/captures`.
+ * @property {string} table
+ * @property {string} type
+ * @property {keyof typeof IMAGES} image
+ * @property {Column[]} columns
+ * @property {?{ detail: string }} drift
+ * @property {boolean} missed
+ * @property {Backfill} backfill
+ * @property {{ refresh: ?string, include: ?string, exclude: ?string, backfill: string }} commands
+ */
+
+const REASONS = {
+  secret_name: "its name suggests a secret",
+  resembles_excluded: "its name resembles that of an excluded column",
+  replaces_hidden: "it may hold the values of an excluded or withheld column that is gone",
+};
+
+const IMAGES = {
+  key: "only the key",
+  after: "the row after the change",
+  both: "the row before and after the change",
+};
+
+/** The groups of columns that need no decision, by state. */
+const GROUPS = { key: "Key", published: "Published", pending: "Awaiting refresh", excluded: "Not published" };
+
+/**
+ * Shows the page.
+ * @param {HTMLElement} root
+ * @param {{ tables: Capture[] }} data
+ */
+export function captures(root, { tables }) {
+  const lead = "Tables whose changes become events. Those that need attention come first.";
+  const sorted = tables.toSorted((a, b) => Number(warning(b) !== null) - Number(warning(a) !== null));
+  fill(root, [
+    ["title", null, () => heading("Captures", lead)],
+    ["tables", sorted.map(({ table }) => table), () => (tables.length > 0 ? h("div", { class: "cards" }) : intro())],
+  ]);
+  // Each card is rebuilt on its own, so that a running backfill does not clear a selection in another one.
+  const parts = sorted.map((capture) => [capture.table, capture, card]);
+  if (parts.length > 0) fill(root.querySelector(".cards"), parts);
+}
+
+function intro() {
+  return h(
+    "div",
+    { class: "empty" },
+    h("p", {}, "No tables are captured."),
+    h("p", { class: "note" }, "Capturing a table turns its inserts, updates and deletes into events. To start, run"),
+    command("outboxd capture add TABLE"),
+  );
+}
+
+/**
+ * Returns the label and the class of a table's most urgent problem.
+ * @param {Capture} capture
+ * @returns {?[string, string]}
+ */
+function warning({ drift, missed, columns }) {
+  if (drift) return ["drift", "failed"];
+  if (missed) return ["needs backfill", "pending"];
+  return columns.some(({ state }) => state === "withheld") ? ["columns withheld", "pending"] : null;
+}
+
+/** @param {Capture} capture */
+function card(capture) {
+  const [label, kind] = warning(capture) ?? ["up to date", "published"];
+  const groups = Object.entries(GROUPS).map(([state, title]) => {
+    const names = capture.columns.filter((column) => column.state === state).map(({ name }) => h("li", {}, name));
+    return names.length > 0 && section(title, h("ul", { class: `columns ${state}` }, names));
+  });
+  return h(
+    "article",
+    {},
+    h("div", { class: "head" }, h("h2", {}, capture.table), h("span", { class: `badge ${kind}` }, label)),
+    h(
+      "dl",
+      { class: "whole" },
+      drift(capture),
+      section("Events", h("p", {}, h("code", {}, `${capture.type}.*`), ` with ${IMAGES[capture.image]}`)),
+      groups,
+      withheld(capture),
+      section("Backfill", backfill(capture)),
+    ),
+  );
+}
+
+/**
+ * @param {string} title
+ * @param {...unknown} content
+ */
+function section(title, ...content) {
+  return h("div", {}, h("dt", {}, title), h("dd", {}, content));
+}
+
+/**
+ * Returns a command line, which one click selects.
+ * @param {?string} line
+ * @param {string} [purpose]
+ */
+function command(line, purpose) {
+  return line && h("p", { class: "command" }, purpose && h("small", {}, purpose), h("code", {}, line));
+}
+
+/** @param {Capture} capture */
+function drift({ drift, commands }) {
+  if (!drift) return null;
+  return section("Drift", h("p", {}, prose(drift.detail)), command(commands.refresh, "To fix it:"));
+}
+
+/** @param {Capture} capture */
+function withheld({ columns, commands }) {
+  const items = columns.flatMap(({ name, reason }) =>
+    reason ? [h("li", {}, h("code", {}, name), `: ${REASONS[reason]}`)] : [],
+  );
+  if (items.length === 0) return null;
+  const choices = [command(commands.include, "To publish:"), command(commands.exclude, "To exclude permanently:")];
+  return section("Withheld", h("ul", {}, items), choices);
+}
+
+/** @param {Capture} capture */
+function backfill({ table, backfill: { state, rows, percent }, missed, drift, commands }) {
+  if (state === "finished") return h("p", {}, "Finished");
+  if (state === "not_started") {
+    const text = missed ? "Needed: some changes may have had no event, or an incomplete one." : "Not started";
+    // A backfill is refused while the triggers are out of date.
+    return [h("p", {}, text), !drift && command(commands.backfill, "To send an event for every row:")];
+  }
+  const estimate = percent == null ? "In progress" : `About ${percent}%, estimated from the key`;
+  return [
+    h("p", {}, rows ? `${number(rows.done)} of ${count(rows.total, "row")} (${percent}%)` : estimate),
+    h("progress", { max: 100, value: percent, "aria-label": `Backfill of ${table}` }),
+    command(commands.backfill, "To resume it if it was interrupted:"),
+  ];
+}
