@@ -20,9 +20,11 @@ fn not_included(command: &str) -> CliError {
 }
 
 /// This build cannot start a server, so the type has no values.
-pub(super) enum PrivateServer {}
+pub(super) enum NoServer {}
 
-impl PrivateServer {
+pub(super) use self::NoServer as PrivateServer;
+
+impl NoServer {
     pub(super) fn find() -> Result<(), CliError> {
         Err(no_server())
     }
