@@ -105,6 +105,23 @@ fn counts_filter_the_list_and_previews_need_a_key() {
 }
 
 #[test]
+fn counts_of_a_large_backlog_are_marked_as_inexact() {
+    let fixture = Fixture::new();
+    fixture.outboxd(&["pause"]);
+    fixture.execute(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10500)
+        INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
+            schema_version, payload_json) SELECT 'evt-' || i, 'tank', i, 1, 'tank.filled', 1, '{}' FROM n",
+    );
+    fixture.open_view("events?status=pending");
+    await_texts(&fixture.browser, ".facets [aria-current]", &["Pending ~10,500"]);
+    // A slow machine counts fewer rows.
+    await_texts(&fixture.browser, ".types a > :first-child", &["tank.filled"]);
+    assert_eq!(fixture.browser.run("return document.querySelector('.types .total').textContent.at(-1)"), "+");
+    fixture.browser.await_text("~ is an estimate. + is a lower bound");
+}
+
+#[test]
 fn each_webhook_has_its_own_counts_and_no_subject() {
     let site = Site::new();
     let mut node = site.node("shop");

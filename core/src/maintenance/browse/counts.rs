@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use serde::Serialize;
@@ -16,6 +16,9 @@ use crate::sqlite::error::{Result, Step};
 
 /// The most rows that are read for one state.
 const MAX_ROWS: u32 = 10_000;
+
+/// The number of rows that are read between looks at the clock.
+const CLOCK_INTERVAL: u32 = 100;
 
 /// The most types that are reported.
 const MAX_TYPES: usize = 50;
@@ -58,8 +61,12 @@ pub fn counts(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> 
     let (mut states, mut by_type, mut types_complete) = (BTreeMap::new(), HashMap::new(), true);
     for state in ["pending", "published", "failed"] {
         let in_state = EventFilter { status: Some(state.into()), event_type: None, after: None, ..filter.clone() };
-        let scanned = Cell::new(1);
-        let is_at_limit = || scanned.replace(scanned.get() + 1) >= MAX_ROWS;
+        let (scanned, started) = (Cell::new(1), Instant::now());
+        // An interrupted query returns nothing, so a slow scan stops earlier and keeps what it has found.
+        let is_at_limit = || {
+            let rows = scanned.replace(scanned.get() + 1);
+            rows >= MAX_ROWS || (rows.is_multiple_of(CLOCK_INTERVAL) && started.elapsed() > time_limit / 2)
+        };
         let found =
             with_time_limit(conn, Some(time_limit), || statistics::search(conn, &in_state, MAX_ROWS, is_at_limit))?;
         let (events, complete) = found.map_or((Vec::new(), false), |(events, next)| (events, next.is_none()));
