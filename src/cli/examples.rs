@@ -5,7 +5,7 @@ use clap::Command;
 pub(super) const OVERVIEW: &str = "\
 Examples:
   outboxd demo                                   Run a local demo with injected faults
-  outboxd dev --database app.db --capture users  See the events of your own table
+  outboxd dev --database app.db --capture jobs   See the events of your own table
   outboxd config default > config.toml           Create a configuration file
   outboxd db init                                Create outboxd's tables in your database
   outboxd run                                    Start the daemon
