@@ -5,7 +5,7 @@
 //! | `Starting` | To `TakingOver` if the lock file is free, otherwise to `Standby`. |
 //! | `Standby` | To `TakingOver` if the leader exits or falls silent. The configuration is reloaded first. |
 //! | `TakingOver` | To `Leader` when the takeover commits, or to `Standby` if the claim is no longer valid. |
-//! | `Leader` | To `TakingOver` when fenced. That attempt shows whether this daemon is still the leader. |
+//! | `Leader` | To `TakingOver` when fenced or outdated. That attempt shows whether this daemon is still the leader. |
 //! | `Draining` | None. The process is about to exit. |
 //!
 //! The leader holds a lock file, which is released as soon as its process exits. A frozen leader keeps the lock, so
@@ -322,6 +322,10 @@ impl LeaderElection {
         let lease = self.settings.lease;
         let mut claim = None;
         match (&mut self.role, lock) {
+            // An idle leader has no write that could be fenced, so it learns here that it was replaced.
+            (Role::Leader(active), _) if heartbeats.as_ref().is_ok_and(|read| read.epoch > Some(active.epoch)) => {
+                claim = Some(LeadershipClaim::Reclaim(active.epoch));
+            }
             (Role::Leader(active), lock) => {
                 active.has_lock = matches!(lock, Ok(Some(_)));
                 if heartbeats.is_ok_and(|heartbeats| active.needs_heartbeat(heartbeats.standby, lease, now)) {
@@ -654,6 +658,15 @@ mod tests {
         assert_eq!(harness.advance(LEASE * 3), "");
         harness.lock = Some(true);
         assert_eq!(harness.advance(LOCK_POLL_INTERVAL), "refresh, dismiss, take by lock, relay 1, start 0");
+    }
+
+    #[test]
+    fn idle_leader_notices_that_it_was_replaced() {
+        let mut harness = Harness::new(Some(false));
+        harness.signs.epoch = Some(1);
+        assert_eq!(harness.advance(LEASE), "");
+        (harness.signs.epoch, harness.epoch, harness.lock, harness.others_alive) = (Some(2), None, None, true);
+        assert_eq!(harness.advance(LEASE / 2), "dismiss, take back, displaced from 1");
     }
 
     fn with_webhooks(names: &[&str]) -> LeaderInput {

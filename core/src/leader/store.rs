@@ -29,6 +29,8 @@ pub struct Heartbeats {
     pub standby: Option<Millis>,
     /// Whether a lease is unexpired, so that a frozen leader would continue publishing when it resumes.
     pub is_leased: bool,
+    /// The epoch of the latest leader.
+    pub epoch: Option<Epoch>,
 }
 
 /// The keys of the heartbeats in `outboxd_meta`.
@@ -42,6 +44,7 @@ pub fn read_heartbeats(conn: &Connection, now: Millis, max_lease: Millis) -> Res
         leader: meta_number(conn, LEADER_HEARTBEAT_KEY)?,
         standby: meta_number(conn, STANDBY_HEARTBEAT_KEY)?,
         is_leased,
+        epoch: lease::current_epoch(conn)?,
     })
 }
 
