@@ -5,7 +5,7 @@
 //! | `Starting` | To `TakingOver` if the lock file is free, otherwise to `Standby`. |
 //! | `Standby` | To `TakingOver` if the leader exits or falls silent. The configuration is reloaded first. |
 //! | `TakingOver` | To `Leader` when the takeover commits, or to `Standby` if the claim is no longer valid. |
-//! | `Leader` | To `TakingOver` when fenced or outdated. That attempt shows whether this daemon is still the leader. |
+//! | `Leader` | To `TakingOver` when fenced or replaced. That attempt shows whether it is still the leader. |
 //! | `Draining` | None. The process is about to exit. |
 //!
 //! The leader holds a lock file, which is released as soon as its process exits. A frozen leader keeps the lock, so
