@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cli::args::JsonFlag;
 use crate::cli::context::{self, Context};
 use crate::cli::{CliError, Exit, render};
-use crate::config::{Config, Webhook};
+use crate::config::{Config, DEFAULT_WEBHOOK, Webhook};
 use crate::http_client::{ClientOptions, HttpClient};
 use crate::ports::WebhookEndpoint;
 use outboxd_core::event::envelope::Envelope;
@@ -62,6 +62,10 @@ fn find<'a>(config: &'a Config, name: &str) -> Result<&'a Webhook, CliError> {
     config.webhook(name).ok_or_else(|| {
         let names: Vec<&str> = config.webhooks.iter().map(|webhook| webhook.name.as_str()).collect();
         let fix = match names.as_slice() {
+            _ if name == DEFAULT_WEBHOOK => format!(
+                "only the daemon knows the URL of `run --webhook`; give it here too, as in \
+                 `OUTBOXD_WEBHOOK_URL=URL outboxd webhook test {name}`"
+            ),
             [] => "add a [[webhook]] table, or name the configuration file with --config".into(),
             names => format!("use one of: {}", names.join(", ")),
         };

@@ -55,6 +55,8 @@ fn exit_code_and_report_follow_the_response() {
     assert!(code == Some(78) && error.as_str().unwrap().contains("billing.secret: the file is empty"), "{error}");
     let unknown = node.cli(&["webhook", "test", "biling"]).unwrap();
     assert!(unknown.code == Some(1) && unknown.stderr.contains("use one of: billing"), "{unknown:?}");
+    let from_flag = node.cli(&["webhook", "test", "default"]).unwrap();
+    assert!(from_flag.stderr.contains("OUTBOXD_WEBHOOK_URL=URL outboxd webhook test default"), "{from_flag:?}");
     assert!(!node.database().exists());
 }
 
