@@ -6,3 +6,5 @@
 pub mod config;
 #[path = "../../src/limits.rs"]
 pub mod limits;
+#[path = "../../src/platform/sizes.rs"]
+mod platform;

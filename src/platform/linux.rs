@@ -19,9 +19,6 @@ use rustix::thread::{self, CapabilitySet, CapabilitySets};
 pub(crate) use inotify::WalNotifier;
 pub(crate) use processes::*;
 
-/// The size of `sun_path`.
-pub(crate) const SUN_PATH_BYTES: usize = 108;
-
 /// Directories whose secrets are safe whatever their mode. systemd credentials are protected by ACLs. The kernel's
 /// random values, used as a token that no client has, differ for each reader.
 pub(crate) const SPECIAL_SECRET_DIRS: &[&str] = &["/run/credentials", "/proc/sys/kernel/random"];

@@ -15,8 +15,6 @@ pub(crate) use super::portable::{
     TemporaryCopy as PrivateCopy, is_hangup_ignored, process_credentials, processes_using, unix_socket,
 };
 
-pub(crate) const SUN_PATH_BYTES: usize = 104;
-
 pub(crate) const SPECIAL_SECRET_DIRS: &[&str] = &[];
 
 pub(crate) fn peer_uid(stream: &UnixStream) -> io::Result<u32> {

@@ -12,11 +12,13 @@ mod linux;
 mod macos;
 #[cfg(any(test, target_os = "macos"))]
 mod portable;
+mod sizes;
 
 #[cfg(target_os = "linux")]
 pub(crate) use linux::*;
 #[cfg(target_os = "macos")]
 pub(crate) use macos::*;
+pub(crate) use sizes::SUN_PATH_BYTES;
 
 /// The effective user and groups of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
