@@ -102,6 +102,9 @@ pub mod schema;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod sqlite;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod tenants;
 #[doc(hidden)]
 pub mod text;
 #[cfg(feature = "rusqlite")]

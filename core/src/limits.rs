@@ -115,5 +115,8 @@ pub const RESTARTS: usize = 5;
 /// The period over which [`RESTARTS`] are counted.
 pub const RESTART_WINDOW: Duration = Duration::from_secs(60);
 
+/// The number of due events above which a tenant has a backlog. Only some of the open files may be such tenants.
+pub const TENANT_BACKLOG: usize = 256;
+
 const _: () = assert!(PUBLISH_WINDOW >= 1 && ATOMIC_BATCH <= 1_000);
 const _: () = assert!(SUBJECT_BYTES < 4_000);
