@@ -19,6 +19,7 @@ use outboxd_core::backoff::Jitter;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
+use outboxd_core::tenants::types::TenantName;
 
 /// How a reload applies a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -296,6 +297,10 @@ keys! {
             "Identifies this database in ce-source and Nats-Msg-Id. If empty, the ID that `db init` stored in the \
              database is used, so databases that share a configuration file still have distinct sources.";
         + database: Database;
+        + tenants: Tenants;
+        // Set only by `for_tenant`: the tenant, and the pattern that its `database.path` was made from.
+        + tenant: Option<TenantName>;
+        + pattern_path: Option<PathBuf>;
         + nats: Nats;
         + stream: Stream;
         + relay: Relay;
@@ -313,7 +318,8 @@ keys! {
 
     [database] Database {
         path: PathBuf, Path { required: true }, "\"outboxd.db\"", Restart,
-            "The application's SQLite database. The outbox is stored in it, next to the application's tables.";
+            "The application's SQLite database. The outbox is stored in it, next to the application's tables. \
+             With {tenant} in a file or directory name, as in \"tenants/{tenant}.db\", every matching file is served.";
         synchronous: Synchronous, Choice(names::<Synchronous>), "\"full\"", Hot,
             "Durability of recorded publish results. \"full\" syncs every commit. With \"normal\", a power failure \
              can lose results, and those events are republished within the duplicate window. Leases and inbox, \
@@ -329,6 +335,12 @@ keys! {
         watch: Watch, Choice(names::<Watch>), "\"auto\"", Restart,
             "How commits are noticed. \"auto\" uses inotify on Linux, and polls on macOS or if inotify is unavailable. \
              \"poll\" looks every 10 ms.";
+    }
+
+    [tenants] Tenants {
+        max_active: usize, Count { min: 1, max: 4_096 }, "32", Restart,
+            "Maximum number of tenants' files that are open at once, if database.path contains {tenant}. Files with \
+             work take turns, and idle files are closed.";
     }
 
     [nats] Nats {
@@ -436,7 +448,9 @@ keys! {
             "\"events.{aggregate_type}.{aggregate_id}.{event}\"", Reconnect,
             "Subject template. The placeholders are {aggregate_type}, {aggregate_id}, {event_type}, {event} (the \
              event type without its aggregate type prefix), {event_id}, {schema_version} and {source} (to separate \
-             sites behind leaf nodes). Characters that are not allowed in a subject token are escaped as %XX.";
+             sites behind leaf nodes). Characters that are not allowed in a subject token are escaped as %XX. If \
+             database.path contains {tenant}, so can the subject, and the default is \
+             \"events.{tenant}.{aggregate_type}.{aggregate_id}.{event}\".";
         format: BodyFormat, Choice(names::<BodyFormat>), "\"envelope\"", Hot,
             "Message body. \"envelope\" publishes payload_json unchanged, and \"cloudevents\" wraps it in a \
              structured CloudEvent.";

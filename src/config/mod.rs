@@ -20,6 +20,7 @@ mod problem;
 mod relations;
 mod reload;
 pub mod tables;
+mod tenants;
 mod validate;
 pub mod value;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use crate::config::coerce::{parse_env_value, string};
 use crate::config::keys::{self, Config, ENV_PREFIX, KEYS, Key, Nats, RESERVED_ENV_VARS, Stream};
 use crate::config::load::LoadOptions;
-use crate::config::normalize;
 use crate::config::parser::{ConfigParser, DATABASE_PATH, ValueSource};
 use crate::config::problem::{Problem, did_you_mean};
 use crate::config::tables::{WEBHOOK, shorthand};
+use crate::config::{normalize, tenants};
 
 /// The name of the webhook that `--webhook` adds.
 pub const DEFAULT_WEBHOOK: &str = "default";
@@ -62,6 +62,9 @@ impl ConfigParser {
         if let Some(database) = &options.database {
             self.read_database_flag(database);
         }
+        if self.config.tenant_pattern().is_some() && !self.keys.locations.contains_key(&("relay.subject", 0)) {
+            self.config.relay.subject = tenants::DEFAULT_SUBJECT.into();
+        }
         if let Some(port) = options.private_broker {
             self.config.use_private_broker(port);
             self.keys.locations.retain(|(path, _), _| !describes_server(path));
@@ -88,6 +91,10 @@ impl ConfigParser {
                 self.config.database.path = std::path::absolute(database).unwrap_or_else(|_| database.to_owned());
                 self.keys.locations.insert((DATABASE_PATH, 0), source.location(0..0));
                 self.keys.invalid.remove(&(DATABASE_PATH, 0));
+                if let Err(reason) = tenants::check_path(&self.config.database.path) {
+                    self.add_problem(&source, 0..0, format!("invalid path: {reason}"));
+                    self.keys.invalid.insert((DATABASE_PATH, 0));
+                }
             }
         }
     }

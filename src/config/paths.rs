@@ -5,9 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::connection_string;
 use crate::config::load::exists;
 use crate::config::normalize::unquote;
+use crate::config::{connection_string, tenants};
 
 /// Where a path was written, which decides what it is relative to.
 #[derive(Clone, Copy)]
@@ -41,7 +41,9 @@ impl PathResolver<'_> {
 
     /// Resolves the path or connection string of the database.
     pub(super) fn database(&self, text: &str) -> Result<ResolvedPath, String> {
-        self.prefer_literal(text, self.connection_string(clean(text)))
+        let resolved = self.prefer_literal(text, self.connection_string(clean(text)))?;
+        tenants::check_path(&resolved.path)?;
+        Ok(resolved)
     }
 
     fn prefer_literal(&self, text: &str, interpreted: Result<ResolvedPath, String>) -> Result<ResolvedPath, String> {
@@ -67,7 +69,8 @@ impl PathResolver<'_> {
         for path in connection_string::paths(text)? {
             let path = clean(&path);
             let candidate = self.expand(path)?;
-            if (path.starts_with('$') || path.contains("${")) && !exists(&candidate.path) {
+            if (path.starts_with('$') || path.contains("${")) && !path.contains("${tenant}") && !exists(&candidate.path)
+            {
                 return Err("it contains an unexpanded variable; write out its value".into());
             }
             candidates.push(candidate);
@@ -77,7 +80,7 @@ impl PathResolver<'_> {
         candidates.dedup_by(|one, other| one.path == other.path);
         let names: Vec<_> = candidates.iter().map(|candidate| candidate.path.display().to_string()).collect();
         if candidates.len() > 1 {
-            candidates.retain(|candidate| exists(&candidate.path));
+            candidates.retain(|candidate| tenants::is_present(&candidate.path));
         }
         match <[ResolvedPath; 1]>::try_from(candidates) {
             Ok([only]) => Ok(only),

@@ -10,7 +10,7 @@ use crate::config::parser::ConfigParser;
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem};
 use crate::config::tables::{REPEATED_TABLES, RepeatedTable};
 use crate::config::value::{Manage, OnGap, format_duration};
-use crate::config::{endpoint_url, validate};
+use crate::config::{endpoint_url, tenants, validate};
 use outboxd_core::jetstream::subject::{SubjectTemplate, overlap};
 
 /// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.
@@ -99,7 +99,7 @@ fn errors(config: &Config) -> Vec<Violation> {
     if config.has_stream()
         && SubjectTemplate::parse(&relay.subject).is_ok_and(|t| !t.covered_by(&stream.subjects, source))
     {
-        let unknown = source.is_empty() && relay.subject.contains("{source}");
+        let unknown = source.is_empty() && config.tenant_pattern().is_none() && relay.subject.contains("{source}");
         let message = format!(
             "relay.subject ({}) can produce subjects that stream.subjects ({}) does not cover, so no stream would \
              acknowledge them{}",
@@ -109,6 +109,7 @@ fn errors(config: &Config) -> Vec<Violation> {
         );
         violations.push((&["relay.subject", "stream.subjects", "relay.enabled", "source"], message));
     }
+    tenant_errors(config, &mut violations);
     let is_public = validate::address(&http.listen).ok().flatten().is_some_and(|address| !address.ip().is_loopback());
     // A Unix socket counts as public, because a proxy forwards remote clients to it.
     if (is_public || http.listen.starts_with(super::UNIX_PREFIX)) && http.token_file.is_none() && http.tokens.is_none()
@@ -121,6 +122,20 @@ fn errors(config: &Config) -> Vec<Violation> {
         violations.push((&["http.listen", "http.tokens", "http.token_file"], message));
     }
     violations
+}
+
+fn tenant_errors(config: &Config, violations: &mut Vec<Violation>) {
+    let has_pattern = config.tenant_pattern().is_some();
+    if has_pattern && !config.source.is_empty() {
+        let message = "source cannot be set if database.path contains {tenant}, because the message IDs of different \
+                       files would collide; remove it, so that each file uses the source that is stored in it";
+        violations.push((&["source", "database.path"], message.into()));
+    }
+    if !has_pattern && config.relay.subject.contains("{tenant}") {
+        let message = "relay.subject contains {tenant}, but database.path does not; use a path such as \
+                       \"tenants/{tenant}.db\", or write the tenant's name in the subject";
+        violations.push((&["relay.subject", "database.path"], message.into()));
+    }
 }
 
 /// Returns the errors of one webhook. `earlier` holds the preceding ones.
@@ -174,6 +189,11 @@ fn plain_http_warning(endpoint: &str, has_tls_files: bool) -> Option<String> {
 /// Returns the errors of one inbox. `others` holds the durables and names of the preceding ones.
 fn inbox_errors(config: &Config, inbox: &Inbox, others: &[&str], brings_handlers: bool) -> Vec<Violation> {
     let mut violations: Vec<Violation> = Vec::new();
+    if inbox.enabled && config.tenant_pattern().is_some() {
+        let message = "an inbox is not supported if database.path contains {tenant}; disable the inbox, or run it in \
+                       a separate daemon whose database.path names one file";
+        return vec![(&["inbox.enabled", "database.path"], message.into())];
+    }
     if inbox.enabled && !config.nats.enabled {
         let message =
             "inbox.enabled needs NATS to consume from, but nats.enabled is false; enable NATS or disable the inbox";
@@ -241,6 +261,16 @@ fn stream_warnings(config: &Config, violations: &mut Vec<Violation>) {
              every in-doubt event must be looked up in the stream after a crash"
         );
         violations.push((&["stream.duplicate_window", "relay.lease", "relay.ack_wait"], message));
+    }
+    let tells_files_apart = ["{tenant}", "{source}"].iter().any(|name| relay.subject.contains(name));
+    if relay.enabled && config.tenant_pattern().is_some() && !tells_files_apart {
+        let message = format!(
+            "relay.subject ({}) does not contain {{tenant}}, so all tenants publish to the same subjects, and checking \
+             a file for a restore is slower; remove the key to use {}",
+            relay.subject,
+            tenants::DEFAULT_SUBJECT
+        );
+        violations.push((&["relay.subject"], message));
     }
     if !stream.max_age.is_zero() && stream.duplicate_window > stream.max_age && stream.manage == Manage::Create {
         let (window, age) = (format_duration(stream.duplicate_window), format_duration(stream.max_age));

@@ -7,6 +7,8 @@
 //! A token may contain printable ASCII other than `.`, `*`, `>` and `%`. Any other byte is written as `%XX` with
 //! upper-case hex digits, and the empty string is written as `%-`. The encoding is reversible.
 //!
+//! `{tenant}` is the same for all events of a file, so [`SubjectTemplate::for_tenant`] replaces it before rendering.
+//!
 //! A rendered subject is always valid, has no wildcards, and is at most [`limits::SUBJECT_BYTES`] long. It starts with
 //! a literal token, so it is never a `$` or `_INBOX` subject.
 
@@ -16,6 +18,7 @@ use std::fmt;
 use percent_encoding::percent_encode_byte;
 
 use crate::event::PendingEvent;
+use crate::event::headers::percent_decode;
 use crate::jetstream::head::all_bytes;
 use crate::limits;
 
@@ -53,10 +56,11 @@ enum Placeholder {
     EventId,
     SchemaVersion,
     Source,
+    Tenant,
 }
 
 impl Placeholder {
-    const ALL: [(&'static str, Placeholder); 7] = [
+    const ALL: [(&'static str, Placeholder); 8] = [
         ("aggregate_type", Placeholder::AggregateType),
         ("aggregate_id", Placeholder::AggregateId),
         ("event", Placeholder::Event),
@@ -64,6 +68,7 @@ impl Placeholder {
         ("event_id", Placeholder::EventId),
         ("schema_version", Placeholder::SchemaVersion),
         ("source", Placeholder::Source),
+        ("tenant", Placeholder::Tenant),
     ];
 
     /// Returns whether the placeholder can expand to more than one token.
@@ -77,6 +82,16 @@ impl Placeholder {
 enum Part {
     Literal(String),
     Field(Placeholder),
+    /// `{tenant=NAME}`, with the name as an escaped token. It stands for a name that literal text cannot express.
+    TenantName(String),
+}
+
+/// One token of a template.
+struct Token {
+    /// `None` if the token varies between events.
+    text: Option<String>,
+    /// Whether it can expand to several tokens.
+    is_many: bool,
 }
 
 /// A validated subject template.
@@ -153,6 +168,47 @@ impl SubjectTemplate {
         Ok(Self { text: text.to_owned(), parts })
     }
 
+    /// Returns the template with a tenant's name in place of `{tenant}`. Its text parses to the same template, so it
+    /// can be recorded in the tenant's file and still yields the old subjects after the file has been renamed.
+    pub fn for_tenant(&self, name: &str) -> Self {
+        let mut escaped = String::new();
+        escape(name, |byte| is_legal(byte) && !matches!(byte, b'{' | b'}'), &mut escaped);
+        let with = |text: &str| Self::parse(&self.text.replace("{tenant}", text));
+        with(&escaped)
+            .or_else(|_| with(&format!("{{tenant={escaped}}}")))
+            .expect("one placeholder was replaced by another")
+    }
+
+    /// Returns the narrowest filter that matches every subject of the database with this `source`.
+    pub fn filter(&self, source: &str) -> String {
+        let mut tokens = Vec::new();
+        for token in self.tokens(source) {
+            if token.is_many {
+                tokens.push(">".to_owned());
+                break;
+            }
+            tokens.push(token.text.unwrap_or_else(|| "*".into()));
+        }
+        tokens.join(".")
+    }
+
+    /// Returns what is known about each token. `source` is empty if it is unknown.
+    fn tokens(&self, source: &str) -> impl Iterator<Item = Token> {
+        let mut source_token = String::new();
+        encode_token(source, &mut source_token);
+        self.parts.split(|part| matches!(part, Part::Literal(text) if text == ".")).map(move |parts| Token {
+            text: parts
+                .iter()
+                .map(|part| match part {
+                    Part::Literal(text) | Part::TenantName(text) => Some(text.as_str()),
+                    Part::Field(Placeholder::Source) if !source.is_empty() => Some(source_token.as_str()),
+                    Part::Field(_) => None,
+                })
+                .collect(),
+            is_many: parts.iter().any(|part| matches!(part, Part::Field(field) if field.keeps_dots())),
+        })
+    }
+
     /// Renders the subject of an event. Allocates only once if nothing needs escaping.
     pub fn render(&self, fields: &SubjectFields<'_>) -> Result<String, SubjectTooLong> {
         let mut out = String::with_capacity(
@@ -160,7 +216,7 @@ impl SubjectTemplate {
         );
         for part in &self.parts {
             match part {
-                Part::Literal(text) => out.push_str(text),
+                Part::Literal(text) | Part::TenantName(text) => out.push_str(text),
                 Part::Field(Placeholder::AggregateType) => encode_token(fields.aggregate_type, &mut out),
                 Part::Field(Placeholder::AggregateId) => encode_token(fields.aggregate_id, &mut out),
                 Part::Field(Placeholder::Event) => {
@@ -172,6 +228,7 @@ impl SubjectTemplate {
                     out.push_str(itoa::Buffer::new().format(fields.schema_version))
                 }
                 Part::Field(Placeholder::Source) => encode_token(fields.source, &mut out),
+                Part::Field(Placeholder::Tenant) => out.push_str(EMPTY),
             }
         }
         if out.len() > limits::SUBJECT_BYTES {
@@ -186,23 +243,11 @@ impl SubjectTemplate {
     /// filter that matches such a token matches any token. `{source}` expands to `source`, unless that is empty, which
     /// means that the source of the database is unknown.
     pub fn covered_by<S: AsRef<str>>(&self, subjects: &[S], source: &str) -> bool {
-        let mut source_token = String::new();
-        encode_token(source, &mut source_token);
         let filters: Vec<Vec<&str>> = subjects.iter().map(|s| s.as_ref().split('.').collect()).collect();
         let start: MatchStates = (0..filters.len()).map(|i| (i, 0)).collect();
         // Holds one set of filter states for each way in which the tokens so far can expand.
         let mut reached = BTreeSet::from([start]);
-        for token in self.parts.split(|part| matches!(part, Part::Literal(text) if text == ".")) {
-            // This is `None` if the token varies between events.
-            let text: Option<String> = token
-                .iter()
-                .map(|part| match part {
-                    Part::Literal(text) => Some(text.as_str()),
-                    Part::Field(Placeholder::Source) if !source.is_empty() => Some(source_token.as_str()),
-                    Part::Field(_) => None,
-                })
-                .collect();
-            let is_many = token.iter().any(|part| matches!(part, Part::Field(field) if field.keeps_dots()));
+        for Token { text, is_many } in self.tokens(source) {
             let mut open: Vec<MatchStates> =
                 reached.iter().map(|states| step(states, text.as_deref(), &filters)).collect();
             reached.clear();
@@ -253,9 +298,8 @@ fn parse_token(token: &str, parts: &mut Vec<Part>) -> Result<(), TemplateError> 
     while !rest.is_empty() {
         if let Some(after) = rest.strip_prefix('{') {
             let (name, tail) = after.split_once('}').ok_or(TemplateError::Unclosed)?;
-            let found = Placeholder::ALL.iter().find(|(known, _)| *known == name);
-            let (_, field) = found.ok_or_else(|| TemplateError::UnknownPlaceholder { name: name.to_owned() })?;
-            parts.push(Part::Field(*field));
+            let unknown = || TemplateError::UnknownPlaceholder { name: name.to_owned() };
+            parts.push(parse_placeholder(name).ok_or_else(unknown)?);
             rest = tail;
         } else {
             let end = rest.find('{').unwrap_or(rest.len());
@@ -268,6 +312,17 @@ fn parse_token(token: &str, parts: &mut Vec<Part>) -> Result<(), TemplateError> 
         }
     }
     Ok(())
+}
+
+/// Parses the text between the braces of a placeholder.
+fn parse_placeholder(name: &str) -> Option<Part> {
+    // Recorded templates are separated by white space.
+    if let Some(escaped) = name.strip_prefix("tenant=").filter(|text| text.bytes().all(|b| b.is_ascii_graphic())) {
+        let mut token = String::new();
+        encode_token(&percent_decode(escaped)?, &mut token);
+        return Some(Part::TenantName(token));
+    }
+    Placeholder::ALL.iter().find(|(known, _)| *known == name).map(|(_, field)| Part::Field(*field))
 }
 
 /// The filters that still match, as pairs of the filter's index and the number of its tokens consumed.
