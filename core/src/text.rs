@@ -1,4 +1,4 @@
-//! Decodes text as editors and shells save it, and sanitizes error text for storage.
+//! Decodes text as editors and shells save it, sanitizes error text for storage, and formats counts.
 //!
 //! Windows editors prefix UTF-8 with a byte order mark, and Windows PowerShell redirects output as UTF-16. Everything
 //! that reads a text file of the user goes through [`decode`], or through [`decode_trimmed`] if the file holds a single
@@ -18,6 +18,16 @@ pub enum DecodeError {
     /// A UTF-16 byte order mark followed by something else.
     #[error("the file starts with a UTF-16 byte order mark but is not valid UTF-16; save it as UTF-8")]
     NotUtf16,
+}
+
+/// Formats a count with a regular plural, for example `1 event` or `2 events`.
+pub fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Formats a count with the phrase that agrees with it, for example `1 row has` or `2 rows have`.
+pub fn count_with(number: u64, singular: &str, plural: &str) -> String {
+    format!("{number} {}", if number == 1 { singular } else { plural })
 }
 
 /// Returns `bytes` without a leading UTF-8 byte order mark.

@@ -17,6 +17,7 @@ use crate::control::protocol::{Reply, Request, WebhookAction};
 use crate::control::{ReloadOutcome, ReloadResult, operate};
 use crate::http::{self, Role};
 use crate::limits;
+use crate::telemetry::humanize::count_with;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::upgrade;
@@ -152,7 +153,10 @@ pub fn bulk<I: Clone>(
     for chunk in ids.chunks(size) {
         let (_, result) = change(context, &request(chunk.to_vec())).map_err(|error| match rows.len() {
             0 => error,
-            done => CliError { message: format!("{} (the first {done} rows were processed)", error.message), ..error },
+            done => {
+                let done = count_with(done as u64, "row was", "rows were");
+                CliError { message: format!("{} (the first {done} processed)", error.message), ..error }
+            }
         })?;
         rows.extend(result.as_array().into_iter().flatten().cloned());
         if let Some(progress) = &progress {

@@ -13,6 +13,7 @@ use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit, findings, verify};
 use crate::daemon::restore_gate;
 use crate::database::retention_worker::RetentionPeriods;
+use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance;
 use outboxd_core::maintenance::backup;
@@ -135,7 +136,11 @@ fn plan_lines(path: &str, plan: &ConversionPlan) -> Vec<String> {
     let ConversionPlan { rows, pending, published, failed, .. } = plan;
     let counts = format!("{pending} pending, {published} published, {failed} failed");
     let mut lines = vec![
-        format!("{path}: a classic outbox with {rows} rows ({counts}) in {}", render::bytes(plan.file_bytes)),
+        format!(
+            "{path}: a classic outbox with {} ({counts}) in {}",
+            count(*rows, "row"),
+            render::bytes(plan.file_bytes)
+        ),
         "nothing was changed; run without --dry-run to take it over in one transaction".into(),
     ];
     if let Some(estimate) = plan.estimate {
@@ -144,20 +149,34 @@ fn plan_lines(path: &str, plan: &ConversionPlan) -> Vec<String> {
             render::duration(estimate.as_secs_f64())
         ));
     }
-    for (rows, what) in [
-        (plan.held_aggregates, "aggregates have a failed row before pending ones; --failed hold would block them"),
-        (plan.reordered_aggregates, "aggregates were not inserted in version order; seq will follow the versions"),
-        (plan.times_rewritten, "rows have a timestamp in another format; it will be normalized"),
-        (plan.times_unreadable, "rows have a timestamp that cannot be parsed"),
+    let (row_has, pending_row_has) = (["row has", "rows have"], ["pending row has", "pending rows have"]);
+    for (rows, [singular, plural], what) in [
+        (
+            plan.held_aggregates,
+            ["aggregate has", "aggregates have"],
+            "a failed row before pending ones, which --failed hold would block",
+        ),
+        (
+            plan.reordered_aggregates,
+            ["aggregate was", "aggregates were"],
+            "not inserted in version order; seq will follow the versions",
+        ),
+        (plan.times_rewritten, row_has, "a timestamp in another format; it will be normalized"),
+        (plan.times_unreadable, row_has, "a timestamp that cannot be parsed"),
         (
             plan.invalid_available_at,
-            "pending rows have an available_at that cannot be parsed; they will be marked failed",
+            pending_row_has,
+            "an available_at that cannot be parsed, and will be marked failed",
         ),
-        (plan.unpublishable, "pending rows can never be published; they will be marked failed with the reason"),
-        (plan.not_json, "rows have a payload that is not JSON; it will be kept unchanged"),
+        (
+            plan.unpublishable,
+            ["pending row", "pending rows"],
+            "can never be published, and will be marked failed with the reason",
+        ),
+        (plan.not_json, row_has, "a payload that is not JSON; it will be kept unchanged"),
     ] {
         if rows > 0 {
-            lines.push(format!("{rows} {what}"));
+            lines.push(format!("{} {what}", count_with(rows, singular, plural)));
         }
     }
     const SHOWN: usize = 10;
@@ -226,7 +245,7 @@ pub fn backup(path: &Path, file: &Path) -> Result<Exit, CliError> {
     let copied = backup::backup(path, file)?;
     drop(progress);
     let (file, size) = (copied.file.display(), render::bytes(copied.bytes));
-    let mut lines = vec![format!("{file}: {size} with {} events, verified", copied.events)];
+    let mut lines = vec![format!("{file}: {size} with {}, verified", count(copied.events, "event"))];
     lines.extend(copied.notes.iter().map(|note| render::escape_control(note)));
     render::text(&(lines.join("\n") + "\n"))
 }
@@ -242,7 +261,7 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     let progress = Progress::spinner("restore");
     progress.set_message("copying".into());
     let candidate = PreparedRestore::prepare(path, copy)?;
-    let (events, notes) = (candidate.events, candidate.notes.clone());
+    let (events, notes) = (count(candidate.events, "event"), candidate.notes.clone());
     let comparison = context.uses_nats_with(&[path, &candidate.file]).then(|| {
         progress.set_message("comparing with the stream".into());
         compare_with_stream(context, &candidate.file)
@@ -250,7 +269,7 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     let comparison = comparison.transpose()?;
     let kept = candidate.install(context::now())?;
     drop(progress);
-    let mut lines = vec![format!("{}: restored from {} with {events} events", path.display(), copy.display())];
+    let mut lines = vec![format!("{}: restored from {} with {events}", path.display(), copy.display())];
     lines.extend(notes.iter().map(|note| render::escape_control(note)));
     lines.extend(kept.map(|kept| format!("the previous file was saved as {}", kept.display())));
     lines.extend(comparison);
@@ -307,10 +326,11 @@ pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit
     if !done {
         lines.extend(blockers.iter().map(|b| format!("blocked by: {b}")));
         if unpublished > 0 {
-            lines.push(format!("blocked by: {unpublished} unpublished events (use --force to override)"));
+            lines.push(format!("blocked by: {} (use --force to override)", count(unpublished, "unpublished event")));
         }
         lines.extend(undelivered.iter().map(|(name, events)| {
-            format!("blocked by: {events} events not delivered to the webhook {name} (use --force to override)")
+            let events = count(*events, "event");
+            format!("blocked by: {events} not delivered to the webhook {name} (use --force to override)")
         }));
         lines
             .push("nothing was changed; make a backup with `outboxd db backup FILE`, then run again with --yes".into());

@@ -10,6 +10,7 @@ use crate::cli::args::{EventSelector, ListOptions};
 use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit, context, event_data};
 use crate::control::protocol;
+use crate::telemetry::humanize::count;
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::maintenance::statistics::{self, EventFilter, EventSummary};
 use outboxd_core::maintenance::{browse, direct};
@@ -74,7 +75,7 @@ pub(super) fn list(path: &Path, options: &ListOptions, now: Millis, json: bool) 
     }
     render::list(&listing(&lines), false)?;
     if lines.len() == options.limit as usize {
-        render::stderr(&format!("showing the first {} events; use --limit to see more", options.limit));
+        render::stderr(&format!("showing the first {}; use --limit to see more", count(options.limit.into(), "event")));
     }
     Ok(Exit::Ok)
 }

@@ -16,7 +16,7 @@ use crate::cli::{CliError, Exit, control, time_arg};
 use crate::control::protocol::Request;
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::verify::{PublishedEvent, StreamVerifier, VerifyResult};
-use crate::telemetry::humanize::count;
+use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::jetstream::message;
@@ -277,16 +277,17 @@ fn show(report: &VerifyReport, repair: bool, as_json: bool) -> Result<Exit, CliE
 fn summary(report: &VerifyReport, rate: f64, repair: bool) -> String {
     let VerifyReport { checked, held, missing, moved, differs, expired, unproven, repaired, rows, seconds } = report;
     let (wrong, listed, took) = (missing + moved + differs, rows.len(), render::duration(*seconds));
-    let mut lines = vec![format!("{checked} rows compared in {took} ({rate:.0} per second): {held} are in the stream")];
-    for (count, what) in [
-        (missing, "are missing from the stream"),
-        (moved, "are stored at a different stream sequence"),
-        (differs, "have a different payload in the stream"),
-        (expired, "were removed by the stream's limits"),
-        (unproven, "were published by another relay and cannot be compared"),
+    let (checked, held) = (count(*checked, "row"), count_with(*held, "is", "are"));
+    let mut lines = vec![format!("{checked} compared in {took} ({rate:.0} per second): {held} in the stream")];
+    for (number, singular, plural, what) in [
+        (missing, "is", "are", "missing from the stream"),
+        (moved, "is", "are", "stored at a different stream sequence"),
+        (differs, "has", "have", "a different payload in the stream"),
+        (expired, "was", "were", "removed by the stream's limits"),
+        (unproven, "was", "were", "published by another relay and cannot be compared"),
     ] {
-        if *count > 0 {
-            lines.push(format!("{count} {what}"));
+        if *number > 0 {
+            lines.push(format!("{} {what}", count_with(*number, singular, plural)));
         }
     }
     if wrong > listed as u64 {
@@ -313,7 +314,7 @@ mod tests {
         assert_eq!(summary(&report, 5.0, false), "10 rows compared in 2s (5 per second): 10 are in the stream\n");
         (report.held, report.missing, report.expired) = (7, 1, 2);
         let text = summary(&report, 5.0, false);
-        assert!(text.contains("1 are missing") && text.contains("verify --repair"), "{text}");
+        assert!(text.contains("1 is missing") && text.contains("verify --repair"), "{text}");
         report.repaired = 1;
         let text = summary(&report, 5.0, true);
         assert!(text.contains("1 repaired") && !text.contains("outboxd verify --repair"), "{text}");

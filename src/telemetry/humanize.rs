@@ -1,5 +1,7 @@
 //! Human-readable formatting of sizes, durations and counts.
 
+pub use outboxd_core::text::{count, count_with};
+
 /// Formats a size, for example `1.5 MiB`.
 pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -31,11 +33,6 @@ pub fn duration(seconds: f64) -> String {
         (0, h, m) => two(h, "h", m, "m"),
         (d, h, _) => two(d, "d", h, "h"),
     }
-}
-
-/// Formats a count with a regular plural, for example `1 event` or `2 events`.
-pub fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Formats up to three names and counts the rest, for example `a, b, c and 37 more`.

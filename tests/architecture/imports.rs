@@ -20,7 +20,7 @@ const CORE_LAYERS: Layers = &[
     ("jetstream", &["event", "limits", "text"]),
     ("sqlite", &["event", "limits", "platform"]),
     ("schema", &["event", "limits", "sqlite"]),
-    ("outbox", &["event", "jetstream", "limits", "schema", "sqlite"]),
+    ("outbox", &["event", "jetstream", "limits", "schema", "sqlite", "text"]),
     ("enqueue", &["event", "outbox", "sqlite"]),
     ("capture", &["event", "limits", "outbox", "schema", "sqlite"]),
     ("example", &["event", "limits", "outbox", "schema", "sqlite"]),
@@ -28,7 +28,7 @@ const CORE_LAYERS: Layers = &[
     ("webhook", &["backoff", "event", "inbox", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "text"]),
     ("publisher", &["backoff", "event", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "text", "webhook"]),
     ("leader", &["event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),
-    ("maintenance", &["capture", "event", "example", "inbox", "jetstream", "leader", "limits", "outbox", "platform", "schema", "sqlite", "webhook"]),
+    ("maintenance", &["capture", "event", "example", "inbox", "jetstream", "leader", "limits", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
     ("tenants", &["backoff", "capture", "event", "jetstream", "leader", "limits", "maintenance", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
     ("lib", &["enqueue", "maintenance", "sqlite"]),
 ];

@@ -447,7 +447,7 @@ fn inconsistent_rows_are_counted() {
         ),
     );
     let report = DoctorReport::run(&node);
-    report.assert_finding("foreign keys", "warn", "1 rows violate", "PRAGMA foreign_key_check");
+    report.assert_finding("foreign keys", "warn", "1 row violates", "PRAGMA foreign_key_check");
     report.assert_finding("failure reasons", "fail", "1 failed events have no reason", "outboxd events retry ID");
     report.assert_finding(
         "pending events",

@@ -16,6 +16,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::integrity::{self, CheckDepth, InconsistentTable};
 use crate::sqlite::sql_text::{quote, tokens};
 use crate::sqlite::statements::CachedStatements;
+use crate::text::count_with;
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -148,7 +149,7 @@ fn foreign_keys(conn: &Connection, time_limit: Option<Duration>) -> Result<Findi
     let count = || {
         for table in integrity::ordinary_tables(conn)? {
             match integrity::attempt(conn.fetch_one(SQL, [&table], |row| row.get::<_, i64>(0)))? {
-                Ok(count) => violations += count,
+                Ok(count) => violations += count.unsigned_abs(),
                 Err(why) => unchecked.push(format!("{table} ({why})")),
             }
         }
@@ -160,7 +161,8 @@ fn foreign_keys(conn: &Connection, time_limit: Option<Duration>) -> Result<Findi
     if violations == 0 {
         return Ok(Finding::ok(NAME, not_checked(&unchecked)));
     }
-    let mut detail = format!("{violations} rows violate a foreign key of the application");
+    let mut detail =
+        format!("{} a foreign key of the application", count_with(violations, "row violates", "rows violate"));
     if !unchecked.is_empty() {
         detail += &format!("; {}", not_checked(&unchecked));
     }

@@ -22,6 +22,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
+use crate::text::{count, count_with};
 
 /// The number of anomalous rows that a plan lists. The rest are only counted.
 const MAX_ANOMALIES: usize = 100;
@@ -211,12 +212,15 @@ fn count_rows(conn: &Connection, plan: &mut ConversionPlan) -> Result<()> {
     let (nulls, below) = conn.query_row(&sql, [], read).step(STEP)?;
     let other = plan.rows - plan.pending - plan.published - plan.failed;
     for (rows, what) in [
-        (other, "have a status other than pending, published or failed"),
-        (nulls, "have NULL in a required column"),
-        (below, "have a version below 1"),
+        (other, "a status other than pending, published or failed"),
+        (nulls, "NULL in a required column"),
+        (below, "a version below 1"),
     ] {
         if rows > 0 {
-            plan.blockers.push(format!("{rows} rows {what}; correct or delete them first"));
+            plan.blockers.push(format!(
+                "{} {what}; correct or delete such rows first",
+                count_with(rows, "row has", "rows have")
+            ));
         }
     }
     let number = |sql: &str| conn.query_row(sql, [], |r| r.get(0)).map(i64::unsigned_abs).step(STEP);
@@ -324,7 +328,7 @@ pub(crate) fn run(
     if plan.is_ours {
         tx.execute_batch("DROP INDEX IF EXISTS idx_outbox_delivery").step("drop the classic index")?;
     } else {
-        progress(format!("copying {} rows", plan.rows));
+        progress(format!("copying {}", count(plan.rows, "row")));
         assign_slots(tx, plan)?;
         copy_rows(tx, plan, options)?;
         progress("creating indexes and checking dependent objects".into());
@@ -360,23 +364,38 @@ pub(crate) fn run(
 
 fn summary(plan: &ConversionPlan, options: &MigrateOptions) -> Vec<String> {
     let mut changes = vec![format!(
-        "the classic outbox was converted with {} rows ({} pending, {} published, {} failed)",
-        plan.rows, plan.pending, plan.published, plan.failed
+        "the classic outbox was converted with {} ({} pending, {} published, {} failed)",
+        count(plan.rows, "row"),
+        plan.pending,
+        plan.published,
+        plan.failed
     )];
     let held = if options.failed_hold { plan.held_aggregates } else { 0 };
-    for (rows, what) in [
-        (plan.times_rewritten, "rows had a time in another format, which was normalized"),
-        (plan.times_unreadable, "rows had an invalid time"),
+    for (rows, singular, plural, what) in [
+        (plan.times_rewritten, "row", "rows", "had a time in another format, which was normalized"),
+        (plan.times_unreadable, "row", "rows", "had an invalid time"),
         (
             plan.invalid_available_at,
-            "pending rows had an invalid available_at and were marked failed; publish them with `outboxd events retry`",
+            "pending row had an invalid available_at and was marked failed; publish it",
+            "pending rows had an invalid available_at and were marked failed; publish them",
+            "with `outboxd events retry`",
         ),
-        (plan.unpublishable, "pending rows can never be published and were marked failed"),
-        (plan.reordered_aggregates, "aggregates were not inserted in version order and were reordered"),
-        (held, "aggregates are blocked by a previously failed row"),
+        (
+            plan.unpublishable,
+            "pending row can never be published and was",
+            "pending rows can never be published and were",
+            "marked failed",
+        ),
+        (
+            plan.reordered_aggregates,
+            "aggregate was not inserted in version order and was",
+            "aggregates were not inserted in version order and were",
+            "reordered",
+        ),
+        (held, "aggregate is", "aggregates are", "blocked by a previously failed row"),
     ] {
         if rows > 0 {
-            changes.push(format!("{rows} {what}"));
+            changes.push(format!("{} {what}", count_with(rows, singular, plural)));
         }
     }
     changes

@@ -12,6 +12,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
+use crate::text::count_with;
 use crate::webhook::{removal, store};
 
 /// What an uninstall removes and keeps.
@@ -52,10 +53,12 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
         return Ok(plan);
     }
     let unpublished = (plan.unpublished > 0 && !force).then(|| {
-        format!("{} events are not published yet; drain or discard them first, or use --force", plan.unpublished)
+        let events = count_with(plan.unpublished, "event is", "events are");
+        format!("{events} not published yet; drain the outbox or discard its events first, or use --force")
     });
     let undelivered = plan.undelivered.iter().filter(|_| !force).map(|(name, events)| {
-        format!("{events} events are not delivered to the webhook {name} yet; deliver them first, or use --force")
+        let events = count_with(*events, "event is", "events are");
+        format!("{events} not delivered to the webhook {name} yet; let the daemon finish first, or use --force")
     });
     let reasons: Vec<String> = plan.blockers.iter().cloned().chain(unpublished).chain(undelivered).collect();
     if !reasons.is_empty() {

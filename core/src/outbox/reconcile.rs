@@ -29,6 +29,7 @@ use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
+use crate::text::count_with;
 
 /// The key in `outboxd_meta` that marks a backup. Its value is the last `seq` at the time of the backup, and the
 /// stream.
@@ -131,13 +132,17 @@ impl fmt::Display for LostEvents {
         let ids: Vec<&str> = self.first.values().map(String::as_str).collect();
         write!(
             f,
-            "the stream has {} events from this outbox that are missing from the database, stored from {from} to \
-             {to}, starting with: {}",
-            self.events,
+            "the stream has {} missing from the database, stored from {from} to {to}, starting with: {}",
+            count_with(self.events, "event from this outbox that is", "events from this outbox that are"),
             ids.join(", ")
         )?;
         if self.renumbered > 0 {
-            write!(f, "; {} events written since then were given higher versions", self.renumbered)?;
+            let singular = "event written since then was given a higher version";
+            write!(
+                f,
+                "; {}",
+                count_with(self.renumbered, singular, "events written since then were given higher versions")
+            )?;
         }
         Ok(())
     }

@@ -472,7 +472,7 @@ fn failed_rows_block_their_aggregate_on_request() {
     old.run("UPDATE outbox_events SET status = 'failed' WHERE event_id = 'e1'");
     let (new, migration) = old.migrate_with(&MigrateOptions { failed_hold: true, ..MigrateOptions::default() });
     assert_eq!(number(&new.conn, "SELECT holds FROM outbox_events WHERE event_id = 'e1'"), 1);
-    assert!(migration.changes.iter().any(|d| d.contains("1 aggregates are blocked")), "{:?}", migration.changes);
+    assert!(migration.changes.iter().any(|d| d.contains("1 aggregate is blocked")), "{:?}", migration.changes);
 }
 
 #[test]

@@ -683,7 +683,7 @@ fn uninstall_lists_and_then_removes_our_objects() {
     let plan = uninstall::uninstall(&db.path, false, false).unwrap();
     assert!(!plan.done && plan.unpublished == 1 && plan.removes.iter().any(|(_, n)| n == "assets"), "{plan:?}");
     let error = uninstall::uninstall(&db.path, true, false).unwrap_err();
-    assert!(matches!(&error, StoreError::Refused(why) if why.contains("1 events are not published")), "{error}");
+    assert!(matches!(&error, StoreError::Refused(why) if why.contains("1 event is not published")), "{error}");
     db.run("CREATE TRIGGER made AFTER INSERT ON business BEGIN DELETE FROM outbox_events WHERE 0; END");
     assert!(
         uninstall::uninstall(&db.path, true, true).unwrap_err().to_string().contains("the trigger made on business")

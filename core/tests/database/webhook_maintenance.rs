@@ -347,7 +347,7 @@ fn restore_returns_to_the_deliveries_of_the_backup_and_keeps_the_counters() {
     db.advance("billing", 8, &[]);
 
     let notes = db.restore();
-    for expected in ["billing: up to 2 events", "1 events have failed", "idle: nothing will be", "of 3 aggregates"] {
+    for expected in ["billing: up to 2 events", "1 event has failed", "idle: nothing will be", "of 3 aggregates"] {
         assert!(notes.contains(expected), "{expected}: {notes}");
     }
     assert_eq!(db.positions(), "billing 3,idle 4");

@@ -12,7 +12,7 @@ use crate::cli::progress::Progress;
 use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
-use crate::telemetry::humanize::count;
+use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::capture;
 use outboxd_core::capture::backfill::{self, BackfillKind, BackfillProgress, missed};
 use outboxd_core::maintenance::direct;
@@ -139,7 +139,8 @@ impl TableResult {
 
 fn with_resume_hint(error: CliError, events: i64) -> CliError {
     let remedy = if error.exit == Exit::Failure { "" } else { "; run the same command again to continue" };
-    let message = format!("{} ({events} events were created{remedy})", error.message);
+    let events = count_with(events.unsigned_abs(), "event was", "events were");
+    let message = format!("{} ({events} created{remedy})", error.message);
     CliError { message, ..error }
 }
 

@@ -66,7 +66,7 @@ fn unknown_extensions_are_reported_but_are_not_errors() {
         "places (no such module: own_module)",
         "virtual table search4",
         "virtual table search5",
-        "1 rows violate a foreign key of the application; not checked: posts",
+        "1 row violates a foreign key of the application; not checked: posts",
     ] {
         assert!(checked.contains(expected), "{expected}: {checked}");
     }

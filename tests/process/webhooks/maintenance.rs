@@ -146,7 +146,10 @@ fn restore_sends_again_what_it_announces_and_versions_continue() {
     node.stop(TIMEOUT).expect("stopped");
 
     let output = run(&node, "db restore copy.db");
-    assert!(output.contains("webhook billing: up to 1 events") && output.contains("higher versions"), "{output}");
+    assert!(
+        output.contains("webhook billing: up to 1 event that is") && output.contains("higher versions"),
+        "{output}"
+    );
     assert!(!output.contains("stream"), "{output}");
     emit(&node, "new");
     node.start().expect("daemon starts");

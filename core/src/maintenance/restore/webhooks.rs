@@ -16,6 +16,7 @@ use crate::maintenance::direct;
 use crate::outbox::{generation, reconcile};
 use crate::sqlite::error::{Result, Step, chain};
 use crate::sqlite::statements::CachedStatements;
+use crate::text::{count, count_with};
 use crate::webhook::removal::{self, UnfinishedCounts};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::store::{self, StoredWebhook};
@@ -39,8 +40,9 @@ pub(super) fn prepare(file: &Path, replaced: Option<&Connection>) -> Result<Vec<
     match advanced {
         Ok(0) => {}
         Ok(aggregates) => notes.push(format!(
-            "the previous file has later events of {aggregates} aggregates, which webhooks may have received; new \
-             events continue with higher versions"
+            "the previous file has later events of {}, which webhooks may have received; new events continue with \
+             higher versions",
+            count(aggregates, "aggregate")
         )),
         Err(why) => notes.push(format!(
             "no version counters were taken from the previous file ({why}); new events may reuse versions that \
@@ -112,12 +114,14 @@ fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
         let mut text = match pending {
             0 => format!("webhook {name}: nothing will be sent again"),
             owed => format!(
-                "webhook {name}: up to {owed} events that are undelivered in the backup will be sent, even if they \
-                 were delivered or discarded since; a repeat has the same webhook-id"
+                "webhook {name}: up to {} undelivered in the backup will be sent, even if delivered or discarded \
+                 since; a repeat has the same webhook-id",
+                count_with(owed, "event that is", "events that are")
             ),
         };
         if failed > 0 {
-            text += &format!("; {failed} events have failed in the backup and need a retry or discard");
+            let events = count_with(failed, "event has", "events have");
+            text += &format!("; {events} failed in the backup and must be retried or discarded");
         }
         if webhook.paused_until == Some(Millis::MAX) {
             text += &format!("; it is paused until `outboxd resume --webhook {name}`");
