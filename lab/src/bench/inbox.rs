@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::bench::drain::{DRAIN_TIMEOUT, drain_backlog, percent};
 use crate::bench::report::{format_rate, format_thousands};
-use crate::bench::{AGGREGATES, BenchContext, BenchFixture, median_of, micros_per_event, rate};
+use crate::bench::{AGGREGATES, BenchContext, BenchFixture, median_of, micros_per_event, rate, table_copy};
 use crate::node::Node;
 use crate::{LabError, application, baseline, cannot, ensure, wait};
 
@@ -17,13 +17,13 @@ const BATCH: usize = 256;
 /// The target rate, as a fraction of the raw rate.
 const TARGET_RATIO: f64 = 0.70;
 
-struct ApplyResult {
+pub(super) struct ApplyResult {
     /// Events per second from the first commit to the last.
-    steady: f64,
+    pub(super) steady: f64,
     /// Events per second from process start.
     with_startup: f64,
     /// CPU microseconds per event after the first commit.
-    cpu: f64,
+    pub(super) cpu: f64,
 }
 
 pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
@@ -37,7 +37,10 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         let mut fixture = ctx.fixture("inbox")?;
         fixture.fill(events, AGGREGATES)?;
         drain_backlog(&mut fixture)?;
-        let applied = apply(ctx, &fixture, events)?;
+        let mut node = receiver(ctx, &fixture, "plant-b", ("assets", ""))?;
+        let applied = apply(&mut node, events)?;
+        let effects = application::query_i64(&node.database(), "SELECT sum(version) FROM assets")?;
+        ensure(effects == events as i64, || format!("{effects} of {events} versions were applied"))?;
         let raw = baseline::pull(&fixture.nats.url(), "EVENTS", events, BATCH)?;
         let note = format!("pull + ack only {}", format_thousands(rate(events, raw.elapsed)));
         ctx.row(&format!("round {round}"), &format_rate(applied.steady), &note);
@@ -62,15 +65,29 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "cpu_us_per_event": cpu,
         "raw": { "per_second": raw_rate, "cpu_us_per_event": raw_cpu, "batch": BATCH },
         "ratio_to_raw": ratio,
+        "copy": table_copy::compare(ctx)?,
     }))
 }
 
-fn apply(ctx: &BenchContext<'_>, fixture: &BenchFixture, events: usize) -> Result<ApplyResult, LabError> {
-    let mut node = Node::new(&ctx.executable, fixture.dir.path(), "plant-b", &fixture.nats.url())?;
-    node.set("relay.enabled", false).set("log.format", "text").add_handler("asset.*", "assets", "");
+/// Counts the events that a node has applied.
+pub(super) const PROCESSED: &str = "SELECT coalesce(sum(processed), 0) FROM outboxd_inbox_position";
+
+/// Initializes a node that consumes the fixture's stream with one handler.
+pub(super) fn receiver(
+    ctx: &BenchContext<'_>,
+    fixture: &BenchFixture,
+    name: &str,
+    (apply, sql): (&str, &str),
+) -> Result<Node, LabError> {
+    let mut node = Node::new(&ctx.executable, fixture.dir.path(), name, &fixture.nats.url())?;
+    node.set("relay.enabled", false).set("log.format", "text").set("inbox.durable", name).add_handler("*", apply, sql);
     node.write_config()?;
     node.init(&["--example"])?;
-    const PROCESSED: &str = "SELECT coalesce(sum(processed), 0) FROM outboxd_inbox_position";
+    Ok(node)
+}
+
+/// Runs the node until it has applied `events`.
+pub(super) fn apply(node: &mut Node, events: usize) -> Result<ApplyResult, LabError> {
     let reader = application::open(&node.database())?;
     let processed = || reader.query_row(PROCESSED, [], |row| row.get::<_, i64>(0)).map_err(cannot("poll the inbox"));
     let start = Instant::now();
@@ -90,8 +107,6 @@ fn apply(ctx: &BenchContext<'_>, fixture: &BenchFixture, events: usize) -> Resul
         with_startup: rate(events, start.elapsed()),
         cpu: micros_per_event(node.cpu_seconds()? - cpu, remaining),
     };
-    let effects = application::query_i64(&node.database(), "SELECT sum(version) FROM assets")?;
     node.stop_cleanly()?;
-    ensure(effects == events as i64, || format!("{effects} of {events} versions were applied"))?;
     Ok(measured)
 }

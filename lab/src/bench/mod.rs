@@ -16,6 +16,7 @@ mod memory;
 mod report;
 mod retention;
 mod sqlite_baseline;
+mod table_copy;
 mod trickle;
 mod webhook;
 
@@ -53,11 +54,11 @@ impl Benchmark {
     pub const IMPACT: Self = Self("impact", impact::impact);
     /// How long retention holds the write lock, and its effect on an application's commits.
     pub const RETENTION: Self = Self("retention", retention::retention);
-    /// Peak memory while draining large rows and many rows.
+    /// Peak memory while draining large rows and many rows, and while an inbox applies those or makes them wait.
     pub const MEMORY: Self = Self("memory", memory::memory);
     /// CPU and memory use of an idle daemon.
     pub const IDLE: Self = Self("idle", latency::idle);
-    /// Rate at which a second node applies events.
+    /// Rate at which a second node applies events, and the table handler compared with an SQL upsert.
     pub const INBOX: Self = Self("inbox", inbox::inbox);
     /// Rate of HTTP ingest, compared with direct inserts.
     pub const INGEST: Self = Self("ingest", ingest::ingest);
