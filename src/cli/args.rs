@@ -7,6 +7,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Subcommand, ValueEnum, ValueHint};
 
 use crate::cli::capture::CaptureCommand;
+use crate::cli::inbox::InboxCommand;
 use crate::cli::render;
 use crate::cli::webhook::WebhookCommand;
 use crate::config::value::{months_warning, parse_any_duration};
@@ -415,59 +416,6 @@ pub(super) struct ChangeFlags {
     pub(super) dry_run: bool,
     #[command(flatten)]
     pub(super) json: JsonFlag,
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum InboxCommand {
-    /// List the inbound messages stored in the database, oldest first
-    List {
-        /// Only list messages in this state
-        #[arg(long, default_value = "dead", value_parser = crate::cli::inbox::STATES)]
-        state: String,
-        /// Maximum number of messages to show
-        #[arg(long, default_value_t = 1_000)]
-        limit: usize,
-        #[command(flatten)]
-        json: JsonFlag,
-    },
-    /// Show all details of a message
-    Show {
-        /// Message ID from `inbox list`
-        id: i64,
-        #[command(flatten)]
-        json: JsonFlag,
-    },
-    /// Run the handlers of dead letters again
-    Retry {
-        #[command(flatten)]
-        which: DeadLetterSelector,
-        #[command(flatten)]
-        change: ChangeFlags,
-    },
-    /// Remove dead letters, keeping them in the audit log
-    Discard {
-        #[command(flatten)]
-        which: DeadLetterSelector,
-        /// Reason for the audit log
-        #[arg(long, default_value = "discarded by an operator")]
-        reason: String,
-        #[command(flatten)]
-        change: ChangeFlags,
-    },
-}
-
-/// Selects dead letters by ID or by a filter.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub(super) struct DeadLetterSelector {
-    /// Message IDs from `inbox list`
-    #[arg(required_unless_present_any = ["event_type", "all"])]
-    pub(super) ids: Vec<i64>,
-    /// Select the dead letters of this event type
-    #[arg(long = "type", value_name = "TYPE", conflicts_with = "ids")]
-    pub(super) event_type: Option<String>,
-    /// Select all dead letters
-    #[arg(long, conflicts_with = "ids")]
-    pub(super) all: bool,
 }
 
 #[derive(Debug, Subcommand)]

@@ -82,7 +82,7 @@ fn open(context: &Context) -> Result<Connection, StoreError> {
 
 const COMMIT: &str = "commit the change";
 
-fn inboxes(context: &Context, conn: &Connection) -> Result<Inboxes, StoreError> {
+pub(super) fn inboxes(context: &Context, conn: &Connection) -> Result<Inboxes, StoreError> {
     Inboxes::new(conn, context.config().inbox_settings(&context.source(conn)?), &Handlers::default())
 }
 
@@ -151,13 +151,7 @@ pub fn bulk<I: Clone>(
     let progress = (ids.len() > ROWS_PER_REQUEST).then(|| Progress::bar(action, ids.len() as u64, "rows"));
     let mut rows: Vec<Value> = Vec::new();
     for chunk in ids.chunks(size) {
-        let (_, result) = change(context, &request(chunk.to_vec())).map_err(|error| match rows.len() {
-            0 => error,
-            done => {
-                let done = count_with(done as u64, "row was", "rows were");
-                CliError { message: format!("{} (the first {done} processed)", error.message), ..error }
-            }
-        })?;
+        let (_, result) = change(context, &request(chunk.to_vec())).map_err(|error| after_rows(error, rows.len()))?;
         rows.extend(result.as_array().into_iter().flatten().cloned());
         if let Some(progress) = &progress {
             progress.advance(chunk.len() as u64);
@@ -165,6 +159,17 @@ pub fn bulk<I: Clone>(
     }
     drop(progress);
     print_results(rows, json)
+}
+
+/// Adds to an error how many rows were processed before it.
+pub(super) fn after_rows(error: CliError, done: usize) -> CliError {
+    match done {
+        0 => error,
+        done => {
+            let done = count_with(done as u64, "row was", "rows were");
+            CliError { message: format!("{} (the first {done} processed)", error.message), ..error }
+        }
+    }
 }
 
 /// Prints the per-row results of a bulk change and returns the corresponding exit code.

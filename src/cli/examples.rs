@@ -267,22 +267,27 @@ Delete the webhook from the configuration and reload first. Until it is removed,
 events that it has not received. If the command is interrupted, run it again.
 
 ## inbox list
-  outboxd inbox list                             List dead letters and their errors
+  outboxd inbox list                             List dead letters, and waiting events by reason
+  outboxd inbox list --state waiting --type order.paid
   outboxd inbox list --state stored --limit 10
 
 ## inbox show
   outboxd inbox show 7
+  outboxd inbox show w12                         Show a waiting event
 
 ## inbox retry
   outboxd inbox retry 7 8
   outboxd inbox retry --type 'order.paid' --dry-run
   outboxd inbox retry --all
+  outboxd inbox retry --state waiting --all
 
-Each message is applied immediately. If it fails again, it remains a dead letter with the new error.
+Each message is applied immediately. If it fails again, it remains a dead letter or keeps waiting, with the new
+error. A waiting event is retried only after the earlier events of its aggregate.
 
 ## inbox discard
   outboxd inbox discard 7 --reason 'test message from another team'
   outboxd inbox discard --all --dry-run
+  outboxd inbox discard --state waiting --matching 'no such table: old_orders'
 
 ## capture add
   outboxd capture add orders --type order

@@ -36,11 +36,11 @@ pub mod verify;
 mod webhook;
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Parser, ValueHint};
 
-use args::{AssetCommand, Command, ConfigCommand, DbCommand, DeadLetterSelector, EventsCommand, InboxCommand};
+use args::{AssetCommand, Command, ConfigCommand, DbCommand, EventsCommand};
 use context::Context;
 pub use error::{CliError, Exit};
 
@@ -117,7 +117,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Command::Db(command) => dispatch_db(load, command),
         Command::Events(command) => dispatch_events(&available()?, command),
         Command::Webhook(command) => webhook::dispatch(&load, command),
-        Command::Inbox(command) => dispatch_inbox(&available()?, command),
+        Command::Inbox(command) => inbox::dispatch(&available()?, command),
         Command::Capture(command) => capture::dispatch(&available()?, command),
         Command::Maintenance(options) => maintenance::run(&Context::load(&load)?, &options),
         Command::Asset(command) => dispatch_asset(&loaded()?, command),
@@ -221,34 +221,6 @@ fn dispatch_events(context: &Context, command: EventsCommand) -> Result<Exit, Cl
         }
         EventsCommand::Replay(options) => replay::replay(context, &options),
     }
-}
-
-fn dispatch_inbox(context: &Context, command: InboxCommand) -> Result<Exit, CliError> {
-    match command {
-        InboxCommand::List { state, limit, json } => inbox::list(context.database(), &state, limit, json.json),
-        InboxCommand::Show { id, json } => inbox::show(context.database(), id, json.json),
-        InboxCommand::Retry { which, change } => {
-            let ids = select_dead_letters(context.database(), which)?;
-            if change.dry_run {
-                return inbox::dry_run(context.database(), &ids, "done", change.json.json);
-            }
-            control::bulk(context, "retry", ids, |ids| Request::InboxRetry { ids }, change.json.json)
-        }
-        InboxCommand::Discard { which, reason, change } => {
-            let ids = select_dead_letters(context.database(), which)?;
-            if change.dry_run {
-                return inbox::dry_run(context.database(), &ids, "discarded", change.json.json);
-            }
-            let request = |ids| Request::InboxDiscard { ids, reason: reason.clone() };
-            control::bulk(context, "discard", ids, request, change.json.json)
-        }
-    }
-}
-
-/// Returns the given IDs, or the IDs of the dead letters that match the filter.
-fn select_dead_letters(path: &Path, which: DeadLetterSelector) -> Result<Vec<i64>, CliError> {
-    let DeadLetterSelector { ids, event_type, all: _ } = which;
-    if ids.is_empty() { inbox::dead_letter_ids(path, event_type.as_deref()) } else { Ok(ids) }
 }
 
 fn dispatch_asset(context: &Context, command: AssetCommand) -> Result<Exit, CliError> {

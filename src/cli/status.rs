@@ -133,13 +133,18 @@ pub fn text(status: &Status) -> String {
         (false, true) => "off",
         (false, false) => "not connected",
     };
-    let InboxCounts { processed, duplicates, stale, missed, dead, emptied } = inbox.counts;
+    let InboxCounts { processed, duplicates, stale, missed, dead, emptied, skipped } = inbox.counts;
     let summary = format!("{processed} processed, {}, {dead} dead", count(duplicates, "duplicate"));
     let emptied = count_if_nonzero(emptied, "of them stored without content");
     let stale = count_if_nonzero(stale, "stale");
     let missed = count_if_nonzero(missed, "removed from the stream before they were received");
+    let own = count_if_nonzero(skipped.own, "skipped as our own");
+    let unmatched = count_if_nonzero(skipped.unmatched, "skipped as unmatched");
     if status.nats.enabled || !inbox.durables.is_empty() {
-        line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed]));
+        line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed, &own, &unmatched]));
+    }
+    if !inbox.hint.is_empty() {
+        line("", &inbox.hint);
     }
     for DurableStatus { counts, consumer } in &inbox.durables {
         if inbox.durables.len() > 1 || !consumer.trouble.is_empty() || consumer.to_post > 0 {
@@ -151,6 +156,11 @@ pub fn text(status: &Status) -> String {
             );
             line("", &join(&[&summary, &waiting, &to_post, &consumer.trouble]));
         }
+    }
+    if inbox.waiting.events > 0 {
+        let age = inbox.waiting.oldest_age_seconds.map(|age| format!("the oldest for {}", duration(age)));
+        let summary = join(&[&count(inbox.waiting.events, "inbound event"), &age.unwrap_or_default()]);
+        line("waiting", &format!("{summary}; see `outboxd inbox list`"));
     }
     if let Some(until) = &status.paused_until {
         line("paused", &format!("until {until}"));

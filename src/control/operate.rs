@@ -4,6 +4,7 @@
 //! and its audit row are written in the same transaction.
 
 mod captures;
+pub mod waiting;
 mod webhooks;
 
 use rusqlite::{Connection, Transaction};
@@ -25,7 +26,10 @@ use outboxd_core::webhook::{operations as webhook_operations, store};
 pub(super) fn notification(request: &Request) -> Option<ControlMsg> {
     match request {
         Request::Pause { .. } | Request::Resume => Some(ControlMsg::PauseChanged),
-        Request::InboxRetry { .. } | Request::InboxDiscard { .. } => Some(ControlMsg::InboxChanged),
+        Request::InboxRetry { .. }
+        | Request::InboxDiscard { .. }
+        | Request::WaitingRetry { .. }
+        | Request::WaitingDiscard { .. } => Some(ControlMsg::InboxChanged),
         _ => None,
     }
 }
@@ -148,6 +152,8 @@ pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
             audit::write(tx, actor, "inbox discard", &id.to_string(), &detail)?;
             Ok(json!({"id": id, "state": "discarded", "detail": reason}))
         }),
+        Request::WaitingRetry { ids } => waiting::retry(tx, inboxes, actor, ids, now),
+        Request::WaitingDiscard { ids, reason } => waiting::discard(tx, inboxes, actor, (ids, reason), now),
         Request::CaptureAdd { definition, dry_run, skip_refused } => {
             captures::add(tx, actor, definition, *dry_run, *skip_refused)
         }

@@ -1,5 +1,6 @@
 //! Derives the list of problems from a [`Status`]. The CLI, the dashboard and the JSON status all show this list.
 
+pub mod inbox;
 mod lists;
 pub mod webhooks;
 
@@ -219,19 +220,7 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
             &inbox.reason,
         ));
     }
-    for durable in inbox.durables.iter().filter(|durable| !durable.consumer.trouble.is_empty()) {
-        let text = match durable.consumer.waiting {
-            0 => "The inbox is blocked".into(),
-            1 => "1 inbound message is waiting".into(),
-            waiting => format!("{waiting} inbound messages are waiting"),
-        };
-        problems.push(StatusProblem::new(
-            ProblemTopic::Inbox,
-            Warn,
-            text,
-            format!("{}: {}", durable.counts.durable, durable.consumer.trouble),
-        ));
-    }
+    problems.extend(inbox::waiting(inbox));
     problems.extend(lists::parked_aggregates(outbox));
     if inbox.counts.dead > 0 {
         let text = count(inbox.counts.dead, "inbound dead letter");

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::waiting::browse::WaitingId;
 use outboxd_core::outbox::replay::MissingEvent;
 use outboxd_core::webhook::removal::RemovalStep;
 
@@ -96,6 +97,14 @@ pub enum Request {
     },
     InboxDiscard {
         ids: Vec<i64>,
+        reason: String,
+    },
+    /// One transaction of a retry of waiting events. The result covers only the IDs that it had time for.
+    WaitingRetry {
+        ids: Vec<WaitingId>,
+    },
+    WaitingDiscard {
+        ids: Vec<WaitingId>,
         reason: String,
     },
     CaptureAdd {
@@ -188,6 +197,8 @@ impl Request {
             | Request::Webhook { .. }
             | Request::InboxRetry { .. }
             | Request::InboxDiscard { .. }
+            | Request::WaitingRetry { .. }
+            | Request::WaitingDiscard { .. }
             | Request::CaptureAdd { .. }
             | Request::CaptureRefresh { .. }
             | Request::CaptureBackfill { .. }

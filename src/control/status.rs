@@ -20,6 +20,7 @@ use crate::telemetry::shared_status::{
 pub use capture::{BACKFILL_MISSED, CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
+use outboxd_core::inbox::waiting::browse::WaitingTotals;
 use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts};
 use outboxd_core::publisher::batch_tuner::PublishMode;
 pub use webhook::WebhookStatus;
@@ -131,6 +132,11 @@ pub struct InboxStatus {
     pub reason: String,
     #[serde(flatten)]
     pub counts: InboxCounts,
+    #[serde(flatten)]
+    pub waiting: WaitingTotals,
+    /// Advice if every event so far was skipped, and otherwise empty.
+    #[serde(default)]
+    pub hint: String,
     /// The status of each durable consumer, including those that are no longer configured but still have statistics.
     #[serde(default)]
     pub durables: Vec<DurableStatus>,
@@ -264,6 +270,8 @@ impl Status {
             relay: RelayStatus { leased: counts.leased, ..RelayStatus::default() },
             inbox: InboxStatus {
                 counts: counts.inbox,
+                waiting: counts.waiting.clone(),
+                hint: problems::inbox::skipped_hint(&counts.inbox, counts.waiting.events).unwrap_or_default(),
                 durables: counts.durables.iter().map(durable).collect(),
                 ..InboxStatus::default()
             },

@@ -26,6 +26,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("lists.js", "text/javascript", include_str!("dashboard/lists.js")),
     ("webhooks.js", "text/javascript", include_str!("dashboard/webhooks.js")),
     ("captures.js", "text/javascript", include_str!("dashboard/captures.js")),
+    ("waiting.js", "text/javascript", include_str!("dashboard/waiting.js")),
     ("counts.js", "text/javascript", include_str!("dashboard/counts.js")),
     ("browse.css", "text/css", include_str!("dashboard/browse.css")),
     ("icon.svg", "image/svg+xml", include_str!("dashboard/icon.svg")),

@@ -29,6 +29,7 @@ mod queries;
 mod routes;
 mod token;
 mod trace_context;
+mod waiting;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! `POST /v1/operate`, which runs operator commands for the dashboard.
 //!
 //! A request runs in one transaction together with its audit row. The exception is retrying dead letters, where each
-//! one gets its own transaction, and removing a webhook.
+//! one gets its own transaction, retrying waiting events, and removing a webhook.
 
 use axum::Extension;
 use axum::body::Body;
@@ -18,9 +18,10 @@ use crate::database::writer::JobKind;
 use crate::http::body::{self, MediaType};
 use crate::http::events::ingest_problem;
 use crate::http::problem::{Problem, bad_request};
-use crate::http::{AppState, RouteResult, json_response};
+use crate::http::{AppState, RouteResult, json_response, waiting};
 use crate::limits;
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::waiting::browse::WaitingId;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::removal::{self, RemovalStep};
 
@@ -41,6 +42,8 @@ enum OperateCommand {
     EventsReplay { ids: Vec<String>, webhook: Option<String> },
     InboxRetry { ids: Vec<i64> },
     InboxDiscard { ids: Vec<i64>, reason: String },
+    WaitingRetry { ids: Vec<WaitingId> },
+    WaitingDiscard { ids: Vec<WaitingId>, reason: String },
     Pause { minutes: Option<u32>, webhook: Option<String> },
     Resume { webhook: Option<String> },
     WebhookRemove { webhook: String },
@@ -74,6 +77,10 @@ impl OperateCommand {
             Self::InboxRetry { ids } => Request::InboxRetry { ids: validate_ids(ids)? },
             Self::InboxDiscard { ids, reason } => {
                 Request::InboxDiscard { ids: validate_ids(ids)?, reason: validate_reason(reason)? }
+            }
+            Self::WaitingRetry { ids } => Request::WaitingRetry { ids: validate_ids(ids)? },
+            Self::WaitingDiscard { ids, reason } => {
+                Request::WaitingDiscard { ids: validate_ids(ids)?, reason: validate_reason(reason)? }
             }
             Self::Pause { minutes: Some(0), .. } => return Err(unprocessable("minutes must be at least 1".into())),
             Self::Pause { minutes, webhook } => {
@@ -127,6 +134,12 @@ async fn execute(app: &AppState, bytes: &[u8], reservation: BytesPermit, actor: 
     if let Request::Webhook { name, action: WebhookAction::Remove(_) } = &request {
         drop(reservation);
         return remove_webhook(app, name, &actor).await;
+    }
+    if let Request::WaitingRetry { ids } = &request {
+        drop(reservation);
+        let mut result = waiting::retry(app, ids.clone(), &actor.0).await?;
+        services.finish_request(&request, &mut result).await;
+        return Ok(result);
     }
     let mut result = Value::Null;
     for part in operate::split_request(&request) {

@@ -259,7 +259,7 @@ pub(super) async fn log() -> Response {
     json_response(StatusCode::OK, &Value::Array(lines))
 }
 
-async fn read_json<T: Serialize + Send + 'static>(
+pub(super) async fn read_json<T: Serialize + Send + 'static>(
     app: &AppState,
     job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Send + 'static,
 ) -> RouteResult {
@@ -268,7 +268,7 @@ async fn read_json<T: Serialize + Send + 'static>(
     Ok(json_response(StatusCode::OK, &json!(found)))
 }
 
-fn row_limit(limit: Option<u32>) -> Result<u32, Problem> {
+pub(super) fn row_limit(limit: Option<u32>) -> Result<u32, Problem> {
     match limit.unwrap_or(DEFAULT_LIMIT) {
         limit @ 1..=limits::HTTP_LIST_ROWS => Ok(limit),
         other => Err(bad_request(format!("limit must be between 1 and {}, not {other}", limits::HTTP_LIST_ROWS))),
@@ -287,11 +287,11 @@ fn parse_upper_bound(name: &str, text: &str) -> Result<Millis, Problem> {
     Ok(time::parse_end(text).filter(|end| *end > start).map_or(start, |end| end + 1))
 }
 
-fn query_params<T>(extracted: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {
+pub(super) fn query_params<T>(extracted: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {
     extracted.map(|Query(value)| value).map_err(|rejection| bad_request(rejection.body_text()))
 }
 
-fn path_param<T>(extracted: Result<Path<T>, PathRejection>) -> Result<T, Problem> {
+pub(super) fn path_param<T>(extracted: Result<Path<T>, PathRejection>) -> Result<T, Problem> {
     extracted.map(|Path(value)| value).map_err(|rejection| bad_request(rejection.body_text()))
 }
 

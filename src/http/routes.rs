@@ -11,7 +11,7 @@ use axum::middleware::{self, Next};
 use axum::routing::{MethodFilter, MethodRouter, on};
 
 use crate::http::problem::Problem;
-use crate::http::{AppState, assets, auth, captures, dashboard, events, health, operate, queries};
+use crate::http::{AppState, assets, auth, captures, dashboard, events, health, operate, queries, waiting};
 
 /// An entry of the route table.
 struct Endpoint {
@@ -138,6 +138,9 @@ fn endpoints() -> Vec<Endpoint> {
         get(Read, "/v1/captures", captures::list),
         get(Read, "/v1/inbox", queries::dead_letters),
         get(Operate, "/v1/inbox/{id}/payload", queries::inbox_payload),
+        get(Read, "/v1/inbox/waiting", waiting::list),
+        get(Operate, "/v1/inbox/waiting/{id}/payload", waiting::payload),
+        get(Read, "/v1/inbox/waiting-counts", waiting::counts),
         get(Read, "/v1/audit", queries::audit),
         get(Read, "/v1/log", queries::log),
         post(Operate, "/v1/operate", operate::post),

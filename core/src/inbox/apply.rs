@@ -24,11 +24,12 @@ use crate::inbox::identity::{
 };
 use crate::inbox::messages::{self, DeadLetterQuota, RetainedContent};
 use crate::inbox::position;
+use crate::inbox::skipped::{self, SkippedCounts};
 use crate::inbox::types::{
     Disposition, HandlerAction, HttpTarget, InboxSettings, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL,
     UnmatchedPolicy,
 };
-use crate::inbox::waiting::{self, WaitState, WaitingSummary};
+use crate::inbox::waiting::{self, WaitState, WaitingEvent, WaitingSummary};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -100,6 +101,15 @@ impl Inbox {
         self.routes.find(event_type).and_then(|index| self.handlers.get(index))
     }
 
+    /// Describes what processes events of this type, such as `sql (order.*)`. Returns `None` if nothing does.
+    pub fn describe_handler(&self, event_type: &str) -> Option<String> {
+        let Some(index) = self.routes.find(event_type) else {
+            return (self.settings.unmatched == UnmatchedPolicy::Store).then(|| "store (unmatched)".into());
+        };
+        let configured = self.settings.handlers.get(index);
+        Some(configured.map_or_else(|| "function".into(), |(pattern, action)| format!("{} ({pattern})", action.name())))
+    }
+
     /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
     pub(crate) fn name(&self) -> &str {
         if self.settings.has_unprefixed_keys { "" } else { &self.settings.name }
@@ -138,6 +148,11 @@ impl Inboxes {
         self.0.iter().find(|inbox| inbox.settings.durable == durable)
     }
 
+    /// Returns the inbox whose waiting events are stored under this name.
+    pub(crate) fn by_stored_name(&self, name: &str) -> Option<&Arc<Inbox>> {
+        self.0.iter().find(|inbox| inbox.name() == name)
+    }
+
     /// Returns the inbox responsible for a message that `durable` stored. A sole inbox is also responsible for the
     /// messages of former durable consumers.
     pub fn for_stored_message(&self, durable: &str) -> Option<&Arc<Inbox>> {
@@ -170,6 +185,7 @@ pub struct ApplyResult {
     pub dispositions: Vec<Disposition>,
     /// The number of messages without a handler, regardless of the `unmatched` setting.
     pub unmatched: u64,
+    pub skipped: SkippedCounts,
     /// The number of messages that the stream dropped before they were delivered.
     pub missed: u64,
     /// The number of dead letters whose content was not stored because of the quota.
@@ -289,10 +305,18 @@ pub fn retry_waiting(
         && !job.is_over_budget()
         && let Some(due) = waiting::next_due(tx, inbox.name(), now)?
     {
-        job.stream = due.stream.into();
-        dispositions.push(job.process(&due.message, Some((due.id, due.failures)), forced_failure.map(Err))?);
+        dispositions.push(job.resume(due, forced_failure)?);
     }
     job.finish(dispositions)
+}
+
+/// Processes a waiting event for an operator, whether or not it is due. A failure does not count towards `max_deliver`.
+/// The event must be the oldest of its aggregate.
+pub(crate) fn retry_now(tx: &Transaction<'_>, inbox: &Inbox, event: WaitingEvent, now: Millis) -> Result<Disposition> {
+    let mut job = ApplyJob { counts_failures: false, ..ApplyJob::new(tx, inbox, "".into(), now)? };
+    let disposition = job.resume(event, None)?;
+    job.update_counters(std::slice::from_ref(&disposition))?;
+    Ok(disposition)
 }
 
 /// Whether this is the empty message that a stream with `subject_delete_marker_ttl` stores when it removes the last
@@ -314,6 +338,8 @@ pub(crate) struct ApplyJob<'a> {
     /// Whether the application has triggers on the tables that built-in handlers write. `RAISE(FAIL)` in a trigger
     /// keeps the statement's earlier changes.
     has_triggers: bool,
+    /// Whether a handler's failure brings its event closer to becoming a dead letter.
+    counts_failures: bool,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
     result: ApplyResult,
 }
@@ -346,6 +372,7 @@ impl<'a> ApplyJob<'a> {
             started: Instant::now(),
             has_waiting,
             has_triggers,
+            counts_failures: true,
             result: ApplyResult::default(),
         })
     }
@@ -354,10 +381,22 @@ impl<'a> ApplyJob<'a> {
         self.started.elapsed() > limits::INBOX_TRANSACTION_TIME
     }
 
+    fn update_counters(&self, dispositions: &[Disposition]) -> Result<()> {
+        let durable = &self.inbox.settings.durable;
+        position::update_counters(self.tx, durable, dispositions, self.result.missed)?;
+        skipped::add(self.tx, durable, self.result.skipped)
+    }
+
     fn finish(self, dispositions: Vec<Disposition>) -> Result<ApplyResult> {
-        position::update_counters(self.tx, &self.inbox.settings.durable, &dispositions, self.result.missed)?;
+        self.update_counters(&dispositions)?;
         let waiting = waiting::summary(self.tx, self.inbox.name())?;
         Ok(ApplyResult { dispositions, waiting, ..self.result })
+    }
+
+    /// Processes a waiting event.
+    fn resume(&mut self, event: WaitingEvent, forced_failure: Option<&str>) -> Result<Disposition> {
+        self.stream = event.stream.into();
+        self.process(&event.message, Some((event.id, event.failures)), forced_failure.map(Err))
     }
 
     /// Processes one message.
@@ -378,7 +417,7 @@ impl<'a> ApplyJob<'a> {
             Ok(event) => match self.route(event) {
                 Err(disposition) => Ok(disposition),
                 Ok(_) if row.is_none() && self.must_wait(aggregate.as_deref())? => {
-                    let reason = "an earlier event of its aggregate is waiting".to_owned();
+                    let reason = waiting::BEHIND.to_owned();
                     let wait = WaitState { retry_at: None, failures: 0, reason, dead_letter: None };
                     return self.defer(message, None, aggregate.as_deref(), wait);
                 }
@@ -395,6 +434,9 @@ impl<'a> ApplyJob<'a> {
         let outcome = match result {
             Ok(disposition) => Ok(disposition),
             Err(HandlerError::Blocked(reason)) => {
+                Err(WaitState { retry_at: later(RECHECK_INTERVAL), failures, reason, dead_letter: None })
+            }
+            Err(HandlerError::Failed(reason)) if !self.counts_failures => {
                 Err(WaitState { retry_at: later(RECHECK_INTERVAL), failures, reason, dead_letter: None })
             }
             Err(HandlerError::NeedsHttpDelivery) => Err(WaitState {
@@ -446,6 +488,7 @@ impl<'a> ApplyJob<'a> {
             && !settings.own_source.is_empty()
             && event.source == settings.own_source
         {
+            self.result.skipped.own += 1;
             return Err(Disposition::Skipped);
         }
         if let Some(handler) = self.inbox.handler(&event.event_type) {
@@ -453,7 +496,10 @@ impl<'a> ApplyJob<'a> {
         }
         self.result.unmatched += 1;
         match settings.unmatched {
-            UnmatchedPolicy::Skip => Err(Disposition::Skipped),
+            UnmatchedPolicy::Skip => {
+                self.result.skipped.unmatched += 1;
+                Err(Disposition::Skipped)
+            }
             UnmatchedPolicy::Store => Ok(handlers::for_action(&HandlerAction::Store)),
             UnmatchedPolicy::Dead => Err(Disposition::Dead(DeadLetterCause::Unmatched(event.event_type.to_string()))),
         }
@@ -474,7 +520,7 @@ impl<'a> ApplyJob<'a> {
         wait: WaitState,
     ) -> Result<Disposition> {
         let wait = WaitState { reason: text::sanitize_reason(&wait.reason), ..wait };
-        waiting::upsert(self.tx, self.inbox.name(), id, aggregate, (&self.stream, message), &wait)?;
+        waiting::upsert(self.tx, self.inbox.name(), id, aggregate, (&self.stream, message), &wait, self.now)?;
         self.has_waiting = true;
         Ok(Disposition::Waiting(wait.reason))
     }

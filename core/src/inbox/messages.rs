@@ -151,10 +151,11 @@ impl QuotaUsage {
 
 /// Serializes headers as a JSON object of strings, with an array for a repeated name. Returns `None` if there are none.
 pub(crate) fn headers_json(headers: &InboundHeaders) -> Option<String> {
+    (!headers.is_empty()).then(|| serde_json::Value::Object(headers_object(headers)).to_string())
+}
+
+pub(crate) fn headers_object(headers: &InboundHeaders) -> serde_json::Map<String, serde_json::Value> {
     use serde_json::Value;
-    if headers.is_empty() {
-        return None;
-    }
     let mut object = serde_json::Map::new();
     for (name, value) in headers.iter() {
         let value = Value::String(value.to_owned());
@@ -164,7 +165,7 @@ pub(crate) fn headers_json(headers: &InboundHeaders) -> Option<String> {
             Some(first) => *first = Value::Array(vec![first.take(), value]),
         }
     }
-    Some(Value::Object(object).to_string())
+    object
 }
 
 fn parse_headers(json: Option<&str>) -> InboundHeaders {
@@ -363,7 +364,7 @@ fn reapply(
         Err(HandlerError::Store(error)) => return Err(error),
         Err(HandlerError::Failed(reason) | HandlerError::Blocked(reason)) => Err(reason),
         Err(HandlerError::NeedsHttpDelivery) => {
-            requeue_for_delivery(tx, inbox, dead_letter, (stream, message), &event)?;
+            requeue_for_delivery(tx, inbox, dead_letter, (stream, message), &event, now)?;
             Ok("it will be posted to the application again".to_owned())
         }
     };
@@ -382,6 +383,7 @@ fn requeue_for_delivery(
     dead_letter_id: i64,
     message: (&str, &InboundMessage),
     event: &InboundEvent<'_>,
+    now: Millis,
 ) -> Result<()> {
     let (row, aggregate) = (waiting::find_by_dead_letter(tx, dead_letter_id)?, waiting::aggregate_key(event));
     let is_behind = match row {
@@ -390,7 +392,7 @@ fn requeue_for_delivery(
     };
     let retry_at = (!is_behind).then_some(waiting::AWAITING_DELIVERY);
     let wait = WaitState { retry_at, failures: 0, reason: String::new(), dead_letter: None };
-    waiting::upsert(tx, inbox.name(), row, aggregate.as_deref(), message, &wait)
+    waiting::upsert(tx, inbox.name(), row, aggregate.as_deref(), message, &wait, now)
 }
 
 /// Deletes a dead letter and returns the complete row for the audit log.

@@ -12,6 +12,7 @@ pub mod identity;
 pub mod messages;
 pub mod position;
 pub mod raw_headers;
+pub mod skipped;
 pub mod sql;
 pub mod types;
 pub mod version_tracker;

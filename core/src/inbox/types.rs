@@ -85,6 +85,18 @@ pub enum HandlerAction {
     Http(HttpTarget),
 }
 
+impl HandlerAction {
+    /// Returns the value of `apply` in the configuration.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Assets => "assets",
+            Self::Store => "store",
+            Self::Sql(_) => "sql",
+            Self::Http(_) => "http",
+        }
+    }
+}
+
 /// The endpoint of an HTTP handler.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HttpTarget {

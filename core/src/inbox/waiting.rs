@@ -6,12 +6,19 @@
 //!
 //! Only the oldest row of an aggregate has a `retry_at`, and not even that one if it represents a dead letter that
 //! blocks the aggregate (`dead_letter_id`). Removing the oldest row makes the next one due.
+//!
+//! `headers_json` has one member that is not a header: `":waiting"`, with the event's type and the time since which it
+//! waits. No header name contains a colon and every release ignores a member that is an object, so files of earlier
+//! releases need no new columns.
+
+pub mod browse;
+pub mod operations;
 
 use rusqlite::{Connection, Transaction, params};
 
 use crate::event::Millis;
-use crate::inbox::identity::InboundEvent;
-use crate::inbox::messages::{self, headers_json};
+use crate::inbox::identity::{InboundEvent, identify};
+use crate::inbox::messages;
 use crate::inbox::types::MAX_RETRY_DELAY;
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
@@ -23,6 +30,9 @@ const STEP: &str = "store a waiting inbound event";
 
 /// The value of `retry_at` that marks an event as ready for HTTP delivery.
 pub(crate) const AWAITING_DELIVERY: Millis = -1;
+
+/// The reason of an event that has not been tried yet.
+pub(crate) const BEHIND: &str = "an earlier event of its aggregate is waiting";
 
 /// Why an event waits, and until when.
 #[derive(Debug)]
@@ -113,6 +123,7 @@ pub(crate) fn upsert(
     aggregate: Option<&str>,
     (stream, message): (&str, &InboundMessage),
     wait: &WaitState,
+    now: Millis,
 ) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_inbox_waiting
         (id, inbox, lane, retry_at, failures, reason, letter, stream, stream_seq, subject, headers_json, payload,
@@ -123,7 +134,7 @@ pub(crate) fn upsert(
     // A dead letter already stores the payload.
     let payload: &[u8] = if wait.dead_letter.is_some() { &[] } else { &message.payload };
     let WaitState { retry_at, failures, reason, dead_letter: dead_letter_id } = wait;
-    let (seq, headers) = (sql_seq(message.stream_seq), headers_json(&message.headers));
+    let (seq, headers) = (sql_seq(message.stream_seq), headers_with_note(message, now));
     let row = params![
         id,
         inbox,
@@ -139,6 +150,14 @@ pub(crate) fn upsert(
         payload
     ];
     tx.execute_cached(SQL, row).map(drop).step(STEP)
+}
+
+/// Returns the value of `headers_json` for an event that begins to wait.
+fn headers_with_note(message: &InboundMessage, since: Millis) -> String {
+    let mut object = messages::headers_object(&message.headers);
+    let event_type = identify(message).ok().map(|event| event.event_type);
+    object.insert(":waiting".into(), serde_json::json!({"since": since, "type": event_type}));
+    serde_json::Value::Object(object).to_string()
 }
 
 /// Selects the next due event. It uses the index order to avoid sorting, since thousands can be due at once. That is

@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 use crate::event::time;
 use crate::event::{Millis, Seq};
 use crate::inbox::messages;
+use crate::inbox::skipped::{self, SkippedCounts};
+use crate::inbox::waiting::browse::{self as waiting, WaitingTotals};
 use crate::outbox::rows::{StoredText, integer, key, timestamp};
 use crate::outbox::{lease, pause};
 use crate::schema;
@@ -51,6 +53,7 @@ pub struct Counts {
     pub leased: u64,
     pub inbox: InboxCounts,
     pub inbox_stored: u64,
+    pub waiting: WaitingTotals,
     pub durables: Vec<DurableCounts>,
     /// When an operator's pause ends. [`Millis::MAX`] means that it lasts until `resume`.
     pub paused_until: Option<Millis>,
@@ -88,6 +91,8 @@ pub struct InboxCounts {
     pub dead: u64,
     /// Dead letters of which only the subject, sequence and reason are kept, because there are too many.
     pub emptied: u64,
+    #[serde(flatten)]
+    pub skipped: SkippedCounts,
 }
 
 /// The position and counts of one durable consumer.
@@ -127,7 +132,10 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
     const STEP: &str = "count the events";
     let tx = conn.unchecked_transaction().step(STEP)?;
     let letters = dead_letters(&tx).step(STEP)?;
-    let durables = durables(&tx, &letters).step(STEP)?;
+    let mut durables = durables(&tx, &letters).step(STEP)?;
+    for durable in &mut durables {
+        durable.inbox.skipped = skipped::read(&tx, &durable.durable)?;
+    }
     let sum = |field: fn(&InboxCounts) -> u64| durables.iter().map(|durable| field(&durable.inbox)).sum();
     let (webhooks, is_summarizing) = (WebhookCounts::read_all(&tx, now)?, webhook::store::is_summarizing(&tx)?);
     let oldest_age = if is_summarizing {
@@ -149,8 +157,13 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
             // A durable consumer without a recorded position can have dead letters too.
             dead: letters.values().map(|letters| letters.dead).sum(),
             emptied: letters.values().map(|letters| letters.emptied).sum(),
+            skipped: SkippedCounts {
+                own: sum(|inbox| inbox.skipped.own),
+                unmatched: sum(|inbox| inbox.skipped.unmatched),
+            },
         },
         inbox_stored: count(&tx, STORED).step(STEP)?,
+        waiting: waiting::totals(&tx, now)?,
         durables,
         paused_until: pause::read(&tx)?.and_then(|pause| pause.ends_at(now)),
         webhooks,

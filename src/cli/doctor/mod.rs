@@ -13,6 +13,7 @@ mod database;
 mod nats;
 mod permissions;
 pub(crate) mod processes;
+mod waiting;
 mod webhooks;
 
 use crate::cli::context::Context;
@@ -54,6 +55,7 @@ fn run_checks(options: &LoadOptions) -> Vec<Finding> {
     // `dev` overrides parts of the file, so its running configuration cannot be compared with it.
     let comparable = loaded.as_ref().filter(|_| !context.has_private_broker());
     found.extend(daemon::check(&context, &daemon, comparable, diagnostics.as_ref()));
+    found.extend(diagnostics.iter().flat_map(|diagnostics| waiting::check(&context, diagnostics)));
     found
 }
 

@@ -101,7 +101,7 @@ export function actions(acts, noun, all, { confirm, redraw }) {
     redraw();
   };
   const act = async (one) => {
-    const wanted = ids.length > 0 ? ids : await all();
+    const wanted = ids.length > 0 ? ids : await all(one);
     if (wanted?.length > 0) confirm({ ...one, noun, ids: wanted, isAll: ids.length === 0 });
   };
   return h(

@@ -13,7 +13,7 @@ const HELP = {
 };
 
 /** The troubles of a status, the worst first, as the command line has them: `{ level, text, detail, link, order }`. */
-export function findings({ troubles }) {
+export function findings({ troubles, inbox }) {
   return troubles.map(({ about, level, text, detail, items, advice }) => ({
     level: level === "fail" ? "bad" : "warn",
     text,
@@ -21,6 +21,7 @@ export function findings({ troubles }) {
     items,
     advice,
     ...HELP[about],
+    ...(about === "inbox" && inbox.waiting > 0 && { link: "#/waiting", label: "Show" }),
   }));
 }
 
@@ -31,6 +32,7 @@ export function headline(status, found, { publishes }) {
   if (status.relay.role === "standby") return ["good", "Standby: another daemon is the leader for this database"];
   if (status.nats.connecting) return ["good", "Connecting to NATS"];
   if (!publishes && !status.inbox.connected) return ["good", "The inbox is starting"];
+  if (!publishes && status.inbox.hint) return ["good", "Ready: the inbox has applied no event yet", status.inbox.hint];
   if (!publishes) return ["good", `${status.inbox.processed > 0 ? "Healthy" : "Ready"}: the inbox is receiving messages`];
   const { pending, published } = status.outbox;
   if (pending > 0) return ["good", `Healthy: ${count(pending, "event")} pending`];
@@ -80,7 +82,7 @@ export function overview(root, { status, span: covered, history, log }, { order,
           ],
           !does.publishes && [
             figure("Applied", `${number(rates.applied_per_second)}/s`, "over the last 30 seconds"),
-            figure("Waiting", number(waiting), "received, not yet applied"),
+            figure("Waiting", number(waiting), "received, not yet applied", false, "#/waiting"),
             figure("Duplicates", number(duplicates), "received again, skipped"),
           ],
           (hasBroker || dead > 0) &&
@@ -185,6 +187,9 @@ function facts(status, pause) {
           `Inbox ${durable}`,
           `${connected ? "pulling" : "waiting"}, at sequence ${number(settled)}`,
         ]),
+        ["Skipped as our own", inbox.skipped_own > 0 && number(inbox.skipped_own)],
+        ["Skipped as unmatched", inbox.skipped_unmatched > 0 && number(inbox.skipped_unmatched)],
+        ["Hint", inbox.hint],
       ),
       list(
         "Relay",

@@ -6,6 +6,7 @@ import * as outbox from "./events.js";
 import { RANGES } from "./history.js";
 import * as lists from "./lists.js";
 import { overview } from "./overview.js";
+import * as waiting from "./waiting.js";
 import { failures } from "./webhooks.js";
 
 const STATUS_EVERY = 2000;
@@ -207,6 +208,13 @@ const views = {
     badge: (status) => status.inbox.dead,
     isHidden: (status) => !status.nats.enabled && status.inbox.dead === 0,
   },
+  waiting: {
+    name: "Waiting",
+    show: waiting.show,
+    read: (options) => waiting.read(request, options, known.rows),
+    badge: (status) => status.inbox.waiting,
+    isHidden: (status) => status.inbox.durables.length === 0 && status.inbox.waiting === 0,
+  },
   audit: {
     name: "Audit",
     show: lists.audit,
@@ -302,7 +310,7 @@ function frame() {
   fill(document.getElementById("views"), [
     [
       "links",
-      [view, failures(status), status.inbox.dead, status.nats.enabled],
+      [view, failures(status), status.inbox.dead, status.inbox.waiting, status.inbox.durables.length, status.nats.enabled],
       () =>
         h(
           "div",

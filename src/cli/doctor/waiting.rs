@@ -1,0 +1,69 @@
+//! Checks for inbound events that wait in the database. It needs no running daemon.
+
+use crate::cli::context::{self, Context};
+use crate::cli::control;
+use crate::cli::render::duration;
+use crate::control::problems::{LATE_SECONDS, inbox};
+use crate::telemetry::humanize::count;
+use outboxd_core::inbox::waiting::browse::{self, WaitCause, WaitingFilter, WaitingGroup, WaitingGroups};
+use outboxd_core::maintenance::check::Finding;
+use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
+use outboxd_core::maintenance::direct;
+use outboxd_core::sqlite::error::chain;
+
+const NAME: &str = "waiting inbound events";
+
+/// How many groups get a finding of their own.
+const GROUPS_SHOWN: usize = 5;
+
+pub(super) fn check(context: &Context, diagnostics: &DatabaseDiagnostics) -> Vec<Finding> {
+    let counts = &diagnostics.counts;
+    let hint = inbox::skipped_hint(&counts.inbox, counts.waiting.events);
+    let mut findings = Vec::from_iter(hint.map(|hint| Finding::ok("skipped inbound events", hint)));
+    if counts.waiting.events > 0 {
+        let read = |conn: &_| {
+            browse::groups(conn, &control::inboxes(context, conn)?, &WaitingFilter::default(), context::now())
+        };
+        match direct::read(context.database(), read) {
+            Ok(waiting) => findings.extend(judge(&waiting)),
+            Err(error) => findings.push(Finding::fail(NAME, chain(&error), "outboxd db check")),
+        }
+    }
+    findings
+}
+
+/// Returns what to do about a group, or `None` if waiting is normal or another group is the cause.
+fn remedy(group: &WaitingGroup) -> Option<String> {
+    let first = group.first;
+    match group.cause {
+        WaitCause::Handler => Some(format!(
+            "see `outboxd inbox show {first}` and correct the handler or the schema; retries are automatic. To give \
+             the event up, run `outboxd inbox discard {first}`"
+        )),
+        WaitCause::DeadLetter => Some("retry or discard the dead letters that `outboxd inbox list` shows".into()),
+        WaitCause::Delivery | WaitCause::Due if group.age_seconds.is_some_and(|age| age > LATE_SECONDS) => Some(
+            "see `outboxd status`: the inbox must be enabled and running, and the application must accept requests"
+                .into(),
+        ),
+        WaitCause::EarlierEvent | WaitCause::Delivery | WaitCause::Due => None,
+    }
+}
+
+fn judge(WaitingGroups { events, groups }: &WaitingGroups) -> Vec<Finding> {
+    let stuck = groups.iter().filter_map(|group| Some((group, remedy(group)?)));
+    let describe = |(group, fix): (&WaitingGroup, String)| {
+        let WaitingGroup { events, event_type, handler, reason, age_seconds, .. } = group;
+        let handler = handler.as_ref().map_or_else(|| "no handler".into(), |handler| format!("handler {handler}"));
+        let age = age_seconds.map_or_else(String::new, |age| format!(", the oldest for {}", duration(age)));
+        Finding::warn(NAME, format!("{events} of type {event_type}, {handler}{age}: {reason}"), fix)
+    };
+    let mut findings: Vec<Finding> = stuck.take(GROUPS_SHOWN).map(describe).collect();
+    let total = count(*events, "event");
+    if findings.is_empty() {
+        findings.push(Finding::ok(NAME, format!("{total}, none of them stuck")));
+    } else if groups.len() > findings.len() {
+        let detail = format!("{total} in all, including later events of the same aggregates");
+        findings.push(Finding::warn(NAME, detail, "see every reason with `outboxd inbox list`"));
+    }
+    findings
+}

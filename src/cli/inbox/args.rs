@@ -1,0 +1,112 @@
+//! The arguments of `outboxd inbox`.
+
+use std::str::FromStr;
+
+use clap::Subcommand;
+
+use crate::cli::args::{ChangeFlags, JsonFlag};
+use outboxd_core::inbox::waiting::browse::{WaitingFilter, WaitingId};
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum InboxCommand {
+    /// List dead letters and waiting events, or the inbound messages in one state, oldest first
+    List {
+        /// Only list messages in this state. Without it, JSON output has only the dead letters
+        #[arg(long, value_enum)]
+        state: Option<ListedState>,
+        #[command(flatten)]
+        filter: MessageFilter,
+        /// Maximum number of messages to show
+        #[arg(long, default_value_t = 1_000)]
+        limit: usize,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Show all details of a message
+    Show {
+        /// Message ID from `inbox list`
+        id: MessageId,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Run the handlers of dead letters or waiting events again
+    Retry {
+        #[command(flatten)]
+        which: MessageSelector,
+        #[command(flatten)]
+        change: ChangeFlags,
+    },
+    /// Remove dead letters or waiting events, keeping them in the audit log
+    Discard {
+        #[command(flatten)]
+        which: MessageSelector,
+        /// Reason for the audit log
+        #[arg(long, default_value = "discarded by an operator")]
+        reason: String,
+        #[command(flatten)]
+        change: ChangeFlags,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(in crate::cli) enum ListedState {
+    Dead,
+    Stored,
+    Done,
+    Waiting,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(in crate::cli) enum SelectedState {
+    Dead,
+    Waiting,
+}
+
+/// The ID of a row of `inbox_events` or of a waiting event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::cli) enum MessageId {
+    Stored(i64),
+    Waiting(WaitingId),
+}
+
+impl FromStr for MessageId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let id = text.parse().map(Self::Stored).or_else(|_| text.parse().map(Self::Waiting));
+        id.map_err(|_| "use an ID from `outboxd inbox list`, such as 7, or w7 for a waiting event")
+    }
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(in crate::cli) struct MessageFilter {
+    /// Select the messages of this event type
+    #[arg(long = "type", value_name = "TYPE")]
+    pub(super) event_type: Option<String>,
+    /// Select the messages whose reason contains this text
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(super) matching: Option<String>,
+}
+
+impl MessageFilter {
+    pub(super) fn for_waiting(&self) -> WaitingFilter {
+        WaitingFilter { event_type: self.event_type.clone(), matching: self.matching.clone(), ..Default::default() }
+    }
+}
+
+/// Selects messages by ID or by a filter.
+#[derive(Clone, Debug, clap::Args)]
+pub(in crate::cli) struct MessageSelector {
+    /// Message IDs from `inbox list`
+    #[arg(required_unless_present_any = ["event_type", "matching", "all"])]
+    #[arg(conflicts_with_all = ["event_type", "matching", "all"])]
+    pub(super) ids: Vec<MessageId>,
+    /// Select among the dead letters, which is the default, or among the waiting events
+    #[arg(long, value_enum)]
+    pub(super) state: Option<SelectedState>,
+    #[command(flatten)]
+    pub(super) filter: MessageFilter,
+    /// Select all messages in that state
+    #[arg(long)]
+    pub(super) all: bool,
+}
