@@ -154,7 +154,7 @@ fn thread_cpu() -> Duration {
 pub struct Application {
     connection: Connection,
     expected: ExpectedEvents,
-    id_log: File,
+    id_log: Option<File>,
     /// Whether each transaction also writes to the `assets` table.
     writes_assets: bool,
 }
@@ -162,10 +162,15 @@ pub struct Application {
 impl Application {
     /// Opens a node's database. Committed event IDs are appended to the file `id_log`.
     pub fn open(database: &Path, id_log: &Path, expected: &ExpectedEvents) -> Result<Self, LabError> {
-        let connection = open(database)?;
+        let application = Self::without_id_log(database, expected)?;
         let file = OpenOptions::new().create(true).append(true).open(id_log);
         let id_log = file.map_err(cannot(format!("open {}", id_log.display())))?;
-        Ok(Self { connection, expected: expected.clone(), id_log, writes_assets: false })
+        Ok(Self { id_log: Some(id_log), ..application })
+    }
+
+    /// Like [`Self::open`], but records its commits only in `expected`.
+    pub(crate) fn without_id_log(database: &Path, expected: &ExpectedEvents) -> Result<Self, LabError> {
+        Ok(Self { connection: open(database)?, expected: expected.clone(), id_log: None, writes_assets: false })
     }
 
     /// Makes each transaction also update the event's row in the `assets` table.
@@ -229,7 +234,8 @@ impl Application {
             expected.insert(event.event_id.clone(), committed);
         }
         drop(expected);
-        let written = self.id_log.write_all(lines.as_bytes()).and_then(|()| self.id_log.sync_data());
+        let Some(id_log) = &mut self.id_log else { return Ok(()) };
+        let written = id_log.write_all(lines.as_bytes()).and_then(|()| id_log.sync_data());
         written.map_err(cannot("record the committed event IDs"))
     }
 

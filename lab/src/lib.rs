@@ -26,6 +26,7 @@ pub mod producer;
 pub mod receiver;
 pub mod server;
 pub mod server_binary;
+pub mod tenants;
 pub mod wait;
 pub mod workdir;
 

@@ -44,6 +44,7 @@ pub struct Node {
     dir: PathBuf,
     settings: toml::Table,
     environment: Vec<(String, String)>,
+    descriptor_limit: Option<u32>,
     process: Option<Process>,
 }
 
@@ -75,7 +76,8 @@ impl Node {
 
     fn in_directory(executable: &Path, dir: PathBuf, settings: toml::Table) -> Result<Self, LabError> {
         std::fs::create_dir_all(&dir).map_err(cannot(format!("create directory {}", dir.display())))?;
-        Ok(Self { executable: executable.to_owned(), dir, settings, environment: Vec::new(), process: None })
+        let executable = executable.to_owned();
+        Ok(Self { executable, dir, settings, environment: Vec::new(), descriptor_limit: None, process: None })
     }
 
     /// Sets a configuration key such as `relay.lease`. The file is updated by [`Self::write_config`] or
@@ -89,6 +91,18 @@ impl Node {
             table = next.as_table_mut().expect("every prefix of the key is a table");
         }
         table.insert(last.to_owned(), value.into());
+        self
+    }
+
+    /// Removes a top-level key such as `source`.
+    pub fn unset(&mut self, key: &str) -> &mut Self {
+        self.settings.remove(key);
+        self
+    }
+
+    /// Runs the daemon and all commands with this soft and hard limit on open files.
+    pub fn limit_descriptors(&mut self, limit: u32) -> &mut Self {
+        self.descriptor_limit = Some(limit);
         self
     }
 
@@ -175,6 +189,10 @@ impl Node {
     /// environment.
     pub fn command<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Command {
         let mut command = Command::new(&self.executable);
+        if let Some(limit) = self.descriptor_limit {
+            command = Command::new("/bin/sh");
+            command.args(["-c", r#"ulimit -n "$0" && exec "$@""#, &limit.to_string()]).arg(&self.executable);
+        }
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("OUTBOXD_") {
                 command.env_remove(name);
@@ -318,6 +336,11 @@ impl Node {
     /// Returns the daemon's current and peak resident memory in bytes.
     pub fn resident_bytes(&mut self) -> Result<(u64, u64), LabError> {
         process::resident_bytes(self.daemon()?.id())
+    }
+
+    /// Returns the daemon's descriptors, threads and resident memory.
+    pub fn resource_usage(&mut self) -> Result<process::ResourceUsage, LabError> {
+        process::resource_usage(self.daemon()?.id())
     }
 
     fn log_path(&self) -> PathBuf {

@@ -42,6 +42,7 @@ mod restore;
 mod service_manager;
 mod shared_database;
 mod storage;
+mod tenants;
 mod upgrade_rollback;
 mod verify;
 mod webhooks;

@@ -37,6 +37,22 @@ pub fn resident_bytes(id: u32) -> Result<(u64, u64), LabError> {
     Ok((bytes("VmRSS:")?, bytes("VmHWM:")?))
 }
 
+/// What a process holds at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct ResourceUsage {
+    pub descriptors: usize,
+    pub threads: usize,
+    pub resident_bytes: u64,
+}
+
+pub fn resource_usage(id: u32) -> Result<ResourceUsage, LabError> {
+    let count = |name: &str| {
+        let dir = format!("/proc/{id}/{name}");
+        std::fs::read_dir(&dir).map(Iterator::count).map_err(cannot(format!("read {dir}")))
+    };
+    Ok(ResourceUsage { descriptors: count("fd")?, threads: count("task")?, resident_bytes: resident_bytes(id)?.0 })
+}
+
 /// Returns the number of voluntary context switches of a process's live threads.
 pub fn wakeups(id: u32) -> Result<u64, LabError> {
     Ok(read_thread_files(id, "status")?

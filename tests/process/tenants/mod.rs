@@ -1,0 +1,1 @@
+//! One daemon that serves a file per tenant.
