@@ -105,6 +105,24 @@ pub const SAFETY_POLL: Duration = Duration::from_millis(500);
 /// How often the commit watcher looks for commits without inotify.
 pub const COMMIT_POLL: Duration = Duration::from_millis(10);
 
+/// Tenants whose files are watched with inotify. Further ones are polled.
+pub const WATCHED_TENANTS: usize = 50_000;
+
+/// How often every tenant's file is compared with its last stamp, in case inotify misses a change.
+pub const TENANT_SWEEP: Duration = Duration::from_secs(60);
+
+/// The shortest pause between two rounds of polling the tenants' files that are not watched.
+pub const TENANT_POLL: Duration = Duration::from_millis(200);
+/// The share of one core that those rounds may take. The pause grows accordingly.
+pub const TENANT_POLL_CPU_PERCENT: u32 = 4;
+
+/// Polled files that are also polled between the rounds, because they are the last to have changed.
+pub const RECENT_TENANTS: usize = 64;
+/// For how long after its last change a file can be among them.
+pub const TENANT_RECENT: Duration = Duration::from_secs(30);
+/// How often they are polled.
+pub const TENANT_RECENT_POLL: Duration = Duration::from_millis(20);
+
 /// The maximum length of a Unix socket path: `sun_path` without the terminating NUL.
 pub const SOCKET_PATH: usize = crate::platform::SUN_PATH_BYTES - 1;
 

@@ -1,5 +1,6 @@
 //! The implementation for Linux.
 
+mod directories;
 mod inotify;
 mod processes;
 
@@ -16,6 +17,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::process::{Gid, Uid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
+pub(crate) use directories::DirectoryNotifier;
 pub(crate) use inotify::WalNotifier;
 pub(crate) use processes::*;
 

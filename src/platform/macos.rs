@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::os::unix::net::{SocketAddr, UnixStream};
@@ -14,6 +15,7 @@ use rustix::fs::{AtFlags, CWD, Mode, chmodat};
 pub(crate) use super::portable::{
     TemporaryCopy as PrivateCopy, is_hangup_ignored, process_credentials, processes_using, unix_socket,
 };
+use super::{DirectoryEvent, WatchId};
 
 pub(crate) const SPECIAL_SECRET_DIRS: &[&str] = &[];
 
@@ -94,6 +96,34 @@ impl WalNotifier {
     }
 
     pub(crate) fn drain_events(&self) -> bool {
+        match *self {}
+    }
+}
+
+/// Has no values, for the same reason as [`WalNotifier`].
+#[derive(Debug)]
+pub(crate) enum DirectoryNotifier {}
+
+impl DirectoryNotifier {
+    pub(crate) fn new() -> io::Result<Option<Self>> {
+        Ok(None)
+    }
+
+    pub(crate) fn watch(&self, _: &Path) -> io::Result<WatchId> {
+        match *self {}
+    }
+
+    pub(crate) fn unwatch(&self, _: WatchId) {
+        match *self {}
+    }
+
+    pub(crate) fn read(&self, _: impl FnMut(DirectoryEvent<'_>)) -> bool {
+        match *self {}
+    }
+}
+
+impl AsFd for DirectoryNotifier {
+    fn as_fd(&self) -> BorrowedFd<'_> {
         match *self {}
     }
 }

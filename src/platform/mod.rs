@@ -27,6 +27,30 @@ pub(crate) struct Credentials {
     pub(crate) groups: Vec<u32>,
 }
 
+/// Identifies a directory that a [`DirectoryNotifier`] watches.
+pub(crate) type WatchId = i32;
+
+/// A notification from a [`DirectoryNotifier`].
+#[cfg_attr(target_os = "macos", expect(dead_code, reason = "directories are polled"))]
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum DirectoryEvent<'a> {
+    /// An entry of the directory has changed.
+    Entry(WatchId, &'a std::ffi::OsStr, EntryChange),
+    /// The directory itself was moved, deleted or unmounted, or its attributes have changed.
+    Directory(WatchId),
+    /// Notifications were lost.
+    Overflow,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EntryChange {
+    Written,
+    #[cfg_attr(target_os = "macos", expect(dead_code, reason = "directories are polled"))]
+    MovedIn,
+    /// The entry was created, deleted or moved away, or its attributes have changed.
+    Other,
+}
+
 /// Fails unless `metadata` belongs to a socket of this user.
 fn ensure_own_socket(metadata: &std::fs::Metadata) -> std::io::Result<()> {
     use std::os::unix::fs::{FileTypeExt, MetadataExt};

@@ -4,4 +4,5 @@
 //! no catalog, and a file can be moved to another daemon.
 
 pub mod pattern;
+pub mod stamp;
 pub mod types;
