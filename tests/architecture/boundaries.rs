@@ -19,6 +19,8 @@ const PURE: &[&str] = &[
     "core/src/leader",
     "core/src/publisher",
     "core/src/rate_limiter.rs",
+    "core/src/tenants/scheduler",
+    "core/src/tenants/scheduler.rs",
     "core/src/webhook/health.rs",
     "core/src/webhook/state_machine",
     "core/src/webhook/state_machine.rs",

@@ -4,5 +4,6 @@
 //! no catalog, and a file can be moved to another daemon.
 
 pub mod pattern;
+pub mod scheduler;
 pub mod stamp;
 pub mod types;

@@ -18,13 +18,14 @@
 //! | `trace` | formatting of the trace |
 //! | `runner` | running many seeds, and shrinking a failing one |
 //! | `webhooks` | a second simulation, of delivery to webhooks |
+//! | `tenants` | a third simulation, of opening and closing the tenants' files |
 //!
 //! `cargo test` runs 1,000 seeds. Other ways to run it:
 //!
 //! - `cargo simulate --seeds 100000` runs more seeds and shows how often each fault was injected at each effect.
 //! - `cargo simulate --seed 7` replays one seed and prints its trace.
 //! - `cargo simulate --plants` runs seeds with each injected bug until the bug is detected.
-//! - `--stream` or `--webhooks` selects one of the two simulations.
+//! - `--stream`, `--webhooks` or `--tenants` selects one simulation.
 //!
 //! See CONTRIBUTING.md for how to read the results.
 
@@ -39,6 +40,7 @@ mod rng;
 mod runner;
 mod simulator;
 mod stream_model;
+mod tenants;
 mod trace;
 mod webhooks;
 
@@ -48,6 +50,7 @@ use oracle::Invariant;
 use plan::{EffectKind, SeedPlan};
 use runner::{Outcome, Scenario, Simulation};
 use simulator::Simulator;
+use tenants::TenantSimulation;
 use webhooks::WebhookSimulation;
 
 /// The simulation of publishing to a stream.
@@ -77,15 +80,21 @@ impl Simulation for StreamSimulation {
     }
 }
 
-/// The entry point of `cargo simulate`. It runs both simulations unless one is selected.
+/// The entry point of `cargo simulate`. It runs all simulations unless one is selected.
 pub(crate) fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let has = |option: &str| arguments.iter().any(|argument| argument == option);
-    if has(StreamSimulation::OPTION) || !has(WebhookSimulation::OPTION) {
+    let is_default =
+        ![StreamSimulation::OPTION, WebhookSimulation::OPTION, TenantSimulation::OPTION].into_iter().any(has);
+    if is_default || has(StreamSimulation::OPTION) {
         runner::run_command::<StreamSimulation>(&arguments);
     }
-    if has(WebhookSimulation::OPTION) || !has(StreamSimulation::OPTION) && !has("--seed") {
+    let runs_all = is_default && !has("--seed");
+    if runs_all || has(WebhookSimulation::OPTION) {
         runner::run_command::<WebhookSimulation>(&arguments);
+    }
+    if runs_all || has(TenantSimulation::OPTION) {
+        runner::run_command::<TenantSimulation>(&arguments);
     }
 }
 

@@ -1,0 +1,316 @@
+//! What the scheduler remembers about one tenant, and the decisions that depend on nothing else.
+//!
+//! Times are monotonic, except for the due times of tasks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::queues::{Place, Queue};
+use super::slots::WorkClass;
+use super::sources::SourceRight;
+use super::{Clocks, CloseOutcome};
+use crate::event::Millis;
+use crate::tenants::types::{Condition, FileState, Inspection, Task, WithStats};
+
+/// How long an idle file stays open if another process has it open too, or after an operator's request.
+///
+/// Any other idle file is closed at once. Our connections keep its WAL from being checkpointed and removed, and its
+/// owner may expect that it can be renamed or replaced.
+const LINGER: Millis = 2_000;
+
+/// How long a lock or a conflict of sources must last to be reported. Commits and renames cause brief ones.
+const GRACE: Millis = 1_000;
+
+/// The longest delay between two attempts at a file that is locked or has failed.
+const MAX_RETRY_DELAY: Millis = 5_000;
+
+/// The longest delay before a file is opened again for work on which it has made no progress.
+const MAX_STALL_DELAY: Millis = 30_000;
+
+/// The longest interval between two inspections of an open file, and between two checks of an undecided source.
+const MAX_POLL_INTERVAL: Millis = 250;
+
+/// The longest delay of an inspection for a file that keeps changing without new work.
+const MAX_INSPECTION_GAP: Millis = 24;
+
+/// How often the statistics of an open file are read.
+const STATS_INTERVAL: Millis = 1_000;
+
+/// Why a file is inspected, in the order of urgency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    Routine,
+    /// The last inspection may have come too early to see something.
+    FollowUp,
+    /// The file was just written.
+    Notified,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    #[default]
+    Closed,
+    Open {
+        since: Millis,
+        idle_since: Option<Millis>,
+    },
+    Closing,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Tenant {
+    pub(super) phase: Phase,
+    /// The result of the last inspection.
+    pub(super) found: Option<Inspection>,
+    /// The file was closed after that inspection.
+    pub(super) is_outdated: bool,
+    /// The source that the tenant claims.
+    pub(super) source: Option<Arc<str>>,
+    pub(super) reported: Option<Condition>,
+    pub(super) place: Place,
+    /// Why another inspection is needed. It is cleared when one starts, so a later change sets it again.
+    wanted: Option<Cause>,
+    inspecting: Option<Cause>,
+    /// The inspections in a row that found nothing due, and when the last one ended.
+    fruitless: (u32, Millis),
+    /// The inspections since the last notice, and when the next one is due without a notice.
+    polls: (u32, Option<Millis>),
+    next_stats_at: Millis,
+    /// Since when the file has been locked, without a sign that the holder commits.
+    locked_since: Option<Millis>,
+    duplicate_since: Option<Millis>,
+    backoff: Option<OpenBackoff>,
+    is_requested: bool,
+    /// Until when the file stays open for the next request.
+    requested_until: Millis,
+}
+
+/// The delay after openings that achieved nothing.
+#[derive(Clone, Copy, Debug)]
+struct OpenBackoff {
+    attempts: u32,
+    until: Millis,
+    /// New work does not end the delay after a failure.
+    has_failed: bool,
+}
+
+/// What to do with a tenant now.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) queue: Option<Queue>,
+    pub(super) wake_at: Option<Millis>,
+    pub(super) condition: Condition,
+    /// These two apply only to an open file.
+    pub(super) should_inspect: bool,
+    pub(super) should_close: bool,
+}
+
+impl Plan {
+    /// Returns whether a time has come, and otherwise arranges for another plan at that time.
+    fn has_reached(&mut self, at: Millis, now: Millis) -> bool {
+        if at > now {
+            self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
+        }
+        at <= now
+    }
+}
+
+/// Returns `first`, doubled `times` times, up to `max`.
+fn doubled(first: Millis, times: u32, max: Millis) -> Millis {
+    (first << times.min(16)).min(max)
+}
+
+impl Tenant {
+    pub(super) fn state(&self) -> Option<&FileState> {
+        if let Some(Inspection::Ready(state)) = &self.found { Some(state) } else { None }
+    }
+
+    fn tasks(&self) -> &[(Task, Millis)] {
+        self.state().map_or(&[], |state| &state.tasks)
+    }
+
+    pub(super) fn has_tasks(&self) -> bool {
+        !self.tasks().is_empty()
+    }
+
+    pub(super) fn has_any_task(&self, tasks: &BTreeSet<Task>) -> bool {
+        self.tasks().iter().any(|(task, _)| tasks.contains(task))
+    }
+
+    /// Returns the kind of work that can be done now, if any.
+    pub(super) fn work_class(&self, clocks: Clocks, unavailable: &BTreeSet<Task>) -> Option<WorkClass> {
+        let state = self.state()?;
+        let due = state.tasks.iter().filter(|(task, due)| *due <= clocks.system && !unavailable.contains(task));
+        let classes = due.map(|(task, _)| match task {
+            Task::Housekeeping => WorkClass::Housekeeping,
+            Task::Publish | Task::Deliver(_) if state.has_backlog => WorkClass::Backlog,
+            Task::Publish | Task::Deliver(_) => WorkClass::Prompt,
+        });
+        classes.chain(self.is_requested.then_some(WorkClass::Prompt)).min()
+    }
+
+    /// Returns whether the tenant can be forgotten.
+    pub(super) fn is_gone(&self) -> bool {
+        let is_settled = self.phase == Phase::Closed && self.wanted.is_none() && self.inspecting.is_none();
+        is_settled && self.found == Some(Inspection::Missing)
+    }
+
+    pub(super) fn request_inspection(&mut self, cause: Cause) {
+        self.wanted = self.wanted.max(Some(cause));
+    }
+
+    pub(super) fn cancel_backoff(&mut self) {
+        self.backoff.take_if(|backoff| !backoff.has_failed);
+    }
+
+    pub(super) fn set_requested(&mut self, is_requested: bool, now: Millis) {
+        (self.is_requested, self.requested_until) = (is_requested, now + LINGER);
+    }
+
+    /// Records the start of an inspection. `could_open` means that nothing would keep the file from being opened.
+    pub(super) fn start_inspection(&mut self, could_open: bool, clocks: Clocks) -> WithStats {
+        (self.inspecting, self.polls.1) = (self.wanted.take(), None);
+        match self.phase {
+            Phase::Closed if could_open && self.inspecting == Some(Cause::Notified) && self.backoff.is_none() => {
+                WithStats::UnlessDue
+            }
+            Phase::Closed => WithStats::Always,
+            _ if clocks.monotonic < self.next_stats_at => WithStats::Never,
+            _ => {
+                self.next_stats_at = clocks.monotonic + STATS_INTERVAL;
+                WithStats::Always
+            }
+        }
+    }
+
+    pub(super) fn on_inspected(&mut self, inspection: Inspection, clocks: Clocks, unavailable: &BTreeSet<Task>) {
+        let now = clocks.monotonic;
+        let was_notified = self.inspecting.take() == Some(Cause::Notified);
+        let (is_locked, may_have_committed) = match &inspection {
+            Inspection::Ready(state) => (state.locked_by.is_some(), was_notified),
+            other => (matches!(other, Inspection::Unavailable(_)), false),
+        };
+        // An application that commits back to back almost always holds the lock, and only the writer finds the gaps.
+        self.locked_since = (is_locked && !may_have_committed).then(|| self.locked_since.unwrap_or(now));
+        let work = |state: &FileState| (state.last_seq, state.tasks.clone());
+        let before = self.state().map(work);
+        (self.found, self.is_outdated) = (Some(inspection), false);
+        if self.state().map(work) != before {
+            self.cancel_backoff();
+        }
+        let is_fruitless = self.phase != Phase::Closed || self.work_class(clocks, unavailable).is_none();
+        let streak = if now - self.fruitless.1 < GRACE { self.fruitless.0 } else { 0 };
+        self.fruitless = (if is_fruitless { streak.saturating_add(1) } else { 0 }, now);
+        let polls = if was_notified { 0 } else { self.polls.0.saturating_add(1) };
+        let delay = match self.phase {
+            // No notice announces that our own commit has become visible, or that another process has closed the file.
+            Phase::Open { .. } => Some(doubled(2, polls, MAX_POLL_INTERVAL)),
+            _ => is_locked.then(|| doubled(4, polls, MAX_RETRY_DELAY)),
+        };
+        self.polls = (if delay.is_some() { polls } else { 0 }, delay.map(|delay| now + delay));
+    }
+
+    /// Records that the file is being opened, and returns the state that it is opened for.
+    pub(super) fn open(&mut self, now: Millis) -> Option<FileState> {
+        let state = self.state()?.clone();
+        self.phase = Phase::Open { since: now, idle_since: None };
+        (self.polls, self.fruitless) = ((0, Some(now + MAX_POLL_INTERVAL)), (0, now));
+        self.next_stats_at = now + MAX_POLL_INTERVAL;
+        Some(state)
+    }
+
+    pub(super) fn on_closed(&mut self, outcome: CloseOutcome, now: Millis) {
+        (self.phase, self.is_outdated, self.inspecting, self.fruitless) = (Phase::Closed, true, None, (0, now));
+        self.request_inspection(Cause::FollowUp);
+        let attempts = self.backoff.map_or(0, |backoff| backoff.attempts.saturating_add(1));
+        let backoff = |delay, has_failed| Some(OpenBackoff { attempts, until: now + delay, has_failed });
+        self.backoff = match outcome {
+            CloseOutcome::Failure => backoff(doubled(20, attempts, MAX_RETRY_DELAY), true),
+            // A lock has a backoff of its own.
+            CloseOutcome::NoProgress if self.locked_since.is_none() => {
+                backoff(doubled(500, attempts, MAX_STALL_DELAY), false)
+            }
+            CloseOutcome::NoProgress | CloseOutcome::Progress => None,
+        };
+    }
+
+    /// Decides what to do with the tenant now, and when to decide again.
+    pub(super) fn plan(&mut self, right: &SourceRight, clocks: Clocks, unavailable: &BTreeSet<Task>) -> Plan {
+        let (mut plan, now) = (Plan::default(), clocks.monotonic);
+        if self.polls.1.is_some_and(|at| plan.has_reached(at, now)) {
+            self.polls.1 = None;
+            // A lock that has lasted this long is not that of an ordinary commit.
+            self.request_inspection(if self.polls.0 < 4 { Cause::FollowUp } else { Cause::Routine });
+        }
+        for (_, due) in self.tasks() {
+            plan.has_reached(now.saturating_add(due.saturating_sub(clocks.system)), now);
+        }
+        self.duplicate_since = matches!(right, SourceRight::TakenBy(_)).then(|| self.duplicate_since.unwrap_or(now));
+        plan.condition = self.condition(right, clocks, &mut plan);
+        let class = self.work_class(clocks, unavailable);
+        match self.phase {
+            Phase::Closed if self.inspecting.is_none() => plan.queue = self.queue(class, right, now, &mut plan),
+            Phase::Open { since, idle_since } => {
+                let idle_since = class.is_none().then(|| idle_since.unwrap_or(now));
+                self.phase = Phase::Open { since, idle_since };
+                plan.should_close = self.should_close(idle_since, right, now, &mut plan);
+                plan.should_inspect = self.inspecting.is_none() && self.is_inspection_due(now, &mut plan);
+            }
+            Phase::Closed | Phase::Closing => {}
+        }
+        plan
+    }
+
+    /// Returns what a closed file waits for. Opening comes first, because a busy file always needs another inspection.
+    fn queue(&self, class: Option<WorkClass>, right: &SourceRight, now: Millis, plan: &mut Plan) -> Option<Queue> {
+        if let Some(class) = class.filter(|_| !self.is_outdated && self.locked_since.is_none()) {
+            let backoff = self.backoff.filter(|backoff| backoff.has_failed || !self.is_requested);
+            if *right == SourceRight::Undecided {
+                plan.has_reached(now + MAX_POLL_INTERVAL, now);
+            } else if *right == SourceRight::Granted && backoff.is_none_or(|delay| plan.has_reached(delay.until, now)) {
+                return Some(Queue::Opening(class));
+            }
+        }
+        let queue = if self.wanted == Some(Cause::Routine) { Queue::RoutineInspection } else { Queue::Inspection };
+        self.is_inspection_due(now, plan).then_some(queue)
+    }
+
+    /// Returns whether an inspection is needed and may start. They are spaced out while they find nothing, because an
+    /// application may write thousands of times per second without an event.
+    fn is_inspection_due(&self, now: Millis, plan: &mut Plan) -> bool {
+        let (streak, last) = self.fruitless;
+        // Closing a file is followed by about two inspections, which must not delay the next event.
+        let gap = streak.checked_sub(3).map_or(0, |excess| doubled(2, excess / 2, MAX_INSPECTION_GAP));
+        self.wanted.is_some() && plan.has_reached(last + gap, now)
+    }
+
+    fn should_close(&self, idle_since: Option<Millis>, right: &SourceRight, now: Millis, plan: &mut Plan) -> bool {
+        let Some(state) = self.state().filter(|_| !matches!(right, SourceRight::TakenBy(_))) else { return true };
+        let linger = if state.is_shared { LINGER } else { 0 };
+        self.locked_since.is_some_and(|since| plan.has_reached(since + GRACE, now))
+            || idle_since.is_some_and(|since| plan.has_reached(self.requested_until.max(since + linger), now))
+    }
+
+    fn condition(&self, right: &SourceRight, clocks: Clocks, plan: &mut Plan) -> Condition {
+        let mut has_lasted =
+            |since: Option<Millis>| since.is_some_and(|since| plan.has_reached(since + GRACE, clocks.monotonic));
+        let (is_locked, is_duplicate) = (has_lasted(self.locked_since), has_lasted(self.duplicate_since));
+        match (&self.found, right) {
+            (Some(Inspection::Unavailable(reason)), _) if is_locked => Condition::Locked(reason.clone()),
+            (Some(Inspection::Ready(FileState { locked_by: Some(holder), .. })), _) if is_locked => {
+                Condition::Locked(format!("{holder} holds the write lock"))
+            }
+            _ if self.phase != Phase::Closed => Condition::Active,
+            (Some(Inspection::Uninitialized), _) => Condition::Uninitialized,
+            (Some(Inspection::Unusable(reason)), _) => Condition::Failed(reason.clone()),
+            (Some(Inspection::Ready(_)), SourceRight::TakenBy(of)) if is_duplicate => {
+                Condition::Duplicate { of: of.clone() }
+            }
+            (Some(Inspection::Ready(state)), _) if state.tasks.iter().all(|(_, due)| *due > clocks.system) => {
+                Condition::Idle
+            }
+            (Some(Inspection::Ready(_)), _) => Condition::Waiting,
+            (Some(Inspection::Unavailable(_) | Inspection::Missing) | None, _) => Condition::Unknown,
+        }
+    }
+}
