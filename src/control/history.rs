@@ -143,7 +143,12 @@ pub async fn run(services: Services, store: CurrentStore) {
     let mut last_cost = Duration::ZERO;
     loop {
         let (started, at) = (Instant::now(), services.clock.now());
-        let counts = async { store.get()?.read_for_monitoring(move |conn| statistics::counts(conn, at)).await };
+        let counts = async {
+            if services.tenants.is_some() {
+                return Ok((services.database.stats)().await?.counts);
+            }
+            store.get()?.read_for_monitoring(move |conn| statistics::counts(conn, at)).await
+        };
         let counts = counts.await.ok();
         let outbox = counts.as_ref().map(|counts| counts.outbox);
         let live = services.shared_status().snapshot();

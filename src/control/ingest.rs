@@ -75,6 +75,13 @@ impl Ingest {
         }
     }
 
+    /// Returns a handle for one tenant's file, which shares the limit on buffered bytes and is closed with this one.
+    ///
+    /// It has its own permits, so that a locked file cannot use up those of the others.
+    pub fn for_tenant(&self, store: impl Into<CurrentStore>, writer: Writer) -> Self {
+        Self { bytes: self.bytes.clone(), closing: self.closing.child_token(), ..Self::new(store, writer) }
+    }
+
     /// Sets the source name of this database.
     pub fn set_source(&self, source: &str) {
         self.source.send_replace(source.to_owned());

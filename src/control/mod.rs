@@ -14,6 +14,7 @@ pub mod server;
 pub mod socket;
 pub mod stats;
 pub mod status;
+pub mod tenants;
 pub mod timeline;
 
 use std::fmt;
@@ -117,7 +118,9 @@ pub struct Services {
     pub keys: dashboard_keys::DashboardKeys,
     /// Sockets that were bound before the daemon dropped root privileges.
     pub sockets: socket::PreboundSockets,
+    /// With tenants, this stands for all files together. See [`tenants::TenantServices::totals`].
     pub database: DatabaseServices,
+    pub tenants: Option<tenants::TenantServices>,
 }
 
 /// The part of [`Services`] that belongs to one database. It stays valid when maintenance closes and reopens the
@@ -171,7 +174,10 @@ impl Services {
     fn status_with(&self, stats: &DatabaseStats) -> Status {
         let mut status = Status::running(&self.shared_status().snapshot(), stats, self.stuck_loops(), self.clock.now());
         status.rates = self.database.rates.per_second(tokio::time::Instant::now(), self.metrics.totals());
-        status
+        match &self.tenants {
+            Some(tenants) => status.with_tenants(tenants.table.status(self.clock.now())),
+            None => status,
+        }
     }
 
     /// Builds the transaction for one part of a request. It fails without writing if it starts after `expires_at`.

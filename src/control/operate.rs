@@ -90,9 +90,12 @@ pub fn merge_result(all: &mut Value, part: &Request, result: Result<Value>) -> R
 /// that case.
 pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor: &str, now: Millis) -> Result<Value> {
     match request {
-        Request::Status | Request::Health | Request::Reload | Request::Dashboard => {
-            Err(StoreError::Refused("this request does not change the database".into()))
-        }
+        Request::Status
+        | Request::TenantStatus { .. }
+        | Request::Tenants { .. }
+        | Request::Health
+        | Request::Reload
+        | Request::Dashboard => Err(StoreError::Refused("this request does not change the database".into())),
         Request::Pause { for_ms } => {
             let length = for_ms.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
             Ok(json!({"paused_until": PauseEnd::new(pause::begin(tx, actor, now, length)?.until)}))

@@ -2,6 +2,7 @@
 
 pub mod inbox;
 mod lists;
+mod tenants;
 pub mod webhooks;
 
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ use crate::telemetry::shared_status::{DaemonState, RelayRole};
 pub const LATE_SECONDS: f64 = 60.0;
 
 /// A write lock held for longer than this is not an ordinary transaction.
-const LOCKED_SECONDS: f64 = 30.0;
+pub(super) const LOCKED_SECONDS: f64 = 30.0;
 
 /// Warn if the disk will be full within this time, which is long enough to cover a weekend.
 const DISK_WARNING_SECONDS: f64 = 3.0 * 86_400.0;
@@ -63,6 +64,7 @@ pub enum ProblemTopic {
     DeadLetters,
     Reload,
     Webhook,
+    Tenants,
     /// A value from a newer daemon that this version does not know.
     #[default]
     #[serde(other)]
@@ -140,7 +142,9 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
         let detail = format!("Only {} is free. A full disk also stops the application.", bytes(free));
         problems.push(StatusProblem::new(ProblemTopic::Disk, Fail, "The disk is nearly full", detail));
     }
-    let age = outbox.counts.oldest_pending_age_seconds;
+    problems.extend(tenants::find(status));
+    let may_be_late = tenants::may_be_late(status);
+    let age = if may_be_late { outbox.counts.oldest_pending_age_seconds } else { 0.0 };
     if !has_relay && status.state == DaemonState::Running && age > LATE_SECONDS {
         let text = format!("Events have been pending for {}, and this daemon does not publish", duration(age));
         problems.push(StatusProblem::new(
@@ -234,7 +238,7 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
     }
     problems.extend(lists::rejected_reload(&status.config));
     problems.extend(webhooks::find(&status.webhooks));
-    if can_write {
+    if can_write && may_be_late {
         problems.extend(status.webhooks.iter().filter_map(webhooks::late));
     }
     problems.sort_by_key(|problem| problem.level);

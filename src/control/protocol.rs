@@ -52,6 +52,16 @@ pub struct RequestEnvelope {
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
     Status,
+    /// Returns the status of one tenant without opening its file.
+    TenantStatus {
+        name: String,
+    },
+    /// Lists the tenants whose name contains `search`, worst first. At most 500 are returned at a time.
+    Tenants {
+        search: String,
+        offset: usize,
+        limit: usize,
+    },
     /// Checks liveness without accessing the database.
     Health,
     Reload,
@@ -186,7 +196,9 @@ impl Request {
         match self {
             // A liveness probe has its own timeout, and the command must report the reason before that expires.
             Request::Health => Duration::from_secs(3),
-            Request::Status | Request::Dashboard => Duration::from_secs(10),
+            Request::Status | Request::TenantStatus { .. } | Request::Tenants { .. } | Request::Dashboard => {
+                Duration::from_secs(10)
+            }
             Request::Reload => Duration::from_secs(60),
             Request::Pause { .. }
             | Request::Resume

@@ -18,7 +18,9 @@ use crate::control::protocol::{Fault, Reply, Request, RequestEnvelope};
 use crate::control::socket::{self, RequestHandler, SocketListener};
 use crate::control::{ControlMsg, ReloadOutcome, Services};
 use crate::database::writer::JobKind;
+use crate::limits;
 use outboxd_core::event::Millis;
+use outboxd_core::sqlite::error::StoreError;
 
 /// The delay between attempts to bind. The socket may belong to another daemon on the same database, which may exit.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +71,7 @@ pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf
 ///
 /// The group may connect if it may write to the database. The peer's user ID still decides whether it is served.
 pub fn socket_mode(database: &std::path::Path) -> u32 {
-    let group = std::fs::metadata(database).is_ok_and(|m| m.permissions().mode() & 0o020 != 0);
+    let group = socket::metadata(database).is_some_and(|m| m.permissions().mode() & 0o020 != 0);
     if group { 0o660 } else { 0o600 }
 }
 
@@ -89,6 +91,10 @@ fn dashboard_url(listen: &str) -> String {
     format!("http://{address}/")
 }
 
+fn reply(result: Result<impl serde::Serialize, StoreError>) -> Reply {
+    result.map_or_else(|error| Reply::failed(operate::to_fault(&error)), |value| Reply::ok(json!(value)))
+}
+
 /// Handles the requests that arrive on the control socket.
 struct ControlHandler {
     services: Services,
@@ -103,9 +109,19 @@ impl RequestHandler for ControlHandler {
                 let status = self.services.status().await;
                 Reply::ok(json!(status.unwrap_or_else(|error| self.services.status_without_stats(&error))))
             }
+            Request::TenantStatus { name } => reply(self.services.tenant_status(name)),
+            Request::Tenants { search, offset, limit } => {
+                let (limit, now) = ((*limit).min(limits::HTTP_LIST_ROWS as usize), self.services.clock.now());
+                reply(self.services.require_tenants().map(|all| all.table.list(search, *offset, limit, now)))
+            }
             Request::Health => Reply::ok(json!(self.services.health())),
             Request::Reload => self.reload().await,
             Request::Dashboard => self.dashboard(&actor),
+            _ if self.services.tenants.is_some() => Reply::failed(Fault::new(
+                1,
+                "this daemon serves one file per tenant, and the request names none; nothing was written",
+                "run the command with the daemon's configuration and --tenant NAME",
+            )),
             request => self.execute(request, &actor, envelope.expires_at).await,
         }
     }

@@ -26,6 +26,7 @@ use crate::control::protocol::{self, Fault, Greeting, MAX_LINE_BYTES, Reply, Req
 use crate::limits::SOCKET_PATH;
 use crate::platform;
 use outboxd_core::event::fnv1a;
+use outboxd_core::tenants::pattern::TenantPattern;
 
 /// Further connections from the same user are rejected. Other users are not affected.
 const MAX_CONNECTIONS_PER_USER: usize = 64;
@@ -48,13 +49,21 @@ pub(crate) const OVERFLOW_UID: u32 = 65_534;
 /// Returns the possible socket paths for a database.
 ///
 /// A configured path is the only candidate. Otherwise the socket is next to the database or, if that path is too long,
-/// has a short name in `/run/outboxd` or `/tmp`.
+/// has a short name in `/run/outboxd` or `/tmp`. The socket of a pattern is a hidden file in the tenants' directory.
 pub fn candidates(configured: Option<&Path>, database: &Path) -> Vec<PathBuf> {
     if let Some(path) = configured {
         return vec![path.to_path_buf()];
     }
     // Resolve symlinks, so that every path to a database leads to the same socket.
-    let file = std::fs::canonicalize(database).unwrap_or_else(|_| database.to_path_buf());
+    let resolve = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
+    let file = match TenantPattern::parse(database) {
+        Ok(Some(pattern)) => {
+            // Two patterns can share a directory.
+            let rest = database.strip_prefix(pattern.root()).unwrap_or(database).as_os_str().to_owned();
+            resolve(pattern.root()).join(format!(".{:08x}", fnv1a(rest.into_encoded_bytes()) >> 32))
+        }
+        _ => resolve(database),
+    };
     let mut beside = file.clone().into_os_string();
     beside.push(".outboxd.sock");
     if beside.len() <= SOCKET_PATH {
@@ -180,9 +189,15 @@ impl Drop for SocketListener {
     }
 }
 
-/// Returns the user ID that owns the database, if the file exists.
+/// Returns the user ID that owns the database or, for a pattern, the tenants' directory, if it exists.
 pub fn owner(database: &Path) -> Option<u32> {
-    std::fs::metadata(database).ok().map(|file| file.uid())
+    metadata(database).map(|file| file.uid())
+}
+
+/// Returns the metadata of the file or directory whose owner and mode decide who may use the socket.
+pub(super) fn metadata(database: &Path) -> Option<std::fs::Metadata> {
+    let pattern = TenantPattern::parse(database).ok().flatten();
+    std::fs::metadata(pattern.as_ref().map_or(database, TenantPattern::root)).ok()
 }
 
 /// Returns whether a client may assume that the listener with user ID `uid` is the daemon. `owner` owns the database.

@@ -5,6 +5,7 @@
 
 mod capture;
 pub(super) mod startup;
+mod tenants;
 mod webhook;
 
 use std::collections::BTreeMap;
@@ -17,12 +18,14 @@ use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveDatabaseStatus, LiveStatus,
     NatsStatus, RelayRole,
 };
+pub(super) use capture::shell_quote;
 pub use capture::{BACKFILL_MISSED, CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::inbox::waiting::browse::WaitingTotals;
 use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts};
 use outboxd_core::publisher::batch_tuner::PublishMode;
+pub use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantsStatus};
 pub use webhook::WebhookStatus;
 
 /// The status of a daemon and its database.
@@ -58,6 +61,12 @@ pub struct Status {
     pub database: DatabaseStatus,
     #[serde(default)]
     pub capture: CaptureStatus,
+    /// Present if the other fields are totals over the files of all tenants.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenants: Option<TenantsStatus>,
+    /// Present if the other fields describe the file of one tenant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<TenantSummary>,
     /// Descriptions of the loops that have exceeded their timeout.
     pub stuck: Vec<String>,
     /// Problems that need an operator's attention, most severe first.
@@ -256,6 +265,13 @@ impl Status {
         };
         status.troubles = problems::find(&status);
         status
+    }
+
+    /// Adds the summary of the tenants, and their problems, to a status that was built from their totals.
+    pub fn with_tenants(mut self, tenants: TenantsStatus) -> Self {
+        self.tenants = Some(tenants);
+        self.troubles = problems::find(&self);
+        self
     }
 
     fn from_stats(stats: &DatabaseStats) -> Self {

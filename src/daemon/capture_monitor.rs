@@ -14,6 +14,7 @@ use crate::control::status::BACKFILL_MISSED;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::humanize::{abridged, shortlist};
+use crate::telemetry::routine;
 use outboxd_core::capture::backfill::{self, missed, missed::MissedChanges};
 use outboxd_core::capture::{self, CaptureResult};
 use outboxd_core::event::Millis;
@@ -92,7 +93,8 @@ pub(super) async fn run(context: DatabaseContext, may_update: bool) {
                     Ok(Some(checked)) => (debounce.version, debounce.checked) = (Some(checked), true),
                     Ok(None) => {}
                     Err(error) => {
-                        tracing::warn!(error = %chain(&error), "cannot check the captured tables; retrying")
+                        let tenant = shared_status.tenant();
+                        tracing::warn!(tenant, error = %chain(&error), "cannot check the captured tables; retrying")
                     }
                 }
             }
@@ -121,7 +123,7 @@ pub(super) async fn run(context: DatabaseContext, may_update: bool) {
 async fn report_dropped_tables(context: &DatabaseContext) {
     let DatabaseContext { store, shared_status, .. } = context;
     let Ok(missing) = store.read_for_monitoring(dropped_tables::missing_tables).await else { return };
-    let names = missing.join(", ");
+    let (tenant, names) = (shared_status.tenant(), missing.join(", "));
     let dropped = if missing.is_empty() {
         String::new()
     } else {
@@ -130,13 +132,14 @@ async fn report_dropped_tables(context: &DatabaseContext) {
     let before = shared_status.update(|status| std::mem::replace(&mut status.problems.dropped, dropped.clone()));
     if !dropped.is_empty() && dropped != before {
         tracing::error!(
+            tenant,
             tables = names,
             "outboxd's tables were dropped: events are lost, and the application cannot write to captured tables; \
              run `outboxd db init`, which restores what it can and shows how to exclude the tables from your \
              migration tool"
         );
     } else if dropped.is_empty() && !before.is_empty() {
-        tracing::info!("outboxd's tables exist again");
+        tracing::info!(tenant, "outboxd's tables exist again");
     }
 }
 
@@ -148,8 +151,8 @@ async fn check(
     mut version: i64,
     state: &mut CheckState,
 ) -> Result<Option<i64>, StoreError> {
-    let DatabaseContext { store, writer, .. } = context;
-    let checked_at = state.checked_at;
+    let DatabaseContext { store, writer, shared_status, .. } = context;
+    let (tenant, checked_at) = (shared_status.tenant(), state.checked_at);
     let since: BTreeMap<_, _> = state.broken.iter().map(|(table, broken)| (table.clone(), broken.since)).collect();
     let last_worked = move |table: &str| since.get(table).copied().unwrap_or(checked_at);
     let outdated = if may_update { store.read_for_monitoring(capture::outdated).await? } else { Vec::new() };
@@ -161,7 +164,7 @@ async fn check(
         for update in updated {
             state.broken.remove(&update.table);
             let from = last_worked(&update.table);
-            log_update(&mark_unsent_values(context, update, from).await?, from);
+            log_update(tenant, &mark_unsent_values(context, update, from).await?, from);
         }
     }
     let read = move |conn: &Connection| {
@@ -176,18 +179,20 @@ async fn check(
     for (table, BrokenCapture { reason: why, since }) in
         broken.iter().filter(|(table, _)| !state.broken.contains_key(*table))
     {
-        tracing::error!(table, since = format_time(*since), why, "changes to a captured table produce no events");
+        let since = format_time(*since);
+        tracing::error!(tenant, table, since, why, "changes to a captured table produce no events");
     }
     let mut drifted = BTreeMap::new();
     for capture in captures.into_iter().filter(|capture| capture.state != "ok" && !broken.contains_key(&capture.table))
     {
         let (table, what) = (capture.table, capture.detail);
         if may_update && !capture.follow {
-            tracing::info!(table, what, "a captured table has changed, and its capture is not updated automatically");
+            let message = "a captured table has changed, and its capture is not updated automatically";
+            routine!(tenant, table, what, "{message}");
             continue;
         }
         if state.drifted.get(&table) != Some(&what) {
-            tracing::warn!(table, what, "a capture is out of date");
+            tracing::warn!(tenant, table, what, "a capture is out of date");
         }
         drifted.insert(table, what);
     }
@@ -231,15 +236,19 @@ async fn mark_unsent_values(
     Ok(update)
 }
 
-fn log_update(CaptureResult { table, detail, warnings, missed, .. }: &CaptureResult, last_worked: Option<Millis>) {
+fn log_update(
+    tenant: Option<&str>,
+    CaptureResult { table, detail, warnings, missed, .. }: &CaptureResult,
+    last_worked: Option<Millis>,
+) {
     if *missed {
         let from = format_time(last_worked);
-        tracing::warn!(table, from, what = detail, "a capture was updated; earlier changes may have no event");
+        tracing::warn!(tenant, table, from, what = detail, "a capture was updated; earlier changes may have no event");
     } else {
-        tracing::info!(table, what = detail, "a capture was updated");
+        tracing::info!(tenant, table, what = detail, "a capture was updated");
     }
     for warning in warnings {
-        tracing::warn!(table, warning, "check the columns of a capture");
+        tracing::warn!(tenant, table, warning, "check the columns of a capture");
     }
 }
 

@@ -66,7 +66,8 @@ pub(super) async fn follow_pause(
 }
 
 fn report_pause(shared_status: &SharedDatabaseStatus, paused: bool) {
-    tracing::info!(paused, "publishing was {}", if paused { "paused" } else { "resumed" });
+    let tenant = shared_status.tenant();
+    tracing::info!(tenant, paused, "publishing was {}", if paused { "paused" } else { "resumed" });
     shared_status.update(|status| {
         if matches!(status.phase, DatabasePhase::Running | DatabasePhase::Paused) {
             status.phase = if paused { DatabasePhase::Paused } else { DatabasePhase::Running };

@@ -87,14 +87,15 @@ impl Timer {
 /// Watches the schema until the task is dropped.
 pub(super) async fn run(context: DatabaseContext) {
     let mut reported = String::new();
-    let mut checked = None;
+    let (mut checked, tenant) = (None, context.shared_status.tenant());
     loop {
         match check(&context, &mut checked, &mut reported).await {
             Ok(()) => tokio::time::sleep(POLL_INTERVAL).await,
             // Other tasks report a database that cannot be read.
             Err(_) if reported.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
             Err(error) => {
-                tracing::error!(objects = reported, error = %chain(&error), "cannot restore schema objects; will retry");
+                let error = chain(&error);
+                tracing::error!(tenant, objects = reported, error, "cannot restore schema objects; will retry");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
@@ -104,7 +105,8 @@ pub(super) async fn run(context: DatabaseContext) {
 /// Repairs the current version of the schema, unless it changes first. `checked` is the last version that was complete,
 /// and `reported` is what the log last named as missing.
 async fn check(context: &DatabaseContext, checked: &mut Option<i64>, reported: &mut String) -> Result<(), StoreError> {
-    let DatabaseContext { store, writer, .. } = context;
+    let DatabaseContext { store, writer, shared_status, .. } = context;
+    let tenant = shared_status.tenant();
     let version = store.read_for_monitoring(schema::cookie).await?;
     if *checked == Some(version) {
         return Ok(());
@@ -113,6 +115,7 @@ async fn check(context: &DatabaseContext, checked: &mut Option<i64>, reported: &
     let objects = repair::describe(&missing);
     if !objects.is_empty() && objects != *reported {
         tracing::warn!(
+            tenant,
             objects,
             "some of outboxd's schema objects are missing; they will be restored when the migration is over"
         );
@@ -134,7 +137,7 @@ async fn check(context: &DatabaseContext, checked: &mut Option<i64>, reported: &
         if is_safe { dropped_tables::restore_objects(tx, "outboxd") } else { Ok(Vec::new()) }
     });
     if !restore.await?.is_empty() {
-        tracing::info!(objects = std::mem::take(reported), "restored outboxd's schema objects");
+        tracing::info!(tenant, objects = std::mem::take(reported), "restored outboxd's schema objects");
     }
     Ok(())
 }

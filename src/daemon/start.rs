@@ -90,6 +90,7 @@ impl Daemon {
                 history: History::default(),
                 inboxes: database.inboxes.current(),
             },
+            tenants: None,
         };
         configure_ingest(&services.database.ingest, config, source);
         let sampled = services.clone();

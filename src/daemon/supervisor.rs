@@ -225,7 +225,8 @@ impl RootState {
         self.crashes.push(now);
         let (name, crashes) = (child.name(), self.crashes.len());
         self.args.context.metrics.actor_restarted(name);
-        tracing::error!(part = name, error = reason, crashes, "an actor crashed");
+        let tenant = self.args.context.shared_status.tenant();
+        tracing::error!(tenant, part = name, error = reason, crashes, "an actor crashed");
         if crashes > limits::RESTARTS {
             return Err(format!("{crashes} crashes within a minute, most recently in the {name}: {reason}").into());
         }

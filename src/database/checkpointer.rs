@@ -142,17 +142,18 @@ impl CheckpointerState {
         if bytes <= limits::WAL_TRUNCATE_BYTES && self.logged_wal_bytes == 0 {
             return;
         }
+        let tenant = self.context.shared_status.tenant();
         match self.context.store.truncate_wal().await {
             Ok(TruncateResult::BlockedByReader) => self.report_blocking_reader(bytes),
             Ok(TruncateResult::Truncated) => {
                 if std::mem::take(&mut self.logged_wal_bytes) > 0 {
                     self.context.shared_status.update(|status| status.problems.wal_kept.clear());
-                    tracing::info!(bytes, "the WAL was checkpointed and truncated");
+                    tracing::info!(tenant, bytes, "the WAL was checkpointed and truncated");
                 }
             }
             Ok(TruncateResult::Busy | TruncateResult::Disabled) => {}
             // The writer and the readers hit the same error and report it.
-            Err(error) => tracing::debug!(error = %chain(&error), "cannot checkpoint the WAL"),
+            Err(error) => tracing::debug!(tenant, error = %chain(&error), "cannot checkpoint the WAL"),
         }
     }
 
@@ -166,7 +167,8 @@ impl CheckpointerState {
         self.context.shared_status.update(|status| status.problems.wal_kept = text);
         if bytes >= self.logged_wal_bytes.saturating_mul(2) {
             self.logged_wal_bytes = bytes;
-            tracing::warn!(by, bytes, "the WAL keeps growing until a reader releases its old snapshot");
+            let tenant = self.context.shared_status.tenant();
+            tracing::warn!(tenant, by, bytes, "the WAL keeps growing until a reader releases its old snapshot");
         }
     }
 
@@ -188,6 +190,7 @@ impl CheckpointerState {
             self.logged_full_in = Some(full_in);
             let hours = full_in as f64 / 3_600_000.0;
             tracing::warn!(
+                tenant = self.context.shared_status.tenant(),
                 bytes_left = left,
                 hours = (hours * 10.0).round() / 10.0,
                 "the database's disk will fill up at the current rate"

@@ -6,7 +6,7 @@ use crate::database::pool::Store;
 use outboxd_core::sqlite::error::{Result, StoreError};
 
 /// The open store, if there is one. Clones share the same slot.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct CurrentStore(Arc<RwLock<Option<Store>>>);
 
 impl CurrentStore {

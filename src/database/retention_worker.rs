@@ -193,7 +193,8 @@ impl RetentionWorkerState {
             Err(StoreError::Crashed(_)) => ROUND_INTERVAL,
             Err(error) => {
                 if !std::mem::replace(&mut self.error_logged, true) {
-                    tracing::error!(table = class.table(), error = %chain(&error), "cannot delete expired rows; retrying");
+                    let (tenant, table) = (self.context.shared_status.tenant(), class.table());
+                    tracing::error!(tenant, table, error = %chain(&error), "cannot delete expired rows; retrying");
                 }
                 ROUND_INTERVAL
             }
@@ -222,7 +223,7 @@ impl RetentionWorkerState {
         }
         let (before, after) = (self.trusted_now().await? - period_ms, self.cursor);
         let started = Instant::now();
-        let DatabaseContext { store, writer, metrics, .. } = &self.context;
+        let DatabaseContext { store, writer, metrics, shared_status, .. } = &self.context;
         let expired = store
             .read_for_monitoring(move |conn| retention::find_expired(conn, class, before, after, SCAN_ROWS))
             .await?;
@@ -247,6 +248,9 @@ impl RetentionWorkerState {
             };
             done += removed.processed;
             metrics.pruned(class.table(), removed.deleted as u64);
+            if removed.deleted > 0 {
+                shared_status.record_progress();
+            }
             // Pause for as long as the transaction took, so that the application is not starved of the lock.
             tokio::time::sleep(started.elapsed().clamp(MIN_PAUSE, MAX_PAUSE)).await;
         }

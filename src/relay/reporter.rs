@@ -31,7 +31,7 @@ impl TelemetryReporter {
     }
 
     pub fn report(&mut self, event: TelemetryEvent, now: Millis) {
-        let publisher = self.publisher;
+        let (publisher, tenant) = (self.publisher, self.status.tenant());
         match event {
             TelemetryEvent::RequestCompleted { result, events, sent_at, rows } => {
                 self.report_completion(&result, events, sent_at, &rows, now)
@@ -47,50 +47,61 @@ impl TelemetryReporter {
                 self.status.attempts().record(seq, now, &action);
                 if matches!(action, NextAction::Record(RowUpdate::RetryAt { .. })) {
                     self.metrics.retries(1);
+                    self.status.record_progress();
                 }
             }
             TelemetryEvent::EventFailed { seq, event_id, reason, cause } => {
-                tracing::warn!(seq, event_id, reason, "event failed");
+                tracing::warn!(tenant, seq, event_id, reason, "event failed");
+                self.status.record_progress();
                 self.metrics.failed(match cause {
                     FailureCause::InvalidEvent => FailReason::row,
                     FailureCause::Collision => FailReason::collision,
                     FailureCause::RetriesExhausted => FailReason::exhausted,
                 });
             }
-            TelemetryEvent::ResultsRecorded { published } => self.metrics.published(published as u64),
+            TelemetryEvent::ResultsRecorded { published } => {
+                if published > 0 {
+                    self.status.record_progress();
+                }
+                self.metrics.published(published as u64);
+            }
             TelemetryEvent::SentAlone { seq, event_id, crashes } => {
                 let text = "this event may have caused several crashes; publishing it alone";
-                tracing::warn!(seq, event_id, crashes, "{text}");
+                tracing::warn!(tenant, seq, event_id, crashes, "{text}");
             }
             TelemetryEvent::AcksStopped { reason } => {
-                tracing::warn!(publisher, reason, "publishes are not being acknowledged; probing until one is");
+                tracing::warn!(tenant, publisher, reason, "publishes are not being acknowledged; probing until one is");
             }
-            TelemetryEvent::AcksResumed => tracing::info!(publisher, "publishes are being acknowledged again"),
+            TelemetryEvent::AcksResumed => tracing::info!(tenant, publisher, "publishes are being acknowledged again"),
             TelemetryEvent::PublishModeChanged { mode } => {
                 self.status.update(|status| status.publish_mode = Some(mode))
             }
             TelemetryEvent::ParkedChanged { count, sample } => self.report_parked(count, sample),
             TelemetryEvent::LookupFailed { reason } => {
-                tracing::debug!(error = reason, "cannot look up in-doubt events in the stream");
+                tracing::debug!(tenant, error = reason, "cannot look up in-doubt events in the stream");
             }
             TelemetryEvent::ClockSetBack { by } => {
-                tracing::info!(publisher, milliseconds = by, "the system clock jumped backwards")
+                tracing::info!(tenant, publisher, milliseconds = by, "the system clock jumped backwards")
             }
             TelemetryEvent::DatabaseError { message, error } => {
                 let text = chain(&error);
-                tracing::error!(publisher, error = text, "{message}");
+                tracing::error!(tenant, publisher, error = text, "{message}");
                 self.status.update(|status| status.last_error = Some(text));
             }
             TelemetryEvent::RowUpdateRejected { seq, aggregate, error, retry_in: delay } => {
                 let error = chain(&error);
-                tracing::error!(seq, %aggregate, error, "the database rejected an event's status update; retrying");
+                tracing::error!(tenant, seq, %aggregate, error, "the database rejected an event's status update; retrying");
                 let text = format!("the database rejected the status update of row {seq} of {aggregate}: {error}");
                 let action = NextAction::Park { delay, reason: sanitize_reason(&text), in_doubt: false };
                 self.status.attempts().record(seq, now, &action);
                 self.status.update(|status| status.last_error = Some(text));
             }
             TelemetryEvent::ReleaseFailed { error } => {
-                tracing::warn!(error = chain(&error), "cannot release leases; the next leader will recover them");
+                tracing::warn!(
+                    tenant,
+                    error = chain(&error),
+                    "cannot release leases; the next leader will recover them"
+                );
             }
         }
     }

@@ -20,6 +20,7 @@ use crate::ports::{Broker, RandomFn, WebhookEndpoints};
 use crate::relay::publisher::{LastAck, Publisher, PublisherArgs, PublisherMsg};
 use crate::relay::reporter::TelemetryReporter;
 use crate::relay::webhook::WebhookActors;
+use crate::telemetry::routine;
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
 use outboxd_core::leader::store::{self, LeadershipClaim};
@@ -158,6 +159,7 @@ impl SupervisorState {
 
     async fn perform(&mut self, effect: LeaderEffect) -> ActorResult {
         let DatabaseContext { store, writer, clock, shared_status: status, metrics } = &self.args.context;
+        let tenant = status.tenant();
         match effect {
             LeaderEffect::TickAfter(delay) => {
                 self.myself.send_after(delay, || RelayMsg::Input(LeaderInput::Tick));
@@ -195,26 +197,32 @@ impl SupervisorState {
                 self.lock = None;
                 status.update(|status| status.relay_role = RelayRole::Standby);
                 match lost_epoch {
-                    None => tracing::info!("another daemon is the leader for this database; standing by"),
-                    Some(epoch) => tracing::warn!(%epoch, "another daemon has taken over as leader; standing by"),
+                    None => routine!(tenant, "another daemon is the leader for this database; standing by"),
+                    Some(epoch) => {
+                        tracing::warn!(tenant, %epoch, "another daemon has taken over as leader; standing by")
+                    }
                 }
             }
             LeaderEffect::BecomeLeader { epoch, claim } => {
                 status.update(|status| status.relay_role = RelayRole::Active);
                 self.is_leader = true;
                 let publishers = self.args.broker.as_ref().map(|_| self.args.partitioning.publishers);
-                tracing::info!(%epoch, publishers, "this daemon is the leader");
+                routine!(tenant, %epoch, publishers, "this daemon is the leader");
                 match claim {
                     LeadershipClaim::Lock { .. } => {}
                     LeadershipClaim::HeartbeatTimeout { silence, .. } => {
                         let silent_ms = silence.as_millis();
                         tracing::warn!(
+                            tenant,
                             silent_ms,
                             "the previous leader holds the lock file but sends no heartbeats; took over"
                         );
                     }
                     LeadershipClaim::Reclaim(_) => {
-                        tracing::info!("the database was migrated, emptied or restored; reading the outbox again");
+                        tracing::info!(
+                            tenant,
+                            "the database was migrated, emptied or restored; reading the outbox again"
+                        );
                     }
                 }
                 if let Some(broker) = &self.args.broker {
@@ -224,7 +232,7 @@ impl SupervisorState {
             LeaderEffect::StartPublisher { publisher, epoch, machine, recovered_rows } => {
                 if let Some(rows) = recovered_rows {
                     metrics.lease_expiries(1);
-                    tracing::info!(publisher, rows, "recovered the leases of a crashed publisher");
+                    tracing::info!(tenant, publisher, rows, "recovered the leases of a crashed publisher");
                 }
                 let args = PublisherArgs {
                     machine: *machine,
@@ -250,17 +258,21 @@ impl SupervisorState {
                 self.is_leader = false;
                 self.webhooks.stop(&self.args.context);
                 self.publishers.drain(..).flatten().for_each(|publisher| publisher.stop(Some("dismissed".into())));
-                status.update(|status| (status.parked, status.parked_aggregates) = Default::default());
+                // A tenant's parked aggregates are still reported after its file is closed.
+                if tenant.is_none() {
+                    status.update(|status| (status.parked, status.parked_aggregates) = Default::default());
+                }
             }
             LeaderEffect::ReportCrash { publisher, reason, crashes } => {
                 metrics.actor_restarted("publisher");
-                tracing::error!(publisher, error = reason, crashes, "a publisher crashed");
+                tracing::error!(tenant, publisher, error = reason, crashes, "a publisher crashed");
             }
             LeaderEffect::RecordDestination(settings) => {
                 if let Err(error) =
                     writer.write(JobKind::Leadership, move |tx| store::record_destination(tx, &settings)).await
                 {
                     tracing::warn!(
+                        tenant,
                         error = %chain(&error),
                         "cannot record the new relay.subject or stream.name; after a restart, events will not be \
                          looked up there"
@@ -269,7 +281,7 @@ impl SupervisorState {
             }
             LeaderEffect::ReportError(message, error) => {
                 let text = chain(&error);
-                tracing::error!(error = text, "{message}");
+                tracing::error!(tenant, error = text, "{message}");
                 status.update(|status| status.last_error = Some(text));
             }
             LeaderEffect::GiveUp(reason) => return Err(reason.into()),

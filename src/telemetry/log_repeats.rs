@@ -1,7 +1,8 @@
 //! Suppresses repeated log lines, so that a recurring error cannot fill the disk.
 //!
-//! Lines count as repeats if they have the same call site, message and cause, ignoring digits and other fields. The
-//! first [`BURST`] lines in each [`WINDOW`] are written and the rest are counted. [`flush`] logs the counts.
+//! Lines count as repeats if they have the same call site, message and cause, ignoring digits, other fields and the
+//! tenant's name in a path. The first [`BURST`] lines in each [`WINDOW`] are written and the rest are counted. [`flush`]
+//! logs the counts.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -47,9 +48,13 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
         }
         let mut recorded = EventFields::default();
         event.record(&mut recorded);
+        let tenant = recorded.fields.iter().find(|(name, _)| *name == "tenant").map(|(_, name)| format!("/{name}"));
         let causes =
             recorded.fields.into_iter().filter(|(name, _)| CAUSE_FIELDS.contains(name)).map(|(_, value)| value);
-        let text = std::iter::once(recorded.message).chain(causes).collect::<Vec<_>>().join(": ");
+        let mut text = std::iter::once(recorded.message).chain(causes).collect::<Vec<_>>().join(": ");
+        if let Some((before, after)) = tenant.and_then(|tenant| text.rsplit_once(&tenant)) {
+            text = format!("{before}/{{tenant}}{after}");
+        }
         let mut hasher = DefaultHasher::new();
         event.metadata().callsite().hash(&mut hasher);
         // Ignore digits, because sizes, IDs and times differ from line to line.
@@ -136,6 +141,16 @@ mod tests {
             tracing::warn!(reason = "an illegal subject", "event failed");
         });
         assert_eq!(lines, 102);
+    }
+
+    #[test]
+    fn same_error_in_the_files_of_many_tenants_is_suppressed() {
+        let lines = written(|| {
+            for tenant in ('a'..='z').map(|letter| format!("shop-{letter}")) {
+                tracing::warn!(tenant, error = format!("/srv/{tenant}.db: the disk is full"), "cannot write");
+            }
+        });
+        assert_eq!(lines, BURST as usize);
     }
 
     #[test]

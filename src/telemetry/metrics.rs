@@ -206,6 +206,8 @@ counters! {
     published: "Events recorded as published";
     retries: "Failed attempts that count towards the retry limit and will be retried";
     lease_expiries: "Leases that expired before their result was recorded";
+    tenant_opens: "Times that a tenant's file was opened to publish, deliver or prune, or for a request";
+    tenant_inspections: "Times that a tenant's file was read to find out whether it has work";
     inbox_applied: "Inbound messages that were applied and committed";
     inbox_duplicates: "Inbound messages that had already been processed";
     inbox_unmatched: "Inbound messages with no matching handler";
@@ -444,8 +446,9 @@ impl Metrics {
     /// Updates the gauges from the shared status and `stats`, and renders all metrics.
     pub fn render(&self, shared_status: &SharedStatus, stats: Option<&DatabaseStats>, now: Millis) -> String {
         let registry = self.0.registry.lock().unwrap_or_else(PoisonError::into_inner);
-        self.0.scraped.update(shared_status, stats, now);
-        self.0.webhooks.update(&shared_status.database.snapshot(), stats.map(|stats| &stats.counts));
+        let status = shared_status.snapshot();
+        self.0.scraped.update(&status, shared_status.loop_statuses(), stats, now);
+        self.0.webhooks.update(&status.database, stats.map(|stats| &stats.counts));
         let mut text = String::with_capacity(16 * 1024);
         if encode(&mut text, &registry).is_err() {
             // Writing to a `String` cannot fail, but a bug in the encoder must not take the endpoint down.

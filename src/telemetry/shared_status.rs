@@ -11,6 +11,7 @@
 
 mod database;
 mod process;
+mod tenants;
 mod webhook_state;
 
 use std::fmt;
@@ -26,6 +27,7 @@ pub use database::{
 use outboxd_core::event::time;
 use outboxd_core::jetstream::types::Outage;
 pub use process::{ConfigStatus, LastReload, ListenerStatus, LiveProcessStatus, NatsStatus, SharedProcessStatus};
+pub use tenants::{LiveTenants, TenantCounts};
 pub use webhook_state::WebhookState;
 
 /// The state of the daemon, as shown by `status`.
@@ -66,7 +68,7 @@ pub struct SharedStatus {
 impl SharedStatus {
     /// Returns a copy of the current status.
     pub fn snapshot(&self) -> LiveStatus {
-        LiveStatus { process: self.process.snapshot(), database: self.database.snapshot() }
+        LiveStatus { process: self.process.snapshot(), database: self.database.snapshot_with_tenants() }
     }
 
     /// Returns the state of every loop.
@@ -136,6 +138,7 @@ impl LiveStatus {
                 parts.push("standing by while another daemon publishes from this database".into());
             }
         }
+        parts.extend(database.tenants.as_ref().map(LiveTenants::summary));
         if database.locked_since.is_some() {
             parts.push(format!("{} holds the database write lock", problems.locked_by));
         }

@@ -34,11 +34,12 @@ impl StallReporter {
     pub(super) fn report_locked(&mut self, store: &Store, shared_status: &SharedDatabaseStatus, now: Millis) {
         let Some(stall) = self.record_failure(true) else { return };
         let by = store.holders().writer().unwrap_or_else(|| "another process".into());
+        let tenant = shared_status.tenant();
         if stall.failures <= 1 {
-            tracing::warn!(by, "the database is locked; waiting, no events are lost");
+            tracing::warn!(tenant, by, "the database is locked; waiting, no events are lost");
         } else {
             let seconds = stall.since.elapsed().as_secs();
-            tracing::warn!(by, seconds, "the database is still locked; waiting, no events are lost");
+            tracing::warn!(tenant, by, seconds, "the database is still locked; waiting, no events are lost");
         }
         shared_status.update(|status| {
             status.problems.unwritable.clear();
@@ -57,10 +58,12 @@ impl StallReporter {
         let Some(stall) = self.record_failure(false) else { return };
         let error = error.clone().with_path(store.path());
         let (text, tries, seconds) = (error.to_string(), stall.failures, stall.since.elapsed().as_secs());
+        let tenant = shared_status.tenant();
         if tries <= 1 {
-            tracing::error!(error = %chain(&error), "the database cannot be written; publishing is paused, no events are lost");
+            let message = "the database cannot be written; publishing is paused, no events are lost";
+            tracing::error!(tenant, error = %chain(&error), "{message}");
         } else {
-            tracing::error!(error = %chain(&error), tries, seconds, "the database still cannot be written");
+            tracing::error!(tenant, error = %chain(&error), tries, seconds, "the database still cannot be written");
         }
         shared_status.update(|status| {
             status.locked_since = None;
@@ -77,11 +80,11 @@ impl StallReporter {
             status.problems.locked_by.clear();
             status.problems.unwritable.clear();
         });
-        let seconds = stall.since.elapsed().as_secs_f64();
+        let (tenant, seconds) = (shared_status.tenant(), stall.since.elapsed().as_secs_f64());
         if stall.locked {
-            tracing::info!(seconds, "the database is no longer locked");
+            tracing::info!(tenant, seconds, "the database is no longer locked");
         } else {
-            tracing::info!(seconds, tries = stall.failures, "the database can be written again");
+            tracing::info!(tenant, seconds, tries = stall.failures, "the database can be written again");
         }
     }
 

@@ -10,6 +10,7 @@ use tokio::sync::Mutex;
 use super::{Webhook, WebhookArgs, WebhookMsg};
 use crate::database::{ActorResult, DatabaseContext};
 use crate::relay::{RelayArgs, RelayMsg};
+use crate::telemetry::routine;
 use outboxd_core::leader::election::WebhookCommand;
 use outboxd_core::schema::migration_tools;
 use outboxd_core::webhook::state_machine::WebhookInput;
@@ -31,7 +32,7 @@ impl WebhookActors {
         args: &RelayArgs,
         supervisor: &ActorRef<RelayMsg>,
     ) -> ActorResult {
-        let context = &args.context;
+        let (context, tenant) = (&args.context, args.context.shared_status.tenant());
         match command {
             WebhookCommand::Start { epoch, machine } => {
                 let name = machine.settings().name.clone();
@@ -58,6 +59,7 @@ impl WebhookActors {
                 context.shared_status.update(|status| status.webhooks.remove(&name));
                 context.metrics.forget_webhook(&name);
                 tracing::warn!(
+                    tenant,
                     webhook = name,
                     "the webhook is no longer configured; its events are kept until `outboxd webhook remove {name}`"
                 );
@@ -73,12 +75,15 @@ impl WebhookActors {
             }
             WebhookCommand::ReportCrash { webhook, reason, crashes } => {
                 context.metrics.actor_restarted("webhook");
-                tracing::error!(webhook, error = reason, crashes, "the actor of a webhook crashed");
+                tracing::error!(tenant, webhook, error = reason, crashes, "the actor of a webhook crashed");
             }
             WebhookCommand::ReportNewTables => {
-                tracing::info!("created the tables outboxd_webhooks and outboxd_webhook_deliveries");
+                routine!(tenant, "created the tables outboxd_webhooks and outboxd_webhook_deliveries");
                 if let Ok(Some(hint)) = context.store.read(migration_tools::webhook_tables_hint).await {
-                    tracing::warn!("{hint}");
+                    match tenant {
+                        None => tracing::warn!("{hint}"),
+                        Some(tenant) => tracing::debug!(tenant, "{hint}"),
+                    }
                 }
             }
         }
@@ -102,6 +107,9 @@ impl WebhookActors {
         for actor in std::mem::take(&mut self.running).into_values().chain(self.retired.drain(..)) {
             actor.stop(Some("dismissed".into()));
         }
-        context.shared_status.update(|status| status.webhooks.clear());
+        // What a tenant's actors have learned about the endpoints is still reported after its file is closed.
+        if context.shared_status.tenant().is_none() {
+            context.shared_status.update(|status| status.webhooks.clear());
+        }
     }
 }

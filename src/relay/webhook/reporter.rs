@@ -11,10 +11,13 @@ use outboxd_core::webhook::state_machine::WebhookReport;
 use outboxd_core::webhook::types::ResultClass;
 
 pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookReport, now: Millis) {
-    let metrics = &context.metrics;
+    let (metrics, tenant) = (&context.metrics, context.shared_status.tenant());
     match report {
         WebhookReport::Completed { result, elapsed, created } => {
             let (class, text) = (result.class(), sanitize_reason(&result.describe()));
+            if class != ResultClass::Outage {
+                context.shared_status.record_progress();
+            }
             // A webhook that was removed from the configuration has no status, and must not get its metrics back.
             let is_configured = update(context, webhook, |status| {
                 if class != ResultClass::Delivered {
@@ -30,7 +33,8 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
             }
         }
         WebhookReport::EventFailed { seq, event_id, reason } => {
-            tracing::warn!(webhook, seq, event_id, reason, "event failed at a webhook");
+            tracing::warn!(tenant, webhook, seq, event_id, reason, "event failed at a webhook");
+            context.shared_status.record_progress();
             if update(context, webhook, |status| status.last_error = Some((now, reason))).is_some() {
                 metrics.webhook_failed(webhook);
             }
@@ -41,22 +45,33 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                 status.outage.replace((since, reason.clone())).is_none()
             });
             if is_new == Some(true) {
-                tracing::warn!(webhook, reason, "the webhook takes no events; they wait, and no attempt is counted");
+                tracing::warn!(
+                    tenant,
+                    webhook,
+                    reason,
+                    "the webhook takes no events; they wait, and no attempt is counted"
+                );
             }
         }
         WebhookReport::Recovered => {
             update(context, webhook, |status| status.outage = None);
-            tracing::info!(webhook, "the webhook takes events again");
+            tracing::info!(tenant, webhook, "the webhook takes events again");
         }
         WebhookReport::Gone(reason) => tracing::warn!(
+            tenant,
             webhook,
             reason,
             "the endpoint wants no more events; they wait until `outboxd resume --webhook {webhook}`"
         ),
-        WebhookReport::Published(events) => metrics.published(events as u64),
+        WebhookReport::Published(events) => {
+            if events > 0 {
+                context.shared_status.record_progress();
+            }
+            metrics.published(events as u64);
+        }
         WebhookReport::DatabaseError(message, error) => {
             let text = chain(&error);
-            tracing::error!(webhook, error = text, "{message}");
+            tracing::error!(tenant, webhook, error = text, "{message}");
             context.shared_status.update(|status| status.last_error = Some(text));
         }
     }

@@ -7,9 +7,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry};
 
+use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::logging;
 use crate::telemetry::metrics::{FloatGauge, LabelFamily, register_metric};
-use crate::telemetry::shared_status::{DaemonState, LastReload, LiveStatus, RelayRole, SharedStatus};
+use crate::telemetry::shared_status::{DaemonState, LastReload, LiveStatus, RelayRole, TenantCounts};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::statistics::DatabaseStats;
 
@@ -72,6 +73,18 @@ const DAEMON_GAUGES: MetricTable<fn(&LiveStatus, Millis) -> f64> = &[
     ("config_last_reload_success_timestamp_seconds", "When the running configuration took effect", |live, _| {
         seconds(live.process.config_applied_at.unwrap_or(live.process.started_at))
     }),
+    ("tenants_paused", "Tenants whose publishing is paused", |live, _| tenants(live).paused as f64),
+    (
+        "tenants_late",
+        "Tenants that are served and not paused, with an event that has been due for a minute",
+        |live, _| tenants(live).late as f64,
+    ),
+    ("tenants_troubled", "Tenants that are served but need an operator, for example for a failed event", |live, _| {
+        tenants(live).troubled as f64
+    }),
+    ("tenants_polled", "Tenants that are polled because their files cannot be watched", |live, _| {
+        tenants(live).polled as f64
+    }),
     ("start_timestamp_seconds", "When this daemon started", |live, _| seconds(live.process.started_at)),
 ];
 
@@ -103,6 +116,24 @@ const TOTALS: MetricTable<fn(&LiveStatus) -> u64> = &[
     }),
 ];
 
+fn tenants(live: &LiveStatus) -> TenantCounts {
+    live.database.tenants.as_ref().map(|tenants| tenants.counts).unwrap_or_default()
+}
+
+/// Returns the values of `outboxd_tenants`, whose sum is the number of files.
+fn tenants_by_state(counts: TenantCounts) -> [(&'static str, u64); 8] {
+    [
+        ("unread", counts.unread),
+        ("idle", counts.idle),
+        ("waiting", counts.waiting),
+        ("active", counts.active),
+        ("uninitialized", counts.uninitialized),
+        ("locked", counts.locked),
+        ("failed", counts.failed - counts.locked - counts.duplicates),
+        ("duplicate", counts.duplicates),
+    ]
+}
+
 fn seconds(millis: Millis) -> f64 {
     millis as f64 / 1000.0
 }
@@ -119,6 +150,7 @@ pub(super) struct ScrapedMetrics {
     database: Vec<FloatGauge>,
     totals: Vec<Counter>,
     events: LabelFamily<&'static str, FloatGauge>,
+    tenants: LabelFamily<&'static str, FloatGauge>,
     loops: Family<[(&'static str, String); 1], FloatGauge>,
     config: Family<[(&'static str, String); 2], Gauge>,
 }
@@ -126,6 +158,7 @@ pub(super) struct ScrapedMetrics {
 impl ScrapedMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let events = ("events", "Rows in outbox_events by state; the published count may be up to a minute old");
+        let tenants = ("tenants", "Files of tenants by state, all 0 if the daemon serves a single database");
         let loops = ("loop_last_progress_timestamp_seconds", "When each loop of the daemon last made progress");
         let config = ("config_info", "Digest and generation of the running configuration");
         Self {
@@ -134,25 +167,31 @@ impl ScrapedMetrics {
             database: register(registry, DATABASE_GAUGES),
             totals: register(registry, TOTALS),
             events: register_metric(registry, events, Family::default()),
+            tenants: register_metric(registry, tenants, Family::default()),
             loops: register_metric(registry, loops, Family::default()),
             config: register_metric(registry, config, Family::default()),
         }
     }
 
     /// Sets all metrics. If the database could not be read, `stats` is `None` and its gauges are NaN rather than stale.
-    pub(super) fn update(&self, shared_status: &SharedStatus, stats: Option<&DatabaseStats>, now: Millis) {
-        let status = shared_status.snapshot();
+    pub(super) fn update(
+        &self,
+        status: &LiveStatus,
+        loops: Vec<LoopStatus>,
+        stats: Option<&DatabaseStats>,
+        now: Millis,
+    ) {
         for (gauge, (.., read)) in self.flags.iter().zip(FLAGS) {
-            gauge.set(i64::from(read(&status)));
+            gauge.set(i64::from(read(status)));
         }
         for (gauge, (.., read)) in self.daemon.iter().zip(DAEMON_GAUGES) {
-            gauge.set(read(&status, now));
+            gauge.set(read(status, now));
         }
         for (gauge, (.., read)) in self.database.iter().zip(DATABASE_GAUGES) {
             gauge.set(stats.map_or(f64::NAN, read));
         }
         for (counter, (.., read)) in self.totals.iter().zip(TOTALS) {
-            counter.inc_by(read(&status).saturating_sub(counter.get()));
+            counter.inc_by(read(status).saturating_sub(counter.get()));
         }
         let by_state = |stats: &DatabaseStats| {
             [stats.counts.outbox.pending, stats.counts.outbox.failed, stats.published].map(|n| n as f64)
@@ -161,8 +200,11 @@ impl ScrapedMetrics {
         for (state, count) in ["pending", "failed", "published"].into_iter().zip(counts) {
             self.events.get_or_create(&[("state", state)]).set(count);
         }
+        for (state, count) in tenants_by_state(tenants(status)) {
+            self.tenants.get_or_create(&[("state", state)]).set(count as f64);
+        }
         self.loops.clear();
-        for entry in shared_status.loop_statuses() {
+        for entry in loops {
             self.loops.get_or_create(&[("loop", entry.name)]).set(seconds(now) - entry.age.as_secs_f64());
         }
         self.config.clear();

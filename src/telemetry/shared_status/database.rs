@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
+use super::LiveTenants;
 use crate::telemetry::attempts::AttemptLog;
 use crate::telemetry::heartbeat::LoopMonitor;
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::types::ConnectionState;
 use outboxd_core::publisher::batch_tuner::PublishMode;
+use outboxd_core::tenants::types::TenantName;
 
 /// The lifecycle phase of a database in the daemon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -142,6 +145,8 @@ pub struct LiveDatabaseStatus {
     /// When the disk will be full at the growth rate of the last hour, if it is filling up.
     pub disk_full_at: Option<Millis>,
     pub last_error: Option<String>,
+    /// Present if this status stands for the files of all tenants.
+    pub tenants: Option<LiveTenants>,
 }
 
 impl LiveDatabaseStatus {
@@ -182,9 +187,56 @@ pub struct SharedDatabaseStatus {
     status: Arc<Mutex<LiveDatabaseStatus>>,
     loops: LoopMonitor,
     attempts: AttemptLog,
+    tenant: Option<TenantName>,
+    progress: Arc<AtomicU64>,
+    add_tenants: Arc<OnceLock<AddTenants>>,
+}
+
+/// Adds the state of all tenants to a snapshot.
+struct AddTenants(Box<dyn Fn(&mut LiveDatabaseStatus) + Send + Sync>);
+
+impl fmt::Debug for AddTenants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AddTenants")
+    }
 }
 
 impl SharedDatabaseStatus {
+    /// Creates the status of a tenant's open file.
+    pub fn for_tenant(name: impl Into<TenantName>) -> Self {
+        Self { tenant: Some(name.into()), ..Self::default() }
+    }
+
+    /// Returns the tenant's name, which is the `tenant` field of every log line about its file.
+    pub fn tenant(&self) -> Option<&str> {
+        self.tenant.as_deref()
+    }
+
+    /// Records that an event was finished, retried or pruned.
+    pub fn record_progress(&self) {
+        self.progress.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns a number that grows with each [`record_progress`](Self::record_progress).
+    pub fn progress(&self) -> u64 {
+        self.progress.load(Ordering::Relaxed)
+    }
+
+    /// Makes this the status of all tenants together. `add` adds their state to a snapshot. Only the first call counts.
+    pub fn include_tenants(&self, add: impl Fn(&mut LiveDatabaseStatus) + Send + Sync + 'static) {
+        self.add_tenants.get_or_init(|| AddTenants(Box::new(add)));
+    }
+
+    /// Like [`snapshot`](Self::snapshot), but with the state of the tenants, which takes time in proportion to their
+    /// number.
+    pub(super) fn snapshot_with_tenants(&self) -> LiveDatabaseStatus {
+        let mut status = self.snapshot();
+        if let Some(AddTenants(add)) = self.add_tenants.get() {
+            add(&mut status);
+        }
+        status
+    }
+
     /// Returns a copy of the current status.
     pub fn snapshot(&self) -> LiveDatabaseStatus {
         self.update(|status| status.clone())

@@ -1,0 +1,122 @@
+//! The tenants in the status document.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::PauseEnd;
+use crate::telemetry::shared_status::TenantCounts;
+use outboxd_core::maintenance::statistics::OutboxCounts;
+use outboxd_core::tenants::types::Condition;
+
+/// The summary of all tenants.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TenantsStatus {
+    #[serde(flatten)]
+    pub counts: TenantCounts,
+    /// False until all files that existed at startup have been found.
+    pub listing_complete: bool,
+    /// Why changes are detected late or not at all. Empty if there is no such problem.
+    pub watch_problem: String,
+    /// The first few tenants that have a problem or pending events, worst first.
+    pub worst: Vec<TenantSummary>,
+}
+
+/// A page of the list of tenants, worst first.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct TenantList {
+    /// The number of tenants that match the search, including those on other pages.
+    pub matched: u64,
+    pub tenants: Vec<TenantSummary>,
+}
+
+/// One tenant, as of the last time that its file was read.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TenantSummary {
+    pub name: String,
+    pub state: TenantState,
+    /// The tenant's most severe problem.
+    pub problem: Option<TenantProblem>,
+    /// A description of `problem` and its remedy. Empty if there is none.
+    pub reason: String,
+    #[serde(flatten)]
+    pub outbox: OutboxCounts,
+    pub published: u64,
+    pub paused_until: Option<PauseEnd>,
+    /// When the counts were read (RFC 3339), or `None` if they never were.
+    pub read_at: Option<String>,
+}
+
+/// What the daemon is doing with a tenant's file. See [`Condition`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TenantState {
+    #[default]
+    Unread,
+    Idle,
+    Waiting,
+    Active,
+    Uninitialized,
+    Locked,
+    Failed,
+    Duplicate,
+    /// A value from a newer daemon that this version does not know.
+    #[serde(other)]
+    Unknown,
+}
+
+impl From<&Condition> for TenantState {
+    fn from(condition: &Condition) -> Self {
+        match condition {
+            Condition::Unknown => Self::Unread,
+            Condition::Idle => Self::Idle,
+            Condition::Waiting => Self::Waiting,
+            Condition::Active => Self::Active,
+            Condition::Uninitialized => Self::Uninitialized,
+            Condition::Locked(_) => Self::Locked,
+            Condition::Failed(_) => Self::Failed,
+            Condition::Duplicate { .. } => Self::Duplicate,
+        }
+    }
+}
+
+impl fmt::Display for TenantState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The problems that a tenant can have, most severe first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TenantProblem {
+    /// The file cannot be used until it changes.
+    Unusable,
+    Duplicate,
+    Locked,
+    /// The file is open, but cannot be written, or one of its loops is stuck.
+    Stalled,
+    FailedEvents,
+    /// NATS rejects the subjects of some aggregates, or a webhook has answered 410.
+    Rejected,
+    Warning,
+    Late,
+    Paused,
+    /// A value from a newer daemon that this version does not know.
+    #[serde(other)]
+    Unknown,
+}
+
+impl TenantProblem {
+    /// Returns whether the tenant counts as `failed`.
+    pub fn is_failure(self) -> bool {
+        self <= Self::Locked
+    }
+
+    /// Returns whether the tenant counts as `troubled`.
+    pub fn is_trouble(self) -> bool {
+        (Self::Stalled..=Self::Warning).contains(&self)
+    }
+}

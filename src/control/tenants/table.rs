@@ -1,0 +1,261 @@
+//! The table of tenants, which the daemon fills and operators read.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::entry::{Entry, Reading};
+use super::totals;
+use crate::control::status::{Status, TenantList, TenantProblem, TenantSummary, TenantsStatus};
+use crate::control::{StatsReader, problems};
+use crate::database::directory_watcher::WatcherStatus;
+use crate::ports::Clock;
+use crate::telemetry::shared_status::{
+    DatabasePhase, LiveDatabaseStatus, LiveStatus, LiveTenants, LiveWebhookStatus, ParkedAggregate,
+    SharedDatabaseStatus, TenantCounts,
+};
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::tenants::pattern::TenantPattern;
+use outboxd_core::tenants::types::{Condition, TenantName};
+
+/// The length of `tenants.worst` in the status.
+const WORST: usize = 20;
+
+/// The failed tenants that the summary line names.
+const NAMED: usize = 3;
+
+/// The parked aggregates that the status lists.
+const PARKED: usize = 100;
+
+/// The condition and the last statistics of every tenant. Cheap to clone.
+///
+/// An update takes logarithmic time, and a query one or two passes over the table.
+#[derive(Clone, Default)]
+pub struct TenantTable(Arc<Mutex<Tenants>>);
+
+#[derive(Default)]
+struct Tenants {
+    entries: BTreeMap<TenantName, Entry>,
+    /// What the files that have been closed knew about the webhooks.
+    webhooks: BTreeMap<String, LiveWebhookStatus>,
+    /// The latest error of those files, with the tenant's name.
+    last_error: Option<String>,
+    watcher: Option<WatcherStatus>,
+    is_listing_complete: bool,
+}
+
+impl TenantTable {
+    /// Sets a tenant's condition, and adds the tenant if it is new.
+    pub fn set_condition(&self, name: &TenantName, condition: Condition) {
+        let mut tenants = self.lock();
+        let entry = tenants.entries.entry(name.clone()).or_default();
+        if condition == Condition::Uninitialized {
+            (entry.reading, entry.remembered) = (None, None);
+        }
+        entry.condition = condition;
+    }
+
+    pub fn remove(&self, name: &str) {
+        self.lock().entries.remove(name);
+    }
+
+    /// Records the statistics that were read from a tenant's file at `now`, and adds the tenant if it is new.
+    pub fn set_findings(&self, name: &TenantName, mut stats: DatabaseStats, warnings: Vec<String>, now: Millis) {
+        // The path follows from the name.
+        stats.path = String::new();
+        stats.counts.webhooks.shrink_to_fit();
+        let reading = Box::new(Reading { at: now, stats, warnings });
+        self.lock().entries.entry(name.clone()).or_default().reading = Some(reading);
+    }
+
+    /// Sets the live status of a file that was opened, or records with `None` that it was closed.
+    pub fn set_live(&self, name: &TenantName, status: Option<SharedDatabaseStatus>) {
+        let tenants = &mut *self.lock();
+        if status.is_some() {
+            tenants.entries.entry(name.clone()).or_default();
+        }
+        let Some(entry) = tenants.entries.get_mut(name) else { return };
+        let Some(closed) = std::mem::replace(&mut entry.live, status) else { return };
+        closed.update(|closed| {
+            entry.remember(closed);
+            totals::merge_webhooks(&mut tenants.webhooks, &closed.webhooks);
+            tenants.last_error = last_error(name, closed).or(tenants.last_error.take());
+        });
+    }
+
+    pub fn set_watcher(&self, watcher: WatcherStatus) {
+        self.lock().watcher = Some(watcher);
+    }
+
+    /// Records that every file that existed at startup is in the table.
+    pub fn set_listing_complete(&self) {
+        self.lock().is_listing_complete = true;
+    }
+
+    /// Returns the table's own copy of a name, or `None` if there is no such tenant.
+    pub fn find(&self, name: &str) -> Option<TenantName> {
+        self.lock().entries.get_key_value(name).map(|(name, _)| name.clone())
+    }
+
+    /// Returns the statistics of all files together.
+    pub fn totals(&self, pattern: &TenantPattern, now: Millis) -> DatabaseStats {
+        let stats = totals::sum(self.lock().entries.values().filter_map(|entry| entry.reading.as_deref()), now);
+        totals::with_disk(DatabaseStats { path: pattern.to_string(), ..stats }, pattern.root())
+    }
+
+    /// Returns a reader of [`totals`](Self::totals).
+    pub fn stats_reader(&self, clock: Arc<dyn Clock>, pattern: &TenantPattern) -> StatsReader {
+        let (table, pattern) = (self.clone(), pattern.clone());
+        Arc::new(move || Box::pin(std::future::ready(Ok(table.totals(&pattern, clock.now())))))
+    }
+
+    /// Returns the `tenants` section of the status.
+    pub fn status(&self, now: Millis) -> TenantsStatus {
+        let tenants = self.lock();
+        let is_notable = |_: &str, entry: &Entry| entry.problem(now).is_some() || entry.backlog() > 0;
+        TenantsStatus {
+            counts: tenants.count(now).counts,
+            listing_complete: tenants.is_listing_complete,
+            watch_problem: tenants.watcher.as_ref().map(WatcherStatus::problem).unwrap_or_default(),
+            worst: tenants.list(is_notable, 0, WORST, now).tenants,
+        }
+    }
+
+    /// Lists the tenants whose name contains `search`, ignoring case, worst first.
+    pub fn list(&self, search: &str, offset: usize, limit: usize, now: Millis) -> TenantList {
+        let search = search.to_lowercase();
+        self.lock().list(|name, _| search.is_empty() || name.to_lowercase().contains(&search), offset, limit, now)
+    }
+
+    /// Adds the live state of all tenants to the status that stands for all files.
+    pub(super) fn add_live_totals(&self, total: &mut LiveDatabaseStatus, now: Millis) {
+        let tenants = self.lock();
+        let (mut parked, mut parked_aggregates, mut readings) = (Vec::new(), 0, 0);
+        total.last_error = total.last_error.take().or_else(|| tenants.last_error.clone());
+        for (name, entry) in &tenants.entries {
+            readings += u64::from(entry.reading.is_some());
+            if let Some((count, first)) = entry.parked() {
+                parked_aggregates += count;
+                if parked.len() < PARKED {
+                    parked
+                        .push(ParkedAggregate { aggregate: format!("{} of tenant {name}", first.aggregate), ..first });
+                }
+            }
+            if let Some(status) = &entry.live {
+                status.update(|live| {
+                    total.publish_mode = live.publish_mode.or(total.publish_mode);
+                    total.last_error = last_error(name, live).or(total.last_error.take());
+                });
+            }
+        }
+        (total.parked, total.parked_aggregates) = (vec![parked], vec![parked_aggregates]);
+        tenants.add_webhooks(total);
+        let live = tenants.count(now);
+        if total.phase == DatabasePhase::Running && readings > 0 && live.counts.paused == readings {
+            total.phase = DatabasePhase::Paused;
+        }
+        total.tenants = Some(live);
+    }
+
+    /// Returns the status of one tenant. `live` has the state that all tenants share.
+    pub(super) fn status_of(
+        &self,
+        name: &str,
+        pattern: &TenantPattern,
+        mut live: LiveStatus,
+        now: Millis,
+    ) -> Option<Status> {
+        let tenants = self.lock();
+        let entry = tenants.entries.get(name)?;
+        let stats = entry.reading.as_ref().map(|reading| reading.stats_at(now)).unwrap_or_default();
+        let (summary, mut stuck): (TenantSummary, _) = (entry.summary(name, now), Vec::new());
+        let database = &mut live.database;
+        // The role, the phase and the connection of a file that has just been opened say nothing about the tenant.
+        if let Some(status) = &entry.live {
+            let LiveDatabaseStatus { problems, locked_since, parked, parked_aggregates, last_error, .. } =
+                status.snapshot();
+            (database.problems, database.locked_since, database.last_error) = (problems, locked_since, last_error);
+            (database.parked, database.parked_aggregates) = (parked, parked_aggregates);
+            stuck.extend(status.loops().stuck().iter().map(ToString::to_string));
+        } else if let Some(closed) = entry.remembered.as_ref().filter(|_| entry.parked().is_some()) {
+            (database.parked, database.parked_aggregates) =
+                (vec![closed.parked.clone()], vec![closed.parked_aggregates]);
+        }
+        database.last_error = database.last_error.take().or_else(|| entry.remembered.as_ref()?.last_error.clone());
+        if database.phase == DatabasePhase::Running && summary.paused_until.is_some() {
+            database.phase = DatabasePhase::Paused;
+        }
+        tenants.add_webhooks(database);
+        drop(tenants);
+        let stats = DatabaseStats { path: pattern.path(name).display().to_string(), ..stats };
+        let mut status = Status::running(&live, &totals::with_disk(stats, pattern.root()), stuck, now);
+        status.tenant = Some(summary);
+        status.troubles = problems::find(&status);
+        Some(status)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Tenants> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Tenants {
+    fn count(&self, now: Millis) -> LiveTenants {
+        let polled = self.watcher.as_ref().map_or(0, WatcherStatus::polled);
+        let mut counts = TenantCounts { total: self.entries.len() as u64, polled, ..TenantCounts::default() };
+        let mut failed_names = Vec::new();
+        for (name, entry) in &self.entries {
+            match entry.condition {
+                Condition::Unknown => counts.unread += 1,
+                Condition::Idle => counts.idle += 1,
+                Condition::Waiting => counts.waiting += 1,
+                Condition::Active => counts.active += 1,
+                Condition::Uninitialized => counts.uninitialized += 1,
+                Condition::Locked(_) => counts.locked += 1,
+                Condition::Duplicate { .. } => counts.duplicates += 1,
+                Condition::Failed(_) => {}
+            }
+            counts.paused += u64::from(entry.reading.as_ref().is_some_and(|r| r.paused_until(now).is_some()));
+            let Some(problem) = entry.problem(now) else { continue };
+            counts.late += u64::from(problem == TenantProblem::Late);
+            counts.troubled += u64::from(problem.is_trouble());
+            counts.failed += u64::from(problem.is_failure());
+            if problem.is_failure() && failed_names.len() < NAMED {
+                failed_names.push(name.to_string());
+            }
+        }
+        LiveTenants { counts, failed_names }
+    }
+
+    /// Orders the selected tenants by their problem, then by their backlog, then by name.
+    fn list(&self, select: impl Fn(&str, &Entry) -> bool, offset: usize, limit: usize, now: Millis) -> TenantList {
+        let selected = self.entries.iter().filter(|(name, entry)| select(name, entry));
+        let rank = |entry: &Entry| (Reverse(entry.problem(now).map(Reverse)), Reverse(entry.backlog()));
+        let mut ranked: Vec<_> = selected.map(|(name, entry)| (rank(entry), name, entry)).collect();
+        // The sort is stable, and the entries are in the order of their names.
+        ranked.sort_by_key(|(rank, ..)| *rank);
+        let page = ranked.iter().skip(offset).take(limit);
+        TenantList {
+            matched: ranked.len() as u64,
+            tenants: page.map(|(_, name, entry)| entry.summary(name, now)).collect(),
+        }
+    }
+
+    /// Adds what any tenant knows about the configured webhooks.
+    fn add_webhooks(&self, status: &mut LiveDatabaseStatus) {
+        let LiveDatabaseStatus { webhooks, webhook_urls, .. } = status;
+        totals::merge_webhooks(webhooks, &self.webhooks);
+        for open in self.entries.values().filter_map(|entry| entry.live.as_ref()) {
+            open.update(|open| totals::merge_webhooks(webhooks, &open.webhooks));
+        }
+        webhooks.retain(|name, _| webhook_urls.contains_key(name));
+        for name in webhook_urls.keys() {
+            webhooks.entry(name.clone()).or_default();
+        }
+    }
+}
+
+fn last_error(name: &str, live: &LiveDatabaseStatus) -> Option<String> {
+    live.last_error.as_ref().map(|error| format!("tenant {name}: {error}"))
+}
