@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
 use crate::control::Health;
 use crate::http::problem::Problem;
+use crate::http::tenants::requested_tenant;
 use crate::http::{AppState, RouteResult, json_response};
 use crate::telemetry::metrics;
 use crate::telemetry::shared_status::DaemonState;
@@ -81,7 +82,11 @@ pub(super) async fn scrape(State(AppState { services, .. }): State<AppState>) ->
     ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 
-pub(super) async fn status(State(AppState { services, .. }): State<AppState>) -> RouteResult {
+pub(super) async fn status(State(AppState { services, .. }): State<AppState>, uri: Uri) -> RouteResult {
+    if let Some(name) = requested_tenant(&uri)? {
+        let status = services.tenant_status(&name).map_err(|error| Problem::from_store_error(&error))?;
+        return Ok(json_response(StatusCode::OK, &json!(status)));
+    }
     let status = with_timeout(services.status()).await;
     let status = status.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error).retry_after(1))?;
     Ok(json_response(StatusCode::OK, &json!(status)))

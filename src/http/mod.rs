@@ -27,6 +27,7 @@ mod operate;
 mod problem;
 mod queries;
 mod routes;
+mod tenants;
 mod token;
 mod trace_context;
 mod waiting;
@@ -43,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Http;
 use crate::control::Services;
+use crate::control::tenants::TenantHandle;
 use listener::Listener;
 use problem::Problem;
 use token::Tokens;
@@ -69,6 +71,8 @@ struct AppState {
     search_permit: Arc<Semaphore>,
     /// Whether `/readyz` fails while publishing is impossible.
     needs_nats: bool,
+    /// Keeps the file of `services` open for as long as the request, or the task of an NDJSON stream, has this state.
+    open_tenant: Option<Arc<TenantHandle>>,
 }
 
 /// Serves HTTP until `stop` is cancelled, and restarts the listener whenever the configuration changes.
@@ -133,6 +137,7 @@ fn router(services: Services, config: &Http, is_local: bool) -> Router {
         invalid_tokens: Arc::default(),
         search_permit: Arc::new(Semaphore::new(1)),
         needs_nats: !config.ready_without_nats,
+        open_tenant: None,
     })
 }
 

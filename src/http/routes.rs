@@ -11,6 +11,7 @@ use axum::middleware::{self, Next};
 use axum::routing::{MethodFilter, MethodRouter, on};
 
 use crate::http::problem::Problem;
+use crate::http::tenants::{self, PerDatabase};
 use crate::http::{AppState, assets, auth, captures, dashboard, events, health, operate, queries, waiting};
 
 /// An entry of the route table.
@@ -128,22 +129,23 @@ fn endpoints() -> Vec<Endpoint> {
         get(Monitor, "/v1/status", health::status),
         get(Monitor, "/v1/history", queries::history),
         get(Open, "/v1/openapi.json", health::openapi),
-        get(Monitor, "/v1/assets/{id}", assets::get),
-        put(Produce, "/v1/assets/{id}", assets::put),
-        get(Read, "/v1/events", queries::events),
-        post(Produce, "/v1/events", events::post),
-        get(Read, "/v1/events/{id}", queries::event),
-        get(Operate, "/v1/events/{id}/payload", queries::event_payload),
-        get(Read, "/v1/event-counts", queries::event_counts),
-        get(Read, "/v1/captures", captures::list),
-        get(Read, "/v1/inbox", queries::dead_letters),
-        get(Operate, "/v1/inbox/{id}/payload", queries::inbox_payload),
-        get(Read, "/v1/inbox/waiting", waiting::list),
-        get(Operate, "/v1/inbox/waiting/{id}/payload", waiting::payload),
-        get(Read, "/v1/inbox/waiting-counts", waiting::counts),
-        get(Read, "/v1/audit", queries::audit),
+        get(Monitor, "/v1/assets/{id}", PerDatabase(assets::get)),
+        put(Produce, "/v1/assets/{id}", PerDatabase(assets::put)),
+        get(Read, "/v1/events", PerDatabase(queries::events)),
+        post(Produce, "/v1/events", PerDatabase(events::post)),
+        get(Read, "/v1/events/{id}", PerDatabase(queries::event)),
+        get(Operate, "/v1/events/{id}/payload", PerDatabase(queries::event_payload)),
+        get(Read, "/v1/event-counts", PerDatabase(queries::event_counts)),
+        get(Read, "/v1/captures", PerDatabase(captures::list)),
+        get(Read, "/v1/inbox", PerDatabase(queries::dead_letters)),
+        get(Operate, "/v1/inbox/{id}/payload", PerDatabase(queries::inbox_payload)),
+        get(Read, "/v1/inbox/waiting", PerDatabase(waiting::list)),
+        get(Operate, "/v1/inbox/waiting/{id}/payload", PerDatabase(waiting::payload)),
+        get(Read, "/v1/inbox/waiting-counts", PerDatabase(waiting::counts)),
+        get(Read, "/v1/audit", PerDatabase(queries::audit)),
+        get(Read, "/v1/tenants", tenants::list),
         get(Read, "/v1/log", queries::log),
-        post(Operate, "/v1/operate", operate::post),
+        post(Operate, "/v1/operate", PerDatabase(operate::post)),
     ]
 }
 

@@ -332,6 +332,7 @@ async fn oversized_body_gets_a_response_although_the_client_is_still_sending() {
 async fn rejected_body_releases_its_budget_before_it_is_discarded() {
     let server = start_server("127.0.0.1:0").await;
     let app = AppState {
+        open_tenant: None,
         services: server.services.clone(),
         tokens: Tokens::new(None, None),
         hosts: Vec::new().into(),
