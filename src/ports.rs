@@ -5,7 +5,7 @@
 //! fake. Nothing here depends on NATS, SQLite or the actors.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
@@ -14,6 +14,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::inbox::types::{AckAction, InboxPosition};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;
+use outboxd_core::rate_limiter::SharedRateLimiter;
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 
 /// An encoded message.
@@ -40,6 +41,11 @@ pub trait Broker: Send + Sync + 'static {
 
     /// Checks the stream's state now, because a publisher saw timeouts or rejections that it may explain.
     fn check_stream(&self);
+
+    /// Returns the limiter of a partition if `relay.max_rate` is shared with the relays of other databases.
+    fn shared_rate_limiter(&self, _partition: usize) -> Option<Arc<Mutex<SharedRateLimiter>>> {
+        None
+    }
 
     /// Called when this daemon becomes the leader in `epoch`.
     ///

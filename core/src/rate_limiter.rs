@@ -3,6 +3,8 @@
 //! Sending a message advances the time at which the next one may be sent by the message's cost. An idle sender
 //! accumulates up to 100 ms of credit, which compensates for late timers.
 
+use std::collections::VecDeque;
+
 use crate::event::Millis;
 
 /// The maximum credit that can accumulate, which is also the largest burst.
@@ -18,15 +20,18 @@ pub struct MaxRate {
 
 /// Limits one sender to a [`MaxRate`].
 #[derive(Debug, Default)]
-pub(crate) struct RateLimiter {
+pub struct RateLimiter {
     /// The earliest time at which the next message may be sent.
     next_send_micros: i64,
+    /// How much longer this sender waits, so that others that share the limit go first.
+    deference: Millis,
 }
 
 impl RateLimiter {
     /// Returns when sending is allowed again, or `None` if it is allowed now.
     pub(crate) fn blocked_until(&self, now: Millis) -> Option<Millis> {
-        (self.next_send_micros > now * 1_000).then(|| self.next_send_micros.div_euclid(1_000) + 1)
+        let allowed_micros = self.next_send_micros.saturating_add(self.deference * 1_000);
+        (allowed_micros > now * 1_000).then(|| allowed_micros.div_euclid(1_000) + 1)
     }
 
     /// Allows sending immediately, after the clock jumped backwards.
@@ -45,6 +50,58 @@ impl RateLimiter {
         };
         let cost = micros_for(events, rate.events).max(micros_for(bytes, rate.bytes));
         self.next_send_micros = self.next_send_micros.max((now - BURST_WINDOW) * 1_000).saturating_add_unsigned(cost);
+    }
+}
+
+/// One limit for several senders, which take turns.
+///
+/// Each sender waits a little longer than the one before it in the queue, and goes to the back when it has sent. An idle
+/// sender thus holds up nobody, and the wait costs no throughput, because credit accumulates meanwhile.
+#[derive(Debug, Default)]
+pub struct SharedRateLimiter {
+    next_send_micros: i64,
+    /// The latest time seen.
+    now: Millis,
+    queue: VecDeque<SenderId>,
+    last_id: SenderId,
+}
+
+/// Identifies a sender of a [`SharedRateLimiter`].
+pub type SenderId = u64;
+
+impl SharedRateLimiter {
+    /// How much longer a sender waits than the one before it. It exceeds the resolution of timers.
+    const STEP: Millis = 3;
+
+    /// Adds a sender at the back of the queue.
+    pub fn join(&mut self) -> SenderId {
+        self.last_id += 1;
+        self.queue.push_back(self.last_id);
+        self.last_id
+    }
+
+    pub fn leave(&mut self, sender: SenderId) {
+        self.queue.retain(|id| *id != sender);
+    }
+
+    /// Returns the limiter for one step of a sender, which must then pass it to [`Self::give_back`].
+    pub fn lend(&mut self, sender: SenderId, now: Millis) -> RateLimiter {
+        // The clock can be set back while there is no sender to notice.
+        const CLOCK_JUMP: Millis = 1_000;
+        if now < self.now - CLOCK_JUMP {
+            (self.next_send_micros, self.now) = (now * 1_000, now);
+        }
+        self.now = self.now.max(now);
+        let ahead = self.queue.iter().take_while(|id| **id != sender).count() as Millis;
+        let deference = (ahead * Self::STEP).min(BURST_WINDOW - Self::STEP);
+        RateLimiter { next_send_micros: self.next_send_micros, deference }
+    }
+
+    pub fn give_back(&mut self, sender: SenderId, limiter: &RateLimiter) {
+        if std::mem::replace(&mut self.next_send_micros, limiter.next_send_micros) < limiter.next_send_micros {
+            self.leave(sender);
+            self.queue.push_back(sender);
+        }
     }
 }
 
@@ -75,6 +132,27 @@ mod tests {
             }
         }
         sent
+    }
+
+    #[test]
+    fn busy_senders_share_the_rate_equally_and_idle_ones_cost_nothing() {
+        for (events, idle) in [(10, 0), (10, 20), (3_000, 0), (3_000, 20)] {
+            let mut shared = SharedRateLimiter::default();
+            let senders: Vec<SenderId> = (0..idle + 4).map(|_| shared.join()).collect();
+            let mut sent = [0_u64; 4];
+            for now in SECOND..101 * SECOND {
+                for (sender, sent) in senders[idle..].iter().zip(&mut sent) {
+                    let mut limiter = shared.lend(*sender, now);
+                    while limiter.blocked_until(now).is_none() {
+                        limiter.consume(1, 0, MaxRate { events, bytes: 0 }, now);
+                        *sent += 1;
+                    }
+                    shared.give_back(*sender, &limiter);
+                }
+            }
+            let share = events * 100 / 4;
+            assert!(sent.iter().all(|sent| sent.abs_diff(share) <= share / 50), "{events}/s, {idle} idle: {sent:?}");
+        }
     }
 
     #[test]

@@ -8,9 +8,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, ReloadPlan};
-use crate::daemon::restore_gate::RestoreGate;
+use crate::daemon::restore_gate::{RestoreGate, TenantLink};
 use crate::daemon::settings::broker_settings;
 use crate::daemon::{StartError, duplicate_source, exit, fail};
+use crate::database::DatabaseContext;
 use crate::nats::JetStream;
 use crate::ports::{Broker, Clock, ConnectionState};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus};
@@ -20,7 +21,10 @@ const CONNECTION_TABLES: [&str; 3] = ["nats.", "stream.", "relay."];
 
 /// The relay's NATS connection. Without a broker, every method does nothing. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct BrokerLink(Option<Arc<JetStream>>);
+pub(super) struct BrokerLink {
+    broker: Option<Arc<JetStream>>,
+    tenant: TenantLink,
+}
 
 impl BrokerLink {
     /// Starts connecting in the background, and keeps the state of the connection in `status` up to date.
@@ -31,41 +35,43 @@ impl BrokerLink {
     ) -> Result<Self, StartError> {
         if !config.nats.enabled {
             status.update(|status| status.nats.enabled = false);
-            return Ok(Self(None));
+            return Ok(Self { broker: None, tenant: TenantLink::default() });
         }
         let broker = JetStream::start(broker_settings(config), clock.clone())
             .map_err(|error| fail(exit::INTERNAL, "cannot start the connection to NATS", &error))?;
         tokio::spawn(track_connection(broker.connection_state(), status.clone(), clock.clone()));
-        Ok(Self(Some(Arc::new(broker))))
+        Ok(Self { broker: Some(Arc::new(broker)), tenant: TenantLink::default() })
     }
 
     /// Returns the broker as the relay of a newly opened database must see it.
-    pub(super) fn restore_gate(&self, clock: &Arc<dyn Clock>) -> Option<Arc<RestoreGate>> {
-        self.0.clone().map(|broker| Arc::new(RestoreGate::new(broker, clock.clone())))
+    pub(super) async fn restore_gate(&self, context: &DatabaseContext, config: &Config) -> Option<Arc<RestoreGate>> {
+        Some(Arc::new(RestoreGate::new(self.broker.clone()?, context, config, self.tenant.clone()).await))
     }
 
     /// Watches for another relay with the same source until `stop` is cancelled.
     pub(super) fn watch_for_duplicate(&self, source: &str, status: &SharedDatabaseStatus, stop: &CancellationToken) {
-        if let Some(broker) = &self.0 {
+        if let Some(broker) = &self.broker {
             duplicate_source::spawn(broker.clone(), source.to_owned(), status.clone(), stop.clone());
         }
     }
 
     /// Replaces the connection if `plan` requires it. After an error, the previous connection remains in use.
     pub(super) async fn reconfigure(&self, config: &Config, plan: &ReloadPlan) -> Result<(), String> {
-        let Some(broker) = self.0.as_ref().filter(|_| plan.needs_reconnect(&CONNECTION_TABLES)) else { return Ok(()) };
+        let Some(broker) = self.broker.as_ref().filter(|_| plan.needs_reconnect(&CONNECTION_TABLES)) else {
+            return Ok(());
+        };
         broker.reconfigure(broker_settings(config)).await.map_err(|error| error.to_string())
     }
 
     /// See [`JetStream::drain`].
     pub(super) fn drain(&self) {
-        if let Some(broker) = &self.0 {
+        if let Some(broker) = &self.broker {
             broker.drain();
         }
     }
 
     pub(super) fn close(&self) {
-        if let Some(broker) = &self.0 {
+        if let Some(broker) = &self.broker {
             broker.close();
         }
     }

@@ -62,7 +62,7 @@ impl Database {
         reload: ReloadFn,
         is_embedded: bool,
     ) -> Result<Self, StartError> {
-        let DatabaseContext { store, clock, shared_status, .. } = &context;
+        let DatabaseContext { store, shared_status, .. } = &context;
         let source = resolve_source(&config, store).await?;
         let paused = store.read(pause::read).await.map_err(store_failure)?;
         let (inboxes, problems) = inboxes::load(&config, &source, &handlers, store).await.map_err(store_failure)?;
@@ -78,7 +78,7 @@ impl Database {
         // Without a relay there is no leader election, so the consumers need not wait for one.
         let is_leader = watch::Sender::new(!has_relay);
         let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &is_leader);
-        let gate = broker.restore_gate(clock);
+        let gate = broker.restore_gate(&context, &config).await;
         let args = RootArgs {
             context: context.clone(),
             durability: durability(&config),

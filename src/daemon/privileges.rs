@@ -20,6 +20,7 @@ use crate::control::socket::PreboundSockets;
 use crate::http;
 use crate::platform::{self, PrivateCopy};
 use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
+use outboxd_core::tenants::pattern::TenantPattern;
 
 /// What the daemon retains after dropping root privileges. Empty if it did not switch users.
 #[derive(Default)]
@@ -33,7 +34,8 @@ pub(super) struct DaemonUser {
 }
 
 impl DaemonUser {
-    /// Switches to the owner of the database, if the process is root and the owner is not.
+    /// Switches to the owner of the database, if the process is root and the owner is not. For a pattern, that is
+    /// the owner of the directory that holds the tenants.
     ///
     /// A root process without the capabilities to switch, as in some containers, is left unchanged. It has no power
     /// over other users' files either.
@@ -45,7 +47,9 @@ impl DaemonUser {
             return Ok(Self::default());
         }
         // A missing database is reported when it is opened.
-        let owner = std::fs::metadata(&config.database.path).ok().map(|file| (file.uid(), file.gid()));
+        let pattern = config.tenant_pattern();
+        let owned = pattern.as_ref().map_or(&*config.database.path, TenantPattern::root);
+        let owner = std::fs::metadata(owned).ok().map(|file| (file.uid(), file.gid()));
         let Some((uid, gid)) = owner.filter(|(uid, _)| *uid != 0) else { return Ok(Self::default()) };
         let configured = configured_files(config).into_iter().filter(|(_, path)| path.is_file());
         let opened: Vec<_> = configured.map(|(_, path)| (open_trusted(&path), path)).collect();

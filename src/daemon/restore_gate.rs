@@ -2,13 +2,15 @@
 //!
 //! [`RestoreGate`] wraps the broker and reports the connection as up only after the database has been compared with the
 //! stream. Normally that takes a single request. A database that is known to be a backup is never published from
-//! without this comparison.
+//! without this comparison. A tenant's file is opened many times, and is compared only if its [`ComparedMarker`] does
+//! not vouch for it.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use rusqlite::Connection;
 use tokio::sync::watch;
 
 use crate::config::Config;
@@ -22,10 +24,15 @@ use crate::ports::{
     Broker, Clock, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender,
 };
 use outboxd_core::jetstream::stored_event::StoredEventPage;
+use outboxd_core::jetstream::subject::{SubjectTemplate, encode_token};
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::reconcile::{LostEvents, Reconciliation};
+use outboxd_core::outbox::subjects;
+use outboxd_core::rate_limiter::SharedRateLimiter;
 use outboxd_core::sqlite::error::{StoreError, chain};
+pub use outboxd_core::tenants::compared::ComparedMarker;
+use outboxd_core::tenants::types::TenantName;
 
 /// How long to scan the stream for evidence of a restore when nothing else suggests one.
 ///
@@ -40,6 +47,14 @@ const TAKEOVER_WAIT: Duration = Duration::from_secs(1);
 /// unreadable.
 const MAX_FAILURES: u32 = 3;
 
+/// What a tenant's relay keeps across openings or shares with the other tenants. Empty for a single file.
+#[derive(Clone, Default)]
+pub(super) struct TenantLink {
+    pub(super) marker: ComparedMarker,
+    /// One for each partition.
+    pub(super) rate_limiters: Arc<[Arc<Mutex<SharedRateLimiter>>]>,
+}
+
 /// The [`Broker`] given to the relay. It hides a working connection until the comparison is complete.
 pub(super) struct RestoreGate {
     broker: Arc<JetStream>,
@@ -47,13 +62,27 @@ pub(super) struct RestoreGate {
     /// The epoch in which this daemon became the leader, or 0. Every new epoch requires a new comparison.
     epoch: watch::Sender<Epoch>,
     clock: Arc<dyn Clock>,
+    subjects: Option<TenantSubjects>,
+    link: TenantLink,
+    /// The first epoch needs no comparison.
+    is_trusted: bool,
 }
 
 impl RestoreGate {
-    pub(super) fn new(broker: Arc<JetStream>, clock: Arc<dyn Clock>) -> Self {
+    /// Creates the gate of a database whose relay has not taken over yet.
+    pub(super) async fn new(
+        broker: Arc<JetStream>,
+        context: &DatabaseContext,
+        config: &Config,
+        link: TenantLink,
+    ) -> Self {
+        let (clock, marker) = (context.clock.clone(), link.marker.clone());
+        let is_trusted = config.tenant.is_some()
+            && context.store.read(move |conn| marker.take(conn)).await.is_ok_and(|is_same| is_same);
         let connection =
             watch::Sender::new(ConnectionState::Down { since: clock.now(), reason: "not connected yet".into() });
-        Self { broker, connection, epoch: watch::Sender::new(0), clock }
+        let subjects = TenantSubjects::new(config);
+        Self { broker, connection, epoch: watch::Sender::new(0), clock, subjects, link, is_trusted }
     }
 
     /// Forwards the connection state to the relay. An `Up` state is withheld unless `compared` is still the current
@@ -86,8 +115,10 @@ impl RestoreGate {
         loop {
             let (state, epoch) = (connection.borrow_and_update().clone(), *epochs.borrow_and_update());
             let is_up = state.capabilities().is_some();
-            if compared != epoch && is_up {
-                if self.compare(&context, &source, epoch, &connection, failures).await {
+            let is_trusted = self.is_trusted && compared == 0;
+            if compared != epoch && (is_up || is_trusted) {
+                if is_trusted || self.compare(&context, &source, epoch, &connection, failures).await {
+                    self.link.marker.set_compared(epoch);
                     (compared, failures) = (epoch, 0);
                 } else {
                     failures = failures.saturating_add(1);
@@ -121,14 +152,18 @@ impl RestoreGate {
             context.writer.write(JobKind::Operate, move |tx| comparison.clone().process_page(tx, &page, "outboxd"))
         };
         let compared = async {
-            let comparison = context
+            let (subjects, own_source) = (self.subjects.clone(), source.to_owned());
+            let (comparison, filters) = context
                 .store
-                .read(move |conn| Reconciliation::begin(conn, Some(epoch)))
+                .read(move |conn| begin(conn, Some(epoch), subjects.as_ref(), &own_source))
                 .await
                 .map_err(CompareError::from_store)?;
             let required = comparison.is_needed();
-            let scan =
-                self.broker.reverse_scan().await.map_err(|error| CompareError { required, why: error.to_string() })?;
+            let scan = self
+                .broker
+                .reverse_scan(filters)
+                .await
+                .map_err(|error| CompareError { required, why: error.to_string() })?;
             compare(scan, source, failures, comparison, apply_page).await
         };
         match compared.await {
@@ -172,6 +207,10 @@ impl Broker for RestoreGate {
         self.broker.check_stream();
     }
 
+    fn shared_rate_limiter(&self, partition: usize) -> Option<Arc<Mutex<SharedRateLimiter>>> {
+        self.link.rate_limiters.get(partition).cloned()
+    }
+
     fn on_takeover(&self, epoch: Epoch) {
         // Set the epoch first, so that `forward_state` cannot report the connection as up between the two steps.
         self.epoch.send_replace(epoch);
@@ -193,15 +232,65 @@ pub async fn compare_file(
 ) -> Result<Option<LostEvents>, String> {
     let inspector = Inspector::connect(&config.nats).await.map_err(|error| error.to_string())?;
     let stream = &config.stream;
-    let Some(scan) = inspector.reverse_scan(&stream.name, &stream.domain).await.map_err(|error| error.to_string())?
-    else {
+    let subjects = TenantSubjects::new(config);
+    let (comparison, filters) =
+        direct::read(file, |conn| begin(conn, None, subjects.as_ref(), source)).map_err(|error| chain(&error))?;
+    let scan = inspector.reverse_scan(&stream.name, &stream.domain, filters).await;
+    let Some(scan) = scan.map_err(|error| error.to_string())? else {
         return Err(format!("stream {} does not exist", stream.name));
     };
-    let comparison = direct::read(file, |conn| Reconciliation::begin(conn, None)).map_err(|error| chain(&error))?;
     let apply_page = |comparison: Reconciliation, page: StoredEventPage| {
         std::future::ready(direct::write(file, |tx| comparison.process_page(tx, &page, actor)))
     };
     compare(scan, source, 0, comparison, apply_page).await.map_err(|error| error.why)
+}
+
+/// What determines the subjects of a tenant's events.
+#[derive(Clone)]
+struct TenantSubjects {
+    name: TenantName,
+    template: SubjectTemplate,
+}
+
+impl TenantSubjects {
+    fn new(config: &Config) -> Option<Self> {
+        config.tenant.clone().map(|name| Self { name, template: config.relay.template() })
+    }
+
+    /// Returns filters for the current subjects and for those that the file has recorded, or nothing if the current
+    /// ones do not tell the tenants apart.
+    fn filters(&self, recorded: &[String], source: &str) -> Vec<String> {
+        let mut filters = vec![self.template.filter(source)];
+        let is_in_filter = |text: &str| {
+            let mut token = String::new();
+            encode_token(text, &mut token);
+            filters[0].contains(&token)
+        };
+        if !is_in_filter(&self.name) && !is_in_filter(source) {
+            return Vec::new();
+        }
+        for template in recorded.iter().filter_map(|text| SubjectTemplate::parse(text).ok()) {
+            let filter = template.filter(source);
+            if !filters.contains(&filter) {
+                filters.push(filter);
+            }
+        }
+        filters
+    }
+}
+
+/// Starts a comparison, and returns it with the filters for its scan.
+fn begin(
+    conn: &Connection,
+    epoch: Option<Epoch>,
+    tenant: Option<&TenantSubjects>,
+    source: &str,
+) -> Result<(Reconciliation, Vec<String>), StoreError> {
+    let filters = match tenant {
+        Some(tenant) => tenant.filters(&subjects::read(conn)?, source),
+        None => Vec::new(),
+    };
+    Ok((Reconciliation::begin(conn, epoch)?, filters))
 }
 
 /// A comparison that could not be completed.

@@ -26,6 +26,7 @@ pub(super) fn relay_settings(config: &Config, source: &str) -> RelaySettings {
     RelaySettings {
         barrier: config.relay.barrier,
         source: source.to_owned(),
+        tenant: config.tenant.clone(),
         stream: config.stream.name.clone(),
         template: relay.template(),
         previous_templates: Vec::new(),

@@ -4,8 +4,8 @@
 //! effects. Handlers never wait, so a lost ack does not delay other events. Slow operations run in their own tasks and
 //! send their results back as messages.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use ractor::{Actor, ActorRef, RpcReplyPort};
@@ -26,6 +26,7 @@ use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::lease::{Epoch, Fenced};
 use outboxd_core::outbox::rows;
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
+use outboxd_core::rate_limiter::{SenderId, SharedRateLimiter};
 use outboxd_core::sqlite::error::Result;
 
 /// A message to a publisher.
@@ -64,12 +65,36 @@ pub struct PublisherState {
     myself: ActorRef<PublisherMsg>,
     connection: watch::Receiver<ConnectionState>,
     sender: Box<dyn PublishSender>,
+    rate_share: Option<RateShare>,
     /// Empty between messages, and kept to reuse its allocation.
     effects: Vec<PublisherEffect>,
     /// The time of the next [`PublisherInput::Tick`] and the task that sends it.
     timer: Option<(Millis, AbortHandle)>,
     /// The callers that wait for the drain to finish.
     drain_replies: Vec<RpcReplyPort<()>>,
+}
+
+/// A publisher's place in the queue of a rate limit that it shares with those of other databases.
+struct RateShare {
+    limiter: Arc<Mutex<SharedRateLimiter>>,
+    sender: SenderId,
+}
+
+impl RateShare {
+    fn join(limiter: Arc<Mutex<SharedRateLimiter>>) -> Self {
+        let sender = limiter.lock().unwrap_or_else(PoisonError::into_inner).join();
+        Self { limiter, sender }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, SharedRateLimiter> {
+        self.limiter.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for RateShare {
+    fn drop(&mut self) {
+        self.lock().leave(self.sender);
+    }
 }
 
 /// How much longer than twice `ack_wait` a publisher may wait for the broker before it counts as stuck.
@@ -91,7 +116,18 @@ impl Actor for Publisher {
             PublisherMsg::Input(PublisherInput::Wake)
         }));
         let (started_at, effects, drain_replies) = (Instant::now(), Vec::new(), Vec::new());
-        Ok(PublisherState { args, started_at, myself, connection, sender, effects, timer: None, drain_replies })
+        let rate_share = args.broker.shared_rate_limiter(args.machine.partition()).map(RateShare::join);
+        Ok(PublisherState {
+            args,
+            started_at,
+            myself,
+            connection,
+            sender,
+            rate_share,
+            effects,
+            timer: None,
+            drain_replies,
+        })
     }
 
     async fn handle(
@@ -140,7 +176,15 @@ impl PublisherState {
             max_rows_per_write: args.shared.context.store.writes().contended_row_limit(),
             tracing_enabled: trace::is_on(),
         };
-        args.machine.step(input, &env, &mut args.shared.rng, &mut self.effects);
+        match self.rate_share.as_ref().filter(|_| !args.machine.settings().max_rate.is_unlimited()) {
+            Some(share) => {
+                let mut limiter = share.lock();
+                *args.machine.rate_limiter_mut() = limiter.lend(share.sender, env.now);
+                args.machine.step(input, &env, &mut args.shared.rng, &mut self.effects);
+                limiter.give_back(share.sender, args.machine.rate_limiter_mut());
+            }
+            None => args.machine.step(input, &env, &mut args.shared.rng, &mut self.effects),
+        }
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             self.perform(effect, env.now);

@@ -22,6 +22,7 @@ use outboxd_core::outbox::lease::{Epoch, Fenced};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::webhook::read::{ReadJob, ReadOutput};
 use outboxd_core::webhook::request::RequestBuilder;
+use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
 use outboxd_core::webhook::types::PostResult;
 
@@ -83,7 +84,7 @@ impl Actor for Webhook {
     async fn pre_start(&self, myself: ActorRef<WebhookMsg>, args: WebhookArgs) -> ActorResult<WebhookState> {
         myself.cast(WebhookMsg::Input(WebhookInput::Tick))?;
         Ok(WebhookState {
-            builder: Arc::new(RequestBuilder::new(args.machine.settings().clone(), &args.shared.settings.source)),
+            builder: request_builder(args.machine.settings(), &args.shared),
             barrier: args.shared.settings.barrier,
             args,
             myself,
@@ -124,9 +125,7 @@ impl WebhookState {
     fn step(&mut self, input: WebhookInput) {
         match &input {
             WebhookInput::Tick => self.timer = None,
-            WebhookInput::Reconfigure(settings) => {
-                self.builder = Arc::new(RequestBuilder::new(settings.clone(), &self.args.shared.settings.source));
-            }
+            WebhookInput::Reconfigure(settings) => self.builder = request_builder(settings, &self.args.shared),
             _ => {}
         }
         let env = WebhookEnv {
@@ -201,6 +200,10 @@ impl WebhookState {
             later.abort();
         }
     }
+}
+
+fn request_builder(settings: &Arc<WebhookSettings>, relay: &RelayArgs) -> Arc<RequestBuilder> {
+    Arc::new(RequestBuilder::new(settings.clone(), &relay.settings.source).with_tenant(relay.settings.tenant.clone()))
 }
 
 /// Runs a read and prepares the requests for its events. With `barrier`, their commits are on disk afterwards.

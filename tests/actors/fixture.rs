@@ -247,6 +247,7 @@ pub(crate) fn relay_settings(options: &Options) -> RelaySettings {
         source: "test".into(),
         stream: "EVENTS".into(),
         template: SubjectTemplate::parse("events.{aggregate_type}.{aggregate_id}.{event}").unwrap(),
+        tenant: None,
         previous_templates: Vec::new(),
         has_stream: true,
         webhooks: Vec::new(),

@@ -44,6 +44,12 @@ impl WireMessage {
     pub fn byte_len(&self) -> usize {
         self.head.byte_len() + self.payload.len()
     }
+
+    /// Adds the header that names the tenant, if there is one.
+    pub fn with_tenant(mut self, tenant: Option<&str>) -> Self {
+        describe_tenant(tenant, &mut self.head);
+        self
+    }
 }
 
 /// The reason an event can never be published as it is. The message is stored in `last_error` for the operator.
@@ -181,6 +187,13 @@ pub(crate) fn describe(
     headers.push_number("Outboxd-Aggregate-Version", event.aggregate_version);
     headers.push_number("Outboxd-Schema-Version", event.schema_version);
     headers.push_number("Outboxd-Seq", event.seq);
+}
+
+/// Writes the header that names the tenant whose file has the event, if there is one.
+pub(crate) fn describe_tenant(tenant: Option<&str>, headers: &mut impl HeaderSink) {
+    if let Some(tenant) = tenant {
+        headers.push_encoded("Outboxd-Tenant", tenant);
+    }
 }
 
 /// Returns an upper bound on the size of the event's message, including headers, in either format.

@@ -226,7 +226,7 @@ impl PublisherStateMachine {
                 &self.settings.template,
                 self.settings.format,
             ) {
-                Ok(message) => messages.push(message),
+                Ok(message) => messages.push(message.with_tenant(self.settings.tenant.as_deref())),
                 Err(error) if messages.is_empty() => {
                     self.queues.truncate_request(request_id, 1);
                     self.fail_head(request_id, &error.to_string(), cx);

@@ -56,6 +56,8 @@ impl MaxRate {
 pub struct RelaySettings {
     /// The identity used in `ce-source` and `Nats-Msg-Id`.
     pub source: String,
+    /// The value of `Outboxd-Tenant`, if the database is one of many.
+    pub tenant: Option<Arc<str>>,
     /// Whether events are published to a stream (`nats.enabled`). If not, no publisher runs.
     pub has_stream: bool,
     pub webhooks: Vec<Arc<WebhookSettings>>,
@@ -131,6 +133,7 @@ pub(crate) mod tests {
         RelaySettings {
             barrier: true,
             source: "plant-a".into(),
+            tenant: None,
             stream: "EVENTS".into(),
             template: SubjectTemplate::parse(template).unwrap(),
             previous_templates: Vec::new(),

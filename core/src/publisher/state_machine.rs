@@ -318,6 +318,16 @@ impl PublisherStateMachine {
         &self.settings
     }
 
+    /// Returns the index of this publisher's partition.
+    pub fn partition(&self) -> usize {
+        self.index
+    }
+
+    /// Returns the rate limiter, which the caller replaces before each step if other databases share the limit.
+    pub fn rate_limiter_mut(&mut self) -> &mut RateLimiter {
+        &mut self.rate_limiter
+    }
+
     /// Returns whether events may be read and sent.
     pub(super) fn is_running(&self) -> bool {
         self.phase == Phase::Running && !self.is_paused

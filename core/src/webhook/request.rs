@@ -24,6 +24,7 @@ pub const FORWARDED: [&str; 3] = ["content-type", "traceparent", "tracestate"];
 pub struct RequestBuilder {
     settings: Arc<WebhookSettings>,
     source: String,
+    tenant: Option<Arc<str>>,
     filter: Option<Filter>,
     body: Option<BodyTemplate>,
 }
@@ -33,7 +34,12 @@ impl RequestBuilder {
     pub fn new(settings: Arc<WebhookSettings>, source: &str) -> Self {
         let filter = settings.filter.as_deref().map(Filter::new);
         let body = settings.body.as_deref().map(BodyTemplate::new);
-        Self { settings, source: source.to_owned(), filter, body }
+        Self { settings, source: source.to_owned(), tenant: None, filter, body }
+    }
+
+    /// Makes the requests name the tenant, if there is one.
+    pub fn with_tenant(self, tenant: Option<Arc<str>>) -> Self {
+        Self { tenant, ..self }
     }
 
     /// Returns whether [`Self::prepare`] evaluates SQL, and so may block until the time limit of an expression.
@@ -78,6 +84,7 @@ impl RequestBuilder {
         let mut request =
             WebhookRequest { id: webhook_id(&self.source, &event.event_id), headers: Vec::with_capacity(14), body };
         message::describe(event, &self.source, time.as_deref(), content_type, &mut request);
+        message::describe_tenant(self.tenant.as_deref(), &mut request);
         request.headers.extend(traceparent.map(|value| ("traceparent", value)));
         request.headers.extend(tracestate.map(|value| ("tracestate", value)));
         Ok(Prepared::Send(request))

@@ -81,6 +81,7 @@ fn rules() -> Arc<RelaySettings> {
         source: "test".into(),
         stream: "EVENTS".into(),
         template: SubjectTemplate::parse("events.{aggregate_id}").unwrap(),
+        tenant: None,
         previous_templates: Vec::new(),
         has_stream: true,
         webhooks: Vec::new(),

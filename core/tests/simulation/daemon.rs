@@ -126,6 +126,7 @@ impl Configuration {
             source: SOURCE.into(),
             stream: stream.into(),
             template: SubjectTemplate::parse(SUBJECTS[self.subject]).expect("a template"),
+            tenant: None,
             previous_templates: Vec::new(),
             has_stream: true,
             webhooks: Vec::new(),

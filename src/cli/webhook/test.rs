@@ -46,7 +46,7 @@ pub(super) fn test(context: &Context, args: &TestArgs) -> Result<Exit, CliError>
     let client = HttpClient::new(ClientOptions::from(webhook))
         .map_err(|error| CliError::config(format!("webhook {}: {error}", webhook.name)))?;
     let now = context::now();
-    let request = sample_request(webhook, &source(context), &args.data, now)?;
+    let request = sample_request(webhook, context, &args.data, now)?;
     let (id, started) = (request.id.clone(), Instant::now());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CliError::internal(format!("cannot start a runtime: {error}")))?;
@@ -81,9 +81,15 @@ fn source(context: &Context) -> String {
 }
 
 /// Builds the request for a sample, which bypasses `event_types` and `filter`.
-fn sample_request(webhook: &Webhook, source: &str, data: &RawValue, now: Millis) -> Result<WebhookRequest, CliError> {
+fn sample_request(
+    webhook: &Webhook,
+    context: &Context,
+    data: &RawValue,
+    now: Millis,
+) -> Result<WebhookRequest, CliError> {
     let settings = WebhookSettings { event_types: vec![EVENT_TYPE.into()], filter: None, ..webhook.settings() };
-    match RequestBuilder::new(Arc::new(settings), source).prepare(&sample(data, now)) {
+    let builder = RequestBuilder::new(Arc::new(settings), &source(context));
+    match builder.with_tenant(context.config().tenant.clone()).prepare(&sample(data, now)) {
         Prepared::Send(request) => Ok(request),
         Prepared::Invalid(reason) => Err(CliError::failure(format!("nothing was sent: {reason}"))
             .fix("correct the expression, or pass the members that it reads with --data '{\"name\": \"value\"}'")),

@@ -7,6 +7,7 @@
 
 mod acks;
 pub mod duplicate_source;
+mod fair_queue;
 mod header_block;
 pub(crate) mod pipeline;
 pub(crate) mod session;

@@ -8,6 +8,8 @@
 //!   match another request.
 //! - At most [`MAX_ATOMIC_BATCHES`] atomic batches are accepted at a time. Further ones are rejected and sent as single
 //!   messages. That is faster than waiting, because the server stages each batch in separate files.
+//! - The publishers of one database stay within [`PUBLISH_WINDOW`] together, but those of many tenants do not. What
+//!   exceeds it waits here, where senders take turns, rather than in the socket or at the server, where they cannot.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -23,6 +25,7 @@ use bytes::Bytes;
 use futures_util::Sink;
 use tokio::time::Instant;
 
+use crate::nats::publish::fair_queue::FairQueue;
 use crate::nats::publish::header_block::{BATCH_COMMIT, BATCH_ID, BATCH_SEQUENCE, HeaderBlock};
 use crate::ports::{CompletionSink, Message, PublishCompletion, PublishRequest};
 use outboxd_core::jetstream::error_codes;
@@ -31,6 +34,7 @@ use outboxd_core::jetstream::in_flight::InFlightMap;
 use outboxd_core::jetstream::protocol_limits::{ProtocolLimits, SizeLimit, WireSize};
 use outboxd_core::jetstream::types::Messages;
 use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_core::limits::PUBLISH_WINDOW;
 
 /// The limit on atomic batches in flight. The server allows 50 per stream, which other daemons may share.
 const MAX_ATOMIC_BATCHES: usize = 24;
@@ -133,7 +137,7 @@ pub(super) struct Pipeline {
     /// The number of messages sent, and how many of those have completed.
     sent: u64,
     settled: u64,
-    singles: VecDeque<QueuedRequest>,
+    singles: FairQueue<QueuedRequest>,
     batches: VecDeque<QueuedRequest>,
     in_flight: InFlightMap<InFlightRequest>,
     batches_in_flight: usize,
@@ -177,7 +181,7 @@ impl Pipeline {
             ack_wait,
             sent: 0,
             settled: 0,
-            singles: VecDeque::new(),
+            singles: FairQueue::new(),
             batches: VecDeque::new(),
             in_flight: InFlightMap::default(),
             batches_in_flight: 0,
@@ -207,7 +211,7 @@ impl Pipeline {
                 push_completion(&mut self.completions, &submission.sink, (request_id, PublishResult::BatchRejected));
                 continue;
             }
-            let queue = if is_batch { &mut self.batches } else { &mut self.singles };
+            let queue = if is_batch { &mut self.batches } else { self.singles.of(&submission.sink) };
             queue.push_back(QueuedRequest {
                 sink: submission.sink.clone(),
                 request_id,
@@ -220,16 +224,18 @@ impl Pipeline {
         }
     }
 
-    /// Passes up to [`MESSAGES_PER_TURN`] messages to the client. Single messages and batches are each sent in FIFO
-    /// order.
+    /// Passes up to [`MESSAGES_PER_TURN`] messages to the client. The single messages of a sender, and all batches,
+    /// are each sent in FIFO order.
     pub(super) fn send_queued(&mut self, client: &mut Client, cx: &mut Context<'_>, now: Instant) -> SendProgress {
         for _ in 0..MESSAGES_PER_TURN {
             let batch_started = self.batches.front().is_some_and(|request| request.messages.len() < request.count);
-            let batch_may_start = self.batches_in_flight < MAX_ATOMIC_BATCHES && !self.batches.is_empty();
+            let is_full = self.sent - self.settled >= PUBLISH_WINDOW as u64;
+            let batch_may_start = !is_full && self.batches_in_flight < MAX_ATOMIC_BATCHES && !self.batches.is_empty();
             // A batch that has started is finished first. New batches alternate with single messages.
             let from_batches = batch_started
                 || (batch_may_start && (self.singles.is_empty() || self.in_flight.next_id().is_multiple_of(2)));
-            let queue = if from_batches { &mut self.batches } else { &mut self.singles };
+            let queue = if from_batches { Some(&mut self.batches) } else { self.singles.next_turn(is_full) };
+            let Some(queue) = queue else { return SendProgress::Idle };
             let Some(mut request) = queue.pop_front() else { return SendProgress::Idle };
             let Poll::Ready(ready) = Pin::new(&mut *client).poll_ready(cx) else {
                 queue.push_front(request);
@@ -295,6 +301,7 @@ impl Pipeline {
             let (count, size) = (request.count, request.size);
             self.batches_in_flight += usize::from(count > 1);
             self.sent += count as u64;
+            *self.singles.in_flight(&request.sink) += count;
             let (sink, request_id, expires) = (request.sink.clone(), request.request_id, now + self.ack_wait);
             self.in_flight.insert(InFlightRequest {
                 sink,
@@ -362,6 +369,7 @@ impl Pipeline {
             }
             self.batches_in_flight -= usize::from(request.count > 1);
             self.settled += request.count as u64;
+            *self.singles.in_flight(&request.sink) -= request.count;
             push_completion(&mut self.completions, &request.sink, (request.request_id, outcome));
         }
     }
@@ -393,7 +401,7 @@ impl Pipeline {
             let outcome = PublishResult::Unknown { detail: self.timeout_message(id) };
             self.complete(id, outcome);
         }
-        for queue in [&mut self.singles, &mut self.batches] {
+        for queue in self.singles.queues_mut().chain([&mut self.batches]) {
             // The last message of these requests was never sent, and an uncommitted batch is not stored.
             while let Some(request) = queue.pop_front_if(|request| request.expires <= now) {
                 push_completion(&mut self.completions, &request.sink, (request.request_id, PublishResult::NotSent));
@@ -422,14 +430,14 @@ impl Pipeline {
     /// Returns when [`Pipeline::expire`] should be called next.
     pub(super) fn next_expiry(&self, last_ack: Instant) -> Option<Instant> {
         let first = self.first_expiry(last_ack).map(|(at, _)| at);
-        let queues = [&self.singles, &self.batches].into_iter().filter_map(|q| q.front()).map(|p| p.expires);
+        let queues = self.singles.queues().chain([&self.batches]).filter_map(|q| q.front()).map(|p| p.expires);
         queues.chain(first).min()
     }
 
     /// Completes all queued requests as not sent.
     pub(super) fn cancel_unsent(&mut self) {
         self.resolve_oversized(false);
-        for request in self.singles.drain(..).chain(self.batches.drain(..)) {
+        for request in self.singles.queues_mut().chain([&mut self.batches]).flat_map(|queue| queue.drain(..)) {
             push_completion(&mut self.completions, &request.sink, (request.request_id, PublishResult::NotSent));
         }
     }
@@ -450,7 +458,7 @@ impl Pipeline {
                 PublishResult::Unknown { detail: format!("the connection was lost before the ack: {reason}") };
             push_completion(&mut self.completions, &request.sink, (request.request_id, outcome));
         }
-        self.batches_in_flight = 0;
+        (self.batches_in_flight, self.singles) = (0, FairQueue::new());
         self.flush();
     }
 
@@ -460,6 +468,7 @@ impl Pipeline {
 
     /// Delivers this turn's completions, with one call per sender.
     pub(super) fn flush(&mut self) {
+        self.singles.remove_idle();
         for (sink, results) in self.completions.drain(..) {
             let report = |(request_id, result)| PublishCompletion { request_id, result, stream: self.stream.clone() };
             sink(results.into_iter().map(report).collect());
@@ -509,6 +518,7 @@ mod tests {
         let mut pipeline = Pipeline::new("_INBOX.a.".into(), "EVENTS", WAIT, ProtocolLimits::default());
         for (request_id, subject) in (0..).zip(subjects) {
             let message = SentMessage { head: MessageHead::new(subject, "a:1", 0), event: Bytes::new() };
+            *pipeline.singles.in_flight(&sink) += 1;
             let (sink, expires, size) = (sink.clone(), sent + WAIT, WireSize::default());
             pipeline.in_flight.insert(InFlightRequest {
                 sink,

@@ -111,6 +111,8 @@ pub(super) struct PublishSession {
     /// Background tasks, which are cancelled when the session ends.
     pub(super) tasks: FuturesUnordered<BoxFuture<'static, TaskResult>>,
     send_progress: SendProgress,
+    /// The end of the stream as it was last passed to the reporter.
+    reported_seq: u64,
     last_error: Option<String>,
     /// Set while draining. The session ends when nothing is in flight, or at this deadline.
     drain_deadline: Option<Instant>,
@@ -180,6 +182,7 @@ impl PublishSession {
             comparison_permits: Arc::new(Semaphore::new(MAX_COMPARISONS)),
             tasks: FuturesUnordered::new(),
             send_progress: SendProgress::Idle,
+            reported_seq: 0,
             last_error: None,
             drain_deadline: None,
         }
@@ -253,10 +256,21 @@ impl PublishSession {
         self.check_stream_if_due(now);
         self.recheck_limits(now);
         self.pipeline.flush();
+        self.report_stream_end();
         let deadline = self.drain_deadline?;
         let is_done = self.pipeline.is_empty() && inputs.commands.is_empty();
         let end = if inputs.drain.is_cancelled() { SessionEnd::Stopped } else { SessionEnd::Reconnect };
         (is_done || deadline <= now).then_some(end)
+    }
+
+    /// Passes on the end of the stream now and then. See [`StateReporter::raise_last_seq`].
+    fn report_stream_end(&mut self) {
+        const STEP: u64 = 1_024;
+        let known_seq = self.validator.highest_known_seq();
+        if self.state == SessionState::Up && known_seq.abs_diff(self.reported_seq) >= STEP {
+            self.reported_seq = known_seq;
+            self.reporter.raise_last_seq(known_seq);
+        }
     }
 
     fn lost(&self) -> SessionEnd {

@@ -185,6 +185,19 @@ impl StateReporter {
         }
     }
 
+    /// Updates the stream's last sequence without waking watchers. A tenant's file that is opened long after the
+    /// connection takes the lower bound of its first lease from there, and a lookup has to read everything above it.
+    pub(super) fn raise_last_seq(&self, last_seq: u64) {
+        self.shared.connection_state.send_if_modified(|state| {
+            if let ConnectionState::Up { generation, capabilities, .. } = state
+                && *generation == self.generation
+            {
+                Arc::make_mut(capabilities).last_seq = last_seq.max(capabilities.last_seq);
+            }
+            false
+        });
+    }
+
     /// Returns whether the state is unchanged apart from the last sequence, which is not worth waking watchers for.
     fn is_unchanged(&self, view: &StreamCapabilities) -> bool {
         match &*self.shared.connection_state.borrow() {
