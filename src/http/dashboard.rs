@@ -28,6 +28,8 @@ const FILES: &[(&str, &str, &str)] = &[
     ("captures.js", "text/javascript", include_str!("dashboard/captures.js")),
     ("waiting.js", "text/javascript", include_str!("dashboard/waiting.js")),
     ("counts.js", "text/javascript", include_str!("dashboard/counts.js")),
+    ("scope.js", "text/javascript", include_str!("dashboard/scope.js")),
+    ("tenants.js", "text/javascript", include_str!("dashboard/tenants.js")),
     ("browse.css", "text/css", include_str!("dashboard/browse.css")),
     ("icon.svg", "image/svg+xml", include_str!("dashboard/icon.svg")),
 ];

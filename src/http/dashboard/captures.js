@@ -4,6 +4,7 @@
 import { count, fill, h, number } from "./dom.js";
 import { heading } from "./lists.js";
 import { prose } from "./problems.js";
+import { scopedCommand } from "./scope.js";
 
 /**
  * @typedef {object} Column
@@ -117,7 +118,7 @@ function section(title, ...content) {
  * @param {string} [purpose]
  */
 function command(line, purpose) {
-  return line && h("p", { class: "command" }, purpose && h("small", {}, purpose), h("code", {}, line));
+  return line && h("p", { class: "command" }, purpose && h("small", {}, purpose), h("code", {}, scopedCommand(line)));
 }
 
 /** @param {Capture} capture */

@@ -3,6 +3,7 @@
 import { button, bytes, count, fact, fill, h, number, span, time } from "./dom.js";
 import { historySection, roles } from "./history.js";
 import { explanation, prose } from "./problems.js";
+import { preview } from "./tenants.js";
 import { cards, failures } from "./webhooks.js";
 
 /** What helps against a trouble of the status, by what it is about. */
@@ -13,7 +14,7 @@ const HELP = {
 };
 
 /** The troubles of a status, the worst first, as the command line has them: `{ level, text, detail, link, order }`. */
-export function findings({ troubles, inbox }) {
+export function findings({ troubles, inbox, tenants }) {
   return troubles.map(({ about, level, text, detail, items, advice }) => ({
     level: level === "fail" ? "bad" : "warn",
     text,
@@ -22,6 +23,9 @@ export function findings({ troubles, inbox }) {
     advice,
     ...HELP[about],
     ...(about === "inbox" && inbox.waiting > 0 && { link: "#/waiting", label: "Show" }),
+    ...(tenants && about === "tenants" && { link: "#/tenants", label: "Show" }),
+    // Only the command line resumes all tenants.
+    ...(tenants && about === "paused" && { order: null, detail: `${detail} Run \`outboxd resume\` to end the pause.` }),
   }));
 }
 
@@ -44,7 +48,7 @@ export function headline(status, found, { publishes }) {
   return ["good", `Healthy: all events are ${status.nats.enabled ? "published" : "delivered"}`];
 }
 
-export function overview(root, { status, span: covered, history, log }, { order, cover, pause }) {
+export function overview(root, { status, span: covered, history, log, worst }, { order, cover, pause }) {
   const found = findings(status);
   const hasBroker = status.nats.enabled;
   const sent = hasBroker ? "published" : "delivered";
@@ -55,7 +59,9 @@ export function overview(root, { status, span: covered, history, log }, { order,
   const { total: failed, blocked: held, address } = failures(status);
   const { dead, processed, duplicates, durables } = status.inbox;
   const waiting = durables.reduce((total, durable) => total + durable.waiting + durable.to_post, 0);
-  fill(root, [
+  // Rates, history and the log exist only for the whole daemon.
+  const isTenant = Boolean(status.tenant);
+  const parts = [
     ["title", null, () => h("h1", { class: "hidden" }, "Overview")],
     ["verdict", [headline(status, found, does), found], ([[level, text, hint]]) => verdict(level, text, hint, found, order)],
     [
@@ -70,10 +76,10 @@ export function overview(root, { status, span: covered, history, log }, { order,
             figure("Oldest pending", span(age), "among due events", age > 30 && "warn"),
             figure(
               hasBroker ? "Published" : "Delivered",
-              `${number(rates.published_per_second)}/s`,
-              `${number(outbox.published)} retained`,
+              isTenant ? number(outbox.published) : `${number(rates.published_per_second)}/s`,
+              isTenant ? "retained" : `${number(outbox.published)} retained`,
             ),
-            figure(
+            !isTenant && figure(
               "Latency",
               delivered ? span(delivered.latency_p50_seconds) : "–",
               delivered ? `p95 ${span(delivered.latency_p95_seconds)}` : `commit to ${hasBroker ? "ack" : "response"}`,
@@ -85,19 +91,21 @@ export function overview(root, { status, span: covered, history, log }, { order,
             figure("Waiting", number(waiting), "received, not yet applied", false, "#/waiting"),
             figure("Duplicates", number(duplicates), "received again, skipped"),
           ],
-          (hasBroker || dead > 0) &&
+          ((hasBroker && !isTenant && !status.tenants) || dead > 0) &&
             figure("Dead letters", number(dead), `${number(processed)} applied`, dead > 0 && "warn", "#/inbox"),
         ),
     ],
+    status.tenants && ["tenants", [status.tenants, worst], () => preview(status.tenants, worst ?? status.tenants.worst)],
     ["webhooks", status.webhooks, (webhooks) => cards(webhooks, { order, pause })],
-    [
+    !isTenant && [
       "charts",
       [covered, does, status.started_at, history.hour.at(-1)?.at, history.day.at(-1)?.at],
       () => historySection(status, history, covered, cover),
     ],
-    ["log", log, () => lines(log)],
-    ["facts", { ...status, uptime_seconds: 0, outbox: 0, rates: 0, stuck: 0, webhooks: 0 }, () => facts(status, () => pause())],
-  ]);
+    !isTenant && ["log", log, () => lines(log)],
+    ["facts", { ...status, uptime_seconds: 0, outbox: 0, rates: 0, stuck: 0, webhooks: 0, tenants: 0, tenant: status.tenant?.state }, () => facts(status, () => pause())],
+  ];
+  fill(root, parts.filter(Boolean));
 }
 
 function verdict(level, text, hint, found, order) {
@@ -197,7 +205,7 @@ function facts(status, pause) {
         [
           "Publishing",
           relay.role !== "off" &&
-            (status.state === "paused" ? "paused" : ["on", button("Pause…", pause, { "data-key": "pause" })]),
+            (status.state === "paused" ? "paused" : ["on", !status.tenants && button("Pause…", pause, { "data-key": "pause" })]),
         ],
         ["Mode", relay.path],
         ["Source", status.source],
@@ -211,7 +219,8 @@ function facts(status, pause) {
       ),
       list(
         "Database",
-        ["File", database.path],
+        [status.tenants ? "Files" : "File", database.path],
+        ["State", status.tenant?.state],
         ["Size", bytes(database.bytes)],
         ["WAL size", bytes(database.wal_bytes)],
         ["Free disk space", database.disk_free_bytes == null ? null : bytes(database.disk_free_bytes)],

@@ -6,6 +6,8 @@ import * as outbox from "./events.js";
 import { RANGES } from "./history.js";
 import * as lists from "./lists.js";
 import { overview } from "./overview.js";
+import { scopedPath, tenant } from "./scope.js";
+import * as tenants from "./tenants.js";
 import * as waiting from "./waiting.js";
 import { failures } from "./webhooks.js";
 
@@ -44,7 +46,7 @@ async function request(path, order) {
   const options = order
     ? { method: "POST", body: JSON.stringify(order), headers: { ...headers, "Content-Type": "application/json" } }
     : { headers };
-  const response = await fetch(path, { ...options, signal: AbortSignal.timeout(15000) });
+  const response = await fetch(scopedPath(path), { ...options, signal: AbortSignal.timeout(15000) });
   const body = await response.json().catch(() => ({}));
   if (!response.ok) throw new Refused(response.status, body.detail ?? `the daemon returned HTTP ${response.status}`);
   return body;
@@ -113,16 +115,28 @@ let isShut = false;
 function shut(error) {
   if (error.status === 401 && !isShut) unlock(true);
   isShut = error.status === 401;
+  if (error.status === 404) {
+    // The tenant's file is gone.
+    main.replaceChildren(lists.empty(error.message, h("a", { href: "/#/" }, "Show all tenants")));
+    shown = "";
+  }
   throw error;
 }
 
 const readStatus = every(STATUS_EVERY, async () => {
+  const isFirst = !known.status;
   known.status = await request("/v1/status").catch(shut);
+  if (hasTenants() && route().view === "overview") {
+    // Without a key, the status still names the tenants with a problem.
+    known.worst = (await request(`/v1/tenants?limit=${tenants.PREVIEW_ROWS}`).catch(() => null))?.tenants;
+  }
+  if (isFirst && hasTenants()) navigate();
   frame();
   if (route().view === "overview" || known.status.webhooks.length > 0) draw();
 });
 
 const readHistory = every(HISTORY_EVERY, async () => {
+  if (tenant !== null) return null;
   const hour = known.history.hour;
   const newer = await request(`/v1/history?since=${hour.at(-1)?.at ?? 0}`);
   known.history.hour = [...hour, ...newer].filter(
@@ -142,7 +156,7 @@ const readList = every(LIST_EVERY, async () => {
   const last = known.list?.of === of ? known.list.data : null;
   const data = await views[view]
     .read(options, last)
-    .catch((error) => ([400, 401, 404].includes(error.status) ? error : Promise.reject(error)));
+    .catch((error) => ([400, 401, 404, tenant && 503].includes(error.status) ? error : Promise.reject(error)));
   if (data === last) return null;
   // a later look is under way
   if (look !== looks) return false;
@@ -188,6 +202,13 @@ const events = async (options, last) => {
   return { found: { events: [...begun.events, ...more], next, isOn, at: (begun.at || isOn) && Date.now() } };
 };
 const views = {
+  tenants: {
+    name: "Tenants",
+    show: tenants.show,
+    read: (options) => tenants.read(request, options, known.rows),
+    badge: (status) => status.tenants.failed + status.tenants.troubled,
+    isHidden: (status) => !status.tenants,
+  },
   events: { name: "Events", show: outbox.events, read: events },
   failed: {
     name: "Failed",
@@ -206,7 +227,7 @@ const views = {
     show: lists.inbox,
     read: async () => ({ letters: await request(`/v1/inbox?limit=${known.rows}`) }),
     badge: (status) => status.inbox.dead,
-    isHidden: (status) => !status.nats.enabled && status.inbox.dead === 0,
+    isHidden: (status) => (!status.nats.enabled || tenant !== null) && status.inbox.dead === 0,
   },
   waiting: {
     name: "Waiting",
@@ -222,10 +243,16 @@ const views = {
   },
 };
 
+/** Whether the page shows the totals of all tenants. The views of a single database then lead to the list of tenants. */
+function hasTenants() {
+  return Boolean(known.status?.tenants);
+}
+
 function route() {
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
   const options = new URLSearchParams(query);
   if (path === "failed") options.set("status", "failed");
+  if (hasTenants() && path in views) return { view: "tenants", options };
   return { view: path in views ? path : "overview", options };
 }
 
@@ -294,7 +321,7 @@ function frame() {
   const { view } = route();
   const { troubles, database, host } = status;
   // the folder tells one db.sqlite3 from another
-  const file = database.path.split("/").slice(-2).join("/") || "outboxd";
+  const file = tenant ?? (database.path.split("/").slice(-2).join("/") || "outboxd");
   document.title = `${troubles.length > 0 ? `(${troubles.length}) ` : ""}${file} on ${host} · outboxd`;
   fill(document.getElementById("node"), [
     ["file", file, () => h("b", { title: database.path }, file)],
@@ -310,15 +337,18 @@ function frame() {
   fill(document.getElementById("views"), [
     [
       "links",
-      [view, failures(status), status.inbox.dead, status.inbox.waiting, status.inbox.durables.length, status.nats.enabled],
+      [view, failures(status), status.inbox.dead, status.inbox.waiting, status.inbox.durables.length, status.nats.enabled, status.tenants],
       () =>
         h(
           "div",
           {},
+          tenant !== null && link("‹ Tenants", "/#/tenants", false),
           link("Overview", "#/", view === "overview"),
           Object.entries(views).map(
             ([path, { name, badge, address, isHidden }]) =>
-              !isHidden?.(status) && link(name, address?.(status) ?? `#/${path}`, view === path, badge?.(status)),
+              !isHidden?.(status) &&
+              (!hasTenants() || path === "tenants") &&
+              link(name, address?.(status) ?? `#/${path}`, view === path, badge?.(status)),
           ),
         ),
     ],
@@ -338,7 +368,7 @@ function frame() {
             ["/v1/status", "Status"],
             ["/metrics", "Metrics"],
             ["/v1/openapi.json", "OpenAPI"],
-          ].map(([href, name], index) => [index > 0 && " · ", h("a", { href }, name)]),
+          ].map(([href, name], index) => [index > 0 && " · ", h("a", { href: scopedPath(href) }, name)]),
         ),
     ],
   ]);
@@ -493,6 +523,7 @@ async function show(path) {
 }
 
 function pause(webhook) {
+  if (hasTenants()) return say("Open a tenant to pause it. To pause all tenants, run: outboxd pause", true);
   const choices = [
     [15, "15 minutes"],
     [60, "1 hour"],

@@ -2,13 +2,14 @@
 // The explanation of a problem. It quotes table names and other servers' responses, so it only becomes text nodes.
 
 import { h, withTimes } from "./dom.js";
+import { scopedCommand } from "./scope.js";
 
 /**
  * Returns `text` with its times in the reader's time zone, and with what is between backticks as code.
  * @param {string} text
  */
 export function prose(text) {
-  return text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? h("code", {}, part) : withTimes(part)));
+  return text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? h("code", {}, scopedCommand(part)) : withTimes(part)));
 }
 
 /**
