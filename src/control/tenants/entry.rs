@@ -2,7 +2,7 @@
 
 use crate::control::problems::{LATE_SECONDS, LOCKED_SECONDS};
 use crate::control::status::{BACKFILL_MISSED, PauseEnd, TenantProblem, TenantSummary, shell_quote};
-use crate::telemetry::humanize::{abridged, count, duration};
+use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use crate::telemetry::shared_status::{LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
 use outboxd_core::event::{Millis, time};
 use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
@@ -10,6 +10,9 @@ use outboxd_core::tenants::types::Condition;
 
 /// The parked aggregates of a closed file that are remembered by name.
 const REMEMBERED_PARKED: usize = 3;
+
+/// The size at which a WAL is a problem. The alert on the total size cannot tell one large WAL from many small ones.
+const LARGE_WAL_BYTES: u64 = 256 << 20;
 
 /// A row of the table. There is one for each file, so what most files lack is boxed.
 #[derive(Debug, Default)]
@@ -136,7 +139,7 @@ impl Entry {
             return found(Stalled, &|_| why.clone());
         }
         let reading = self.reading.as_ref()?;
-        let DatabaseStats { counts, captures, missing, .. } = &reading.stats;
+        let DatabaseStats { counts, captures, missing, sizes, .. } = &reading.stats;
         if counts.outbox.failed > 0 {
             let failed = counts.outbox.failed;
             return found(FailedEvents, &|tenant| {
@@ -173,15 +176,24 @@ impl Entry {
                 format!("changes to {} may have no event; run `{BACKFILL_MISSED} {tenant}`", abridged(&captures.missed))
             });
         }
-        let delay = reading.delay(now);
-        if delay > LATE_SECONDS {
-            return found(Late, &|_| format!("its oldest event has been due for {}", duration(delay)));
+        if sizes.wal_bytes > LARGE_WAL_BYTES {
+            return found(Warning, &|tenant| {
+                format!("its WAL has grown to {}; `outboxd doctor {tenant}` names the readers", bytes(sizes.wal_bytes))
+            });
+        }
+        if self.is_late(now) {
+            return found(Late, &|_| format!("its oldest event has been due for {}", duration(reading.delay(now))));
         }
         let until = reading.paused_until(now)?;
         found(Paused, &|tenant| match PauseEnd::new(until) {
             PauseEnd::OnResume => format!("publishing is paused until you run `outboxd resume {tenant}`"),
             PauseEnd::At(end) => format!("publishing is paused until {end}"),
         })
+    }
+
+    /// Returns whether an event has been due for too long, whatever other problem there is.
+    pub(super) fn is_late(&self, now: Millis) -> bool {
+        self.reading.as_ref().is_some_and(|reading| reading.delay(now) > LATE_SECONDS)
     }
 
     /// Returns the events that are pending at the destination with the most.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::entry::{Entry, Reading};
 use super::totals;
-use crate::control::status::{Status, TenantList, TenantProblem, TenantSummary, TenantsStatus};
+use crate::control::status::{Status, TenantList, TenantSummary, TenantsStatus};
 use crate::control::{StatsReader, problems};
 use crate::database::directory_watcher::WatcherStatus;
 use crate::ports::Clock;
@@ -218,7 +218,7 @@ impl Tenants {
             }
             counts.paused += u64::from(entry.reading.as_ref().is_some_and(|r| r.paused_until(now).is_some()));
             let Some(problem) = entry.problem(now) else { continue };
-            counts.late += u64::from(problem == TenantProblem::Late);
+            counts.late += u64::from(!problem.is_failure() && entry.is_late(now));
             counts.troubled += u64::from(problem.is_trouble());
             counts.failed += u64::from(problem.is_failure());
             if problem.is_failure() && failed_names.len() < NAMED {
