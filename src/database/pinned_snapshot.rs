@@ -103,11 +103,12 @@ impl PinnedSnapshot {
         }
     }
 
-    /// Closes the connection.
-    pub(super) fn close(&self) {
+    /// Takes the connection, and leaves an empty in-memory database in its place. Returns `None` the second time.
+    pub(super) fn take_connection(&self) -> Option<Connection> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.release();
-        super::close_in_place(&mut state.conn);
+        let conn = std::mem::replace(&mut state.conn, Connection::open_in_memory().ok()?);
+        (conn.path() != Some("")).then_some(conn)
     }
 
     /// Releases the snapshot and runs `job` on the connection.

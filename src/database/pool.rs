@@ -27,6 +27,7 @@ use outboxd_core::sqlite::locks::LockInspector;
 use outboxd_core::sqlite::wal::{self, TruncateResult};
 use outboxd_core::sqlite::writes::WriteTracker;
 use outboxd_core::sqlite::writes::yielder::Yielder;
+use outboxd_core::tenants::claim::FileClaim;
 use wal_growth::WalGrowth;
 
 /// Monitoring connections, opened on first use. With two, one is available while the other runs a search.
@@ -127,7 +128,7 @@ impl Store {
             monitors: ConnectionPool::new(&path, Access::Read, settings, MONITOR_CONNECTIONS)?,
             truncate_timeout: options.truncate_timeout,
             database_identity,
-            wal_identity: Mutex::new(None),
+            wal_identity: Mutex::new(FileIdentity::from_path(&connection::sidecar(&path, "-wal"))),
             wal_file: Mutex::new(None),
             notes: opened.notes,
             loss_error: SetOnce::new(),
@@ -145,11 +146,34 @@ impl Store {
 
     /// Waits for running jobs and closes every connection. Later jobs fail.
     pub async fn close(&self) {
-        for connections in [&self.0.monitors, &self.0.readers, &self.0.writer] {
-            connections.close().await;
-        }
-        let snapshot = self.0.pinned_snapshot.clone();
-        let _ = tokio::task::spawn_blocking(move || snapshot.close()).await;
+        self.close_with(|_, last| drop(last)).await;
+    }
+
+    /// Closes the file of a tenant and ends its claim. The WAL is left empty if `may_checkpoint` is set, the file is
+    /// intact and no other process has it open.
+    pub async fn close_cleanly(&self, claim: FileClaim, may_checkpoint: bool) {
+        self.close_with(move |store, last| {
+            let inner = &*store.0;
+            let is_intact = inner.corruption_error.get().is_none() && inner.loss_error.get().is_none();
+            let may_checkpoint = may_checkpoint && store.checkpoints_enabled() && is_intact;
+            let wal = *inner.wal_identity.lock().unwrap_or_else(PoisonError::into_inner);
+            match last {
+                Some(conn) => claim.close(conn, wal, may_checkpoint),
+                None => claim.release(may_checkpoint),
+            }
+        })
+        .await;
+    }
+
+    /// Closes the pools, and passes the last connection to `finish` on a blocking thread, unless it is closed already.
+    async fn close_with(&self, finish: impl FnOnce(&Store, Option<Connection>) + Send + 'static) {
+        tokio::join!(self.0.monitors.close(), self.0.readers.close(), self.0.writer.close());
+        let store = self.clone();
+        let close = move || {
+            store.0.wal_file.lock().unwrap_or_else(PoisonError::into_inner).take();
+            finish(&store, store.0.pinned_snapshot.take_connection());
+        };
+        let _ = tokio::task::spawn_blocking(close).await;
     }
 
     /// Returns the canonical path of the database.

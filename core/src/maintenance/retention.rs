@@ -10,10 +10,13 @@
 //! - An event is kept until every webhook is done with it, including webhooks that are no longer configured.
 //! - A row that another table references is kept.
 
+pub mod clock;
+pub mod schedule;
+
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rusqlite::{Connection, ErrorCode, Transaction};
+use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 
 use crate::event::Millis;
 use crate::maintenance::upgrade;
@@ -31,6 +34,8 @@ const MAX_HOLD: Duration = Duration::from_millis(1);
 const PREFETCH_TIME: Duration = Duration::from_millis(20);
 const PREFETCH_ROWS: usize = 256;
 
+const DAY: Millis = 24 * 3_600_000;
+
 /// The key in `outboxd_meta` for the system time of two daemon starts, at least a day apart.
 const STARTS_KEY: &str = "started_at_ms";
 
@@ -40,19 +45,25 @@ const STARTS_KEY: &str = "started_at_ms";
 /// an operator has had a chance to correct it. `today` is the time that a running daemon already trusts, or `None` at
 /// startup.
 pub fn record_start(tx: &Transaction<'_>, wall: Millis, today: Option<Millis>) -> Result<Millis> {
-    const DAY: Millis = 24 * 3_600_000;
-    let stored = meta_get(tx, STARTS_KEY)?;
+    let (earlier, last) = add_start(read_starts(tx)?, wall);
+    let earlier = today.map_or(earlier, |today| earlier.max(today)).min(wall);
+    meta_set(tx, STARTS_KEY, format!("{earlier} {last}"))?;
+    Ok(earlier)
+}
+
+fn read_starts(conn: &Connection) -> Result<Option<(Millis, Millis)>> {
+    let stored = meta_get(conn, STARTS_KEY)?;
     let stored = stored.as_deref().and_then(|text| text.split_once(' '));
-    let stored: Option<(Millis, Millis)> = stored.and_then(|(one, next)| Some((one.parse().ok()?, next.parse().ok()?)));
-    let (earlier, last) = match stored {
+    Ok(stored.and_then(|(one, next)| Some((one.parse().ok()?, next.parse().ok()?))))
+}
+
+fn add_start(stored: Option<(Millis, Millis)>, wall: Millis) -> (Millis, Millis) {
+    match stored {
         None => (wall, wall),
         Some((earlier, last)) if wall.saturating_sub(last) >= DAY => (earlier.max(last), wall),
         // The clock may have been set back.
         Some((earlier, last)) => (earlier, last.min(wall)),
-    };
-    let earlier = today.map_or(earlier, |today| earlier.max(today)).min(wall);
-    meta_set(tx, STARTS_KEY, format!("{earlier} {last}"))?;
-    Ok(earlier)
+    }
 }
 
 /// The condition for an event that outboxd has published, to a stream or to the webhooks alone.
@@ -96,6 +107,15 @@ impl RetentionClass {
     /// Returns the table name, for messages.
     pub fn table(self) -> &'static str {
         self.queries().table
+    }
+
+    /// Prepares [`RetentionQueries::scan`], unless the table cannot be pruned.
+    fn prepare_scan(self, conn: &Connection) -> Result<Option<CachedStatement<'_>>> {
+        match conn.prepare_cached(self.queries_for(conn)?.scan) {
+            // A classic `processed_events` table that is WITHOUT ROWID has no insertion order, so its rows are kept.
+            Err(_) if self == RetentionClass::Processed => Ok(None),
+            prepared => prepared.map(Some).step("find expired rows"),
+        }
     }
 
     /// Returns the queries that apply to this database.
@@ -206,12 +226,7 @@ pub fn find_expired(
     const STEP: &str = "find expired rows";
     let mut found = ExpiredRows { cursor: after, ..ExpiredRows::default() };
     let (mut seen, mut has_new) = (0, false);
-    let mut statement = match conn.prepare_cached(class.queries_for(conn)?.scan) {
-        Ok(statement) => statement,
-        // A classic `processed_events` table that is WITHOUT ROWID has no insertion order, so its rows are kept.
-        Err(_) if class == RetentionClass::Processed => return Ok(found),
-        Err(error) => return Err(StoreError::classify(STEP, error)),
-    };
+    let Some(mut statement) = class.prepare_scan(conn)? else { return Ok(found) };
     let mut rows = statement.query((after, limit as i64)).step(STEP)?;
     while let Some(row) = rows.next().step(STEP)? {
         seen += 1;

@@ -351,6 +351,15 @@ impl PayloadBuffer {
     }
 }
 
+/// Returns the time before which an event must not be sent, if there is one.
+///
+/// Only a valid time after `created_at` delays an event. Otherwise it is due without consulting the clock. Parsed times
+/// are compared, because times with UTC offsets do not sort as text.
+pub(crate) fn due_at(available_at: &str, created_at: &str) -> Option<Millis> {
+    let is_later = |due: &Millis| time::parse(created_at).is_none_or(|created| *due > created);
+    if available_at == created_at { None } else { time::parse(available_at).filter(is_later) }
+}
+
 fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuffer) -> rusqlite::Result<PendingRow> {
     let (payload, oversize) = match row.get_ref(7)? {
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => (payloads.copy(bytes), None),
@@ -362,11 +371,7 @@ fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuff
         tracing::warn!(seq, %event_id, bytes, "payload is too large for any message; the event stays pending until it is discarded");
     }
     let (available_at, created_at) = (text(row, 9)?, text(row, 10)?);
-    // Only a valid time after `created_at` delays an event. Otherwise it is due without consulting the clock. Parsed
-    // times are compared, because times with UTC offsets do not sort as text.
-    let created = time::parse(&created_at);
-    let is_later = |due: &Millis| created.is_none_or(|created| *due > created);
-    let due_at = if available_at == created_at { None } else { time::parse(&available_at).filter(is_later) };
+    let (created, due_at) = (time::parse(&created_at), due_at(&available_at, &created_at));
     let mut invalid_utf8 = None;
     let mut checked = |column: usize, name: &'static str| {
         row.get_ref(column).map(|value| {

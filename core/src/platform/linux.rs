@@ -1,10 +1,13 @@
 //! The implementation for Linux.
 
 use std::ffi::CString;
+use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::unistd::{self, Gid};
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
 use super::FileSystem;
 
@@ -30,6 +33,12 @@ pub(crate) fn file_system(path: &Path) -> FileSystem {
 
 /// Returns whether the file is mounted without its directory.
 pub(crate) fn is_mounted_file(path: &Path) -> bool {
+    // Linux 5.8 and later can tell without listing all mounts.
+    if let Ok(stat) = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::empty())
+        && stat.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT)
+    {
+        return stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT);
+    }
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     std::fs::canonicalize(path).is_ok_and(|path| is_mount_point(&mounts, &path))
 }
@@ -45,6 +54,11 @@ fn is_mount_point(mounts: &str, path: &Path) -> bool {
         }
     }
     mounts.lines().any(|line| line.split(' ').nth(4).is_some_and(|at| at.as_bytes() == escaped))
+}
+
+/// Returns the path that an open file has now. It may be wrong if the file was deleted.
+pub(crate) fn current_path(file: &File) -> Option<PathBuf> {
+    std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()
 }
 
 /// Returns the name of a process, unless it has exited or is hidden from this user.

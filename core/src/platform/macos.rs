@@ -1,6 +1,9 @@
 //! The implementation for macOS.
 
-use std::path::Path;
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
 
 pub(crate) use super::portable::group_list;
 pub use super::portable::process_name;
@@ -11,6 +14,11 @@ pub(crate) fn file_system(path: &Path) -> FileSystem {
     let Ok(stat) = rustix::fs::statfs(path) else { return FileSystem::Local };
     let name: Vec<u8> = stat.f_fstypename.iter().take_while(|c| **c != 0).map(|c| c.cast_unsigned()).collect();
     portable::file_system_named(&String::from_utf8_lossy(&name))
+}
+
+/// Returns the path that an open file has now. It may be wrong if the file was deleted.
+pub(crate) fn current_path(file: &File) -> Option<PathBuf> {
+    rustix::fs::getpath(file).ok().map(|path| OsString::from_vec(path.into_bytes()).into())
 }
 
 /// macOS has no bind mounts.

@@ -16,7 +16,7 @@ use linux as os;
 use macos as os;
 
 pub use os::process_name;
-pub(crate) use os::{file_system, group_list, is_mounted_file};
+pub(crate) use os::{current_path, file_system, group_list, is_mounted_file};
 
 /// Whether one file can carry an `flock` and a POSIX record lock that do not conflict. On macOS they do.
 pub(crate) const LOCK_KINDS_ARE_INDEPENDENT: bool = !cfg!(target_os = "macos");

@@ -13,6 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
 use crate::platform::{self, FileSystem};
+use crate::sqlite::descriptors;
 use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
 use crate::sqlite::permissions;
 use crate::sqlite::values;
@@ -72,12 +74,21 @@ pub fn disable_checkpoints(path: &Path) {
     NEVER_CHECKPOINTED.lock().unwrap_or_else(PoisonError::into_inner).push(path.into());
 }
 
-fn may_checkpoint(path: &Path) -> bool {
+/// Whether [`disable_all_checkpoints`] was called.
+static NOTHING_IS_CHECKPOINTED: AtomicBool = AtomicBool::new(false);
+
+/// Like [`disable_checkpoints`], for every file. This is for a process that works on the files of tenants.
+pub fn disable_all_checkpoints() {
+    NOTHING_IS_CHECKPOINTED.store(true, Ordering::Relaxed);
+}
+
+pub(crate) fn may_checkpoint(path: &Path) -> bool {
     let files = NEVER_CHECKPOINTED.lock().unwrap_or_else(PoisonError::into_inner);
-    !files
-        .iter()
-        .filter_map(|file| FileIdentity::from_path(file))
-        .any(|file| Some(file) == FileIdentity::from_path(path))
+    !NOTHING_IS_CHECKPOINTED.load(Ordering::Relaxed)
+        && !files
+            .iter()
+            .filter_map(|file| FileIdentity::from_path(file))
+            .any(|file| Some(file) == FileIdentity::from_path(path))
 }
 
 /// A new connection, with log messages about the file, such as its conversion to WAL mode.
@@ -98,7 +109,11 @@ impl FileIdentity {
     /// Returns the identity of the file at `path`, or `None` if there is none. Uses `stat`, which does not affect
     /// SQLite's locks.
     pub fn from_path(path: &Path) -> Option<Self> {
-        std::fs::metadata(path).ok().map(|m| Self { dev: m.dev(), ino: m.ino() })
+        std::fs::metadata(path).ok().map(|metadata| Self::of(&metadata))
+    }
+
+    pub fn of(metadata: &std::fs::Metadata) -> Self {
+        Self { dev: metadata.dev(), ino: metadata.ino() }
     }
 }
 
@@ -195,6 +210,16 @@ pub(crate) fn connect(path: &Path, access: Access, settings: &ConnectionSettings
     .map_err(|e| e.with_path(path))
 }
 
+/// Opens a database for reading without taking a lock or creating a sidecar file.
+///
+/// The connection ignores the WAL and does not notice writes, so the caller must check that the WAL was empty and that
+/// neither file has changed when it is done.
+pub(crate) fn open_immutable(path: &Path) -> Result<Connection> {
+    check_suitable(path)?;
+    let conn = Connection::open(uri(path, Access::Read) + "&immutable=1").step("open the database")?;
+    configure(&conn, Access::Read, &ConnectionSettings::default()).map(|()| conn)
+}
+
 /// Begins an IMMEDIATE transaction, which takes the write lock.
 ///
 /// # Errors
@@ -235,7 +260,9 @@ pub fn configure(conn: &Connection, access: Access, settings: &ConnectionSetting
     conn.set_prepared_statement_cache_capacity(128);
     // Without the query planner stability guarantee, SQLite recompiles a statement with `LIMIT ?` on every execution.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).step(STEP)?;
-    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, !settings.autocheckpoint).step(STEP)?;
+    // That checkpoint runs under an exclusive lock, which the application must not meet each time a file is closed.
+    let keeps_wal = !settings.autocheckpoint || conn.path().is_some_and(|path| descriptors::is_reserved(path.as_ref()));
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps_wal).step(STEP)?;
     crate::sqlite::math::register(conn).step(STEP)?;
     conn.execute_batch(&format!(
         "PRAGMA mmap_size = 0; PRAGMA temp_store = MEMORY; PRAGMA foreign_keys = ON; PRAGMA query_only = {};",

@@ -4,14 +4,14 @@
 //! In WAL mode, SQLite's locks are POSIX locks on bytes of the -shm file, so `F_GETLK` reports their holders without
 //! taking a lock.
 
-use std::fs::File;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 use crate::platform;
+use crate::sqlite::descriptors::{KeptFile, keep_open};
 use crate::sqlite::wal::index::{READ_MARKS, WalIndexHeader};
 use crate::sqlite::writes::policy::LockState;
 
@@ -22,31 +22,16 @@ const CHECKPOINT_LOCK: u64 = 121;
 /// checkpoints.
 const FIRST_READ_LOCK: u64 = 123;
 const READ_LOCKS: u64 = READ_MARKS as u64;
+/// The lock that a process holds for as long as it has the -shm file mapped.
+const MAPPED_LOCK: u64 = 128;
 /// The range of the database file that a WAL-mode connection keeps locked until it closes (sqlite.org/lockingv3.html).
 const SHARED_FIRST: u64 = 0x4000_0002;
 const SHARED_SIZE: u64 = 510;
 
-/// Returns a descriptor that stays open until the file is deleted: closing any descriptor of a file drops all POSIX
-/// locks that the process has on it, including SQLite's.
-pub(super) fn keep_open(path: &Path) -> Option<Arc<File>> {
-    static OPEN: Mutex<Vec<Arc<File>>> = Mutex::new(Vec::new());
-    let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
-    open.retain(|file| !file.metadata().is_ok_and(|metadata| metadata.nlink() == 0));
-    let identity = std::fs::metadata(path).map(|identity| (identity.dev(), identity.ino())).ok()?;
-    if let Some(file) =
-        open.iter().find(|file| file.metadata().is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == identity))
-    {
-        return Some(file.clone());
-    }
-    let file = Arc::new(File::open(path).ok()?);
-    open.push(file.clone());
-    Some(file)
-}
-
 /// Returns whether another process has this WAL-mode database open. Takes no lock and is cheap enough to call before
 /// each transaction.
 pub fn is_open_elsewhere(database: &Path) -> bool {
-    LockInspector::new(database).conflicting_lock(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE).is_some()
+    LockInspector::new(database).is_connected()
 }
 
 /// Returns the ID of one other process that has this WAL-mode database open.
@@ -61,7 +46,13 @@ fn holder_pid(lock: &Flock) -> Option<u32> {
 
 /// Queries the locks that other processes hold on one file.
 #[derive(Clone, Debug)]
-pub struct LockInspector(Option<Arc<File>>);
+pub struct LockInspector(Option<Arc<KeptFile>>);
+
+impl From<Arc<KeptFile>> for LockInspector {
+    fn from(file: Arc<KeptFile>) -> Self {
+        Self(Some(file))
+    }
+}
 
 impl LockInspector {
     /// Inspects `file`, which is usually the -shm. That file exists while any connection is open.
@@ -84,6 +75,22 @@ impl LockInspector {
         self.describe_holder(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE)
     }
 
+    /// Describes the process that has locked all others out, as the last connection does while it closes. The inspected
+    /// file must be the database.
+    pub(crate) fn exclusive_holder(&self) -> Option<String> {
+        self.describe_holder(FlockType::ReadLock, SHARED_FIRST, SHARED_SIZE)
+    }
+
+    /// Returns whether another process has the database open. The inspected file must be the database.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.conflicting_lock(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE).is_some()
+    }
+
+    /// Returns whether another process uses this WAL index.
+    pub(crate) fn is_mapped(&self) -> bool {
+        self.conflicting_lock(FlockType::WriteLock, MAPPED_LOCK, 1).is_some()
+    }
+
     /// Returns whether another process holds the write lock.
     pub fn is_writing(&self) -> bool {
         self.conflicting_lock(FlockType::ReadLock, WRITE_LOCK, 1).is_some()
@@ -97,7 +104,8 @@ impl LockInspector {
     /// Returns the header of the WAL index, or that of an empty WAL if it cannot be read.
     pub fn header(&self) -> WalIndexHeader {
         let mut bytes = [0; WalIndexHeader::SIZE];
-        let is_read = self.0.as_ref().is_some_and(|file| file.read_exact_at(&mut bytes, 0).is_ok());
+        let is_read =
+            self.0.as_ref().and_then(|kept| kept.with(|file| file.read_exact_at(&mut bytes, 0).ok())?).is_some();
         if is_read { WalIndexHeader::parse(&bytes) } else { WalIndexHeader::default() }
     }
 
@@ -122,7 +130,7 @@ impl LockInspector {
     fn conflicting_lock(&self, kind: FlockType, start: u64, length: u64) -> Option<Flock> {
         let mut lock = Flock::from(kind);
         (lock.start, lock.length) = (start, length);
-        fcntl_getlk(&**self.0.as_ref()?, &lock).ok()?
+        self.0.as_ref()?.with(|file| fcntl_getlk(file, &lock).ok()?)?
     }
 
     fn describe_holder(&self, kind: FlockType, start: u64, length: u64) -> Option<String> {

@@ -6,6 +6,7 @@
 
 pub mod accounts;
 pub mod connection;
+pub(crate) mod descriptors;
 pub mod disk_forecast;
 pub mod error;
 pub(crate) mod integrity;

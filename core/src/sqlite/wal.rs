@@ -8,7 +8,6 @@
 pub mod index;
 
 use std::cell::Cell;
-use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,8 +16,8 @@ use rusqlite::hooks::Wal;
 use rusqlite::{Connection, Transaction};
 
 use crate::sqlite::connection::{TimeoutExemption, set_busy_timeout, set_busy_timeout_with_exemption};
+use crate::sqlite::descriptors::{KeptFile, keep_open};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::locks::keep_open;
 
 /// The WAL size in pages at which a commit triggers a checkpoint. It is half of SQLite's default, so that the
 /// application's commits rarely reach their own threshold.
@@ -80,7 +79,7 @@ pub fn install_commit_hook(conn: &Connection, autocheckpoint: bool) {
 /// SQLite defers that sync to the first checkpoint that finds no newer commit. Next to a busy application, that is the
 /// checkpoint that holds the write lock.
 #[derive(Debug)]
-pub struct DatabaseSyncer(Option<Arc<File>>);
+pub struct DatabaseSyncer(Option<Arc<KeptFile>>);
 
 impl DatabaseSyncer {
     pub fn new(path: &Path) -> Self {
@@ -89,7 +88,7 @@ impl DatabaseSyncer {
 
     pub fn sync(&self) {
         // SQLite sees a disk error on its own descriptor too.
-        let _ = self.0.as_ref().map(|file| file.sync_data());
+        let _ = self.0.as_ref().map(|kept| kept.with(std::fs::File::sync_data));
     }
 }
 

@@ -76,7 +76,7 @@ impl StoredDelivery {
 }
 
 /// Scans one page and adds the events that need a [`repair`] to `outdated`. Returns where to continue.
-pub(super) fn scan(
+pub(crate) fn scan(
     conn: &Connection,
     webhook: &str,
     cursor: SweepCursor,

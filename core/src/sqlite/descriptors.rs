@@ -1,0 +1,100 @@
+//! The descriptors that this process holds of databases and their -shm files, besides those of SQLite.
+//!
+//! Closing any descriptor of a file drops all POSIX locks that the process has on it, including SQLite's. A descriptor
+//! therefore stays open until its file is deleted, or until the end of a [`Reservation`], whose holder knows that no
+//! connection is left.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+
+use crate::sqlite::connection::{FileIdentity, sidecar};
+
+/// A read-only descriptor, shared by all who need one of this file.
+#[derive(Debug)]
+pub(crate) struct KeptFile {
+    /// The path under which the file was opened.
+    path: PathBuf,
+    pub(crate) identity: FileIdentity,
+    file: RwLock<Option<File>>,
+}
+
+impl KeptFile {
+    /// Calls `job` with the descriptor, unless it has been closed.
+    pub(crate) fn with<T>(&self, job: impl FnOnce(&File) -> T) -> Option<T> {
+        self.file.read().unwrap_or_else(PoisonError::into_inner).as_ref().map(job)
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.with(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)).unwrap_or(true)
+    }
+}
+
+struct Registry {
+    files: Vec<Arc<KeptFile>>,
+    reserved: Vec<(PathBuf, FileIdentity)>,
+}
+
+fn registry() -> MutexGuard<'static, Registry> {
+    static REGISTRY: Mutex<Registry> = Mutex::new(Registry { files: Vec::new(), reserved: Vec::new() });
+    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the descriptor of the file at `path`, opening it if this process has none.
+pub(crate) fn keep_open(path: &Path) -> Option<Arc<KeptFile>> {
+    let identity = FileIdentity::from_path(path)?;
+    let mut registry = registry();
+    if let Some(kept) = registry.files.iter().find(|kept| kept.identity == identity) {
+        return Some(kept.clone());
+    }
+    registry.files.retain(|kept| Arc::strong_count(kept) > 1 || !kept.is_deleted());
+    let file = File::open(path).ok()?;
+    // The path may name another file by now.
+    let identity = file.metadata().map_or(identity, |metadata| FileIdentity::of(&metadata));
+    let kept = Arc::new(KeptFile { path: path.into(), identity, file: RwLock::new(Some(file)) });
+    registry.files.push(kept.clone());
+    Some(kept)
+}
+
+/// The sole right, within this process, to use a database and its path. The path counts too, because a file that
+/// replaces the database inherits its -wal and -shm files.
+///
+/// Dropping it closes the descriptors of both files, so every connection must be closed by then.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    pub(crate) path: PathBuf,
+    pub(crate) identity: FileIdentity,
+}
+
+impl Reservation {
+    /// Reserves a canonical path and its file. Returns `None` if either is reserved already.
+    pub(crate) fn acquire(path: PathBuf, identity: FileIdentity) -> Option<Self> {
+        let reserved = &mut registry().reserved;
+        if reserved.iter().any(|other| other.1 == identity || other.0 == path) {
+            return None;
+        }
+        reserved.push((path.clone(), identity));
+        Some(Self { path, identity })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let shm = sidecar(&self.path, "-shm");
+        let is_ours = |kept: &mut Arc<KeptFile>| {
+            kept.identity == self.identity || [&self.path, &shm].iter().any(|p| p.as_os_str() == kept.path.as_os_str())
+        };
+        let files: Vec<_> = registry().files.extract_if(.., is_ours).collect();
+        // Handles that outlive the reservation must not close a descriptor while the next holder has locks.
+        for kept in files {
+            kept.file.write().unwrap_or_else(PoisonError::into_inner).take();
+        }
+        registry().reserved.retain(|(_, identity)| *identity != self.identity);
+    }
+}
+
+/// Returns whether this canonical path is reserved.
+pub(super) fn is_reserved(path: &Path) -> bool {
+    registry().reserved.iter().any(|(reserved, _)| reserved.as_os_str() == path.as_os_str())
+}

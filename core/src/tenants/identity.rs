@@ -1,0 +1,100 @@
+//! Keeps the sources of tenants distinct, although their files are often copies of one template.
+//!
+//! The name of a tenant is stored beside its source. Under another name, a file that has never published gets a new
+//! source. One that has published was renamed or moved in, and keeps its source, which consumers know.
+
+use std::path::Path;
+
+use rusqlite::{Connection, Transaction, TransactionBehavior};
+
+use crate::outbox::{audit, generation, lease};
+use crate::schema::{meta_get, meta_set, webhooks};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::lock_file;
+use crate::sqlite::statements::CachedStatements;
+use crate::tenants::types::{FileState, Ownership};
+
+/// The keys in `outboxd_meta`.
+const SOURCE_KEY: &str = "source";
+const TENANT_KEY: &str = "tenant";
+
+/// A file that has had a leader is assumed to have published if it has more events than this.
+const MAX_UNPUBLISHED: i64 = 10_000;
+
+/// Returns the stored source, which is empty if there is none.
+pub fn source(conn: &Connection) -> Result<String> {
+    Ok(meta_get(conn, SOURCE_KEY)?.unwrap_or_default())
+}
+
+/// Returns how the file's source relates to the tenant `name`.
+pub fn ownership(conn: &Connection, name: &str) -> Result<Ownership> {
+    let (stored, source) = (meta_get(conn, TENANT_KEY)?, source(conn)?);
+    if source.is_empty() {
+        return Ok(Ownership::Unpublished);
+    }
+    if stored.as_deref() == Some(name) {
+        return Ok(Ownership::Own);
+    }
+    // After our tables were dropped, `db init` takes the source from the lock file, and no other evidence is left.
+    let was_served_here =
+        || stored.is_none() && conn.path().and_then(|path| lock_file::last_source(Path::new(path))) == Some(source);
+    let has_published = may_have_published(conn)? || was_served_here();
+    Ok(if has_published { Ownership::Moved { from: stored.map(Into::into) } } else { Ownership::Unpublished })
+}
+
+/// Returns false if no event can have reached a destination.
+fn may_have_published(conn: &Connection) -> Result<bool> {
+    const UNTRIED: &str = "SELECT count(*) = ?1 AND NOT EXISTS (SELECT 1 FROM outboxd_leases)
+            AND NOT EXISTS (SELECT 1 FROM outboxd_suspects)
+        FROM outbox_events WHERE status = 'pending' AND attempt_count = 0";
+    const POSTED: &str = "SELECT 1 FROM outboxd_webhooks WHERE position > 0";
+    const STEP: &str = "check whether the database has published";
+    let highest = generation::highest_seq(conn)?;
+    if highest == 0 || lease::current_epoch(conn)? == Some(0) {
+        return Ok(false);
+    }
+    if highest > MAX_UNPUBLISHED || webhooks::exist(conn)? && conn.exists(POSTED, []).step(STEP)? {
+        return Ok(true);
+    }
+    Ok(!conn.fetch_one(UNTRIED, [highest], |row| row.get::<_, bool>(0)).step(STEP)?)
+}
+
+/// Makes the file belong to the tenant `name`, and returns its source. Nothing is written if it does already.
+///
+/// # Errors
+/// Returns [`StoreError::Conflict`] if the file is no longer the `expected` one.
+pub fn adopt(conn: &mut Connection, name: &str, expected: &FileState) -> Result<String> {
+    const STEP: &str = "record the name of the tenant";
+    let is_own = expected.ownership == Ownership::Own;
+    let behavior = if is_own { TransactionBehavior::Deferred } else { TransactionBehavior::Immediate };
+    let tx = conn.transaction_with_behavior(behavior).step(STEP)?;
+    let mut source = source(&tx)?;
+    if source != *expected.source || ownership(&tx, name)? != expected.ownership {
+        return Err(StoreError::Conflict(format!("the file of tenant {name} changed while it was being opened")));
+    }
+    if expected.ownership == Ownership::Unpublished {
+        source = new_source();
+    }
+    if !is_own {
+        assign(&tx, name, &source)?;
+    }
+    tx.commit().step(STEP).map(|()| source)
+}
+
+/// Stores the name of the tenant together with its source.
+pub fn assign(tx: &Transaction<'_>, name: &str, source: &str) -> Result<()> {
+    meta_set(tx, SOURCE_KEY, source)?;
+    meta_set(tx, TENANT_KEY, name)
+}
+
+/// Gives a file a source of its own, and returns it. This releases a file that is held because it is a copy.
+pub fn assign_new_source(tx: &Transaction<'_>, name: &str, actor: &str) -> Result<String> {
+    let (old, new) = (source(tx)?, new_source());
+    assign(tx, name, &new)?;
+    audit::write(tx, actor, "new source", &format!("tenant {name}"), &format!("{old} was replaced by {new}"))?;
+    Ok(new)
+}
+
+fn new_source() -> String {
+    uuid::Uuid::now_v7().to_string()
+}

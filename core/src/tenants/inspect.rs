@@ -1,0 +1,342 @@
+//! Reads a tenant's file to find out whether it has work, and when.
+//!
+//! An inspection lies between a commit and its publication, so its cost does not grow with the backlog or the history.
+//! It never misses work. It reports work that does not exist only while a long search is unfinished, which the next
+//! inspection continues from the [`InspectCache`].
+//!
+//! A file whose WAL is empty is read without locks or sidecar files. That leaves a file without our tables untouched,
+//! as well as one that is still being copied.
+
+mod deliveries;
+mod outbox;
+mod schema_check;
+mod stats;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use rusqlite::Connection;
+
+use crate::event::Millis;
+use crate::maintenance::retention::clock::ProcessTime;
+use crate::maintenance::retention::{RetentionClass, schedule};
+use crate::maintenance::statistics::DatabaseStats;
+use crate::maintenance::{lock, session};
+use crate::outbox::{generation, pause, reconcile};
+use crate::schema;
+use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
+use crate::sqlite::error::{Result, Step, StoreError, chain};
+use crate::sqlite::lock_file;
+use crate::sqlite::locks::{self, LockInspector};
+use crate::sqlite::statements::CachedStatements;
+use crate::tenants::claim::{FileClaim, has_frames};
+use crate::tenants::stamp::FileStamp;
+use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
+use crate::tenants::{advice, identity};
+use crate::webhook::settings::WebhookSettings;
+
+/// How long to wait for a commit in progress, and then for a lock that keeps readers out.
+const COMMIT_WAIT: Duration = Duration::from_millis(10);
+const BUSY_TIMEOUT: Duration = Duration::from_millis(25);
+
+/// A file that was written more recently than this many milliseconds may be an unfinished copy.
+const COPY_PAUSE: Millis = 1_000;
+
+/// The part of the configuration that decides what is due.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InspectSettings {
+    pub has_stream: bool,
+    pub webhooks: Vec<Arc<WebhookSettings>>,
+    /// Whether a failed event blocks its successors in the stream.
+    pub block_on_failure: bool,
+    pub ordered: bool,
+    pub retention: [(RetentionClass, Duration); 4],
+    /// The value of `capture.restore`.
+    pub updates_captures: bool,
+    /// False if a replicator manages the WAL.
+    pub checkpoints: bool,
+}
+
+/// What one inspection of a tenant passes on to the next. Losing it only costs time.
+#[derive(Clone, Debug, Default)]
+pub struct InspectCache {
+    /// The file that was inspected. Its creation time tells it from a later file with the same inode.
+    file: Option<(FileIdentity, Option<SystemTime>)>,
+    schema: Option<schema_check::SchemaCheck>,
+    outbox: Option<Box<outbox::OutboxScan>>,
+    webhooks: deliveries::WebhookChecks,
+    stats: stats::Throttle,
+}
+
+/// The result of an inspection.
+#[derive(Clone, Debug)]
+pub struct Findings {
+    pub inspection: Inspection,
+    pub stats: Option<DatabaseStats>,
+    /// Problems that need an operator but do not stop the relay.
+    pub warnings: Vec<String>,
+}
+
+impl From<Inspection> for Findings {
+    fn from(inspection: Inspection) -> Self {
+        Self { inspection, stats: None, warnings: Vec::new() }
+    }
+}
+
+/// Inspects a file that this process does not have open.
+pub fn inspect_file(
+    path: &Path,
+    name: &str,
+    settings: &InspectSettings,
+    cache: &mut InspectCache,
+    with_stats: WithStats,
+    now: Millis,
+) -> Findings {
+    let mut inspector = Inspector { path, name, settings, cache, with_stats, now, is_open: false };
+    inspector.read_closed().unwrap_or_else(|error| inspector.explain(error).into())
+}
+
+/// Inspects a file on a read connection of the store that has it open.
+pub fn inspect_open(
+    conn: &Connection,
+    path: &Path,
+    name: &str,
+    settings: &InspectSettings,
+    cache: &mut InspectCache,
+    with_stats: WithStats,
+    now: Millis,
+) -> Findings {
+    let mut inspector = Inspector { path, name, settings, cache, with_stats, now, is_open: true };
+    // Descriptors are closed by their canonical path when the claim ends.
+    let canonical = conn.path().map_or(path, Path::new);
+    let findings = lock::check(path).and_then(|()| inspector.read(conn, canonical));
+    findings.unwrap_or_else(|error| inspector.explain(error).into())
+}
+
+/// One inspection.
+struct Inspector<'a> {
+    path: &'a Path,
+    name: &'a str,
+    settings: &'a InspectSettings,
+    cache: &'a mut InspectCache,
+    with_stats: WithStats,
+    now: Millis,
+    is_open: bool,
+}
+
+impl Inspector<'_> {
+    fn read_closed(&mut self) -> Result<Findings> {
+        const ATTEMPTS: usize = 3;
+        let claim = FileClaim::acquire(self.path)?;
+        let path = claim.path();
+        lock::check(path)?;
+        for _ in 0..ATTEMPTS {
+            wait_for_commit(path);
+            let stamp = FileStamp::read(path);
+            // SQLite would delete the WAL of an empty file, although the database may be copied next.
+            if path.metadata().is_ok_and(|file| file.len() == 0) {
+                return self.without_tables(None);
+            }
+            if has_frames(path) {
+                return self.read_with_wal(claim);
+            }
+            let findings = connection::open_immutable(path).and_then(|conn| self.read(&conn, path));
+            if FileStamp::read(path) == stamp && claim.is_in_place() {
+                return findings;
+            }
+            *self.cache = InspectCache::default();
+        }
+        Ok(Inspection::Unavailable(format!("{} is being written or replaced", self.path.display())).into())
+    }
+
+    fn read_with_wal(&mut self, claim: FileClaim) -> Result<Findings> {
+        let was_shared = claim.is_shared();
+        let settings = ConnectionSettings { busy_timeout: BUSY_TIMEOUT, autocheckpoint: false };
+        let conn = connection::open_without_conversion(claim.path(), Access::Read, &settings)?;
+        let wal = claim.wal_identity();
+        let findings = self.read(&conn, claim.path());
+        // We may have kept another process from emptying the WAL. Otherwise it is left from a crash, or is being copied.
+        let is_ours_to_empty = match &findings {
+            Err(error) if error.is_corruption() => false,
+            Ok(Findings { inspection: Inspection::Ready(_), .. }) => was_shared || !self.was_just_written(),
+            _ => was_shared,
+        };
+        claim.close(conn, wal, self.settings.checkpoints && is_ours_to_empty);
+        findings
+    }
+
+    fn read(&mut self, conn: &Connection, canonical: &Path) -> Result<Findings> {
+        let metadata = canonical.metadata().map_err(|_| StoreError::missing_or_inaccessible(self.path))?;
+        let file = Some((FileIdentity::of(&metadata), metadata.created().ok()));
+        if self.cache.file != file {
+            *self.cache = InspectCache { file, ..InspectCache::default() };
+        }
+        // A writer that has released the lock by now is visible in the snapshot.
+        let locked_by = LockInspector::new(&sidecar(canonical, "-shm")).writer();
+        let snapshot = conn.unchecked_transaction().step("begin a read transaction")?;
+        let is_unfinished = !self.is_open && session::is_unfinished(canonical);
+        let is_current = match schema::require_current(conn, self.path) {
+            Ok(()) => !is_unfinished,
+            Err(StoreError::Older { .. }) => false,
+            Err(StoreError::NoTables { .. }) if is_unfinished && schema::was_initialized(conn)? => {
+                return Ok(Inspection::Ready(before_recovery(canonical)).into());
+            }
+            Err(StoreError::NoTables { .. }) => return self.without_tables(Some(conn)),
+            Err(error) => return Err(error),
+        };
+        let mut state = FileState {
+            source: identity::source(conn)?.into(),
+            ownership: identity::ownership(conn, self.name)?,
+            tasks: Vec::new(),
+            last_seq: generation::highest_seq(conn)?,
+            has_backlog: false,
+            locked_by,
+            is_shared: locks::is_open_elsewhere(canonical),
+        };
+        if !is_current {
+            // Opening the file upgrades it, or finishes the maintenance.
+            state.tasks.push((Task::Housekeeping, 0));
+            return Ok(Inspection::Ready(state).into());
+        }
+        let warnings = self.find_tasks(conn, &mut state)?;
+        drop(snapshot);
+        let stats = self.read_stats(conn, &state)?;
+        Ok(Findings { inspection: Inspection::Ready(state), stats, warnings })
+    }
+
+    /// Adds the tasks to `state`, and returns the warnings.
+    fn find_tasks(&mut self, conn: &Connection, state: &mut FileState) -> Result<Vec<String>> {
+        let check = self.check_schema(conn)?;
+        add_task(state, Task::Housekeeping, check.repair_at, self.now);
+        match self.find_work(conn, state) {
+            // A missing index fails the queries that name it, until it is restored.
+            Err(StoreError::Sqlite(_)) if check.repair_at.is_some() => {}
+            Err(StoreError::Sqlite(_)) if check.has_dropped_tables => {
+                return Err(StoreError::Refused(check.warnings.join("; ")));
+            }
+            found => found?,
+        }
+        Ok(check.warnings.iter().map(|warning| advice::for_tenant(warning, self.name)).collect())
+    }
+
+    fn find_work(&mut self, conn: &Connection, state: &mut FileState) -> Result<()> {
+        let (settings, now) = (self.settings, self.now);
+        let pause = pause::read(conn)?;
+        if let Some(pause) = pause {
+            // The pause lasts until a daemon removes it.
+            add_task(state, Task::Housekeeping, Some(pause.ends_at(now).unwrap_or(0)), now);
+        } else if settings.has_stream {
+            let found = outbox::find_due(conn, settings, &mut self.cache.outbox, now)?;
+            state.has_backlog |= found.has_backlog;
+            let must_compare = state.ownership != Ownership::Unpublished && reconcile::is_unreconciled_backup(conn)?;
+            add_task(state, Task::Publish, if must_compare { Some(0) } else { found.due_at }, now);
+        }
+        self.find_deliveries(conn, state, pause.is_some())?;
+        let round = schedule::next_round(conn, &settings.retention, self.is_open, ProcessTime::read(now))?;
+        add_task(state, Task::Housekeeping, round, now);
+        Ok(())
+    }
+
+    /// Tells a file that never had our tables from one that has lost them, and with them its unpublished events.
+    fn without_tables(&self, conn: Option<&Connection>) -> Result<Findings> {
+        let created = self.path.metadata().and_then(|file| file.created()).ok();
+        let served = lock_file::lock_path(self.path).metadata().and_then(|lock| lock.modified()).ok();
+        // The lock file of a deleted database is older than the file that has taken its name.
+        let was_served = created.zip(served).is_some_and(|(created, served)| created < served);
+        if !was_served && !conn.map_or(Ok(false), schema::was_initialized)? {
+            return Ok(Inspection::Uninitialized.into());
+        }
+        Err(StoreError::Refused(format!(
+            "outboxd's tables in {} were dropped or emptied, possibly by a migration; run `outboxd db init` to \
+             recreate them",
+            self.path.display()
+        )))
+    }
+
+    fn explain(&self, error: StoreError) -> Inspection {
+        let error = error.with_path(self.path);
+        let why = advice::for_tenant(&chain(&error), self.name);
+        match error {
+            StoreError::NoFile { .. } => Inspection::Missing,
+            StoreError::Busy(_) => match self.exclusive_holder() {
+                Some(holder) => Inspection::Unavailable(format!("the database is locked by {holder}")),
+                None => Inspection::Unavailable(why),
+            },
+            StoreError::Corrupt(_) if !self.is_open && self.was_just_written() => {
+                Inspection::Unavailable(format!("{} is incomplete, and may still be being copied", self.path.display()))
+            }
+            // A denial that the permissions do not explain is usually a lack of descriptors.
+            StoreError::Denied(_)
+            | StoreError::Io(_)
+            | StoreError::Full(_)
+            | StoreError::Maintenance { .. }
+            | StoreError::Replaced { .. } => Inspection::Unavailable(why),
+            _ => Inspection::Unusable(why),
+        }
+    }
+
+    fn exclusive_holder(&self) -> Option<String> {
+        LockInspector::new(FileClaim::acquire(self.path).ok()?.path()).exclusive_holder()
+    }
+
+    fn was_just_written(&self) -> bool {
+        last_write(self.path).is_some_and(|at| (self.now - at).abs() < COPY_PAUSE)
+    }
+}
+
+/// The work of one destination.
+#[derive(Clone, Copy, Debug, Default)]
+struct DueWork {
+    due_at: Option<Millis>,
+    has_backlog: bool,
+}
+
+/// Adds a task, or brings it forward. A time of [`Millis::MAX`] never comes.
+fn add_task(state: &mut FileState, task: Task, due_at: Option<Millis>, now: Millis) {
+    let Some(due_at) = due_at.filter(|at| *at != Millis::MAX).map(|at| if at > now { at } else { 0 }) else { return };
+    match state.tasks.iter_mut().find(|(known, _)| *known == task) {
+        Some((_, known)) => *known = due_at.min(*known),
+        None => state.tasks.push((task, due_at)),
+    }
+}
+
+/// Returns the state of a file whose tables were dropped during a maintenance. Finishing it recreates them.
+fn before_recovery(path: &Path) -> FileState {
+    FileState {
+        source: lock_file::last_source(path).unwrap_or_default().into(),
+        ownership: Ownership::Moved { from: None },
+        tasks: vec![(Task::Housekeeping, 0)],
+        last_seq: 0,
+        has_backlog: false,
+        locked_by: None,
+        is_shared: false,
+    }
+}
+
+/// Waits a moment for a commit to become visible, or for a closing connection to finish its checkpoint. A write is
+/// reported before either.
+fn wait_for_commit(path: &Path) {
+    let (database, index) = (LockInspector::new(path), LockInspector::new(&sidecar(path, "-shm")));
+    let (started, mut interval) = (Instant::now(), Duration::from_micros(50));
+    while has_frames(path)
+        && (index.is_writing() || database.exclusive_holder().is_some())
+        && started.elapsed() < COMMIT_WAIT
+    {
+        std::thread::sleep(interval);
+        interval = (interval * 3 / 2).min(Duration::from_millis(1));
+    }
+}
+
+/// Returns the system time of the last write to a database or its WAL.
+pub fn last_write(path: &Path) -> Option<Millis> {
+    let modified = |path: &Path| path.metadata().ok().filter(|file| file.len() > 0)?.modified().ok();
+    let latest = modified(path).max(modified(&sidecar(path, "-wal")))?;
+    Millis::try_from(latest.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis()).ok()
+}
+
+/// Returns how many rows were ever inserted into a table with AUTOINCREMENT.
+fn insert_count(conn: &Connection, table: &str) -> Result<i64> {
+    conn.fetch_one("SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = ?1", [table], |row| row.get(0))
+        .step("read sqlite_sequence")
+}

@@ -1,0 +1,68 @@
+//! Reads the statistics of a tenant at a cost that does not grow with its history.
+
+use std::time::{Duration, Instant};
+
+use rusqlite::Connection;
+
+use super::Inspector;
+use crate::maintenance::statistics::DatabaseStats;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+use crate::tenants::types::{FileState, Task, WithStats};
+
+/// Counting a backlog takes time in proportion to its length. If it takes longer than this, it is not repeated for
+/// [`COST_FACTOR`] times as long.
+const SLOW_READ: Duration = Duration::from_millis(5);
+const COST_FACTOR: u32 = 20;
+
+/// The rows of an outbox are counted if they span at most this many `seq` values, and estimated otherwise.
+const MAX_COUNTED: i64 = 20_000;
+
+/// An estimate counts this many of the oldest rows, which include those that retention has to keep.
+const OLDEST_ROWS: i64 = 1_000;
+
+/// Limits how often the statistics of a long backlog are read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Throttle {
+    not_before: Option<Instant>,
+}
+
+impl Inspector<'_> {
+    /// Reads the statistics if they are wanted. It needs a connection without a transaction.
+    pub(super) fn read_stats(&mut self, conn: &Connection, state: &FileState) -> Result<Option<DatabaseStats>> {
+        let started = Instant::now();
+        let is_wanted = match self.with_stats {
+            WithStats::Always => true,
+            WithStats::UnlessDue if state.has_backlog => self.cache.stats.not_before.is_none_or(|at| at <= started),
+            WithStats::UnlessDue => !state.tasks.iter().any(|(task, at)| *task != Task::Housekeeping && *at == 0),
+            WithStats::Never => false,
+        };
+        if !is_wanted {
+            return Ok(None);
+        }
+        let read = DatabaseStats::read(conn, self.path, self.now, || count_rows(conn));
+        let cost = started.elapsed();
+        self.cache.stats.not_before = (cost > SLOW_READ).then(|| started + cost * COST_FACTOR);
+        match read {
+            Ok(mut stats) => {
+                let outbox = stats.counts.outbox;
+                stats.published = stats.published.saturating_sub(outbox.pending + outbox.failed);
+                Ok(Some(stats))
+            }
+            Err(error) if error.is_corruption() => Err(error),
+            // A table or an index is missing, which the check of the schema has noticed.
+            Err(_) => Ok(None),
+        }
+    }
+}
+
+/// Returns the number of rows in the outbox. For a large one, it assumes that rows are deleted only from the start.
+fn count_rows(conn: &Connection) -> Result<u64> {
+    const SQL: &str = "SELECT CASE WHEN last - first >= ?1
+            THEN ?2 + 1 + last - (SELECT seq FROM outbox_events ORDER BY seq LIMIT 1 OFFSET ?2) END
+        FROM (SELECT (SELECT min(seq) FROM outbox_events) AS first, (SELECT max(seq) FROM outbox_events) AS last)";
+    const STEP: &str = "count the published events";
+    let estimate: Option<i64> = conn.fetch_one(SQL, [MAX_COUNTED, OLDEST_ROWS], |row| row.get(0)).step(STEP)?;
+    let count = || conn.fetch_one("SELECT count(*) FROM outbox_events", [], |row| row.get(0)).step(STEP);
+    estimate.map_or_else(count, Ok).map(i64::unsigned_abs)
+}
