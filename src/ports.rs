@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
@@ -15,6 +16,7 @@ use outboxd_core::inbox::types::{AckAction, InboxPosition};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::rate_limiter::SharedRateLimiter;
+use outboxd_core::webhook::state_machine::EndpointMemory;
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 
 /// An encoded message.
@@ -68,7 +70,27 @@ pub trait PublishSender: Send + 'static {
 pub trait WebhookEndpoint: Send + Sync + 'static {
     /// Signs and posts a request at the system time `now`. Always completes, at the latest when it times out.
     fn post(&self, request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult>;
+
+    /// Returns the caller's share of the endpoint if other databases post to it too.
+    fn share(&self) -> Option<&dyn EndpointShare> {
+        None
+    }
 }
+
+/// One database's share of a webhook endpoint.
+pub trait EndpointShare {
+    /// Resolves when a request with a body of this size may be posted. Dropping the future withdraws the request.
+    fn wait_for_turn(&self, bytes: usize, is_suspect: bool) -> BoxFuture<'static, EndpointTurn>;
+
+    /// Keeps a drained webhook's memory, whose monotonic clock started at `origin`, until the database is reopened.
+    fn remember(&self, origin: Instant, memory: EndpointMemory);
+
+    /// Takes what was last remembered.
+    fn recall(&self) -> Option<(Instant, EndpointMemory)>;
+}
+
+/// The permission to post one request, which is to be called with the result.
+pub type EndpointTurn = Box<dyn FnOnce(&PostResult) + Send>;
 
 /// The endpoints of the configured webhooks, by name.
 pub type WebhookEndpoints = BTreeMap<String, Arc<dyn WebhookEndpoint>>;

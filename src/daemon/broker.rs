@@ -43,6 +43,17 @@ impl BrokerLink {
         Ok(Self { broker: Some(Arc::new(broker)), tenant: TenantLink::default() })
     }
 
+    /// Returns the link for one tenant's file.
+    #[allow(dead_code)]
+    pub(super) fn for_tenant(&self, tenant: TenantLink) -> Self {
+        Self { broker: self.broker.clone(), tenant }
+    }
+
+    #[allow(dead_code)]
+    pub(super) fn connection_state(&self) -> Option<watch::Receiver<ConnectionState>> {
+        self.broker.as_ref().map(|broker| broker.connection_state())
+    }
+
     /// Returns the broker as the relay of a newly opened database must see it.
     pub(super) async fn restore_gate(&self, context: &DatabaseContext, config: &Config) -> Option<Arc<RestoreGate>> {
         Some(Arc::new(RestoreGate::new(self.broker.clone()?, context, config, self.tenant.clone()).await))

@@ -11,12 +11,14 @@ use futures_util::FutureExt;
 use ractor::{Actor, ActorRef, RpcReplyPort};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::AbortHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::database::ActorResult;
 use crate::database::pool::Store;
 use crate::database::writer::JobKind;
+use crate::ports::WebhookEndpoint;
 use crate::relay::{RelayArgs, RelayMsg};
-use outboxd_core::event::Millis;
+use outboxd_core::event::{Millis, Seq};
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::lease::{Epoch, Fenced};
 use outboxd_core::sqlite::error::{Result, StoreError};
@@ -24,7 +26,7 @@ use outboxd_core::webhook::read::{ReadJob, ReadOutput};
 use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
-use outboxd_core::webhook::types::PostResult;
+use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 
 mod actors;
 mod reporter;
@@ -55,6 +57,12 @@ struct WebhookArgs {
     turn: Arc<Mutex<()>>,
 }
 
+impl WebhookArgs {
+    fn endpoint(&self) -> Option<Arc<dyn WebhookEndpoint>> {
+        self.shared.endpoints.borrow().get(&self.machine.settings().name).cloned()
+    }
+}
+
 /// The actor that delivers to one webhook.
 struct Webhook;
 
@@ -68,6 +76,8 @@ struct WebhookState {
     turn: Option<Arc<OwnedMutexGuard<()>>>,
     builder: Arc<RequestBuilder>,
     barrier: bool,
+    /// Cancelled to withdraw the requests that wait for their turn at a shared endpoint, which dropping does too.
+    waiting: Option<(CancellationToken, DropGuard)>,
     /// Empty between messages, and kept to reuse its allocation.
     effects: Vec<WebhookEffect>,
     /// The time of the next [`WebhookInput::Tick`] and the task that sends it.
@@ -81,14 +91,20 @@ impl Actor for Webhook {
     type State = WebhookState;
     type Arguments = WebhookArgs;
 
-    async fn pre_start(&self, myself: ActorRef<WebhookMsg>, args: WebhookArgs) -> ActorResult<WebhookState> {
+    async fn pre_start(&self, myself: ActorRef<WebhookMsg>, mut args: WebhookArgs) -> ActorResult<WebhookState> {
+        let mut started_at = Instant::now();
+        if let Some((origin, memory)) = args.endpoint().and_then(|endpoint| endpoint.share()?.recall()) {
+            started_at = origin;
+            args.machine.recall(memory);
+        }
         myself.cast(WebhookMsg::Input(WebhookInput::Tick))?;
         Ok(WebhookState {
             builder: request_builder(args.machine.settings(), &args.shared),
             barrier: args.shared.settings.barrier,
             args,
             myself,
-            started_at: Instant::now(),
+            started_at,
+            waiting: None,
             turn: None,
             effects: Vec::new(),
             timer: None,
@@ -113,7 +129,7 @@ impl Actor for Webhook {
 
     async fn post_stop(&self, _: ActorRef<WebhookMsg>, state: &mut WebhookState) -> ActorResult {
         // The state itself lives on until the supervisor has handled the exit.
-        state.turn = None;
+        (state.turn, state.waiting) = (None, None);
         if let Some((_, timer)) = state.timer.take() {
             timer.abort();
         }
@@ -123,6 +139,9 @@ impl Actor for Webhook {
 
 impl WebhookState {
     fn step(&mut self, input: WebhookInput) {
+        if input.withdraws_requests() {
+            self.waiting = None;
+        }
         match &input {
             WebhookInput::Tick => self.timer = None,
             WebhookInput::Reconfigure(settings) => self.builder = request_builder(settings, &self.args.shared),
@@ -153,27 +172,53 @@ impl WebhookState {
                     WebhookInput::Written(writer.write(JobKind::Webhook, move |tx| job.run(tx)).await)
                 });
             }
-            WebhookEffect::Post(seq, request) => {
-                let endpoint = self.args.shared.endpoints.borrow().get(name).cloned();
-                let response = endpoint.map(|endpoint| endpoint.post((*request).clone(), env.now));
-                self.spawn_input(async move {
-                    let result = match response {
-                        Some(response) => response.await,
-                        None => PostResult::NotSent("the webhook was removed from the configuration".into()),
-                    };
-                    WebhookInput::Posted(seq, result)
-                });
-            }
+            WebhookEffect::Post(seq, request) => self.post(seq, (*request).clone(), env.now),
             WebhookEffect::WakeAt(at) => self.wake_at(at, env.monotonic),
             WebhookEffect::Report(report) => reporter::report(context, name, report, env.now),
             WebhookEffect::Drained => {
+                if let Some(share) = self.args.endpoint().as_ref().and_then(|endpoint| endpoint.share())
+                    && let Some(memory) = self.args.machine.take_memory()
+                {
+                    share.remember(self.started_at, memory);
+                }
                 self.drain_replies.drain(..).for_each(|reply| drop(reply.send(())));
                 self.myself.stop(Some("drained".into()));
             }
             WebhookEffect::Fenced => {
+                self.waiting = None;
                 let _ = self.args.supervisor.cast(RelayMsg::Input(LeaderInput::Fenced(self.args.epoch)));
             }
         }
+    }
+
+    /// Sends a request. At a shared endpoint, it first waits for its turn.
+    fn post(&mut self, seq: Seq, request: WebhookRequest, now: Millis) {
+        let Some(endpoint) = self.args.endpoint() else {
+            let result = PostResult::NotSent("the webhook was removed from the configuration".into());
+            return self.spawn_input(async move { WebhookInput::Posted(seq, result) });
+        };
+        let Some(share) = endpoint.share() else {
+            let response = endpoint.post(request, now);
+            return self.spawn_input(async move { WebhookInput::Posted(seq, response.await) });
+        };
+        let turn = share.wait_for_turn(request.body.len(), self.args.machine.is_suspect(seq));
+        let (withdrawn, _) = self.waiting.get_or_insert_with(|| {
+            let token = CancellationToken::new();
+            (token.clone(), token.drop_guard())
+        });
+        let (withdrawn, actor, clock) =
+            (withdrawn.clone(), self.myself.clone(), self.args.shared.context.clock.clone());
+        self.spawn_input(async move {
+            let finish = tokio::select! {
+                biased;
+                () = withdrawn.cancelled() => return WebhookInput::Withdrawn(seq),
+                finish = turn => finish,
+            };
+            let _ = actor.cast(WebhookMsg::Input(WebhookInput::Started(seq)));
+            let result = endpoint.post(request, clock.now()).await;
+            finish(&result);
+            WebhookInput::Posted(seq, result)
+        });
     }
 
     /// Runs `work` in a task and sends its output to this actor. If the task panics, the actor crashes, because it would

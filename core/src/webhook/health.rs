@@ -13,7 +13,7 @@ use crate::event::Millis;
 
 const MIN_PROBE_DELAY: Millis = 200;
 const MAX_PROBE_DELAY: Millis = 60_000;
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
+pub(super) const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
 
 /// The number of new events that must fail in a row for an outage.
 const OUTAGE_THRESHOLD: u32 = 2;
@@ -52,14 +52,14 @@ impl FailureStreak {
 }
 
 #[derive(Debug, Default)]
-struct ProbeTimer {
-    failed_probes: u32,
-    next_at: Millis,
+pub(super) struct ProbeTimer {
+    pub(super) failed_probes: u32,
+    pub(super) next_at: Millis,
 }
 
 impl ProbeTimer {
     /// Schedules the next probe. Up to a quarter of the delay is random, so that many daemons do not probe in step.
-    fn restart(&mut self, now: Millis, random: f64) {
+    pub(super) fn restart(&mut self, now: Millis, random: f64) {
         let delay = (MIN_PROBE_DELAY << self.failed_probes.min(16)).min(MAX_PROBE_DELAY);
         self.next_at = now + (delay - (delay as f64 * random / 4.0) as Millis).max(MIN_PROBE_DELAY);
     }

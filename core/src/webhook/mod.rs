@@ -5,7 +5,8 @@
 //! application's INSERT nothing, and the daemon one small write per batch.
 //!
 //! [`state_machine`] makes the decisions, with the events in `window` and the endpoint's state in `health`. [`read`] and
-//! [`write`](mod@write) are the jobs that it asks for, and [`request`] turns an event into a request.
+//! [`write`](mod@write) are the jobs that it asks for, and [`request`] turns an event into a request. [`sharing`]
+//! coordinates the state machines of tenants that post to one endpoint.
 //!
 //! # Invariants
 //!
@@ -28,6 +29,7 @@ pub mod read;
 pub mod removal;
 pub mod request;
 pub mod settings;
+pub mod sharing;
 pub mod state_machine;
 pub mod store;
 pub mod summary;

@@ -17,9 +17,10 @@ use crate::outbox::lease::{Epoch, Fenced};
 use crate::rate_limiter::RateLimiter;
 use crate::sqlite::error::{Result, StoreError};
 use crate::webhook::fence::{Control, Fence};
+use crate::webhook::health::EndpointHealth;
 use crate::webhook::read::{ReadJob, ReadOutput};
 use crate::webhook::settings::WebhookSettings;
-use crate::webhook::types::{PostResult, WebhookRequest};
+use crate::webhook::types::{PostResult, ResultClass, WebhookRequest};
 use crate::webhook::window::Window;
 use crate::webhook::write::{WriteJob, WriteOutput};
 
@@ -48,6 +49,10 @@ pub enum WebhookInput {
     Written(Result<Fenced<WriteOutput>>),
     /// The reply to [`WebhookEffect::Post`].
     Posted(Seq, PostResult),
+    /// A request that had to wait for its turn at a shared endpoint is sent now.
+    Started(Seq),
+    /// The reply to [`WebhookEffect::Post`] if the request was given up while it waited for its turn.
+    Withdrawn(Seq),
     /// Applies new settings, to reads that start from now on.
     Reconfigure(Arc<WebhookSettings>),
     /// Finishes the requests in flight and records their results.
@@ -63,6 +68,28 @@ pub enum Notice {
     Modified(Arc<[AggregateKey]>),
     /// An operator has changed deliveries or a pause.
     Operator,
+}
+
+impl WebhookInput {
+    /// Returns whether requests that still wait for their turn must be withdrawn, because the machine might not send
+    /// them after this input.
+    pub fn withdraws_requests(&self) -> bool {
+        match self {
+            Self::Drain | Self::Reconfigure(_) | Self::Notice(Notice::Operator | Notice::Modified(_)) => true,
+            Self::Posted(_, result) => !matches!(result.class(), ResultClass::Delivered | ResultClass::Rejected),
+            Self::Tick | Self::Notice(Notice::NewEvents) | Self::Read(_) | Self::Written(_) => false,
+            Self::Started(_) | Self::Withdrawn(_) => false,
+        }
+    }
+}
+
+/// What a drained machine has learned about its endpoint. A tenant's file is opened again and again, and would otherwise
+/// restart its backoff each time.
+#[derive(Debug)]
+pub struct EndpointMemory {
+    health: EndpointHealth,
+    last_success: Option<Millis>,
+    revision: Option<i64>,
 }
 
 /// An operation for the caller to perform.
@@ -161,6 +188,8 @@ pub struct WebhookStateMachine {
     phase: Phase,
     /// `None` until the first read.
     control: Option<Control>,
+    /// The revision at which a predecessor was drained.
+    recalled_revision: Option<i64>,
     /// Until when sending is confirmed.
     confirmed_until: Millis,
     /// The system clock minus the monotonic one at the last step.
@@ -180,6 +209,7 @@ impl WebhookStateMachine {
             settings,
             phase: Phase::Created(if may_overlap { CONFIRMATION } else { 0 }),
             control: None,
+            recalled_revision: None,
             confirmed_until: 0,
             clock_offset: None,
             window: Window::default(),
@@ -191,6 +221,18 @@ impl WebhookStateMachine {
 
     pub fn settings(&self) -> &Arc<WebhookSettings> {
         &self.settings
+    }
+
+    /// Takes what the machine has learned. Call this after [`WebhookEffect::Drained`].
+    pub fn take_memory(&mut self) -> Option<EndpointMemory> {
+        let revision = self.control.map(|control| control.revision).or(self.recalled_revision);
+        let (health, last_success) = (std::mem::take(&mut self.sender.health), self.sender.last_success);
+        self.sender.in_flight.is_empty().then_some(EndpointMemory { health, last_success, revision })
+    }
+
+    /// Continues where a predecessor with the same monotonic clock has stopped. Call this before the first step.
+    pub fn recall(&mut self, EndpointMemory { health, last_success, revision }: EndpointMemory) {
+        (self.sender.health, self.sender.last_success, self.recalled_revision) = (health, last_success, revision);
     }
 
     /// Returns the number of events in memory.
@@ -220,6 +262,8 @@ impl WebhookStateMachine {
             WebhookInput::Read(result) => self.on_read(result, step),
             WebhookInput::Written(result) => self.on_written(result, step),
             WebhookInput::Posted(seq, result) => self.on_posted(seq, result, step),
+            WebhookInput::Started(seq) => self.on_started(seq, step),
+            WebhookInput::Withdrawn(seq) => self.on_withdrawn(seq),
             WebhookInput::Reconfigure(settings) => self.reconfigure(settings),
         }
         if self.phase == Phase::Stopped {
@@ -286,7 +330,12 @@ impl WebhookStateMachine {
     /// Follows the stored state that a job has seen. The job confirms sending until `confirms_until`.
     fn on_control(&mut self, control: Control, confirms_until: Millis) {
         match self.control {
-            None => self.window = Window::starting_at(control.position),
+            None => {
+                self.window = Window::starting_at(control.position);
+                if self.recalled_revision != Some(control.revision) {
+                    self.sender.health.probe_now();
+                }
+            }
             // A read and a write overlapped, and the other one was later.
             Some(known) if control.revision < known.revision => return,
             Some(known) if control.revision > known.revision => {

@@ -69,6 +69,28 @@ impl WebhookStateMachine {
         self.window.requeue(is_affected);
     }
 
+    /// Returns whether a request in flight is likely to fail, because its event has before or there is an outage.
+    pub fn is_suspect(&self, seq: Seq) -> bool {
+        self.sender.health.is_outage() || self.sender.in_flight.get(&seq).is_some_and(|sent| !sent.attempt.is_first)
+    }
+
+    pub(super) fn on_started(&mut self, seq: Seq, step: &Step<'_>) {
+        if let Some(request) = self.sender.in_flight.get_mut(&seq) {
+            request.sent_at = step.monotonic;
+        }
+    }
+
+    pub(super) fn on_withdrawn(&mut self, seq: Seq) {
+        let Some(InFlight { delivery, attempt, is_outdated, .. }) = self.sender.in_flight.remove(&seq) else { return };
+        self.sender.health.finish(attempt);
+        self.window.release_body(&delivery);
+        if is_outdated {
+            self.window.finish(seq, delivery.key, Outcome::Requeued);
+        } else {
+            self.window.push(delivery);
+        }
+    }
+
     pub(super) fn on_posted(&mut self, seq: Seq, result: PostResult, step: &mut Step<'_>) {
         let Some(InFlight { delivery, attempt, sent_at, is_outdated }) = self.sender.in_flight.remove(&seq) else {
             return;

@@ -1,0 +1,187 @@
+//! The broker and the webhook endpoints, which all tenants share.
+//!
+//! Limits and outages concern a destination, so they are tracked here and outlast the opening of any file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use futures_util::future::BoxFuture;
+use rusqlite::Connection;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::config::Config;
+use crate::daemon::broker::BrokerLink;
+use crate::daemon::database::Destinations;
+use crate::daemon::restore_gate::{ComparedMarker, TenantLink};
+use crate::ports::{Clock, EndpointShare, EndpointTurn, WebhookEndpoint, WebhookEndpoints};
+use crate::telemetry::shared_status::SharedDatabaseStatus;
+use dispatcher::{Dispatcher, Message};
+use outboxd_core::event::Millis;
+use outboxd_core::rate_limiter::SharedRateLimiter;
+use outboxd_core::sqlite::error::Result;
+use outboxd_core::tenants::types::{Task, TenantName};
+use outboxd_core::webhook::sharing::TurnRequest;
+use outboxd_core::webhook::state_machine::EndpointMemory;
+use outboxd_core::webhook::types::{PostResult, WebhookRequest};
+
+mod dispatcher;
+
+/// What is kept of a tenant's dealings with the destinations while its file is closed. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct TenantMemory {
+    marker: ComparedMarker,
+    webhooks: Arc<Mutex<Vec<RememberedWebhook>>>,
+}
+
+struct RememberedWebhook {
+    name: Arc<str>,
+    /// The number of reloads before it was stored. A later reload ends its backoff.
+    reloads: u64,
+    memory: (Instant, EndpointMemory),
+}
+
+impl TenantMemory {
+    /// See [`ComparedMarker::record`].
+    pub(super) fn record(&self, conn: &Connection) -> Result<()> {
+        self.marker.record(conn)
+    }
+
+    /// See [`ComparedMarker::record_new_source`].
+    pub(super) fn record_new_source(&self, conn: &Connection) -> Result<()> {
+        self.marker.record_new_source(conn)
+    }
+}
+
+/// Hands out each tenant's view of the destinations.
+pub(super) struct SharedDestinations {
+    broker: BrokerLink,
+    rate_limiters: Arc<[Arc<Mutex<SharedRateLimiter>>]>,
+    clients: watch::Receiver<WebhookEndpoints>,
+    dispatcher: mpsc::UnboundedSender<Message>,
+    unavailable: watch::Receiver<BTreeSet<Task>>,
+    tenants: Mutex<OpenTenants>,
+}
+
+#[derive(Default)]
+struct OpenTenants {
+    reloads: u64,
+    /// The channels through which the relays of the open files receive their endpoints.
+    channels: Vec<(TenantName, TenantMemory, watch::Sender<WebhookEndpoints>)>,
+}
+
+impl SharedDestinations {
+    /// Starts tracking the destinations. The outages and last responses of the webhooks are recorded in `status`.
+    pub(super) fn new(
+        config: &Config,
+        clients: watch::Receiver<WebhookEndpoints>,
+        broker: &BrokerLink,
+        status: SharedDatabaseStatus,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        let (dispatcher, unavailable) = Dispatcher::spawn(broker.connection_state(), status, clock);
+        let rate_limiters = (0..config.relay.publishers).map(|_| Arc::default()).collect();
+        let this =
+            Self { broker: broker.clone(), rate_limiters, clients, dispatcher, unavailable, tenants: Mutex::default() };
+        this.reconfigure(config);
+        this
+    }
+
+    /// Applies a configuration. Call this after its clients are installed, and before any relay receives it.
+    pub(super) fn reconfigure(&self, config: &Config) {
+        let webhooks = config.webhooks.iter().map(|webhook| webhook.settings()).collect();
+        let _ = self.dispatcher.send(Message::Configure(webhooks));
+        let mut tenants = lock(&self.tenants);
+        tenants.reloads += 1;
+        for (name, memory, channel) in &tenants.channels {
+            channel.send_replace(self.endpoints(name, memory, tenants.reloads));
+        }
+    }
+
+    /// Returns the destinations for one opening of a tenant's file.
+    pub(super) fn for_tenant(&self, name: &TenantName, memory: &TenantMemory) -> Destinations {
+        let mut tenants = lock(&self.tenants);
+        let (channel, endpoints) = watch::channel(self.endpoints(name, memory, tenants.reloads));
+        tenants.channels.retain(|(.., channel)| !channel.is_closed());
+        tenants.channels.push((name.clone(), memory.clone(), channel));
+        let link = TenantLink { marker: memory.marker.clone(), rate_limiters: self.rate_limiters.clone() };
+        Destinations { broker: self.broker.for_tenant(link), endpoints }
+    }
+
+    /// Returns the tasks for which no file should be opened at the moment, because their destination is down.
+    pub(super) fn unavailable(&self) -> watch::Receiver<BTreeSet<Task>> {
+        self.unavailable.clone()
+    }
+
+    fn endpoints(&self, tenant: &TenantName, memory: &TenantMemory, reloads: u64) -> WebhookEndpoints {
+        let mut endpoints = BTreeMap::new();
+        for (name, client) in self.clients.borrow().iter() {
+            let endpoint = TenantEndpoint {
+                webhook: name.as_str().into(),
+                tenant: tenant.clone(),
+                client: client.clone(),
+                dispatcher: self.dispatcher.clone(),
+                memory: memory.clone(),
+                reloads,
+            };
+            endpoints.insert(name.clone(), Arc::new(endpoint) as Arc<dyn WebhookEndpoint>);
+        }
+        endpoints
+    }
+}
+
+/// A webhook's endpoint as one tenant sees it.
+struct TenantEndpoint {
+    webhook: Arc<str>,
+    tenant: TenantName,
+    client: Arc<dyn WebhookEndpoint>,
+    dispatcher: mpsc::UnboundedSender<Message>,
+    memory: TenantMemory,
+    reloads: u64,
+}
+
+impl WebhookEndpoint for TenantEndpoint {
+    fn post(&self, request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult> {
+        self.client.post(request, now)
+    }
+
+    fn share(&self) -> Option<&dyn EndpointShare> {
+        Some(self)
+    }
+}
+
+impl EndpointShare for TenantEndpoint {
+    fn wait_for_turn(&self, bytes: usize, is_suspect: bool) -> BoxFuture<'static, EndpointTurn> {
+        let (reply, granted) = oneshot::channel();
+        let request = TurnRequest { tenant: self.tenant.clone(), bytes, is_suspect };
+        let (webhook, dispatcher) = (self.webhook.clone(), self.dispatcher.clone());
+        let _ = dispatcher.send(Message::Ask { webhook, request, reply, dispatcher: dispatcher.clone() });
+        Box::pin(async move {
+            match granted.await {
+                Ok(permit) => Box::new(move |result: &PostResult| permit.finish(result)) as EndpointTurn,
+                // The webhook was removed, and its actor is about to withdraw the request.
+                Err(_) => std::future::pending().await,
+            }
+        })
+    }
+
+    fn remember(&self, origin: Instant, memory: EndpointMemory) {
+        let mut webhooks = lock(&self.memory.webhooks);
+        webhooks.retain(|other| other.name != self.webhook);
+        webhooks.reserve_exact(1);
+        webhooks.push(RememberedWebhook {
+            name: self.webhook.clone(),
+            reloads: self.reloads,
+            memory: (origin, memory),
+        });
+    }
+
+    fn recall(&self) -> Option<(Instant, EndpointMemory)> {
+        let remembered = lock(&self.memory.webhooks).extract_if(.., |other| other.name == self.webhook).next()?;
+        (remembered.reloads == self.reloads).then_some(remembered.memory)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

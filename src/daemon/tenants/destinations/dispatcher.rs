@@ -1,0 +1,189 @@
+//! The task that grants the tenants their turns at the webhook endpoints and reports which destinations are down.
+//!
+//! [`SharedEndpoint`] makes the decisions. The mailbox is bounded by the senders: each open tenant has at most
+//! `concurrency` requests per webhook.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+
+use crate::ports::{Clock, ConnectionState};
+use crate::telemetry::shared_status::SharedDatabaseStatus;
+use outboxd_core::event::Millis;
+use outboxd_core::tenants::types::Task;
+use outboxd_core::text::sanitize_reason;
+use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::sharing::{SharedEndpoint, Turn, TurnRequest};
+use outboxd_core::webhook::types::{PostResult, ResultClass};
+
+type Mailbox = mpsc::UnboundedSender<Message>;
+
+pub(super) enum Message {
+    Configure(Vec<WebhookSettings>),
+    /// Asks for a turn. Dropping the receiver of `reply` withdraws the request.
+    Ask {
+        webhook: Arc<str>,
+        request: TurnRequest,
+        reply: oneshot::Sender<Permit>,
+        dispatcher: Mailbox,
+    },
+    Finished {
+        webhook: Arc<str>,
+        turn: Turn,
+        result: Option<PostResult>,
+    },
+}
+
+/// A turn that has been granted. Dropping it ends the turn.
+pub(super) struct Permit {
+    webhook: Arc<str>,
+    turn: Option<Turn>,
+    result: Option<PostResult>,
+    dispatcher: Mailbox,
+}
+
+impl Permit {
+    pub(super) fn finish(mut self, result: &PostResult) {
+        self.result = Some(result.clone());
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if let Some(turn) = self.turn.take() {
+            let (webhook, result) = (self.webhook.clone(), self.result.take());
+            let _ = self.dispatcher.send(Message::Finished { webhook, turn, result });
+        }
+    }
+}
+
+pub(super) struct Dispatcher {
+    endpoints: BTreeMap<Arc<str>, SharedEndpoint<(oneshot::Sender<Permit>, Mailbox)>>,
+    /// `None` without a broker.
+    connection: Option<watch::Receiver<ConnectionState>>,
+    unavailable: watch::Sender<BTreeSet<Task>>,
+    status: SharedDatabaseStatus,
+    clock: Arc<dyn Clock>,
+    started_at: Instant,
+}
+
+impl Dispatcher {
+    /// Starts the task, which ends when nobody can send to it. Returns its mailbox and the unavailable tasks.
+    pub(super) fn spawn(
+        connection: Option<watch::Receiver<ConnectionState>>,
+        status: SharedDatabaseStatus,
+        clock: Arc<dyn Clock>,
+    ) -> (Mailbox, watch::Receiver<BTreeSet<Task>>) {
+        let (mailbox, messages) = mpsc::unbounded_channel();
+        let (unavailable, receiver) = watch::channel(BTreeSet::new());
+        let mut this =
+            Self { endpoints: BTreeMap::new(), connection, unavailable, status, clock, started_at: Instant::now() };
+        this.advance();
+        tokio::spawn(this.run(messages));
+        (mailbox, receiver)
+    }
+
+    async fn run(mut self, mut messages: mpsc::UnboundedReceiver<Message>) {
+        loop {
+            let wake_at = self.advance();
+            let connection_changed = async { self.connection.as_mut()?.changed().await.ok() };
+            tokio::select! {
+                message = messages.recv() => match message {
+                    Some(message) => self.handle(message),
+                    None => return,
+                },
+                Some(()) = connection_changed => {}
+                () = tokio::time::sleep_until(wake_at.unwrap_or(self.started_at)), if wake_at.is_some() => {}
+            }
+        }
+    }
+
+    fn monotonic(&self) -> Millis {
+        self.started_at.elapsed().as_millis().try_into().unwrap_or(Millis::MAX / 4)
+    }
+
+    fn handle(&mut self, message: Message) {
+        match message {
+            Message::Configure(webhooks) => self.configure(&webhooks),
+            Message::Ask { webhook, request, reply, dispatcher } => {
+                if let Some(endpoint) = self.endpoints.get_mut(&webhook) {
+                    endpoint.enqueue(request, (reply, dispatcher));
+                }
+            }
+            Message::Finished { webhook, turn, result } => {
+                let now = self.monotonic();
+                let Some(endpoint) = self.endpoints.get_mut(&webhook) else { return };
+                endpoint.finish(turn, result.as_ref(), now, rand::random());
+                let is_outage = endpoint.is_outage();
+                if let Some(result) = result {
+                    self.record(&webhook, &result, is_outage);
+                }
+            }
+        }
+    }
+
+    fn configure(&mut self, webhooks: &[WebhookSettings]) {
+        let mut previous = std::mem::take(&mut self.endpoints);
+        for WebhookSettings { name, concurrency, max_rate, .. } in webhooks {
+            let kept = previous.remove(name.as_str());
+            let mut endpoint = kept.unwrap_or_else(|| SharedEndpoint::new(*concurrency, *max_rate));
+            endpoint.reconfigure(*concurrency, *max_rate);
+            self.endpoints.insert(name.as_str().into(), endpoint);
+        }
+        self.status.update(|status| {
+            status.webhooks.retain(|name, _| self.endpoints.contains_key(name.as_str()));
+            for webhook in webhooks {
+                status.webhooks.entry(webhook.name.clone()).or_default();
+            }
+        });
+    }
+
+    /// Updates the status with a result, and logs the start and the end of an outage.
+    fn record(&self, webhook: &str, result: &PostResult, is_outage: bool) {
+        let (now, reason) = (self.clock.now(), sanitize_reason(&result.describe()));
+        let was_outage = self.status.update(|status| {
+            let live = status.webhooks.get_mut(webhook)?;
+            let before = live.outage.take();
+            let was_outage = before.is_some();
+            live.last_response = Some((now, reason.clone()));
+            if result.class() == ResultClass::Delivered {
+                live.outage = before.filter(|_| is_outage);
+            } else {
+                live.last_error = Some((now, reason.clone()));
+                live.outage = is_outage.then(|| (before.map_or(now, |(since, _)| since), reason.clone()));
+            }
+            Some(was_outage)
+        });
+        match (was_outage, is_outage) {
+            (Some(false), true) => {
+                tracing::warn!(webhook, reason, "the webhook is unavailable; the events of all tenants wait");
+            }
+            (Some(true), false) => tracing::info!(webhook, "the webhook is available again"),
+            _ => {}
+        }
+    }
+
+    /// Grants the turns that are due and updates the unavailable tasks. Returns when to do so again.
+    fn advance(&mut self) -> Option<Instant> {
+        let now = self.monotonic();
+        let is_down = self.connection.as_mut().is_some_and(|state| state.borrow_and_update().capabilities().is_none());
+        let mut unavailable: BTreeSet<Task> = is_down.then_some(Task::Publish).into_iter().collect();
+        for (name, endpoint) in &mut self.endpoints {
+            endpoint.retain(|(reply, _)| !reply.is_closed());
+            while let Some((turn, (reply, dispatcher))) = endpoint.next_turn(now) {
+                let _ = reply.send(Permit { webhook: name.clone(), turn: Some(turn), result: None, dispatcher });
+            }
+            if !endpoint.is_available(now) {
+                unavailable.insert(Task::Deliver(name.clone()));
+            }
+        }
+        if *self.unavailable.borrow() != unavailable {
+            self.unavailable.send_replace(unavailable);
+        }
+        let next = self.endpoints.values().filter_map(|endpoint| endpoint.next_change(now)).min()?;
+        Some(self.started_at + Duration::from_millis(next.unsigned_abs()))
+    }
+}
