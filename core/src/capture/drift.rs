@@ -109,10 +109,10 @@ impl Drift {
         !self.newer_triggers.is_empty() || !self.installed.matches(plan)
     }
 
-    /// Returns true if anything has to be written, if only the record.
+    /// Returns true if anything has to be written, if only the record, or triggers that add the `capture` member.
     pub(super) fn needs_update(&self, spec: &CaptureSpec, plan: &TriggerPlan) -> bool {
         let has_tracker = plan.triggers().last().is_some_and(|(_, sql)| self.installed.has(TRACKER, sql));
-        !has_tracker || *spec != self.recorded || self.needs_triggers(plan)
+        !has_tracker || *spec != self.recorded || !self.newer_triggers.is_empty() || !self.installed.equals(plan)
     }
 
     /// Describes what an update changes in the events. `None` if it changes nothing there.

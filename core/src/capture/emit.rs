@@ -3,7 +3,8 @@
 //! They produce the same rows as an INSERT into `outboxd_emit`, but do not use that view: applications drop all views
 //! before they alter a table, and ALTER TABLE fails while any trigger refers to a view that does not exist.
 
-use super::triggers::{Image, TriggerPlan, column, literal};
+use super::row_json::OBJECT_END;
+use super::triggers::{Image, TriggerPlan, literal};
 use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
 use crate::sqlite::sql_text::quote;
 
@@ -11,6 +12,7 @@ use crate::sqlite::sql_text::quote;
 pub(super) struct EventQuery {
     pub(super) id: String,
     pub(super) event_type: String,
+    /// The value of `data`, followed by the [`capture` member](super::metadata).
     pub(super) data: String,
     /// FROM and WHERE.
     pub(super) source: String,
@@ -35,6 +37,15 @@ impl TriggerPlan {
             format!("SELECT {id} AS id, {event_type} AS type, {data} AS data {source}")
         });
         let (ty, uuid) = (literal(&self.aggregate_type), uuid());
+        let members = format!(
+            "'event_id', event_id, 'event_type', type, 'schema_version', 1, 'aggregate_type', {ty}, 'aggregate_id', id, \
+             'aggregate_version', version, 'occurred_at', strftime('%Y-%m-%dT%H:%M:%fZ', 'now')"
+        );
+        let payload = if self.has_metadata {
+            format!("rtrim(json_object({members}), '}}') || ',\"data\":' || data || '}}'")
+        } else {
+            format!("json_object({members}, 'data', json(data))")
+        };
         // OFFSET keeps SQLite from flattening a subquery, which would evaluate the UUID twice and compile the rest once
         // per query.
         [
@@ -47,9 +58,7 @@ impl TriggerPlan {
             ),
             format!(
                 "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, \
-                 schema_version, payload_json) SELECT event_id, {ty}, id, version, type, 1, json_object('event_id', event_id, \
-                 'event_type', type, 'schema_version', 1, 'aggregate_type', {ty}, 'aggregate_id', id, \
-                 'aggregate_version', version, 'occurred_at', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), 'data', json(data)) \
+                 schema_version, payload_json) SELECT event_id, {ty}, id, version, type, 1, {payload} \
                  FROM (SELECT {uuid} AS event_id, e.id || '' AS id, e.type AS type, e.data AS data, (SELECT version \
                  FROM outboxd_versions WHERE aggregate_type = {ty} AND aggregate_id = e.id) AS version \
                  FROM ({events} LIMIT -1 OFFSET 0) AS e LIMIT -1 OFFSET 0)"
@@ -60,11 +69,15 @@ impl TriggerPlan {
     /// Returns the statements that write an event with the current state of each row of
     /// `SELECT ... FROM table AS x {rows}`.
     pub(super) fn snapshots(&self, event_type: &str, rows: &str) -> [String; 2] {
-        let json = self.json(&self.image_columns(), |name| column("x", name));
         let source = format!("FROM {} AS x {rows}", quote(&self.table));
-        let source = self.distinct_by_id(&self.id("x"), &json, &source);
-        let data = self.data("r.json", "r.json", "r.json");
-        self.emit(&[EventQuery { id: "r.id".into(), event_type: literal(event_type), data, source }])
+        let source = self.distinct_by_id(&self.id("x"), &self.snapshot_data(), &source);
+        self.emit(&[EventQuery { id: "r.id".into(), event_type: literal(event_type), data: "r.json".into(), source }])
+    }
+
+    /// Returns the data of a snapshot of the row `x`.
+    pub(super) fn snapshot_data(&self) -> String {
+        let render = |end: &str| self.json(&self.image_columns(), "x", end);
+        self.written_data(&render(OBJECT_END), render)
     }
 
     /// Returns a FROM clause with the columns `r.id` and `r.json`, and one row per aggregate id. Two keys can have one

@@ -58,8 +58,13 @@ impl InstalledTriggers {
         KINDS.into_iter().all(|kind| self.sql(kind).is_some() || is_optional(kind))
     }
 
-    /// Returns true if the triggers that write events are those of the plan.
+    /// Returns true if the triggers report every change as those of the plan do, if only without the `capture` member.
     pub(super) fn matches(&self, plan: &TriggerPlan) -> bool {
+        self.equals(plan) || self.equals(&TriggerPlan { has_metadata: false, ..plan.clone() })
+    }
+
+    /// Returns true if the triggers that write events are those of the plan.
+    pub(super) fn equals(&self, plan: &TriggerPlan) -> bool {
         KINDS.into_iter().zip(plan.triggers()).all(|(kind, (_, sql))| self.has(kind, &sql))
     }
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `spec`, `record` | The options of a capture, and their row in `outboxd_captures` |
 //! | `table`, `index_sql` | Turn a table's definition into a trigger plan, or reject the table |
-//! | `triggers`, `emit`, `conflicts`, `row_json` | Generate SQL from a plan |
+//! | `triggers`, `emit`, `conflicts`, `row_json`, `metadata` | Generate SQL from a plan |
 //! | `installed`, `drift`, `columns`, `secrets` | Detect schema changes and decide what to publish afterwards |
 //! | `install`, `recover` | Create the triggers, and recover a capture from them |
 //! | `backfill` | Write an event for every existing row |
@@ -24,6 +24,7 @@ mod emit;
 mod index_sql;
 mod install;
 mod installed;
+mod metadata;
 pub mod overview;
 pub(crate) mod reconcile;
 mod record;

@@ -16,7 +16,10 @@ use super::triggers::{Image, TriggerPlan, column, literal};
 use crate::sqlite::sql_text::quote;
 
 /// The value of a placeholder. A member with this value is omitted.
-const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";
+pub(super) const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";
+
+/// The end of an object that nothing follows.
+pub(super) const OBJECT_END: &str = "'}'";
 
 /// The value `v` as JSON text.
 ///
@@ -59,35 +62,35 @@ impl TriggerPlan {
     }
 
     /// Renders columns of the stored row that has this key. NULL if there is none.
-    pub(super) fn stored_json(&self, columns: &[&String], key: &[String]) -> String {
-        let json = self.json(columns, |name| column("x", name));
+    pub(super) fn stored_json(&self, columns: &[&String], key: &[String], end: &str) -> String {
+        let json = self.json(columns, "x", end);
         let row = self.row(key);
         let source = if self.by_name { format!("FROM (SELECT * {row}) AS x") } else { row };
         with_placeholders(format!("(SELECT {json} {source})"), "x", &self.droppable(columns.iter().copied()), DROPPED)
     }
 
     /// Renders columns of `OLD`.
-    pub(super) fn old_json(&self, columns: &[&String]) -> String {
-        let json = self.json(columns, |name| column("OLD", name));
+    pub(super) fn old_json(&self, columns: &[&String], end: &str) -> String {
+        let json = self.json(columns, "OLD", end);
         with_placeholders(json, "OLD", &self.droppable(columns.iter().copied()), DROPPED)
     }
 
-    /// Renders columns whose values are given by `value`.
+    /// Renders columns of `row`. The expression `end` closes the object, and may aggregate the names `k` and values `v`.
     ///
     /// `json_object` takes at most 63 members and rounds reals in older libraries. The columns become the rows of a
     /// subquery so that [`VALUE`] is compiled once: SQLite compiles a table's triggers whenever it prepares a statement
     /// that fires them.
-    pub(super) fn json(&self, columns: &[&String], value: impl Fn(&str) -> String) -> String {
+    pub(super) fn json(&self, columns: &[&String], row: &str, end: &str) -> String {
         // The plus removes the column's affinity, which would otherwise apply to all values.
         let mut members = columns.iter().map(|name| {
             let label = serde_json::Value::from(self.labels.get(*name).unwrap_or(name).as_str());
-            (literal(&format!("{label}:")), format!("+{}", value(name)))
+            (literal(&format!("{label}:")), format!("+{}", column(row, name)))
         });
         let (label, value) = members.next().unwrap_or_default();
         let others: Vec<String> = members.map(|(label, value)| format!("({label}, {value})")).collect();
         let others = if others.is_empty() { String::new() } else { format!(" UNION ALL VALUES {}", others.join(", ")) };
         format!(
-            "(SELECT '{{' || group_concat(CASE WHEN v IS NOT {DROPPED} THEN k || {VALUE} END) || '}}' \
+            "(SELECT '{{' || group_concat(CASE WHEN v IS NOT {DROPPED} THEN k || {VALUE} END) || {end} \
              FROM (SELECT {label} AS k, {value} AS v{others}))"
         )
     }

@@ -77,6 +77,7 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         inbound: spec.inbound,
         skip_unchanged: spec.skip_unchanged,
         by_name: spec.by_name,
+        has_metadata: true,
         record: spec.to_json(),
     };
     Ok((spec, plan))
@@ -96,7 +97,7 @@ pub fn application_tables(conn: &Connection) -> Result<Vec<String>> {
     Ok(names)
 }
 
-fn is_outboxd_table(lowercase_name: &str) -> bool {
+pub(crate) fn is_outboxd_table(lowercase_name: &str) -> bool {
     lowercase_name.starts_with("outboxd_") || ddl::objects().any(|object| object.name == lowercase_name)
 }
 
@@ -173,7 +174,7 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
 }
 
 /// Returns a virtual table with an unknown module for which this table could be a shadow table.
-fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<String>> {
+pub(crate) fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<String>> {
     const VIRTUAL: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL TABLE%'";
     let names: Vec<String> = conn.fetch_all(VIRTUAL, [], |r| r.get(0)).step(STEP)?;
     let unknown = |name: &String| conn.prepare(&format!("SELECT 1 FROM {}", quote(name))).is_err();

@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 
 pub(crate) use super::conflicts::UniqueConstraint;
 use super::emit::EventQuery;
+use super::metadata::row_types;
+use super::row_json::OBJECT_END;
 use crate::sqlite::sql_text::quote;
 
 /// A column of the key.
@@ -61,6 +63,8 @@ pub(crate) struct TriggerPlan {
     pub(crate) skip_unchanged: bool,
     /// See [`super::row_json`].
     pub(crate) by_name: bool,
+    /// Events have the [`capture` member](super::metadata). False only to recognize triggers that predate it.
+    pub(crate) has_metadata: bool,
     /// The record of the capture, as JSON.
     pub(crate) record: String,
 }
@@ -88,6 +92,11 @@ const SAVED_ROWS: u32 = 16;
 /// Returns the name of a table's trigger.
 pub(crate) fn name(kind: &str, table: &str) -> String {
     format!("{PREFIX}{kind}_{table}")
+}
+
+/// Returns whether a trigger of a capture writes events for the changes that the inbox makes.
+pub(crate) fn captures_inbound(trigger: &str, sql: &str) -> bool {
+    !trigger.starts_with(&name(TRACKER, "")) && !sql.contains(&format!("key = '{INBOX_APPLIES}'"))
 }
 
 impl TriggerPlan {
@@ -195,8 +204,12 @@ impl TriggerPlan {
     /// Returns a condition that is true if an UPDATE changed a published column or removed another row.
     fn changes_anything(&self) -> String {
         let columns: Vec<&String> = self.columns.iter().collect();
-        let before = if self.by_name { self.saved(&self.old_ty(), &self.id("OLD")) } else { self.old_json(&columns) };
-        let after = self.stored_json(&columns, &self.key_of("NEW"));
+        // A blob and its hexadecimal text differ only in their types, which a saved row lacks.
+        let has_types = self.has_metadata && !self.by_name;
+        let end = if has_types { format!("coalesce({}, '')", row_types()) } else { OBJECT_END.into() };
+        let before =
+            if self.by_name { self.saved(&self.old_ty(), &self.id("OLD")) } else { self.old_json(&columns, &end) };
+        let after = self.stored_json(&columns, &self.key_of("NEW"), &end);
         format!("({before} IS NOT {after} OR EXISTS (SELECT 1 {}))", self.removed("").source)
     }
 
@@ -205,7 +218,6 @@ impl TriggerPlan {
     /// The row that was inserted or updated.
     fn written(&self, existed: &str, before: &str) -> EventQuery {
         let key = self.key_of("NEW");
-        let after = self.stored_json(&self.image_columns(), &key);
         EventQuery {
             id: self.id("NEW"),
             event_type: format!(
@@ -213,7 +225,7 @@ impl TriggerPlan {
                 self.event_type("updated"),
                 self.event_type("created")
             ),
-            data: self.data(before, &after, &after),
+            data: self.written_data(before, |end| self.stored_json(&self.image_columns(), &key, end)),
             source: format!("WHERE EXISTS (SELECT 1 {})", self.row(&key)),
         }
     }
@@ -222,7 +234,8 @@ impl TriggerPlan {
     fn deleted(&self, condition: &str) -> EventQuery {
         let (id, row) = (self.id("OLD"), self.old_image());
         let source = format!("WHERE {id} IS NOT NULL{condition}");
-        EventQuery { id, event_type: self.event_type("deleted"), data: self.data(&row, "'null'", &row), source }
+        let data = self.deleted_data(&row, &self.key_types(&self.key_of("OLD")));
+        EventQuery { id, event_type: self.event_type("deleted"), data, source }
     }
 
     /// The rows that the statement removed without firing a trigger, except those with the listed ids.
@@ -231,7 +244,7 @@ impl TriggerPlan {
         EventQuery {
             id: "r.aggregate_id".into(),
             event_type: self.event_type("deleted"),
-            data: self.data("r.data", "'null'", "r.data"),
+            data: self.deleted_data("r.data", &self.key_types(&self.numbered_key("r"))),
             source: format!(
                 "FROM outboxd_capture_rows AS r WHERE r.aggregate_type = {}{except} AND {}",
                 self.ty(),
@@ -260,7 +273,7 @@ impl TriggerPlan {
              FROM (SELECT *, {} AS id FROM ({}) AS r LIMIT -1 OFFSET 0) AS r WHERE r.id IS NOT NULL{condition} \
              AND NOT EXISTS (SELECT 1 FROM outboxd_capture_rows WHERE aggregate_type = {ty} AND aggregate_id = r.id)",
             (1..=key.len()).map(|i| format!("k{i}")).collect::<Vec<_>>().join(", "),
-            self.stored_json(&self.image_columns(), &key),
+            self.stored_json(&self.image_columns(), &key, OBJECT_END),
             key.join(", "),
             self.id_of(&key),
             self.conflicting_keys(),
@@ -276,7 +289,7 @@ impl TriggerPlan {
             "INSERT INTO outboxd_capture_rows (aggregate_type, aggregate_id, data) SELECT {}, {id}, {} \
              WHERE EXISTS (SELECT 1 {})",
             self.old_ty(),
-            self.stored_json(&columns, &key),
+            self.stored_json(&columns, &key, OBJECT_END),
             self.row(&key)
         )
     }
@@ -284,9 +297,10 @@ impl TriggerPlan {
     /// Returns the row before an UPDATE or DELETE as JSON.
     fn old_image(&self) -> String {
         if !self.by_name || self.image == Image::Key {
-            return self.old_json(&self.image_columns());
+            return self.old_json(&self.image_columns(), OBJECT_END);
         }
-        format!("coalesce({}, {})", self.saved(&self.old_ty(), &self.id("OLD")), self.old_json(&self.key_columns()))
+        let key = self.old_json(&self.key_columns(), OBJECT_END);
+        format!("coalesce({}, {key})", self.saved(&self.old_ty(), &self.id("OLD")))
     }
 
     /// Returns the JSON that was last saved for an aggregate, or NULL.

@@ -28,8 +28,8 @@ use crate::sqlite::statements::CachedStatements;
 
 pub(super) const STEP: &str = "use the baseline of the captured tables";
 
-/// `capture` is an index into [`BaselineHeader::captures`], and `key` a JSON object. A NULL hash means that the row's
-/// content is unknown.
+/// `capture` is an index into [`BaselineHeader::captures`], and `key` comes from [`Members::select`]. A NULL hash means
+/// that the row's content is unknown.
 const TABLES: &str = "CREATE TABLE header (json TEXT);
     CREATE TABLE known (capture INTEGER, id TEXT, key TEXT, hash INTEGER, PRIMARY KEY (capture, id)) WITHOUT ROWID";
 
@@ -82,8 +82,7 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
     for (table, spec) in recorded(conn)? {
         // The caller reports captures that have no working triggers.
         let Some(plan) = current_plan(conn, &spec.aggregate_type)? else { continue };
-        let key: Vec<String> =
-            plan.key.iter().map(|key| plan.labels.get(&key.name).unwrap_or(&key.name).clone()).collect();
+        let key: Vec<String> = plan.key_labels().into_iter().cloned().collect();
         let index = captures.len() as i64;
         let scanned = rows::scan(conn, &plan, observer, |row, members: &Members<'_>| {
             insert.execute((index, borrowed(row, 0)?, members.select(&key), members.hash())).step(STEP).map(drop)

@@ -20,7 +20,7 @@ use rusqlite::{Connection, Row, params_from_iter};
 use super::backfill::missed;
 use super::emit::EventQuery;
 use super::installed::InstalledTriggers;
-use super::triggers::{Image, TriggerPlan, column, literal};
+use super::triggers::{Image, TriggerPlan, literal};
 use super::{recorded, split_rejection, table};
 use crate::event::Seq;
 use crate::outbox::generation;
@@ -194,16 +194,17 @@ impl Comparison<'_> {
         };
 
         let gone = format!(
-            "SELECT id, key FROM known WHERE capture = {index} AND key IS NOT NULL AND id NOT IN (SELECT id FROM seen{index})"
+            "SELECT id, substr(key, 1, split - 1), nullif(substr(key, split + 1), '')
+            FROM (SELECT *, instr(key || char(10), char(10)) AS split FROM known)
+            WHERE capture = {index} AND key IS NOT NULL AND id NOT IN (SELECT id FROM seen{index})"
         );
-        let source = format!("FROM (SELECT ?2 AS json) AS r WHERE {has_no_newer_event}");
-        let delete = statements("deleted", plan.data("r.json", "'null'", "r.json"), source);
+        let source = format!("FROM (SELECT ?2 AS json, ?3 AS types) AS r WHERE {has_no_newer_event}");
+        let delete = statements("deleted", plan.deleted_data("r.json", "r.types"), source);
         let deletions = self.write_each(conn, plan, &gone, &delete)?;
 
         let key: Vec<String> = (2..plan.key.len() + 2).map(|i| format!("?{i}")).collect();
-        let json = plan.json(&plan.image_columns(), |name| column("x", name));
         let source = format!("{} AND {has_no_newer_event}", plan.row(&key));
-        let snapshot = statements("snapshot", plan.data(&json, &json, &json), source);
+        let snapshot = statements("snapshot", plan.snapshot_data(), source);
         let snapshots = self.write_each(conn, plan, &format!("SELECT * FROM changed{index}"), &snapshot)?;
         Ok(EventCounts { deletions, snapshots })
     }

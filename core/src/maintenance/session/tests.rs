@@ -268,6 +268,17 @@ fn keys_of_any_storage_class_and_the_last_bit_of_a_real_are_compared() {
 }
 
 #[test]
+fn storage_classes_are_compared_and_reported() {
+    const TYPES: &str = "SELECT event_type || (payload_json -> '$.capture.types') FROM outbox_events ORDER BY seq";
+    let shop = Shop::new();
+    shop.sql("CREATE TABLE files (id BLOB PRIMARY KEY, body); INSERT INTO files VALUES (x'01', 1), (x'02', 'ab')");
+    shop.capture(CaptureOptions { table: "files".into(), ..CaptureOptions::default() });
+    shop.migrate(true, "DELETE FROM files WHERE id = x'01'; UPDATE files SET body = unhex(body)");
+    let types: Vec<String> = shop.open().fetch_all(TYPES, [], |row| row.get(0)).unwrap();
+    assert_eq!(types, [r#"files.deleted{"id":"blob"}"#, r#"files.snapshot{"id":"blob","body":"blob"}"#]);
+}
+
+#[test]
 fn an_excluded_column_is_not_compared_and_the_baseline_holds_no_values() {
     let shop = Shop::with(CaptureOptions { exclude: Some(vec!["note".into()]), ..CaptureOptions::default() });
     std::fs::set_permissions(&shop.maintenance.database, std::fs::Permissions::from_mode(0o664)).unwrap();

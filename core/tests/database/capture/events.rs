@@ -43,7 +43,8 @@ fn every_kind_of_write_creates_an_event_unless_rolled_back() {
     assert!(seconds.abs_diff(file.number("SELECT strftime('%s', 'now') + 0").unsigned_abs()) < 60, "{id}");
     assert!(first["occurred_at"].as_str().unwrap().ends_with('Z'));
     let members: Vec<&String> = first.as_object().unwrap().keys().collect();
-    assert_eq!(members.len(), 8, "{members:?}");
+    assert_eq!(members.len(), 9, "{members:?}");
+    assert_eq!(first["capture"], json!({"table": "orders", "key": ["id"], "types": {"blob": "blob"}}));
     assert!(!events[0].contains(": ") && !events[0].contains(", "), "compact: {}", events[0]);
 }
 
@@ -99,8 +100,9 @@ const AWKWARD: [(&str, &str); 17] = [
     ("-9e999", "\"-Infinity\""),
 ];
 
-/// Parses the number at the end of an event. By default serde_json may be off in the last bit.
+/// Parses the number at the end of an event's data. By default serde_json may be off in the last bit.
 fn last_number(payload: &str) -> f64 {
+    let (payload, _) = payload.split_once(",\"capture\":").unwrap();
     payload.rsplit(':').next().unwrap().trim_end_matches('}').parse().unwrap()
 }
 
@@ -151,7 +153,7 @@ fn reals_round_trip() {
     assert_eq!(payloads.len(), 2 * reals.len());
     for (payload, real) in payloads.iter().zip(reals.iter().cycle()) {
         assert_eq!(last_number(payload), *real, "{payload}");
-        assert!(*real != 19.99 || payload.ends_with(":19.99}}"), "{payload}");
+        assert!(*real != 19.99 || payload.contains(":19.99},"), "{payload}");
     }
 }
 
