@@ -56,6 +56,11 @@ pub const INBOX_WAITING: u64 = 65_536;
 /// Maximum total size of the waiting events of an inbox.
 pub const INBOX_WAITING_BYTES: u64 = 256 * 1_024 * 1_024;
 
+/// Maximum number of write plans that a table handler caches, one for each table and list of columns.
+pub const TABLE_PLANS: usize = 512;
+/// Maximum total length of the names in a cached write plan.
+pub const TABLE_PLAN_NAME_BYTES: usize = 32 * 1_024;
+
 /// Maximum number of concurrent HTTP deliveries to the application. Each belongs to a different aggregate.
 pub const HTTP_DELIVERIES: usize = 8;
 

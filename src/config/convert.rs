@@ -9,7 +9,7 @@ use crate::config::keys::{self, Config, Handler, Http, Inbox, MaxRate, Relay, We
 use crate::config::value::{Apply, OnFailed};
 use crate::config::{endpoint_url, validate};
 use outboxd_core::backoff::Backoff;
-use outboxd_core::inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings};
+use outboxd_core::inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings, TableTarget};
 use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::rate_limiter;
@@ -85,10 +85,16 @@ impl Inbox {
 
     /// Returns the settings for processing inbound messages. `source` identifies this database.
     pub fn settings(&self, source: &str) -> InboxSettings {
+        let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let action = |handler: &Handler| match handler.apply {
             Apply::Assets => HandlerAction::Assets,
             Apply::Store => HandlerAction::Store,
-            Apply::Sql => HandlerAction::Sql(handler.sql.clone()),
+            Apply::Sql => HandlerAction::Sql { statements: handler.sql.clone(), foreign_keys: handler.foreign_keys },
+            Apply::Table => HandlerAction::Table(TableTarget {
+                table: non_empty(&handler.table),
+                source_column: non_empty(&handler.source_column),
+                fires_triggers: handler.triggers,
+            }),
             Apply::Http => HandlerAction::Http(HttpTarget {
                 url: handler.url.clone(),
                 secret_file: handler.secret_file.clone(),
@@ -96,7 +102,7 @@ impl Inbox {
                 ca_file: handler.ca_file.clone(),
                 cert_file: handler.cert_file.clone(),
                 key_file: handler.key_file.clone(),
-                proxy: (!handler.proxy.is_empty()).then(|| handler.proxy.clone()),
+                proxy: non_empty(&handler.proxy),
             }),
         };
         InboxSettings {

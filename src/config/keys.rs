@@ -271,6 +271,8 @@ const FILTERS: ValueKind = TextList {
     normalize: normalize::trim,
     check: validate::filter,
 };
+const SQL_NAME: ValueKind =
+    Text { description: "a name without SQL quotes, or \"\"", normalize: normalize::trim, check: |_| Ok(()) };
 const ATTEMPTS: ValueKind = Count { min: 1, max: 1_000_000 };
 const ENDPOINT_URL: ValueKind = Text {
     description: "a URL such as \"https://example.com/events\"",
@@ -709,10 +711,22 @@ keys! {
             "The events that this handler applies: an exact type, a prefix followed by *, or \"*\".";
         apply(Required): Apply, Choice(names::<Apply>), "\"assets\"", Hot,
             "\"assets\" updates the example table, \"store\" saves the event in inbox_events, \"sql\" runs \
-             statements, and \"http\" posts the event to an application at least once.";
+             statements, \"table\" applies captured changes to a copy of their table, and \"http\" posts the event to \
+             an application at least once.";
         sql: String, Text { description: "SQL statements", normalize: normalize::sql, check: |_| Ok(()) }, "\"\"", Hot,
             "For \"sql\": statements to run in the deduplication transaction. Parameters: :event_id, :event_type, \
              :aggregate_type, :aggregate_id, :aggregate_version, :source, :event (JSON) and :data (JSON).";
+        foreign_keys: bool, Bool, "true", Hot,
+            "For \"sql\": check foreign keys and run their actions. Turn this off if a row's event can arrive before \
+             that of the row it refers to.";
+        table: String, SQL_NAME, "\"\"", Hot,
+            "For \"table\": the table to write. If empty, it has the name of the captured table.";
+        source_column: String, SQL_NAME, "\"\"", Hot,
+            "For \"table\": merges several databases into one table. This column gets the tenant or else the source of \
+             each event, and must be part of the table's key.";
+        triggers: bool, Bool, "false", Hot,
+            "For \"table\": fire all triggers of the table. If false, only captures with --inbound and triggers that \
+             maintain a virtual table fire.";
         url(Url): String, ENDPOINT_URL, "\"\"", Hot,
             "For \"http\": the application's HTTP or HTTPS endpoint, such as \"http://127.0.0.1:3000/outbox\".";
         secret_file: PathBuf, OPTIONAL_PATH, "\"\"", Hot,

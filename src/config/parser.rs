@@ -290,7 +290,7 @@ impl ConfigParser {
                 }
                 continue;
             };
-            if let Some(value) = self.convert(source, key, written).filter(|v| *v != Value::Text(String::new())) {
+            if let Some(value) = self.convert(source, key, written).filter(|value| Handler::is_set(key, value)) {
                 (key.field)(&mut handler, 0).set(value);
                 spans.insert(name, written.span());
             }
@@ -308,7 +308,11 @@ impl ConfigParser {
             }
         }
         for (name, span) in spans.into_iter().filter(|(name, _)| *name != "event_type") {
-            let valid_for = if name == "sql" { Apply::Sql } else { Apply::Http };
+            let valid_for = match name {
+                "sql" | "foreign_keys" => Apply::Sql,
+                "table" | "source_column" | "triggers" => Apply::Table,
+                _ => Apply::Http,
+            };
             if valid_for != apply {
                 let (valid_for, apply) = (valid_for.value(), apply.value());
                 let message = format!("{name} is only valid with apply = {valid_for}, but apply is {apply}");

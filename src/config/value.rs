@@ -47,11 +47,20 @@ impl fmt::Display for Value {
 }
 
 impl Handler {
-    /// Returns the keys that are not empty, with their values.
+    /// Returns the keys that are set, with their values.
     pub(super) fn values(&self) -> Vec<(&'static Key<Self>, Value)> {
         let mut handler = self.clone();
         let values = HANDLER_KEYS.iter().map(|key| (key, (key.field)(&mut handler, 0).value()));
-        values.filter(|(_, value)| *value != Value::Text(String::new())).collect()
+        values.filter(|(key, value)| Self::is_set(key, value)).collect()
+    }
+
+    /// Returns false for an empty text and for the default of a flag, which are valid with every kind of handler.
+    pub(super) fn is_set(key: &Key<Self>, value: &Value) -> bool {
+        match value {
+            Value::Text(text) => !text.is_empty(),
+            Value::Bool(flag) => flag.to_string() != key.default,
+            _ => true,
+        }
     }
 
     /// Formats handlers as a list of inline tables. `show` formats each value.
@@ -283,7 +292,7 @@ own_choices! {
     OnFailed { Hold = "hold", Skip = "skip" }
     Deliver { All = "all", New = "new" }
     OnGap { Apply = "apply", Wait = "wait" }
-    Apply { Assets = "assets", Store = "store", Sql = "sql", Http = "http" }
+    Apply { Assets = "assets", Store = "store", Sql = "sql", Table = "table", Http = "http" }
     LogFormat { Auto = "auto", Text = "text", Json = "json", Journald = "journald" }
 }
 

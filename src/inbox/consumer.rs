@@ -461,7 +461,7 @@ impl ConsumerState {
                 Disposition::Applied | Disposition::Stored => applied += 1,
                 Disposition::Duplicate => duplicates += 1,
                 Disposition::Stale | Disposition::Unchanged => stale += 1,
-                Disposition::Skipped | Disposition::Waiting(_) => {}
+                Disposition::Skipped | Disposition::Waiting(_) | Disposition::Restored => {}
                 Disposition::Dead(cause) => {
                     self.args.context.metrics.inbox_dead(cause.label());
                     dead.push(cause);

@@ -24,7 +24,7 @@ const CORE_LAYERS: Layers = &[
     ("enqueue", &["event", "outbox", "sqlite"]),
     ("capture", &["event", "limits", "outbox", "schema", "sqlite"]),
     ("example", &["event", "limits", "outbox", "schema", "sqlite"]),
-    ("inbox", &["backoff", "event", "example", "jetstream", "limits", "outbox", "schema", "sqlite", "text"]),
+    ("inbox", &["backoff", "capture", "event", "example", "jetstream", "limits", "outbox", "schema", "sqlite", "text"]),
     ("webhook", &["backoff", "event", "inbox", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "text"]),
     ("publisher", &["backoff", "event", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "text", "webhook"]),
     ("leader", &["event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),

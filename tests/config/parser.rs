@@ -6,7 +6,7 @@ use std::time::Duration;
 use outboxd::config::Apply;
 use outboxd::config::keys::{KEYS, ValueKind};
 use outboxd::telemetry::logging::check_level;
-use outboxd_core::inbox::types::{HandlerAction, HttpTarget};
+use outboxd_core::inbox::types::{HandlerAction, HttpTarget, TableTarget};
 
 use super::{assert_one, file_with, parse, problems, warnings};
 
@@ -186,6 +186,21 @@ fn handlers_are_read_in_order() {
     assert_eq!(loaded.warnings, []);
 }
 
+#[test]
+fn table_and_sql_handlers_take_their_own_keys() {
+    let text = handler("event_type = '*'\napply = 'table'\nforeign_keys = true")
+        + &handler("event_type = 'a.*'\napply = 'table'\ntable = 'all a'\nsource_column = 'site'\ntriggers = true")
+        + &handler("event_type = 'b'\napply = 'sql'\nsql = 'SELECT 1'\nforeign_keys = false");
+    let settings = parse(&format!("{text}[inbox]\nenabled = true\n")).unwrap().config.inbox.settings("a");
+    let merged = TableTarget { table: Some("all a".into()), source_column: Some("site".into()), fires_triggers: true };
+    let expected = [
+        HandlerAction::Table(TableTarget::default()),
+        HandlerAction::Table(merged),
+        HandlerAction::Sql { statements: "SELECT 1".into(), foreign_keys: false },
+    ];
+    assert_eq!(Vec::from_iter(settings.handlers.into_iter().map(|(_, action)| action)), expected);
+}
+
 const HTTP_HANDLER: &str = "apply = \"http\"\nsecret_file = \"outbox.secret\"\nurl = \"http://127.0.0.1:3000";
 
 #[test]
@@ -249,6 +264,8 @@ fn invalid_handlers_are_rejected() {
             "6:13: ",
             "cert_file and key_file must be set together",
         ),
+        ("event_type = '*'\napply = 'store'\ntable = 't'", "4:9: ", "table is only valid with apply = \"table\""),
+        ("event_type = '*'\napply = 'table'\nforeign_keys = false", "4:16: ", "only valid with apply = \"sql\""),
         ("event_type = '*'\napply = 'store'\nca_file = 'c'", "4:11: ", "ca_file is only valid with apply = \"http\""),
         (
             "event_type = \"*\"\napply = \"store\"\nurl = \"http://[::1]\"",

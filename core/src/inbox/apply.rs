@@ -18,6 +18,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
 use crate::event::time;
+use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, Handlers, HttpHandler};
 use crate::inbox::identity::{
     DeadLetterCause, HandlerRoutes, InboundEvent, dedupe_key, identify, needs_escaping, unescaped_dedupe_key,
@@ -25,6 +26,7 @@ use crate::inbox::identity::{
 use crate::inbox::messages::{self, DeadLetterQuota, RetainedContent};
 use crate::inbox::position;
 use crate::inbox::skipped::{self, SkippedCounts};
+use crate::inbox::table::RowRestorer;
 use crate::inbox::types::{
     Disposition, HandlerAction, HttpTarget, InboxSettings, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL,
     UnmatchedPolicy,
@@ -42,6 +44,7 @@ pub struct Inbox {
     pub settings: InboxSettings,
     routes: HandlerRoutes,
     handlers: Vec<Arc<dyn Handler>>,
+    restorer: RowRestorer,
     quota: DeadLetterQuota,
     /// The stream sequences of the previous durable consumer's emptied dead letters, loaded on first use.
     emptied: OnceLock<HashSet<i64>>,
@@ -63,10 +66,11 @@ impl Inbox {
     /// Creates an inbox with additional handlers. If two patterns are equal, the configured handler wins.
     pub fn with_handlers(settings: InboxSettings, custom: &Handlers) -> Self {
         let configured =
-            settings.handlers.iter().map(|(pattern, action)| (pattern.as_str(), handlers::for_action(action)));
+            settings.handlers.iter().map(|(pattern, action)| (pattern.as_str(), handlers::for_action(pattern, action)));
         let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
         let routes = HandlerRoutes::new(patterns);
-        Self { settings, routes, handlers, quota: DeadLetterQuota::default(), emptied: OnceLock::new() }
+        let (restorer, quota) = Default::default();
+        Self { settings, routes, handlers, restorer, quota, emptied: OnceLock::new() }
     }
 
     /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
@@ -112,7 +116,7 @@ impl Inbox {
 
     /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
     pub(crate) fn name(&self) -> &str {
-        if self.settings.has_unprefixed_keys { "" } else { &self.settings.name }
+        self.settings.stored_name()
     }
 
     /// Returns an event's dedupe key in the given format.
@@ -340,6 +344,7 @@ pub(crate) struct ApplyJob<'a> {
     has_triggers: bool,
     /// Whether a handler's failure brings its event closer to becoming a dead letter.
     counts_failures: bool,
+    enforcement: EnforcementGuard<'a>,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
     result: ApplyResult,
 }
@@ -373,6 +378,7 @@ impl<'a> ApplyJob<'a> {
             has_waiting,
             has_triggers,
             counts_failures: true,
+            enforcement: EnforcementGuard::new(tx),
             result: ApplyResult::default(),
         })
     }
@@ -396,7 +402,34 @@ impl<'a> ApplyJob<'a> {
     /// Processes a waiting event.
     fn resume(&mut self, event: WaitingEvent, forced_failure: Option<&str>) -> Result<Disposition> {
         self.stream = event.stream.into();
+        if event.is_displaced {
+            return self.restore(event.id, &event.message, forced_failure);
+        }
         self.process(&event.message, Some((event.id, event.failures)), forced_failure.map(Err))
+    }
+
+    /// Tries to write a displaced row back to its table. It never becomes a dead letter, where the row's next event
+    /// could not find it.
+    fn restore(&mut self, id: i64, message: &InboundMessage, forced_failure: Option<&str>) -> Result<Disposition> {
+        let reason = match (identify(message), forced_failure) {
+            (_, Some(reason)) => reason.to_owned(),
+            (Err(cause), None) => cause.to_string(),
+            (Ok(event), None) => {
+                let triggers = self.inbox.handler(&event.event_type).is_some_and(|table| table.enforcement().triggers);
+                self.enforcement.set(Enforcement { foreign_keys: false, triggers })?;
+                match self.run_handler(message, &event, &self.inbox.restorer)? {
+                    Err(HandlerError::Blocked(reason) | HandlerError::Failed(reason)) => reason,
+                    _ => return waiting::remove(self.tx, id).map(|()| Disposition::Restored),
+                }
+            }
+        };
+        let wait = WaitState { retry_at: self.later(RECHECK_INTERVAL), failures: 0, reason, dead_letter: None };
+        self.defer(message, Some(id), None, wait)
+    }
+
+    /// Returns the time of a retry.
+    fn later(&self, after: Duration) -> Option<Millis> {
+        Some(self.now.saturating_add(after.as_millis().try_into().unwrap_or(Millis::MAX)))
     }
 
     /// Processes one message.
@@ -429,8 +462,7 @@ impl<'a> ApplyJob<'a> {
             },
         };
         let (id, failures) = row.map_or((None, 0), |(id, failures)| (Some(id), failures));
-        let later =
-            |after: Duration| Some(self.now.saturating_add(after.as_millis().try_into().unwrap_or(Millis::MAX)));
+        let later = |after| self.later(after);
         let outcome = match result {
             Ok(disposition) => Ok(disposition),
             Err(HandlerError::Blocked(reason)) => {
@@ -491,7 +523,7 @@ impl<'a> ApplyJob<'a> {
             self.result.skipped.own += 1;
             return Err(Disposition::Skipped);
         }
-        if let Some(handler) = self.inbox.handler(&event.event_type) {
+        if let Some(handler) = self.inbox.handler(&event.event_type).filter(|handler| handler.accepts(self.tx, event)) {
             return Ok(Arc::clone(handler));
         }
         self.result.unmatched += 1;
@@ -500,7 +532,7 @@ impl<'a> ApplyJob<'a> {
                 self.result.skipped.unmatched += 1;
                 Err(Disposition::Skipped)
             }
-            UnmatchedPolicy::Store => Ok(handlers::for_action(&HandlerAction::Store)),
+            UnmatchedPolicy::Store => Ok(handlers::for_action("*", &HandlerAction::Store)),
             UnmatchedPolicy::Dead => Err(Disposition::Dead(DeadLetterCause::Unmatched(event.event_type.to_string()))),
         }
     }
@@ -532,6 +564,7 @@ impl<'a> ApplyJob<'a> {
         event: &InboundEvent<'_>,
         handler: &dyn Handler,
     ) -> Result<HandlerResult> {
+        self.enforcement.set(handler.enforcement())?;
         let key = self.inbox.dedupe_key(event, dedupe_key);
         let run_once = || {
             let is_new = self.insert_dedupe_record(&key, event)?;
@@ -556,7 +589,8 @@ impl<'a> ApplyJob<'a> {
     }
 
     fn context<'b>(&'b self, message: &'b InboundMessage) -> HandlerContext<'b> {
-        HandlerContext { settings: &self.inbox.settings, stream: &self.stream, message, timestamp: &self.timestamp }
+        let (settings, now) = (&self.inbox.settings, self.now);
+        HandlerContext { settings, stream: &self.stream, message, now, timestamp: &self.timestamp }
     }
 
     /// Runs the handler, interrupting its statements after [`limits::HANDLER_TIMEOUT`].
@@ -626,6 +660,8 @@ impl<'a> ApplyJob<'a> {
             return Ok(None);
         }
         let reason = text::sanitize_reason(&cause.to_string());
+        // The application may have a trigger for dead letters.
+        self.enforcement.set(Enforcement::FULL)?;
         messages::insert(self.tx, &self.context(message), event, Some(&reason), is_emptied).map(Some)
     }
 }

@@ -9,12 +9,15 @@
 
 use std::sync::Arc;
 
-use rusqlite::Transaction;
+use rusqlite::{Connection, Transaction};
 
+use crate::event::Millis;
 use crate::example::assets::AssetData;
+use crate::inbox::enforcement::Enforcement;
 use crate::inbox::identity::{EventBody, InboundEvent};
 use crate::inbox::messages;
 use crate::inbox::sql;
+use crate::inbox::table::TableHandler;
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
@@ -109,7 +112,9 @@ pub struct HandlerContext<'a> {
     pub settings: &'a InboxSettings,
     pub stream: &'a str,
     pub message: &'a InboundMessage,
-    /// The time of the batch, in the stored form.
+    /// The time of the batch.
+    pub now: Millis,
+    /// The same in the stored form.
     pub timestamp: &'a str,
 }
 
@@ -131,6 +136,16 @@ pub trait Handler: Send + Sync {
     /// or `assets`. A failed statement rolls itself back, so no savepoint is needed unless those tables have triggers.
     fn is_single_statement(&self) -> bool {
         false
+    }
+
+    /// Returns `false` for an event that is unmatched although its type matches the handler's pattern.
+    fn accepts(&self, _: &Connection, _: &InboundEvent<'_>) -> bool {
+        true
+    }
+
+    /// Returns which rules of the schema apply to the handler's writes.
+    fn enforcement(&self) -> Enforcement {
+        Enforcement::FULL
     }
 }
 
@@ -192,12 +207,13 @@ impl std::fmt::Debug for Handlers {
     }
 }
 
-/// Returns the built-in handler for a configured action.
-pub(crate) fn for_action(action: &HandlerAction) -> Arc<dyn Handler> {
+/// Returns the built-in handler for a configured pattern and action.
+pub(crate) fn for_action(pattern: &str, action: &HandlerAction) -> Arc<dyn Handler> {
     match action {
         HandlerAction::Assets => Arc::new(AssetsHandler),
         HandlerAction::Store => Arc::new(StoreHandler),
-        HandlerAction::Sql(sql) => Arc::new(sql::SqlHandler::new(sql)),
+        HandlerAction::Sql { statements, foreign_keys } => Arc::new(sql::SqlHandler::new(statements, *foreign_keys)),
+        HandlerAction::Table(target) => Arc::new(TableHandler::new(pattern, target)),
         HandlerAction::Http(_) => Arc::new(HttpHandler { is_delivered: false }),
     }
 }

@@ -54,7 +54,7 @@ pub(crate) fn insert(
     const SQL: &str = "INSERT INTO inbox_events (source, event_id, event_type, aggregate_type, aggregate_id,
             aggregate_version, subject, headers_json, payload, stream, stream_seq, state, reason, received_at, durable)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
-    let HandlerContext { settings, stream, message, timestamp } = context;
+    let HandlerContext { settings, stream, message, timestamp, .. } = context;
     let (event, headers, payload) = if is_emptied {
         (None, Some(EMPTIED.to_owned()), &b""[..])
     } else {

@@ -7,6 +7,7 @@
 pub mod apply;
 pub mod deliveries;
 pub mod endpoint;
+pub mod enforcement;
 pub mod handlers;
 pub mod identity;
 pub mod messages;
@@ -14,6 +15,7 @@ pub mod position;
 pub mod raw_headers;
 pub mod skipped;
 pub mod sql;
+mod table;
 pub mod types;
 pub mod version_tracker;
 pub mod waiting;

@@ -116,7 +116,7 @@ pub(crate) fn update_counters(
             Disposition::Applied | Disposition::Stored => processed += 1,
             Disposition::Duplicate => duplicates += 1,
             Disposition::Stale | Disposition::Unchanged => stale += 1,
-            Disposition::Skipped | Disposition::Dead(_) | Disposition::Waiting(_) => {}
+            Disposition::Skipped | Disposition::Dead(_) | Disposition::Waiting(_) | Disposition::Restored => {}
         }
     }
     let row = (durable, processed, duplicates, stale, sql_seq(missed));

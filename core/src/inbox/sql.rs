@@ -9,6 +9,7 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ToSql;
 use rusqlite::{Connection, Transaction};
 
+use crate::inbox::enforcement::Enforcement;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, is_missing_object_error, with_advice};
 use crate::inbox::identity::{EventBody, InboundEvent};
 use crate::inbox::types::Disposition;
@@ -165,15 +166,22 @@ fn split(sql: &str) -> Vec<Statement> {
 }
 
 /// A handler that runs a list of SQL statements.
-pub(crate) struct SqlHandler(Vec<Statement>);
+pub(crate) struct SqlHandler {
+    statements: Vec<Statement>,
+    foreign_keys: bool,
+}
 
 impl SqlHandler {
-    pub(crate) fn new(sql: &str) -> Self {
-        Self(split(sql))
+    pub(crate) fn new(sql: &str, foreign_keys: bool) -> Self {
+        Self { statements: split(sql), foreign_keys }
     }
 }
 
 impl Handler for SqlHandler {
+    fn enforcement(&self) -> Enforcement {
+        Enforcement { foreign_keys: self.foreign_keys, ..Enforcement::FULL }
+    }
+
     fn apply(
         &self,
         tx: &Transaction<'_>,
@@ -181,7 +189,7 @@ impl Handler for SqlHandler {
         _: &HandlerContext<'_>,
     ) -> Result<Disposition, HandlerError> {
         let (before, mut writes) = (tx.total_changes(), false);
-        for statement in &self.0 {
+        for statement in &self.statements {
             let step = |cause| StoreError::classify("run the SQL of a handler", cause);
             let mut prepared = tx.prepare_cached(&statement.sql).map_err(step)?;
             for index in 1..=prepared.parameter_count() {

@@ -30,6 +30,8 @@ pub enum Disposition {
     Dead(DeadLetterCause),
     /// The message was stored to be processed later, for the given reason.
     Waiting(String),
+    /// A copied row that a unique constraint had displaced is back in its table. Its event was already counted.
+    Restored,
 }
 
 impl Disposition {
@@ -42,6 +44,7 @@ impl Disposition {
             | Disposition::Stale
             | Disposition::Unchanged
             | Disposition::Skipped
+            | Disposition::Restored
             | Disposition::Waiting(_) => AckAction::Ack,
             Disposition::Dead(cause) => AckAction::Terminate { reason: text::sanitize_reason(&cause.to_string()) },
         }
@@ -80,7 +83,9 @@ pub enum HandlerAction {
     /// Stores the event in `inbox_events` for the application.
     Store,
     /// Runs SQL statements from the configuration.
-    Sql(String),
+    Sql { statements: String, foreign_keys: bool },
+    /// Applies captured changes to a copy of their table.
+    Table(TableTarget),
     /// Posts the event to the application over HTTP.
     Http(HttpTarget),
 }
@@ -91,10 +96,22 @@ impl HandlerAction {
         match self {
             Self::Assets => "assets",
             Self::Store => "store",
-            Self::Sql(_) => "sql",
+            Self::Sql { .. } => "sql",
+            Self::Table(_) => "table",
             Self::Http(_) => "http",
         }
     }
+}
+
+/// Where and how a table handler writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TableTarget {
+    /// The receiver's table. By default, it has the name of the source's table.
+    pub table: Option<String>,
+    /// The column for the tenant or source of each row, which becomes a part of the key.
+    pub source_column: Option<String>,
+    /// Whether all triggers of the receiver fire.
+    pub fires_triggers: bool,
 }
 
 /// The endpoint of an HTTP handler.
@@ -131,6 +148,13 @@ pub struct InboxSettings {
     pub dedupe_retention: Duration,
     /// The event type pattern and action of each handler, in configuration order.
     pub handlers: Vec<(String, HandlerAction)>,
+}
+
+impl InboxSettings {
+    /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
+    pub(crate) fn stored_name(&self) -> &str {
+        if self.has_unprefixed_keys { "" } else { &self.name }
+    }
 }
 
 /// The position of a durable consumer, as recorded in the database.

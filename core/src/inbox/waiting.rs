@@ -31,6 +31,9 @@ const STEP: &str = "store a waiting inbound event";
 /// The value of `retry_at` that marks an event as ready for HTTP delivery.
 pub(crate) const AWAITING_DELIVERY: Millis = -1;
 
+/// The start of the `lane` of a [displaced row](super::table). No source contains this character.
+pub(crate) const DISPLACED_LANE: &str = "\u{1}";
+
 /// The reason of an event that has not been tried yet.
 pub(crate) const BEHIND: &str = "an earlier event of its aggregate is waiting";
 
@@ -53,6 +56,8 @@ pub(crate) struct WaitingEvent {
     pub failures: u32,
     /// Whether the event is ready for HTTP delivery.
     pub awaits_delivery: bool,
+    /// Whether this is a displaced row rather than an event that is still to be applied.
+    pub is_displaced: bool,
     pub stream: String,
     pub message: InboundMessage,
 }
@@ -162,7 +167,8 @@ fn headers_with_note(message: &InboundMessage, since: Millis) -> String {
 
 /// Selects the next due event. It uses the index order to avoid sorting, since thousands can be due at once. That is
 /// safe because they all belong to different aggregates.
-pub(crate) const DUE: &str = "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1
+pub(crate) const DUE: &str =
+    "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1, lane
     FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at BETWEEN 0 AND ?2 ORDER BY retry_at LIMIT 1";
 
 /// Returns the next event that is due for a retry.
@@ -172,9 +178,16 @@ pub(crate) fn next_due(tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result
 
 /// Returns the event in row `id`, or `None` if the row is gone or represents a dead letter.
 pub(crate) fn get(conn: &Connection, id: i64) -> Result<Option<WaitingEvent>> {
-    const SQL: &str = "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1
+    const SQL: &str = "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1, lane
         FROM outboxd_inbox_waiting WHERE id = ?1 AND letter IS NULL";
     conn.fetch_optional(SQL, [id], read_event).step("read a waiting inbound event")
+}
+
+/// Returns the oldest event of a lane.
+pub(crate) fn first_of_lane(conn: &Connection, inbox: &str, lane: &str) -> Result<Option<WaitingEvent>> {
+    const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2 ORDER BY id";
+    let id = conn.fetch_optional(SQL, [inbox, lane], |row| row.get(0)).step("read a waiting inbound event")?;
+    id.map_or(Ok(None), |id| get(conn, id))
 }
 
 fn read_event(row: &rusqlite::Row<'_>) -> rusqlite::Result<WaitingEvent> {
@@ -183,6 +196,7 @@ fn read_event(row: &rusqlite::Row<'_>) -> rusqlite::Result<WaitingEvent> {
         id: row.get(4)?,
         failures: row.get(5)?,
         awaits_delivery: row.get(7)?,
+        is_displaced: row.get::<_, Option<String>>(8)?.is_some_and(|lane| lane.starts_with(DISPLACED_LANE)),
         stream: row.get(6)?,
         message,
     })

@@ -9,6 +9,7 @@ mod operations;
 mod ordering;
 mod publisher;
 mod replay;
+mod table_copy;
 mod validation;
 mod webhook_maintenance;
 mod webhook_operations;

@@ -37,7 +37,7 @@ fn inbox_settings(handlers: &[(&str, HandlerAction)]) -> InboxSettings {
 }
 
 fn sql(text: &str) -> HandlerAction {
-    HandlerAction::Sql(text.to_owned())
+    HandlerAction::Sql { statements: text.to_owned(), foreign_keys: true }
 }
 
 impl Fixture {

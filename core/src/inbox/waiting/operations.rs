@@ -69,7 +69,7 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Millis
         Disposition::Skipped => done("skipped"),
         Disposition::Duplicate => done("it had already been applied"),
         Disposition::Stale | Disposition::Unchanged => done("applied; there was nothing to change"),
-        Disposition::Applied => done("applied"),
+        Disposition::Applied | Disposition::Restored => done("applied"),
     }
 }
 

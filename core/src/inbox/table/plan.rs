@@ -1,0 +1,297 @@
+//! Builds the statements that write the rows of one shape: one table, key and list of columns.
+//!
+//! The statements contain only names from the receiver's schema. A name from an event is only ever compared with those.
+
+use rusqlite::{Connection, ffi, params_from_iter};
+
+use super::change::Row;
+use super::target::{TargetTable, UniqueColumns};
+use super::value::ColumnValue;
+use crate::inbox::handlers::HandlerError;
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::statements::CachedStatements;
+
+/// The result of writing a row.
+#[derive(Debug)]
+pub(super) enum Written {
+    Stored,
+    /// Another row has one of its unique values, as the message says. Nothing was changed.
+    Conflict(String),
+}
+
+/// How to write the rows of one shape.
+#[derive(Debug)]
+pub(super) struct WritePlan {
+    pub(super) table: TargetTable,
+    /// The position in the table of each column of the row.
+    targets: Vec<Option<usize>>,
+    /// The positions in the row of the key columns, in the order of the table.
+    key: Vec<usize>,
+    /// FROM and WHERE for the row with exactly this key.
+    source: String,
+    delete: String,
+    /// The statement, or why the table cannot take such rows. They can be deleted all the same.
+    upsert: Result<Upsert, String>,
+}
+
+#[derive(Debug)]
+struct Upsert {
+    sql: String,
+    /// The position in the row of each parameter.
+    parameters: Vec<usize>,
+    /// The conflict target may match a row with another key, which the statement then leaves alone.
+    is_guarded: bool,
+}
+
+impl WritePlan {
+    /// Plans for rows like this one. If there is a `source_column`, the row must contain it.
+    pub(super) fn new(conn: &Connection, row: &Row<'_>, source_column: Option<&str>) -> Result<Self, HandlerError> {
+        let table = find_table(conn, row, source_column)?;
+        let key = key_columns(&table, row, source_column)?;
+        let index = key_index(&table, &key, source_column)?;
+        let targets: Vec<Option<usize>> = row.columns.iter().map(|(name, _)| table.position(name)).collect();
+        // The source column comes last, so a column of that name in the event cannot take its place.
+        let in_row = |column: &usize| {
+            targets.iter().rposition(|target| *target == Some(*column)).ok_or_else(|| {
+                HandlerError::Failed(format!("the event lacks the key column {}", table.list([*column])))
+            })
+        };
+        let positions = key.iter().map(in_row).collect::<Result<_, _>>()?;
+        let source = format!("FROM main.{} WHERE {}", quote(&table.name), key_condition(&table, &key, index));
+        let upsert =
+            check_columns(&table, row, &targets, source_column).map(|()| upsert(&table, &targets, &key, index));
+        Ok(Self { delete: format!("DELETE {source}"), source, upsert, key: positions, targets, table })
+    }
+
+    /// Returns the names and values of a row's key.
+    pub(super) fn key<'a>(&self, row: &'a Row<'_>) -> impl Iterator<Item = (&'a str, &'a ColumnValue<'a>)> {
+        self.key.iter().map(|at| (&*row.columns[*at].0, &row.columns[*at].1))
+    }
+
+    /// Returns whether the table has no columns to write other than the key.
+    pub(super) fn has_only_key(&self) -> bool {
+        let is_key = |column: usize| self.key.iter().any(|at| self.targets[*at] == Some(column));
+        self.table.columns.iter().enumerate().all(|(at, column)| column.is_generated || is_key(at))
+    }
+
+    /// Converts the strings of an event without type information according to the declared types. SQLite's affinity
+    /// does the same for large integers.
+    pub(super) fn guess_types(&self, row: &mut Row<'_>) {
+        for ((_, value), target) in row.columns.iter_mut().zip(&self.targets) {
+            let (ColumnValue::Text(text), Some(target)) = (&*value, target) else { continue };
+            let declared =
+                |words: &[&str]| words.iter().any(|word| self.table.columns[*target].declared.contains(word));
+            let guess = if declared(&["BLOB"]) {
+                ColumnValue::of_class(text, "blob")
+            } else {
+                ColumnValue::of_class(text, "real").filter(|_| declared(&["REAL", "FLOA", "DOUB"]))
+            };
+            if let Some(guess) = guess {
+                *value = guess;
+            }
+        }
+    }
+
+    /// Inserts the row, or updates the one with its key.
+    pub(super) fn write(&self, conn: &Connection, row: &Row<'_>) -> Result<Written, HandlerError> {
+        const CONFLICTS: [i32; 3] =
+            [ffi::SQLITE_CONSTRAINT_UNIQUE, ffi::SQLITE_CONSTRAINT_PRIMARYKEY, ffi::SQLITE_CONSTRAINT_ROWID];
+        let upsert = self.upsert.as_ref().map_err(|reason| HandlerError::Blocked(reason.clone()))?;
+        let values = upsert.parameters.iter().map(|at| &row.columns[*at].1);
+        let constraint = match conn.execute_cached(&upsert.sql, params_from_iter(values)) {
+            Ok(0) if upsert.is_guarded => "the keys are equal under the table's key constraint".to_owned(),
+            Ok(_) => return Ok(Written::Stored),
+            Err(error) if error.sqlite_extended_error_code().is_some_and(|code| CONFLICTS.contains(&code)) => {
+                error.to_string()
+            }
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Written::Conflict(format!(
+            "another row of {:?} has one of this row's unique values ({constraint}); the row is written once that one \
+             changes. If it never does, delete it or relax the constraint",
+            self.table.name
+        )))
+    }
+
+    pub(super) fn delete(&self, conn: &Connection, row: &Row<'_>) -> Result<(), HandlerError> {
+        conn.execute_cached(&self.delete, params_from_iter(self.key(row).map(|(_, value)| value)))?;
+        Ok(())
+    }
+
+    /// Returns the stored values of the columns that the row lacks, if the table has a row with its key. The rowid is
+    /// left out, because SQLite may give it to another row.
+    pub(super) fn other_columns(
+        &self,
+        conn: &Connection,
+        row: &Row<'_>,
+    ) -> Result<Vec<(String, ColumnValue<'static>)>, HandlerError> {
+        let is_other = |at: usize| !self.targets.contains(&Some(at)) && self.table.rowid != Some(at);
+        let others = self.table.columns.iter().enumerate().filter(|(at, column)| !column.is_generated && is_other(*at));
+        let names: Vec<&String> = others.map(|(_, column)| &column.name).collect();
+        if names.is_empty() {
+            return Ok(Vec::new());
+        }
+        let list: Vec<String> = names.iter().map(|name| quote(name)).collect();
+        let read = |stored: &rusqlite::Row<'_>| {
+            names.iter().enumerate().map(|(at, name)| Ok(((*name).clone(), stored.get_ref(at)?.into()))).collect()
+        };
+        let key = params_from_iter(self.key(row).map(|(_, value)| value));
+        Ok(conn.fetch_optional(&format!("SELECT {} {}", list.join(", "), self.source), key, read)?.unwrap_or_default())
+    }
+}
+
+fn find_table(conn: &Connection, row: &Row<'_>, source_column: Option<&str>) -> Result<TargetTable, HandlerError> {
+    if let Some(table) = TargetTable::read(conn, &row.table)? {
+        return Ok(table);
+    }
+    match row.fallback.map(|name| TargetTable::read(conn, name)) {
+        Some(Ok(Some(table))) => Ok(table),
+        Some(Err(error @ HandlerError::Store(_))) => Err(error),
+        _ => Err(HandlerError::Blocked(format!(
+            "no such table: {}; create it with the statements that `outboxd copy schema SOURCE{}` prints, or name \
+             another with `table` in the handler",
+            row.table,
+            source_column.map(|name| format!(" --source-column {name}")).unwrap_or_default()
+        ))),
+    }
+}
+
+fn missing_column(table: &TargetTable, column: &str) -> String {
+    format!(
+        "table {} has no column named {column}; add it with ALTER TABLE ADD COLUMN, as in the output of `outboxd copy \
+         schema SOURCE`",
+        table.name
+    )
+}
+
+/// Returns the positions in the table of the columns that identify a row, in ascending order.
+fn key_columns(table: &TargetTable, row: &Row<'_>, source_column: Option<&str>) -> Result<Vec<usize>, HandlerError> {
+    let position = |name: &str| table.position(name).ok_or_else(|| HandlerError::Blocked(missing_column(table, name)));
+    let mut key: Vec<usize> = row.key.iter().map(|name| position(name)).collect::<Result<_, _>>()?;
+    if key.is_empty() {
+        key.extend((0..table.columns.len()).filter(|at| table.columns[*at].is_primary));
+    }
+    if key.is_empty() {
+        return Err(HandlerError::Blocked(format!(
+            "the event does not name its key, and table {} has no primary key; give it one",
+            table.name
+        )));
+    }
+    if let Some(name) = source_column {
+        key.push(table.position(name).ok_or_else(|| {
+            HandlerError::Blocked(format!(
+                "table {} has no column named {name}, the handler's source_column; recreate it with the statements \
+                 that `outboxd copy schema SOURCE --source-column {name}` prints",
+                table.name
+            ))
+        })?);
+    }
+    key.sort_unstable();
+    key.dedup();
+    Ok(key)
+}
+
+/// Returns the unique constraint that finds a row by its key. As for a capture, it may cover only a part of the key.
+fn key_index<'a>(
+    table: &'a TargetTable,
+    key: &[usize],
+    source_column: Option<&str>,
+) -> Result<&'a UniqueColumns, HandlerError> {
+    let source = source_column.and_then(|name| table.position(name));
+    let fits = |index: &&UniqueColumns| {
+        index.iter().all(|(at, _)| key.contains(at))
+            && source.is_none_or(|source| index.iter().any(|(at, _)| *at == source))
+    };
+    table.uniques.iter().filter(fits).max_by_key(|index| index.len()).ok_or_else(|| {
+        HandlerError::Blocked(format!(
+            "table {} has no primary key or unique index on ({}), the columns that identify a copied row; create one",
+            table.name,
+            table.list(key.iter().copied())
+        ))
+    })
+}
+
+/// Returns a condition for the row whose key is in the parameters. Keys that differ only in case are different rows,
+/// whose events can arrive in any order.
+fn key_condition(table: &TargetTable, key: &[usize], index: &UniqueColumns) -> String {
+    let equal = |(column, number): (&usize, usize)| {
+        let equal =
+            |collation: &str| format!("{} = ?{number} COLLATE {collation}", quote(&table.columns[*column].name));
+        // Only a comparison with the collation of the index can use it.
+        match index.iter().find(|(at, _)| at == column) {
+            Some((_, Some(collation))) if !is_binary(collation) => {
+                format!("{} AND {}", equal(&quote(collation)), equal("BINARY"))
+            }
+            _ => equal("BINARY"),
+        }
+    };
+    key.iter().zip(1..).map(equal).collect::<Vec<_>>().join(" AND ")
+}
+
+fn is_binary(collation: &str) -> bool {
+    collation.eq_ignore_ascii_case("BINARY")
+}
+
+/// Checks that the table has every column of the row, and needs no other.
+fn check_columns(
+    table: &TargetTable,
+    row: &Row<'_>,
+    targets: &[Option<usize>],
+    source_column: Option<&str>,
+) -> Result<(), String> {
+    let mut is_given = vec![false; table.columns.len()];
+    for ((name, _), target) in row.columns.iter().zip(targets) {
+        let target = target.ok_or_else(|| missing_column(table, name))?;
+        if std::mem::replace(&mut is_given[target], true) {
+            return Err(if source_column.is_some_and(|source| source.eq_ignore_ascii_case(name)) {
+                format!("the source's table has a column named {name}; choose another source_column")
+            } else {
+                format!("the event has two values for the column {name}; discard it")
+            });
+        }
+    }
+    let is_lacking = |at: &usize| {
+        let column = &table.columns[*at];
+        !is_given[*at] && column.is_required && !column.is_generated && table.rowid != Some(*at)
+    };
+    match (0..table.columns.len()).find(is_lacking) {
+        Some(at) => Err(format!(
+            "the column {} of table {} is NOT NULL, but the event has no value for it; give it a default or drop it",
+            table.columns[at].name, table.name
+        )),
+        None => Ok(()),
+    }
+}
+
+fn upsert(table: &TargetTable, targets: &[Option<usize>], key: &[usize], index: &UniqueColumns) -> Upsert {
+    let name = |at: usize| quote(&table.columns[at].name);
+    let given = targets.iter().enumerate().filter_map(|(position, target)| Some((position, (*target)?)));
+    let (parameters, columns): (Vec<usize>, Vec<usize>) =
+        given.filter(|(_, at)| !table.columns[*at].is_generated).unzip();
+    // Assigning a key column would rewrite its indexes, so that is done only if there is no other column.
+    let has_others = columns.iter().any(|at| !key.contains(at));
+    let assigned = columns.iter().filter(|at| !has_others || !key.contains(at));
+    let assignments: Vec<String> = assigned.map(|at| format!("{0} = excluded.{0}", name(*at))).collect();
+    let term = |(at, collation): &(usize, Option<String>)| match collation {
+        Some(collation) => format!("{} COLLATE {}", name(*at), quote(collation)),
+        None => name(*at),
+    };
+    let is_exact =
+        |at: &usize| index.iter().any(|(column, with)| column == at && with.as_deref().is_none_or(is_binary));
+    let guards =
+        key.iter().filter(|at| !is_exact(at)).map(|at| format!("x.{0} = excluded.{0} COLLATE BINARY", name(*at)));
+    let guard = guards.collect::<Vec<_>>().join(" AND ");
+    // A constraint's own ON CONFLICT clause would remove another row or drop this one. OR ABORT overrides it, but also
+    // the clauses of statements in triggers, so it is used only where it is needed.
+    let sql = format!(
+        "INSERT {}INTO main.{} AS x ({}) VALUES ({}) ON CONFLICT ({}) DO UPDATE SET {}{}{guard}",
+        if table.has_conflict_clause { "OR ABORT " } else { "" },
+        quote(&table.name),
+        columns.iter().map(|at| name(*at)).collect::<Vec<_>>().join(", "),
+        vec!["?"; columns.len()].join(", "),
+        index.iter().map(term).collect::<Vec<_>>().join(", "),
+        assignments.join(", "),
+        if guard.is_empty() { "" } else { " WHERE " },
+    );
+    Upsert { sql, parameters, is_guarded: !guard.is_empty() }
+}

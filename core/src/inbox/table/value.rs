@@ -1,0 +1,150 @@
+//! Converts between SQLite values and the JSON of captured events, without losing a bit or a storage class.
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
+use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
+use serde_json::Value as Json;
+
+use crate::event::envelope::json;
+
+/// The value of one column.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum ColumnValue<'a> {
+    Null,
+    Integer(i64),
+    Real(f64),
+    Text(Cow<'a, str>),
+    /// Text that is not UTF-8, which only a column of the receiver can hold.
+    RawText(Vec<u8>),
+    Blob(Vec<u8>),
+}
+
+impl<'a> ColumnValue<'a> {
+    /// Reads a JSON value. `class` is its entry in `types`. Returns `None` if it is not a value of that class.
+    pub(super) fn decode(raw: &'a str, class: Option<&str>) -> Option<Self> {
+        Some(match raw.as_bytes().first()? {
+            b'"' => {
+                let text = if raw.contains('\\') { json::string(raw)? } else { raw.get(1..raw.len() - 1)?.into() };
+                match class {
+                    Some(class) => Self::of_class(&text, class)?,
+                    None => Self::Text(text),
+                }
+            }
+            b'n' => Self::Null,
+            b't' | b'f' => Self::Integer((raw == "true").into()),
+            b'{' | b'[' => Self::Text(raw.into()),
+            // Unlike serde_json, the standard library rounds correctly.
+            _ => raw.parse().map(Self::Integer).or_else(|_| raw.parse().map(Self::Real)).ok()?,
+        })
+    }
+
+    /// Reads a string that represents a value of this storage class.
+    pub(super) fn of_class(text: &str, class: &str) -> Option<Self> {
+        match (class, text) {
+            ("blob", _) => from_hex(text).map(Self::Blob),
+            (RAW_TEXT, _) => from_hex(text).map(Self::RawText),
+            ("integer", _) => text.parse().ok().map(Self::Integer),
+            ("real", "Infinity") => Some(Self::Real(f64::INFINITY)),
+            ("real", "-Infinity") => Some(Self::Real(f64::NEG_INFINITY)),
+            _ => None,
+        }
+    }
+
+    /// Returns the JSON and the class from which [`Self::decode`] restores the value.
+    pub(super) fn encode(&self) -> (Json, Option<&'static str>) {
+        match self {
+            Self::Null => (Json::Null, None),
+            Self::Integer(number) => ((*number).into(), None),
+            Self::Real(f64::INFINITY) => ("Infinity".into(), Some("real")),
+            Self::Real(f64::NEG_INFINITY) => ("-Infinity".into(), Some("real")),
+            Self::Real(number) => ((*number).into(), None),
+            Self::Text(text) => (text.as_ref().into(), None),
+            Self::RawText(bytes) => (to_hex(bytes).into(), Some(RAW_TEXT)),
+            Self::Blob(bytes) => (to_hex(bytes).into(), Some("blob")),
+        }
+    }
+
+    pub(super) fn into_owned(self) -> ColumnValue<'static> {
+        self.as_value().into()
+    }
+
+    fn as_value(&self) -> ValueRef<'_> {
+        match self {
+            Self::Null => ValueRef::Null,
+            Self::Integer(number) => ValueRef::Integer(*number),
+            Self::Real(number) => ValueRef::Real(*number),
+            Self::Text(text) => ValueRef::Text(text.as_bytes()),
+            Self::RawText(bytes) => ValueRef::Text(bytes),
+            Self::Blob(bytes) => ValueRef::Blob(bytes),
+        }
+    }
+}
+
+/// The class of [`ColumnValue::RawText`].
+const RAW_TEXT: &str = "raw text";
+
+impl From<ValueRef<'_>> for ColumnValue<'static> {
+    fn from(value: ValueRef<'_>) -> Self {
+        match value {
+            ValueRef::Null => Self::Null,
+            ValueRef::Integer(number) => Self::Integer(number),
+            ValueRef::Real(number) => Self::Real(number),
+            ValueRef::Text(bytes) => match String::from_utf8(bytes.into()) {
+                Ok(text) => Self::Text(text.into()),
+                Err(error) => Self::RawText(error.into_bytes()),
+            },
+            ValueRef::Blob(bytes) => Self::Blob(bytes.into()),
+        }
+    }
+}
+
+impl ToSql for ColumnValue<'_> {
+    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
+        Ok(ToSqlOutput::Borrowed(self.as_value()))
+    }
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: u8| match byte {
+        b'0'..=b'9' => Some(byte - b'0'),
+        b'a'..=b'f' => Some(byte - b'a' + 10),
+        _ => None,
+    };
+    text.as_bytes().chunks(2).map(|pair| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?)).collect()
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
+        // Writing to a string cannot fail.
+        let _ = write!(text, "{byte:02x}");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ColumnValue::*;
+    use super::*;
+
+    #[test]
+    fn every_value_survives_encoding() {
+        let reals = [2.0, 0.1, 1e20, 5e-324, f64::MAX, f64::INFINITY, f64::NEG_INFINITY].map(Real);
+        let texts = ["", "cafe", "Infinity", "a\0\"\\\n€"].map(|text| Text(text.into()));
+        let others = [Null, Integer(i64::MIN), Integer(2), Blob(vec![]), Blob(vec![0, 0xca]), RawText(vec![0xff])];
+        for value in reals.into_iter().chain(texts).chain(others) {
+            let (json, class) = value.encode();
+            assert_eq!(ColumnValue::decode(&json.to_string(), class), Some(value));
+        }
+    }
+
+    #[test]
+    fn value_that_contradicts_its_class_is_rejected() {
+        for (raw, class) in
+            [("\"abc\"", "blob"), ("\"zz\"", "blob"), ("\"1.5\"", "integer"), ("\"NaN\"", "real"), ("\"1\"", "date")]
+        {
+            assert_eq!(ColumnValue::decode(raw, Some(class)), None, "{raw} as {class}");
+        }
+    }
+}

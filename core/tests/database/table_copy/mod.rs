@@ -1,0 +1,195 @@
+//! The table handler, fed with the events of real captures.
+
+mod events;
+mod generator;
+mod random;
+mod rules;
+mod schemas;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outboxd_core::capture::backfill::{self, BackfillKind};
+use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_core::event::Millis;
+use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, Inbox};
+use outboxd_core::inbox::position;
+use outboxd_core::inbox::types::{
+    Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
+    OwnEventsPolicy, TableTarget, UnmatchedPolicy,
+};
+use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_core::schema;
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_core::sqlite::error::Result;
+use rusqlite::{Connection, Transaction};
+
+/// A database in memory, with outboxd's tables.
+struct Site {
+    conn: Connection,
+    source: &'static str,
+    /// The `seq` of the last event that was taken.
+    taken: i64,
+}
+
+impl Site {
+    fn new(source: &'static str, tables: &str) -> Self {
+        let conn = Connection::open_in_memory().unwrap();
+        connection::configure(&conn, Access::Write, &ConnectionSettings::default()).unwrap();
+        let site = Self { conn, source, taken: 0 };
+        site.write(|tx| schema::create(tx, source));
+        site.run(tables);
+        site
+    }
+
+    /// Creates a source with all its tables captured.
+    fn captured(tables: &str) -> Self {
+        let site = Self::new("site", tables);
+        for table in capture::application_tables(&site.conn).unwrap() {
+            site.capture(&table, CaptureOptions::default());
+        }
+        site
+    }
+
+    fn capture(&self, table: &str, options: CaptureOptions) {
+        self.write(|tx| capture::add(tx, "test", &CaptureOptions { table: table.into(), ..options }, false));
+    }
+
+    fn backfill(&self, table: &str) {
+        let chunk =
+            |tx: &Transaction<'_>| backfill::write_chunk(tx, "test", table, BackfillKind::Snapshot, Duration::ZERO);
+        while !self.write(chunk).finished {}
+    }
+
+    fn write<T>(&self, work: impl FnOnce(&Transaction<'_>) -> Result<T>) -> T {
+        let tx = self.conn.unchecked_transaction().unwrap();
+        let result = work(&tx).unwrap();
+        tx.commit().unwrap();
+        result
+    }
+
+    fn run(&self, sql: &str) {
+        self.conn.execute_batch(sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
+    }
+
+    /// Runs statements, and returns the events since the last call.
+    fn change(&mut self, sql: &str) -> Vec<InboundMessage> {
+        self.run(sql);
+        let mut query = self.conn.prepare("SELECT seq, payload_json FROM outbox_events WHERE seq > ?1").unwrap();
+        let rows = query.query_map([self.taken], |row| <(i64, String)>::try_from(row)).unwrap();
+        let (seqs, payloads): (Vec<i64>, Vec<String>) = rows.map(std::result::Result::unwrap).unzip();
+        self.taken = seqs.last().copied().unwrap_or(self.taken);
+        payloads.into_iter().map(|payload| message(self.source, payload)).collect()
+    }
+
+    /// Returns the rows of a query, sorted, with the storage class and all bits of each value.
+    fn dump(&self, query: &str) -> Vec<String> {
+        let mut statement = self.conn.prepare(query).unwrap();
+        let width = statement.column_count();
+        let read = |row: &rusqlite::Row<'_>| {
+            Ok(format!("{:?}", (0..width).map(|at| row.get_ref_unwrap(at)).collect::<Vec<_>>()))
+        };
+        let mut rows: Vec<String> = statement.query_map([], read).unwrap().map(|row| row.unwrap()).collect();
+        rows.sort();
+        rows
+    }
+
+    /// Returns the first column of a query.
+    fn texts(&self, query: &str) -> Vec<String> {
+        self.conn.prepare(query).unwrap().query_map([], |row| row.get(0)).unwrap().map(|row| row.unwrap()).collect()
+    }
+}
+
+fn message(source: &str, payload: String) -> InboundMessage {
+    let headers = [("ce-source", source)].into_iter().collect();
+    InboundMessage { headers, payload: payload.into(), ..InboundMessage::default() }
+}
+
+/// A database with an inbox.
+struct Receiver {
+    site: Site,
+    inbox: Inbox,
+    seq: u64,
+    now: Millis,
+}
+
+impl Receiver {
+    /// Creates a receiver with one table handler for all events.
+    fn new(tables: &str) -> Self {
+        Self::with_target(tables, TableTarget::default())
+    }
+
+    fn with_target(tables: &str, target: TableTarget) -> Self {
+        Self::with_handlers(tables, vec![("*".into(), HandlerAction::Table(target))])
+    }
+
+    fn with_handlers(tables: &str, handlers: Vec<(String, HandlerAction)>) -> Self {
+        let settings = InboxSettings {
+            durable: "hub".into(),
+            name: "hub".into(),
+            has_unprefixed_keys: true,
+            own_source: "hub".into(),
+            own_events: OwnEventsPolicy::Skip,
+            unmatched: UnmatchedPolicy::Skip,
+            block_on_dead: false,
+            retry: HandlerRetryPolicy::new(1),
+            dedupe_retention: Duration::ZERO,
+            handlers,
+        };
+        let (stream, stream_created) = ("EVENTS".into(), "t".into());
+        let start = InboxPosition { stream, stream_created, acked_seq: 0, last_seen: MessageMarker::default() };
+        let site = Site::new("hub", tables);
+        site.write(|tx| position::reset(tx, &settings, &start));
+        Self { site, inbox: Inbox::new(settings), seq: 0, now: 1_790_000_000_000 }
+    }
+
+    fn write(&self, work: impl FnOnce(&Transaction<'_>) -> Result<ApplyResult>) -> Vec<Disposition> {
+        self.site.write(|tx| capture::suppressed(tx, || work(tx))).dispositions
+    }
+
+    /// Applies messages as one batch.
+    fn apply(&mut self, messages: &[InboundMessage]) -> Vec<Disposition> {
+        let numbered = messages.iter().zip(self.seq + 1..);
+        let batch = InboundBatch {
+            stream: "EVENTS".into(),
+            stream_created: "t".into(),
+            previous_seq: self.seq,
+            is_unfiltered: true,
+            messages: Arc::new(
+                numbered.map(|(message, stream_seq)| InboundMessage { stream_seq, ..message.clone() }).collect(),
+            ),
+        };
+        self.seq += messages.len() as u64;
+        let mut dispositions = Vec::new();
+        // On a slow machine, a transaction ends before the batch does.
+        while dispositions.len() < messages.len() {
+            let range = dispositions.len()..messages.len();
+            dispositions.extend(self.write(|tx| apply::apply(tx, &self.inbox, &batch, range, None, self.now)));
+        }
+        dispositions
+    }
+
+    /// Retries every waiting event once.
+    fn retry(&mut self) {
+        self.now += MAX_RETRY_DELAY.as_millis() as Millis;
+        while !self.write(|tx| apply::retry_waiting(tx, &self.inbox, &[], 100, None, self.now)).is_empty() {}
+    }
+
+    /// Returns the reasons of the waiting events and the dead letters.
+    fn problems(&self) -> Vec<String> {
+        self.site.texts("SELECT reason FROM outboxd_inbox_waiting UNION ALL SELECT reason FROM inbox_events")
+    }
+
+    #[track_caller]
+    fn assert_problem(&self, expected: &str) {
+        let problems = self.problems();
+        assert!(problems.first().is_some_and(|problem| problem.contains(expected)), "{problems:?}");
+    }
+
+    #[track_caller]
+    fn assert_equals(&self, source: &Site, table: &str) {
+        let query = format!("SELECT * FROM \"{}\"", table.replace('"', "\"\""));
+        assert_eq!(self.problems(), [""; 0]);
+        assert_eq!(self.site.dump(&query), source.dump(&query), "{table}");
+    }
+}
