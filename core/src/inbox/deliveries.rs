@@ -14,13 +14,14 @@ pub struct DeliveryMetadata {
 /// `$JS.ACK.<domain>.<account>.<stream>.<consumer>. ...[.<token>]` (ADR-15 of nats-architecture-and-design).
 pub fn parse(reply: &str) -> Option<DeliveryMetadata> {
     let rest = reply.strip_prefix("$JS.ACK.")?;
-    let tokens = rest.split('.').count();
+    let tokens = 1 + rest.bytes().filter(|byte| *byte == b'.').count();
     let skip = match tokens {
         7 => 2,
         n if n >= 9 => 4,
         _ => return None,
     };
-    let mut numbers = rest.split('.').skip(skip + 1);
+    // An array pattern compares bytes directly, which is faster than a search for tokens this short.
+    let mut numbers = rest.split(['.']).skip(skip + 1);
     let stream_seq = numbers.next()?.parse().ok()?;
     let consumer_seq = numbers.next()?.parse().ok()?;
     let stored_at = numbers.next()?.parse().ok()?;

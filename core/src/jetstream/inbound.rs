@@ -51,7 +51,11 @@ impl InboundHeaders {
 
 impl<N: AsRef<str>, V: AsRef<str>> FromIterator<(N, V)> for InboundHeaders {
     fn from_iter<T: IntoIterator<Item = (N, V)>>(fields: T) -> Self {
-        let mut headers = Self::default();
+        // Enough for the headers of an event of outboxd. Growing from empty takes a dozen allocations per message.
+        const USUAL_BYTES: usize = 384;
+        const USUAL_FIELDS: usize = 16;
+        let (text, ends) = (String::with_capacity(USUAL_BYTES), Vec::with_capacity(USUAL_FIELDS));
+        let mut headers = Self { text, ends, is_truncated: false };
         fields.into_iter().for_each(|(name, value)| headers.push(name.as_ref(), value.as_ref()));
         headers
     }

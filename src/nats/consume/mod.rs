@@ -6,6 +6,7 @@
 //!
 //! The state appears in the status as `inbox_connected` and, while no messages can be received, `inbox_reason`.
 
+mod batch_size;
 mod batches;
 pub(crate) mod durable;
 pub(crate) mod plan;

@@ -20,6 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::limits;
 use crate::nats::connect::ClientEvents;
 use crate::nats::consume::ConsumeContext;
+use crate::nats::consume::batch_size::BatchSize;
 use crate::nats::consume::batches::BatchBuffer;
 use crate::nats::consume::durable::DurableConsumer;
 use crate::nats::consume::plan::{ConsumerInfo, resume_advice};
@@ -66,6 +67,9 @@ pub(super) struct PullSession<'a> {
     requests: PullRequests,
     liveness: Liveness,
     batches: BatchBuffer,
+    batch_size: BatchSize,
+    /// When the inbox began its current batch.
+    batch_started: Instant,
     /// The batch ID and deadline of each ack that the server has not confirmed yet.
     confirmations: VecDeque<(u64, Instant)>,
     /// Whether the status shows the inbox as connected.
@@ -115,6 +119,8 @@ impl<'a> PullSession<'a> {
             requests,
             liveness: Liveness { last_received: now, failed_checks: 0, last_error: String::new() },
             batches: BatchBuffer::new(),
+            batch_size: BatchSize::new(context.settings.inbox.batch),
+            batch_started: now,
             confirmations: VecDeque::new(),
             flows: false,
             paused: false,
@@ -206,7 +212,7 @@ impl<'a> PullSession<'a> {
 
     /// Handles the messages that have already arrived, up to a full batch.
     fn drain_messages(&mut self) -> StepResult {
-        while self.batches.collected() < self.context.settings.inbox.batch
+        while self.batches.collected() < self.batch_size.get()
             && let Some(Some(message)) = self.messages.next().now_or_never()
         {
             self.on_message(message)?;
@@ -321,10 +327,13 @@ impl<'a> PullSession<'a> {
 
     /// Passes the batches that are ready to the inbox.
     async fn deliver_batches(&mut self) -> StepResult {
-        let batch = self.context.settings.inbox.batch;
+        let batch = self.batch_size.get();
         while self.batches.has_batch_ready(batch) {
             // Check once per batch rather than once per message.
             self.verify_consumer_identity().await?;
+            if self.batches.is_idle() {
+                self.batch_started = Instant::now();
+            }
             let (messages, receipt) = self.batches.take_batch(batch);
             let ready = &mut self.ready;
             let last = messages.iter().map(|message| message.stream_seq).fold(ready.after, u64::max);
@@ -342,7 +351,7 @@ impl<'a> PullSession<'a> {
 
     /// Sends a pull request if one is due.
     async fn pull(&mut self) -> StepResult {
-        let (batch, now) = (self.context.settings.inbox.batch, Instant::now());
+        let (batch, now) = (self.batch_size.get(), Instant::now());
         if self.batches.is_at_byte_limit() {
             return Ok(());
         }
@@ -370,6 +379,8 @@ impl<'a> PullSession<'a> {
         let Some(replies) = self.batches.close(batch_id) else { return Ok(()) };
         let Some(dispositions) = dispositions else { return Err(lost(LOST_BATCH)) };
         history.progressed = true;
+        let now = Instant::now();
+        self.batch_size.record(replies.len(), now - std::mem::replace(&mut self.batch_started, now));
         let last = replies.len().saturating_sub(1);
         let confirm = format!("{}.a.{batch_id}", self.inbox);
         let client = &self.durable.api.client;

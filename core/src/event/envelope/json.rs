@@ -42,7 +42,9 @@ pub fn members<'a>(object: &'a str, visit: impl FnMut(Cow<'a, str>, &'a str)) ->
 
 /// Returns the content of a JSON string, or `None` for any other value.
 pub fn string(raw: &str) -> Option<Cow<'_, str>> {
-    serde_json::from_str(raw).ok().map(|Text(text)| text)
+    let is_plain = |content: &&str| content.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\');
+    let plain = raw.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).filter(is_plain);
+    plain.map(Cow::Borrowed).or_else(|| serde_json::from_str(raw).ok().map(|Text(text)| text))
 }
 
 /// A string that is copied only if it contains escapes.

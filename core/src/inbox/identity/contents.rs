@@ -171,7 +171,9 @@ impl<'a> Parsed<'a> {
         if text.is_empty() {
             return Err("it is empty".into());
         }
-        if depth(text.as_bytes()) > MAX_DEPTH {
+        // Counting brackets is vectorized, and few documents have enough of them to need the slower scan.
+        let brackets = text.bytes().filter(|byte| matches!(byte, b'{' | b'[')).count();
+        if brackets > MAX_DEPTH && depth(text.as_bytes()) > MAX_DEPTH {
             return Err(format!("nested deeper than {MAX_DEPTH} levels"));
         }
         Self::new(text)

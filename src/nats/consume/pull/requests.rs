@@ -74,7 +74,7 @@ impl PullRequests {
         self.limits.bytes().map_or(self.own_max_bytes, |limit| limit.min(self.own_max_bytes))
     }
 
-    /// Returns the request to send, if one is due. `batch` is `inbox.batch`, and `collected` counts the messages not
+    /// Returns the request to send, if one is due. `batch` is the batch size, and `collected` counts the messages not
     /// yet passed to the inbox.
     pub(super) fn next(&mut self, batch: usize, collected: usize, now: Instant) -> Option<PullRequest> {
         if now.duration_since(self.last_sent) > MAX_EXPIRES + MAX_HEARTBEAT {
