@@ -45,4 +45,5 @@ mod storage;
 mod tenants;
 mod upgrade_rollback;
 mod verify;
+mod waiting;
 mod webhooks;

@@ -4,6 +4,7 @@
 
 mod browse;
 mod overview;
+mod waiting;
 mod webhooks;
 
 use std::path::Path;
