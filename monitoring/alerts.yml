@@ -5,6 +5,8 @@
 # means that something needs attention today. docs/troubleshooting.md explains each alert. The tests are in alerts_test.yml.
 #
 # For a daemon without a broker, the OutboxdWebhook alerts replace those that exclude `outboxd_nats_enabled == 0`.
+#
+# For a daemon with one file per tenant, the metrics are totals, and `outboxd status` names the tenants concerned.
 groups:
   - name: outboxd
     rules:
@@ -20,9 +22,11 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxddown
 
       - alert: OutboxdLate
+        # The age also covers tenants that are paused or not served, which have their own alerts.
         expr: >-
           outboxd_oldest_pending_age_seconds > 60 and on (job, instance) outboxd_paused == 0
           unless on (job, instance) outboxd_nats_enabled == 0
+          unless on (job, instance) (outboxd_tenants_late == 0 and on (job, instance) outboxd_tenants > 0)
         for: 2m
         labels: { severity: page }
         annotations:
@@ -171,6 +175,7 @@ groups:
         expr: >-
           outboxd_webhook_oldest_pending_age_seconds > 900
           unless on (job, instance, webhook) outboxd_webhook_state{state=~"paused|removed"} == 1
+          unless on (job, instance) (outboxd_tenants_late == 0 and on (job, instance) outboxd_tenants > 0)
         for: 2m
         labels: { severity: page }
         annotations:
@@ -349,7 +354,8 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxdsourceshared
 
       - alert: OutboxdWalGrows
-        expr: outboxd_db_wal_bytes > 268435456
+        # With tenants the size is a total, and one large WAL raises OutboxdTenantsTroubled instead.
+        expr: outboxd_db_wal_bytes > 268435456 unless on (job, instance) outboxd_tenants > 0
         for: 10m
         labels: { severity: ticket }
         annotations:
@@ -370,3 +376,46 @@ groups:
             Neither the application nor outboxd can write until the lock is released. No events are lost. Find the
             process by running `fuser` on the database file.
           runbook_url: docs/troubleshooting.md#outboxdlocked
+
+      - alert: OutboxdTenantsFailed
+        expr: sum by (job, instance) (outboxd_tenants{state=~"failed|duplicate|locked"}) > 0
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: the files of {{ $value }} tenants on {{ $labels.instance }} are not served
+          description: >-
+            They are damaged, unreadable, locked, or copies of another tenant's file. Other tenants are not affected.
+            `outboxd status` names them with the reason and the fix.
+          runbook_url: docs/troubleshooting.md#outboxdtenantsfailed
+
+      - alert: OutboxdTenantsTroubled
+        expr: outboxd_tenants_troubled > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $value }} tenants on {{ $labels.instance }} need attention'
+          description: >-
+            They are served, but have failed events, an outdated capture or a similar problem. `outboxd status` names
+            them with the reason and the fix.
+          runbook_url: docs/troubleshooting.md#outboxdtenantstroubled
+
+      - alert: OutboxdTenantsPausedForLong
+        expr: outboxd_tenants_paused > 0 unless on (job, instance) outboxd_paused == 1
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $value }} tenants on {{ $labels.instance }} are paused, and some have been for an hour'
+          description: >-
+            `outboxd status` names them. Run `outboxd resume` to continue with all of them.
+          runbook_url: docs/troubleshooting.md#outboxdtenantspausedforlong
+
+      - alert: OutboxdTenantsPolled
+        expr: outboxd_tenants_polled > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: outboxd on {{ $labels.instance }} cannot watch the files of {{ $value }} tenants
+          description: >-
+            It polls them instead, so their events are published later. `outboxd status` shows the reason, which is
+            usually the kernel's limit fs.inotify.max_user_watches.
+          runbook_url: docs/troubleshooting.md#outboxdtenantspolled

@@ -146,6 +146,44 @@ tests:
           - { value: 1, labels: '{alertname="OutboxdWebhookRemoved", instance="shop", webhook="old"}' }
           - { value: 1, labels: '{alertname="OutboxdPausedForLong", instance="till"}' }
           - { value: 1, labels: '{alertname="OutboxdDisconnected", instance="till"}' }
+  - name: a tenant's problem fires its own alert, and totals fire none
+    interval: 1m
+    input_series:
+      - { series: 'outboxd_tenants{job="outboxd", instance="healthy", state="idle"}', values: 1000x120 }
+      - { series: 'outboxd_tenants{job="outboxd", instance="healthy", state="locked"}', values: 0x117 1x2 }
+      - { series: 'outboxd_tenants{job="outboxd", instance="healthy", state="uninitialized"}', values: 40x120 }
+      - { series: 'outboxd_db_wal_bytes{job="outboxd", instance="healthy"}', values: 4000000000x120 }
+      - { series: 'outboxd_tenants{job="outboxd", instance="damaged", state="failed"}', values: 1x120 }
+      - { series: 'outboxd_tenants{job="outboxd", instance="copied", state="duplicate"}', values: 1x120 }
+      - { series: 'outboxd_tenants_troubled{job="outboxd", instance="poisoned"}', values: 2x120 }
+      - { series: 'outboxd_tenants_polled{job="outboxd", instance="polling"}', values: 500x120 }
+      - { series: 'outboxd_tenants{job="outboxd", instance="paused", state="idle"}', values: 9x120 }
+      - { series: 'outboxd_tenants_late{job="outboxd", instance="paused"}', values: 0x120 }
+      - { series: 'outboxd_tenants_paused{job="outboxd", instance="paused"}', values: 1x120 }
+      - { series: 'outboxd_paused{job="outboxd", instance="paused"}', values: 0x120 }
+      - { series: 'outboxd_oldest_pending_age_seconds{job="outboxd", instance="paused"}', values: 300+60x120 }
+      - { series: 'outboxd_tenants{job="outboxd", instance="late", state="idle"}', values: 9x120 }
+      - { series: 'outboxd_tenants_late{job="outboxd", instance="late"}', values: 1x120 }
+      - { series: 'outboxd_tenants_paused{job="outboxd", instance="late"}', values: 0x120 }
+      - { series: 'outboxd_paused{job="outboxd", instance="late"}', values: 0x120 }
+      - { series: 'outboxd_oldest_pending_age_seconds{job="outboxd", instance="late"}', values: 300+60x120 }
+      - { series: 'outboxd_tenants{job="outboxd", instance="single", state="idle"}', values: 0x120 }
+      - { series: 'outboxd_tenants_late{job="outboxd", instance="single"}', values: 0x120 }
+      - { series: 'outboxd_paused{job="outboxd", instance="single"}', values: 0x120 }
+      - { series: 'outboxd_oldest_pending_age_seconds{job="outboxd", instance="single"}', values: 300+60x120 }
+      - { series: 'outboxd_db_wal_bytes{job="outboxd", instance="single"}', values: 4000000000x120 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2h
+        exp_samples:
+          - { value: 1, labels: '{alertname="OutboxdTenantsFailed", instance="damaged"}' }
+          - { value: 1, labels: '{alertname="OutboxdTenantsFailed", instance="copied"}' }
+          - { value: 1, labels: '{alertname="OutboxdTenantsTroubled", instance="poisoned"}' }
+          - { value: 1, labels: '{alertname="OutboxdTenantsPolled", instance="polling"}' }
+          - { value: 1, labels: '{alertname="OutboxdTenantsPausedForLong", instance="paused"}' }
+          - { value: 1, labels: '{alertname="OutboxdLate", instance="late"}' }
+          - { value: 1, labels: '{alertname="OutboxdLate", instance="single"}' }
+          - { value: 1, labels: '{alertname="OutboxdWalGrows", instance="single"}' }
   - name: annotation templates are expanded
     interval: 1m
     input_series:

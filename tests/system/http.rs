@@ -230,7 +230,7 @@ fn schemathesis_finds_no_deviation_from_the_openapi_document() {
     assert!(output.status.success(), "{}", combined_output(&output));
     let report = combined_output(&output);
     // Schemathesis skips the route of the document itself.
-    assert!(report.contains("Tested: 23"), "every route was tested: {report}");
+    assert!(report.contains("Tested: 24"), "every route was tested: {report}");
     let end = node.stop(std::time::Duration::from_secs(20)).expect("stop daemon");
     assert!(end.success(), "{}", node.log());
 }
