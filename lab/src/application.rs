@@ -269,6 +269,16 @@ pub fn insert_all(connection: &mut Connection, events: &[NewEvent]) -> Result<()
     transaction.commit().map_err(cannot("commit events"))
 }
 
+/// Inserts `count` events without recording them, 1,000 per transaction and without syncs.
+pub(crate) fn insert_backlog(database: &Path, events: &mut EventGenerator, count: usize) -> Result<(), LabError> {
+    let mut connection = open(database)?;
+    connection.pragma_update(None, "synchronous", "OFF").map_err(cannot("set synchronous"))?;
+    (0..count).step_by(1_000).try_for_each(|inserted| {
+        wait::check_interrupted()?;
+        insert_all(&mut connection, &events.take((count - inserted).min(1_000)))
+    })
+}
+
 /// Opens an existing database with `synchronous = FULL` and a busy timeout.
 pub fn open(database: &Path) -> Result<Connection, LabError> {
     let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_WRITE)

@@ -68,11 +68,21 @@ impl Client {
 
     /// Returns all messages of a stream, oldest first.
     pub fn messages(&self, stream: &str) -> Result<Vec<StoredMessage>, LabError> {
+        self.messages_on(stream, &[])
+    }
+
+    /// Returns the messages of a stream that match any of `subjects`, or all if there are none, oldest first.
+    pub fn messages_on(&self, stream: &str, subjects: &[String]) -> Result<Vec<StoredMessage>, LabError> {
         let stream = self.stream(stream)?;
-        let expected = stream.cached_info().state.messages as usize;
         self.runtime.block_on(async {
-            let config = consumer::pull::Config { ack_policy: consumer::AckPolicy::None, ..Default::default() };
+            let config = consumer::pull::Config {
+                ack_policy: consumer::AckPolicy::None,
+                filter_subjects: subjects.to_vec(),
+                ..Default::default()
+            };
             let reader = stream.create_consumer(config).await.map_err(cannot("create a consumer"))?;
+            let all_messages = stream.cached_info().state.messages;
+            let expected = if subjects.is_empty() { all_messages } else { reader.cached_info().num_pending } as usize;
             let mut all = Vec::with_capacity(expected);
             while all.len() < expected {
                 // The server would wait for more messages if asked for more than remain.

@@ -1,11 +1,16 @@
 //! The files of a node that serves one database per tenant. They are copies of a template, as in a typical application.
 
+mod waker;
+
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::application::{self, Application, ExpectedEvents};
 use crate::node::Node;
-use crate::{LabError, cannot};
+use crate::{LabError, cannot, ensure, wait};
+
+pub use waker::Waker;
 
 /// The pattern with all files in one directory.
 pub const FLAT: &str = "tenants/{tenant}.db";
@@ -13,6 +18,9 @@ pub const FLAT: &str = "tenants/{tenant}.db";
 pub const NESTED: &str = "storage/{tenant}/main.sqlite3";
 
 const PLACEHOLDER: &str = "{tenant}";
+
+/// How long a daemon may take to read thousands of files on a busy machine.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The tenants' files of a node.
 #[derive(Clone, Debug)]
@@ -73,8 +81,11 @@ impl Tenants {
         (0..count).map(|n| format!("t{n}")).map(create).collect()
     }
 
-    /// Renames a tenant's file and SQLite's files beside it. No application may have it open.
+    /// Renames a tenant's directory, or else its file and SQLite's files beside it. No application may have it open.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), LabError> {
+        if let (Some(from), Some(to)) = (self.own_directory(from), self.own_directory(to)) {
+            return std::fs::rename(&from, to).map_err(cannot(format!("rename {}", from.display())));
+        }
         let (from, to) = (self.path(from), self.prepare(to)?);
         // The database is last, so that it is never seen without its WAL.
         for suffix in ["-wal", "-shm", ""] {
@@ -99,11 +110,24 @@ impl Tenants {
         Application::without_id_log(&self.path(name), expected)
     }
 
+    fn own_directory(&self, name: &str) -> Option<PathBuf> {
+        let (root, path) = (self.root(), self.path(name));
+        path.ancestors().skip(1).find(|directory| directory.parent() == Some(&root)).map(Path::to_owned)
+    }
+
     /// Creates the directory of a tenant's file, and returns the file's path.
     fn prepare(&self, name: &str) -> Result<PathBuf, LabError> {
         let path = self.path(name);
         path.parent().map_or(Ok(()), create_directories).map(|()| path)
     }
+}
+
+/// Waits until the daemon has read `count` files, and all of them are closed and have nothing due.
+pub fn wait_until_idle(node: &Node, count: usize) -> Result<(), LabError> {
+    wait::until("all tenants to be idle", IDLE_TIMEOUT, || {
+        let tenants = &node.status()?["tenants"];
+        ensure(tenants["total"] == count && tenants["idle"] == count, || tenants.to_string())
+    })
 }
 
 fn create_directories(path: &Path) -> Result<(), LabError> {

@@ -168,7 +168,7 @@ pub(super) struct BenchArgs {
     /// Number of times to repeat each benchmark
     #[arg(long, default_value_t = 3)]
     pub(super) rounds: usize,
-    /// Duration of the latency, trickle, impact, idle and webhook latency benchmarks
+    /// Duration of the latency, trickle, impact, idle, webhook and tenant benchmarks
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(super) duration: Duration,
     /// Published rows in the history of `flatness`, and rows that `retention` removes
@@ -180,9 +180,15 @@ pub(super) struct BenchArgs {
     /// Rows in backoff in the history of `flatness`, each in its own aggregate
     #[arg(long, value_name = "ROWS", default_value_t = 20_000)]
     pub(super) backoff: usize,
-    /// Small pending rows for `memory` and `webhook`
+    /// Small pending rows for `memory`, `webhook` and `tenants`
     #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
     pub(super) pending: usize,
+    /// Largest number of idle files in `tenants`, which needs about 200 KB of disk space for each
+    #[arg(long, default_value_t = 10_000)]
+    pub(super) files: usize,
+    /// Number of times that `tenants` wakes an idle file
+    #[arg(long, default_value_t = 5_000)]
+    pub(super) wakes: usize,
     #[command(flatten)]
     pub(super) json: JsonFlag,
 }
@@ -225,6 +231,8 @@ pub(super) enum Benchmark {
     Ingest,
     /// Throughput, latency and memory of a webhook, compared with a bare HTTP client
     Webhook,
+    /// Idle cost, latency and throughput with one file per tenant
+    Tenants,
 }
 
 #[derive(Debug, Subcommand)]

@@ -33,6 +33,8 @@ pub(super) fn bench(options: BenchArgs) -> Result<Exit, CliError> {
         duration: options.duration,
         history: bench::History { published: options.published, failed: options.failed, backoff: options.backoff },
         pending: options.pending,
+        files: options.files,
+        wakes: options.wakes,
         json: options.json.json,
     });
     Ok(Exit::from_code(code))
@@ -53,6 +55,7 @@ fn measure(measure: Benchmark) -> bench::Benchmark {
         Benchmark::Inbox => bench::Benchmark::INBOX,
         Benchmark::Ingest => bench::Benchmark::INGEST,
         Benchmark::Webhook => bench::Benchmark::WEBHOOK,
+        Benchmark::Tenants => bench::Benchmark::TENANTS,
     }
 }
 

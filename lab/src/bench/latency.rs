@@ -9,6 +9,7 @@ use crate::baseline::round_trips;
 use crate::bench::{BenchContext, BenchFixture, PAYLOAD_BYTES, at_rates, micros_per_event, millis};
 use crate::checker::{DeliveryReport, percentile};
 use crate::nats_client::{Client, StoredMessage};
+use crate::node::Node;
 use crate::{LabError, ensure, wait};
 
 /// Transactions per second, with one event each.
@@ -119,14 +120,19 @@ pub(super) fn idle(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     fixture.node.start()?;
     fixture.fill(100, 10)?;
     wait_until_published(&mut fixture, 100)?;
-    sleep_interruptibly(IDLE_WARMUP)?;
-    let (before, start) = (fixture.node.cpu_seconds()?, Instant::now());
-    sleep_interruptibly(duration)?;
-    let cpu_percent = (fixture.node.cpu_seconds()? - before) / start.elapsed().as_secs_f64() * 100.0;
+    let cpu_percent = measure_idle_cpu(&mut fixture.node, duration)?;
     let resident = fixture.node.resident_bytes()?.0 as f64 / f64::from(1 << 20);
     ctx.target_row("CPU, share of one core", &format!("{cpu_percent:.2} %"), "below 0.3 %", cpu_percent < 0.3);
     ctx.row("resident memory", &format!("{resident:.1} MiB"), "");
     Ok(json!({ "seconds": duration.as_secs(), "cpu_percent": cpu_percent, "resident_mib": resident }))
+}
+
+/// Lets the daemon finish its work, and returns the percentage of one core that it then uses over `duration`.
+pub(super) fn measure_idle_cpu(node: &mut Node, duration: Duration) -> Result<f64, LabError> {
+    sleep_interruptibly(IDLE_WARMUP)?;
+    let (before, start) = (node.cpu_seconds()?, Instant::now());
+    sleep_interruptibly(duration)?;
+    Ok((node.cpu_seconds()? - before) / start.elapsed().as_secs_f64() * 100.0)
 }
 
 /// Waits until `count` events are published and returns the stream's contents.

@@ -17,6 +17,7 @@ mod report;
 mod retention;
 mod sqlite_baseline;
 mod table_copy;
+mod tenants;
 mod trickle;
 mod webhook;
 
@@ -64,6 +65,8 @@ impl Benchmark {
     pub const INGEST: Self = Self("ingest", ingest::ingest);
     /// Throughput, latency and memory of a webhook, compared with a bare HTTP client.
     pub const WEBHOOK: Self = Self("webhook", webhook::webhook);
+    /// Idle cost, latency, throughput and wake rate of a daemon that serves a file per tenant.
+    pub const TENANTS: Self = Self("tenants", tenants::tenants);
 
     fn needs_server(&self) -> bool {
         self.0 != Self::WEBHOOK.0
@@ -81,12 +84,16 @@ pub struct BenchOptions {
     pub events: usize,
     /// How many times each comparison is repeated.
     pub rounds: usize,
-    /// The duration of the latency, trickle, impact and idle benchmarks, and of the webhook's latency measurement.
+    /// The duration of the latency, trickle, impact and idle benchmarks, and of such measurements in other ones.
     pub duration: Duration,
     /// The rows that precede the backlog in `flatness`. `retention` removes this many published rows.
     pub history: History,
-    /// The number of small pending rows in `memory` and `webhook`.
+    /// The number of small pending rows in `memory`, `webhook` and `tenants`.
     pub pending: usize,
+    /// The largest number of idle files in `tenants`. Its other measurements use a tenth of them.
+    pub files: usize,
+    /// How many times `tenants` wakes an idle file.
+    pub wakes: usize,
     /// Whether to print only a single JSON object.
     pub json: bool,
 }

@@ -50,7 +50,7 @@ fn trickle_at(ctx: &BenchContext<'_>, per_second: u64) -> Result<Value, LabError
     let messages = wait_until_published(&mut fixture, count + 1)?;
     let (cpu, woken) = (fixture.node.cpu_seconds()? - before, wakeups(daemon)?.saturating_sub(woken_before));
     let latency = millis(verify_delivery(&fixture, &messages)?.latency(0.5));
-    let trace = SyscallCounter::attach(daemon, &fixture.dir.path().join("calls"))?;
+    let trace = SyscallCounter::attach(daemon, "all", &fixture.dir.path().join("calls"))?;
     if trace.is_some() {
         application.commit_at_interval(&mut events, interval, TRACED_EVENTS)?;
         wait_until_published(&mut fixture, count + 1 + TRACED_EVENTS)?;
@@ -81,16 +81,17 @@ fn trickle_at(ctx: &BenchContext<'_>, per_second: u64) -> Result<Value, LabError
 }
 
 /// Counts a process's system calls with strace.
-struct SyscallCounter {
+pub(super) struct SyscallCounter {
     strace: Process,
     summary_path: PathBuf,
 }
 
 impl SyscallCounter {
-    /// Attaches strace. Returns `None` if strace is not installed or not permitted to attach.
-    fn attach(pid: u32, summary_path: &Path) -> Result<Option<Self>, LabError> {
+    /// Starts counting `calls`, a list as for `strace --trace`. Returns `None` if strace is not installed or not
+    /// permitted to attach.
+    pub(super) fn attach(pid: u32, calls: &str, summary_path: &Path) -> Result<Option<Self>, LabError> {
         let mut command = Command::new("strace");
-        command.args(["-f", "-c", "-p", &pid.to_string(), "-o"]).arg(summary_path);
+        command.args(["-f", "-c", "-e", &format!("trace={calls}"), "-p", &pid.to_string(), "-o"]).arg(summary_path);
         command.stdin(Stdio::null()).stderr(Stdio::null());
         let Ok(mut strace) = Process::spawn(&mut command, "strace") else { return Ok(None) };
         let traced = wait::until("strace to attach", Duration::from_secs(10), || match strace.try_wait() {
@@ -101,7 +102,7 @@ impl SyscallCounter {
         Ok(traced.then(|| Self { strace, summary_path: summary_path.to_owned() }))
     }
 
-    fn finish(mut self) -> Result<u64, LabError> {
+    pub(super) fn finish(mut self) -> Result<u64, LabError> {
         self.strace.signal(Signal::INT)?;
         self.strace.wait(Duration::from_secs(10))?;
         let text = std::fs::read_to_string(&self.summary_path).map_err(cannot("read the strace summary"))?;

@@ -1,0 +1,71 @@
+//! The rate at which a backlog in many files is published, compared with the same backlog under a single `path`.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{DESCRIPTOR_LIMIT, Fleet};
+use crate::application::EventGenerator;
+use crate::bench::drain::{DRAIN_TIMEOUT, percent, verified_messages};
+use crate::bench::report::{format_rate, format_thousands};
+use crate::bench::{AGGREGATES, BenchContext, BenchFixture, PAYLOAD_BYTES, median_of, rate};
+use crate::nats_client::Client;
+use crate::{LabError, ensure, wait};
+
+const FILES: usize = 100;
+const TARGET_RATIO: f64 = 0.5;
+
+pub(super) fn measure(ctx: &BenchContext<'_>, max_files: usize) -> Result<Value, LabError> {
+    let files = FILES.min(max_files);
+    let per_file = ctx.options.events.div_ceil(files).max(1);
+    let events = per_file * files;
+    ctx.heading_with_profile(&format!(
+        "tenants: {} pending events of {PAYLOAD_BYTES} bytes in {files} files, and in one",
+        format_thousands(events as f64)
+    ));
+    let mut rounds = Vec::new();
+    for round in 1..=ctx.options.rounds.max(1) {
+        let (spread, single) = (drain_spread(ctx, files, per_file)?, drain_single(ctx, events)?);
+        ctx.row(&format!("round {round}"), &format_rate(spread), &format!("one file {}", format_thousands(single)));
+        rounds.push((spread, single));
+    }
+    let (spread, single) = (median_of(&rounds, |round| round.0), median_of(&rounds, |round| round.1));
+    let ratio = median_of(&rounds, |(spread, single)| spread / single);
+    ctx.row(&format!("{files} files, median"), &format_rate(spread), "from the first message to the last");
+    ctx.row("one file, median", &format_rate(single), "a path without {tenant}");
+    ctx.target_row(&format!("{files} files / one file"), &percent(ratio), "at least 50 %", ratio >= TARGET_RATIO);
+    Ok(json!({
+        "files": files, "events": events, "events_per_second": spread, "single_path_events_per_second": single,
+        "ratio_to_single_path": ratio,
+    }))
+}
+
+fn drain_spread(ctx: &BenchContext<'_>, files: usize, per_file: usize) -> Result<f64, LabError> {
+    let Fleet { fixture, tenants, names } = Fleet::new(ctx, files)?;
+    for name in &names {
+        let mut events = EventGenerator::new(name, AGGREGATES / files).with_payload_size(PAYLOAD_BYTES);
+        tenants.application(name, &fixture.expected)?.commit(&events.take(per_file))?;
+    }
+    drain(fixture)
+}
+
+fn drain_single(ctx: &BenchContext<'_>, events: usize) -> Result<f64, LabError> {
+    let mut fixture = ctx.fixture("single")?;
+    fixture.node.limit_descriptors(DESCRIPTOR_LIMIT);
+    fixture.fill(events, AGGREGATES)?;
+    drain(fixture)
+}
+
+/// Starts the daemon, and returns the rate by the stream's timestamps.
+fn drain(mut fixture: BenchFixture) -> Result<f64, LabError> {
+    let (client, events) = (Client::connect(&fixture.nats.url())?, fixture.expected.count());
+    fixture.node.spawn()?;
+    wait::until("the backlog to be published", DRAIN_TIMEOUT, || {
+        let stored = client.count("EVENTS")?;
+        ensure(stored >= events as u64, || format!("{stored} of {events}"))
+    })?;
+    fixture.node.stop_cleanly()?;
+    let messages = verified_messages(&fixture)?;
+    let elapsed = messages[messages.len() - 1].stored_ns - messages[0].stored_ns;
+    Ok(rate(events, Duration::from_nanos(u64::try_from(elapsed).unwrap_or(0))))
+}
