@@ -10,6 +10,7 @@
 //! | `backfill` | Write an event for every existing row |
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
 //! | `overview` | Describe each capture for the dashboard |
+//! | `published` | Describe the rows of its events for `outboxd copy` |
 //! | `warnings` | Warn the operator about the published columns |
 //!
 //! A rejected request changes nothing, and every change to a capture commits together with its audit row. Version
@@ -26,6 +27,7 @@ mod install;
 mod installed;
 mod metadata;
 pub mod overview;
+pub(crate) mod published;
 pub(crate) mod reconcile;
 mod record;
 mod recover;

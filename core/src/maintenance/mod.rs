@@ -9,12 +9,14 @@
 //! | Inspection | [`statistics`], [`browse`], [`check`], [`diagnostics`] |
 //! | Access without a daemon | [`direct`] |
 //! | The `outboxd maintenance` command | [`session`], [`lock`] |
+//! | The `outboxd copy` commands | [`copy`] |
 //! | The `outboxd dev` command | [`dev`], [`feed`] |
 
 pub mod backup;
 pub mod browse;
 pub mod check;
 pub mod classic;
+pub mod copy;
 pub mod dev;
 pub mod diagnostics;
 pub mod direct;

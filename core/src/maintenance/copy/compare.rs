@@ -1,0 +1,243 @@
+//! Compares the copy of a table with its source, in value and storage type.
+//!
+//! Each row of one side is looked up by its key in the other, so only two rows are in memory at a time. Each side is
+//! read in one snapshot per table.
+
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{Connection, Row, Rows, Statement, params_from_iter};
+use serde::Serialize;
+
+use super::TableCopy;
+use super::definition::TableDefinition;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::values::lossy;
+
+const STEP: &str = "compare a table with its copy";
+
+/// The number of examples of each kind of difference in a table.
+const EXAMPLES: u64 = 3;
+
+/// How much of a value an example shows.
+const SHOWN_BYTES: usize = 32;
+
+/// The differences between one table and its copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct TableComparison {
+    pub table: String,
+    pub copy_table: String,
+    /// The number of rows in the source.
+    pub rows: u64,
+    /// Rows that only the source has.
+    pub missing: u64,
+    /// Rows that only the copy has.
+    pub extra: u64,
+    pub different: u64,
+    /// Why the rows were not compared, such as a missing column.
+    pub problem: Option<String>,
+    /// The first few differences of each kind.
+    pub examples: Vec<RowDifference>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DifferenceKind {
+    Missing,
+    Extra,
+    Different,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RowDifference {
+    pub kind: DifferenceKind,
+    /// The row's key, such as `id = 7`.
+    pub key: String,
+    pub columns: Vec<ValueDifference>,
+}
+
+/// The two values of a column as SQL literals, which show the storage type. Long values are shortened.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ValueDifference {
+    pub column: String,
+    pub source: String,
+    pub copy: String,
+}
+
+impl TableComparison {
+    /// Compares a table. In a merged table, only the rows whose source column is `source_name` count.
+    pub fn run(source: &Connection, receiver: &Connection, copy: &TableCopy, source_name: &str) -> Result<Self> {
+        let _snapshots = (source.unchecked_transaction().step(STEP)?, receiver.unchecked_transaction().step(STEP)?);
+        let mut result = Self { table: copy.source.name.clone(), copy_table: copy.target.clone(), ..Self::default() };
+        let compared = Side::of_copy(receiver, copy, source_name)
+            .and_then(|theirs| result.compare(&Side::of_source(source, copy), &theirs).step(STEP));
+        match compared {
+            Ok(()) => {}
+            Err(StoreError::Refused(problem)) => result.problem = Some(problem),
+            // The table needs a function or a collation of the application.
+            Err(StoreError::Sqlite(cause)) => result.problem = Some(cause.to_string()),
+            Err(other) => return Err(other),
+        }
+        Ok(result)
+    }
+
+    pub fn is_equal(&self) -> bool {
+        self.problem.is_none() && self.missing + self.extra + self.different == 0
+    }
+
+    fn compare(&mut self, source: &Side<'_>, copy: &Side<'_>) -> rusqlite::Result<()> {
+        source.look_up_each_row(copy, |row, found| {
+            self.rows += 1;
+            let Some(found) = found else { return self.record(DifferenceKind::Missing, source, row, None) };
+            let mut columns = 0..source.columns.len();
+            if columns.all(|at| row.get_ref_unwrap(at) == found.get_ref_unwrap(at)) {
+                return;
+            }
+            self.record(DifferenceKind::Different, source, row, Some(found));
+        })?;
+        // Equal rows have distinct keys, so if they account for the whole copy, it has no others.
+        if self.different == 0 && copy.count()? == self.rows - self.missing {
+            return Ok(());
+        }
+        copy.look_up_each_row(source, |row, found| {
+            if found.is_none() {
+                self.record(DifferenceKind::Extra, copy, row, None);
+            }
+        })?;
+        // Further rows of the copy may share a key with one that was compared, under the source's collation or affinity.
+        self.extra = self.extra.max(copy.count()?.saturating_sub(self.rows - self.missing));
+        Ok(())
+    }
+
+    fn record(&mut self, kind: DifferenceKind, side: &Side<'_>, row: &Row<'_>, copied: Option<&Row<'_>>) {
+        let count = match kind {
+            DifferenceKind::Missing => &mut self.missing,
+            DifferenceKind::Extra => &mut self.extra,
+            DifferenceKind::Different => &mut self.different,
+        };
+        *count += 1;
+        if *count > EXAMPLES {
+            return;
+        }
+        let key_part = |(at, _): &(usize, _)| format!("{} = {}", side.columns[*at], literal(row.get_ref_unwrap(*at)));
+        let difference = |(at, column): (usize, &&str)| {
+            let (source, copy) = (row.get_ref_unwrap(at), copied?.get_ref_unwrap(at));
+            let column = (*column).to_owned();
+            (source != copy).then(|| ValueDifference { column, source: literal(source), copy: literal(copy) })
+        };
+        self.examples.push(RowDifference {
+            kind,
+            key: side.key.iter().map(key_part).collect::<Vec<_>>().join(", "),
+            columns: side.columns.iter().enumerate().filter_map(difference).collect(),
+        });
+    }
+}
+
+/// The compared rows and columns in one of the two databases.
+struct Side<'a> {
+    conn: &'a Connection,
+    table: &'a str,
+    columns: Vec<&'a str>,
+    /// The position in `columns` of each key column, and the collation with which an index finds it.
+    key: Vec<(usize, String)>,
+    /// The source column of a merged table, and its value.
+    filter: Option<(&'a str, &'a str)>,
+}
+
+impl<'a> Side<'a> {
+    fn of_source(conn: &'a Connection, copy: &'a TableCopy) -> Self {
+        let columns: Vec<&str> = copy.source.columns.iter().map(|(name, _)| name.as_str()).collect();
+        let position = |name: &str| columns.iter().position(|column| *column == name);
+        let key = copy.source.key.iter().filter_map(|key| Some((position(&key.name)?, key.collation.clone())));
+        Self { conn, table: &copy.source.name, key: key.collect(), columns, filter: None }
+    }
+
+    /// Returns [`StoreError::Refused`] if the receiver's table cannot hold the copy.
+    fn of_copy(conn: &'a Connection, copy: &'a TableCopy, source_name: &'a str) -> Result<Self> {
+        let (table, source_column) = (copy.target.as_str(), copy.source_column.as_deref());
+        let refuse = |problem: String| Err(StoreError::Refused(problem));
+        let Some(definition) = TableDefinition::read(conn, table)? else {
+            return refuse(format!("the copy has no table {table}; create it with `outboxd copy init`"));
+        };
+        let columns: Vec<&str> = copy.source.columns.iter().map(|(_, label)| label.as_str()).collect();
+        if let Some(name) = columns.iter().chain(&source_column).find(|name| definition.column(name).is_none()) {
+            return refuse(format!("the copy's table {table} has no column {name}; add it with `outboxd copy init`"));
+        }
+        let mut key = Self::of_source(conn, copy).key;
+        let names: Vec<&str> = source_column.into_iter().chain(key.iter().map(|(at, _)| columns[*at])).collect();
+        let is_in_key = |(name, _): &(String, String)| names.iter().any(|key| key.eq_ignore_ascii_case(name));
+        let mut unique = definition.indexes.iter().filter(|index| index.is_unique).flat_map(|index| &index.columns);
+        let Some(index) = unique.find(|terms| terms.iter().all(is_in_key)) else {
+            let advice = if source_column.is_none() { "; if it merges sources, pass --source-column" } else { "" };
+            return refuse(format!("the copy's table {table} has no unique key on {}{advice}", names.join(", ")));
+        };
+        for (at, collation) in &mut key {
+            let term = index.iter().find(|(name, _)| name.eq_ignore_ascii_case(columns[*at]));
+            *collation = term.map_or("BINARY", |(_, collation)| collation).into();
+        }
+        Ok(Self { conn, table, columns, key, filter: source_column.map(|column| (column, source_name)) })
+    }
+
+    /// Prepares a query whose parameters are the filter's value, if any, and then those of `conditions`.
+    fn select(&self, output: &str, conditions: impl Iterator<Item = String>) -> rusqlite::Result<Statement<'a>> {
+        let filter = self.filter.map_or("1".into(), |(column, _)| format!("{} = ?", quote(column)));
+        let conditions: String = conditions.map(|condition| format!(" AND {condition}")).collect();
+        self.conn.prepare(&format!("SELECT {output} FROM {} WHERE {filter}{conditions}", quote(self.table)))
+    }
+
+    fn query<'s, 'v>(
+        &'v self,
+        statement: &'s mut Statement<'_>,
+        values: impl Iterator<Item = ValueRef<'v>>,
+    ) -> rusqlite::Result<Rows<'s>> {
+        let filter = self.filter.map(|(_, value)| ValueRef::from(value));
+        statement.query(params_from_iter(filter.into_iter().chain(values).map(ToSqlOutput::Borrowed)))
+    }
+
+    fn output(&self) -> String {
+        self.columns.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", ")
+    }
+
+    fn count(&self) -> rusqlite::Result<u64> {
+        let mut count = self.select("count(*)", std::iter::empty())?;
+        let values = params_from_iter(self.filter.map(|(_, value)| value));
+        count.query_row(values, |row| row.get(0).map(i64::unsigned_abs))
+    }
+
+    /// Calls `visit` with each row of this side and the row of `other` that has its key.
+    fn look_up_each_row(
+        &self,
+        other: &Side<'_>,
+        mut visit: impl FnMut(&Row<'_>, Option<&Row<'_>>),
+    ) -> rusqlite::Result<()> {
+        let is_equal = |(at, collation): &(usize, String)| {
+            format!("{} = ? COLLATE {}", quote(other.columns[*at]), quote(collation))
+        };
+        let mut lookup = other.select(&other.output(), other.key.iter().map(is_equal))?;
+        let mut scan = self.select(&self.output(), std::iter::empty())?;
+        let mut rows = self.query(&mut scan, std::iter::empty())?;
+        while let Some(row) = rows.next()? {
+            let key = self.key.iter().map(|(at, _)| row.get_ref_unwrap(*at));
+            visit(row, other.query(&mut lookup, key)?.next()?);
+        }
+        Ok(())
+    }
+}
+
+/// Formats a value as SQL. A long one is cut, and followed by its size.
+fn literal(value: ValueRef<'_>) -> String {
+    let (text, bytes) = match value {
+        ValueRef::Null => return "NULL".into(),
+        ValueRef::Integer(number) => return number.to_string(),
+        ValueRef::Real(number) if number.is_infinite() => return format!("{}e999", 9.0 * number.signum()),
+        ValueRef::Real(number) => return format!("{number:?}"),
+        ValueRef::Text(bytes) => {
+            let start = lossy(&bytes[..bytes.len().min(SHOWN_BYTES)]);
+            (format!("'{}'", start.replace('\'', "''")), bytes.len())
+        }
+        ValueRef::Blob(bytes) => {
+            let digits: String = bytes.iter().take(SHOWN_BYTES).map(|byte| format!("{byte:02x}")).collect();
+            (format!("x'{digits}'"), bytes.len())
+        }
+    };
+    if bytes > SHOWN_BYTES { format!("{text}... ({bytes} bytes)") } else { text }
+}

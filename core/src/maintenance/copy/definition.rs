@@ -1,0 +1,159 @@
+//! Reads the columns and indexes of a table, including the parts that only its `CREATE TABLE` statement has.
+
+use rusqlite::Connection;
+
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::{Token, tokens, unquoted};
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "read the definition of a table";
+
+/// The keywords that end the type of a column (<https://sqlite.org/syntax/column-constraint.html>).
+const CONSTRAINTS: [&str; 12] = [
+    "as",
+    "check",
+    "collate",
+    "constraint",
+    "default",
+    "deferrable",
+    "generated",
+    "not",
+    "null",
+    "primary",
+    "references",
+    "unique",
+];
+
+#[derive(Debug)]
+pub(super) struct TableDefinition {
+    pub(super) columns: Vec<ColumnDefinition>,
+    /// An `INTEGER PRIMARY KEY` is listed too, although SQLite has no index for it.
+    pub(super) indexes: Vec<IndexDefinition>,
+    pub(super) is_without_rowid: bool,
+    pub(super) is_strict: bool,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ColumnDefinition {
+    pub(super) name: String,
+    /// The type as written, or empty.
+    pub(super) declared: String,
+    pub(super) collation: Option<String>,
+    pub(super) default: Option<String>,
+    /// The expression of a generated column, in its parentheses.
+    pub(super) expression: Option<String>,
+    pub(super) is_stored: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct IndexDefinition {
+    pub(super) name: String,
+    pub(super) is_unique: bool,
+    /// The columns and their collations. `None` for an expression index or a partial index.
+    pub(super) columns: Option<Vec<(String, String)>>,
+    /// The statement after the opening parenthesis of its terms. `None` if the index belongs to a constraint.
+    pub(super) terms: Option<String>,
+}
+
+impl TableDefinition {
+    /// Returns `None` if there is no such table.
+    pub(super) fn read(conn: &Connection, table: &str) -> Result<Option<Self>> {
+        const TABLE: &str = "SELECT m.sql, l.wr, l.strict FROM sqlite_master m, pragma_table_list(m.name) l
+            WHERE m.name = ?1 COLLATE NOCASE AND l.schema = 'main' AND l.type = 'table' AND m.type = 'table'";
+        const COLUMNS: &str = "SELECT name, dflt_value, hidden = 3 FROM pragma_table_xinfo(?1) ORDER BY cid";
+        let found: Option<(String, bool, bool)> = conn.fetch_optional(TABLE, [table], |r| r.try_into()).step(STEP)?;
+        let Some((sql, is_without_rowid, is_strict)) = found else { return Ok(None) };
+        let listed: Vec<(String, Option<String>, bool)> =
+            conn.fetch_all(COLUMNS, [table], |r| r.try_into()).step(STEP)?;
+        let tokens = tokens(&sql);
+        let columns = (listed.into_iter().zip(list_items(&tokens)))
+            .map(|((name, default, is_stored), item)| ColumnDefinition {
+                name,
+                default,
+                is_stored,
+                ..parse_column(&sql, item)
+            })
+            .collect();
+        Ok(Some(Self { columns, indexes: indexes(conn, table)?, is_without_rowid, is_strict }))
+    }
+
+    /// Finds a column as SQLite does, ignoring ASCII case.
+    pub(super) fn column(&self, name: &str) -> Option<&ColumnDefinition> {
+        self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(name))
+    }
+}
+
+fn indexes(conn: &Connection, table: &str) -> Result<Vec<IndexDefinition>> {
+    const ROWID_KEY: &str = "SELECT name FROM pragma_table_info(?1)
+        WHERE pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk')";
+    const LIST: &str = "SELECT name, \"unique\", partial,
+            (SELECT sql FROM sqlite_master m WHERE m.type = 'index' AND m.name = l.name)
+        FROM pragma_index_list(?1) l ORDER BY origin <> 'pk', name";
+    const TERMS: &str = "SELECT name, coll FROM pragma_index_xinfo(?1) WHERE key ORDER BY seqno";
+    let rowid_key: Option<String> = conn.fetch_optional(ROWID_KEY, [table], |r| r.get(0)).step(STEP)?;
+    let mut indexes = Vec::from_iter(rowid_key.map(|column| IndexDefinition {
+        name: String::new(),
+        is_unique: true,
+        columns: Some(vec![(column, "BINARY".into())]),
+        terms: None,
+    }));
+    let listed: Vec<(String, bool, bool, Option<String>)> =
+        conn.fetch_all(LIST, [table], |r| r.try_into()).step(STEP)?;
+    for (name, is_unique, is_partial, sql) in listed {
+        let terms: Vec<(Option<String>, String)> = conn.fetch_all(TERMS, [&name], |r| r.try_into()).step(STEP)?;
+        let columns: Option<Vec<_>> = terms.into_iter().map(|(column, collation)| Some((column?, collation))).collect();
+        let terms = sql.and_then(|sql| {
+            let tokens = tokens(&sql);
+            let open = tokens.iter().position(|token| token.text == "(")?;
+            Some(source_text(&sql, &tokens[open + 1..]).to_owned())
+        });
+        indexes.push(IndexDefinition { name, is_unique, columns: columns.filter(|_| !is_partial), terms });
+    }
+    Ok(indexes)
+}
+
+/// Yields each token with the number of parentheses around it. A parenthesis is outside of itself.
+fn with_depth<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = (usize, &'a Token<'a>)> {
+    tokens.iter().scan(0usize, |depth, token| {
+        *depth = depth.saturating_sub(usize::from(token.text == ")"));
+        let outer = *depth;
+        *depth += usize::from(token.text == "(");
+        Some((outer, token))
+    })
+}
+
+/// Splits the first parenthesized list at its commas.
+fn list_items<'a>(tokens: &'a [Token<'a>]) -> Vec<&'a [Token<'a>]> {
+    let (mut items, mut start) = (Vec::new(), 0);
+    for (at, (depth, token)) in with_depth(tokens).enumerate() {
+        match (depth, token.text) {
+            (0, "(") => start = at + 1,
+            (1, ",") | (0, ")") => items.push(&tokens[std::mem::replace(&mut start, at + 1)..at]),
+            _ => {}
+        }
+    }
+    items
+}
+
+/// Returns the part of `sql` from the first of these tokens to the last.
+fn source_text<'a>(sql: &'a str, tokens: &[Token<'_>]) -> &'a str {
+    tokens.first().zip(tokens.last()).map_or("", |(first, last)| &sql[first.end - first.text.len()..last.end])
+}
+
+/// Extracts the type, collation and expression from the definition of a column.
+fn parse_column(sql: &str, item: &[Token<'_>]) -> ColumnDefinition {
+    let after_name = item.get(1..).unwrap_or_default();
+    let outer: Vec<(usize, &str)> = (with_depth(after_name).enumerate())
+        .filter_map(|(at, (depth, token))| (depth == 0).then_some((at, token.text)))
+        .collect();
+    let is_constraint = |text: &str| CONSTRAINTS.iter().any(|word| text.eq_ignore_ascii_case(word));
+    let type_end = outer.iter().find(|(_, text)| is_constraint(text)).map_or(after_name.len(), |(at, _)| *at);
+    let collation = outer.windows(2).rfind(|pair| pair[0].1.eq_ignore_ascii_case("collate"));
+    let expression = outer.windows(3).find(|three| three[0].1.eq_ignore_ascii_case("as"));
+    ColumnDefinition {
+        declared: source_text(sql, &after_name[..type_end]).into(),
+        collation: collation.map(|pair| unquoted(pair[1].1).into_owned()),
+        expression: expression.map(|three| source_text(sql, &after_name[three[1].0..=three[2].0]).into()),
+        ..ColumnDefinition::default()
+    }
+}

@@ -1,0 +1,130 @@
+//! Builds and checks the tables into which `apply = "table"` copies the captured tables of another database.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `definition` | Reads the columns and indexes of a table |
+//! | `ddl` | Generates and creates the tables of a copy |
+//! | `compare` | Compares a copy with its source |
+//! | `backlog` | Counts the events that have not reached the copy |
+
+mod backlog;
+mod compare;
+mod ddl;
+mod definition;
+
+use rusqlite::Connection;
+
+use crate::capture::published::{self, PublishedTable};
+use crate::inbox::identity::HandlerRoutes;
+use crate::inbox::types::{HandlerAction, InboxSettings, TableTarget};
+use crate::schema::dependents;
+use crate::sqlite::error::{Result, StoreError};
+pub use backlog::CopyBacklog;
+pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifference};
+pub use ddl::TableDdl;
+use definition::TableDefinition;
+
+/// Which tables are copied, and where to.
+#[derive(Clone, Debug, Default)]
+pub struct CopyOptions {
+    /// Captured tables of the source. Empty means all that a handler copies.
+    pub tables: Vec<String>,
+    /// Overrides the handlers' `source_column`.
+    pub source_column: Option<String>,
+    /// The receiver's inboxes. If none has a handler with `apply = "table"`, all tables keep their names.
+    pub inboxes: Vec<InboxSettings>,
+}
+
+/// A captured table and its counterpart in the receiver.
+#[derive(Clone, Debug)]
+pub struct TableCopy {
+    source: PublishedTable,
+    pub target: String,
+    pub source_column: Option<String>,
+}
+
+/// The tables of a copy.
+#[derive(Clone, Debug)]
+pub struct CopyPlan {
+    pub tables: Vec<TableCopy>,
+    /// A message for each captured table that is left out.
+    pub skipped: Vec<String>,
+}
+
+impl CopyPlan {
+    /// Pairs the source's captured tables with the tables that the receiver's handlers write.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::NotFound`] if a named table is not captured or there is nothing to copy, and
+    /// [`StoreError::Refused`] if a table cannot be copied with these options.
+    pub fn read(source: &Connection, receiver: Option<&Connection>, options: &CopyOptions) -> Result<Self> {
+        let (captured, mut skipped) = published::list(source, &options.tables)?;
+        let has_handlers = options
+            .inboxes
+            .iter()
+            .flat_map(|inbox| &inbox.handlers)
+            .any(|(_, action)| matches!(action, HandlerAction::Table(_)));
+        let mut tables = Vec::new();
+        for table in captured {
+            let destination = options.destination(&table);
+            if destination.is_none() && has_handlers && options.tables.is_empty() {
+                skipped.push(format!("{}: skipped; no handler with apply = \"table\" receives its events", table.name));
+                continue;
+            }
+            let (target, source_column) =
+                destination.map(|to| (to.table.clone(), to.source_column.clone())).unwrap_or_default();
+            let target = target.map_or_else(|| default_target(receiver, &table), Ok)?;
+            let source_column = options.source_column.clone().or(source_column);
+            let copy = TableCopy { source: table, target, source_column };
+            copy.validate(source)?;
+            tables.push(copy);
+        }
+        if tables.is_empty() {
+            skipped.push("capture the source's tables with `outboxd capture add --all --backfill`".into());
+            return Err(StoreError::NotFound(format!("there is no table to copy; {}", skipped.join("; "))));
+        }
+        Ok(Self { tables, skipped })
+    }
+}
+
+impl CopyOptions {
+    fn destination(&self, table: &PublishedTable) -> Option<&TableTarget> {
+        self.inboxes.iter().find_map(|InboxSettings { handlers, .. }| {
+            let routes = HandlerRoutes::new(handlers.iter().map(|(pattern, _)| pattern.as_str()));
+            let route = |kind| routes.find(&format!("{}.{kind}", table.aggregate_type));
+            ["created", "updated", "snapshot"].into_iter().find_map(|kind| match &handlers[route(kind)?].1 {
+                HandlerAction::Table(target) => Some(target),
+                _ => None,
+            })
+        })
+    }
+}
+
+/// Chooses as the handler does: the table's name, unless the receiver has only a table named after the aggregate type.
+fn default_target(receiver: Option<&Connection>, table: &PublishedTable) -> Result<String> {
+    let exists =
+        |name| receiver.map_or(Ok(false), |conn| TableDefinition::read(conn, name).map(|found| found.is_some()));
+    let uses_type = !exists(&table.name)? && exists(&table.aggregate_type)?;
+    Ok(if uses_type { &table.aggregate_type } else { &table.name }.clone())
+}
+
+impl TableCopy {
+    fn source_definition(&self, source: &Connection) -> Result<TableDefinition> {
+        let name = &self.source.name;
+        TableDefinition::read(source, name)?.ok_or_else(|| StoreError::NotFound(format!("there is no table {name}")))
+    }
+
+    fn validate(&self, source: &Connection) -> Result<()> {
+        if dependents::is_ours(&self.target.to_ascii_lowercase()) {
+            return Err(StoreError::Refused(format!("{} is a table of outboxd, and cannot hold a copy", self.target)));
+        }
+        let definition = self.source_definition(source)?;
+        match self.source_column.as_ref().filter(|name| definition.column(name).is_some()) {
+            Some(name) => Err(StoreError::Refused(format!(
+                "{} already has a column {name}; choose another name for the source column",
+                self.source.name
+            ))),
+            None => Ok(()),
+        }
+    }
+}
