@@ -123,6 +123,12 @@ pub const TENANT_RECENT: Duration = Duration::from_secs(30);
 /// How often they are polled.
 pub const TENANT_RECENT_POLL: Duration = Duration::from_millis(20);
 
+/// The descriptors of one open tenant: two for each of seven connections, and those of the WAL index, the locks and
+/// the syncs.
+pub const TENANT_DESCRIPTORS: usize = 20;
+/// The descriptors that are set aside for everything else: HTTP, the destinations and the inspections.
+pub const PROCESS_DESCRIPTORS: usize = HTTP_CONNECTIONS + 128;
+
 /// The maximum length of a Unix socket path: `sun_path` without the terminating NUL.
 pub const SOCKET_PATH: usize = crate::platform::SUN_PATH_BYTES - 1;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-use crate::config::{Config, ReloadPlan, Watch};
+use crate::config::{Config, Watch};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::capture_monitor;
 use crate::daemon::inboxes::{self, HandlerProblem, RunningInboxes};
@@ -16,19 +16,19 @@ use crate::daemon::pause::follow_pause;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
 use crate::daemon::{StartError, exit, fail, schema_repair, store_failure};
-use crate::database::commit_watcher::{self, CommitWatcher, WatchEvent};
+use crate::database::commit_watcher::{self, CommitSource, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
 use crate::limits;
 use crate::ports::{Broker, ConnectionState, WebhookEndpoints};
 use crate::relay::{RelayArgs, RelayMsg, ReloadFn};
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
-use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::pause;
 
 /// Where the relay delivers events.
+#[derive(Clone)]
 pub(super) struct Destinations {
     pub(super) broker: BrokerLink,
     pub(super) endpoints: watch::Receiver<WebhookEndpoints>,
@@ -52,15 +52,14 @@ pub(super) struct Database {
 impl Database {
     /// Starts the actors and background tasks without waiting for NATS.
     ///
-    /// `reload` asks the daemon to reload its configuration. `is_embedded` means that the application may have the
-    /// database open in this same process.
+    /// `reload` asks the daemon to reload its configuration.
     pub(super) async fn start(
         context: DatabaseContext,
         config: Config,
         handlers: Handlers,
         Destinations { broker, endpoints }: Destinations,
         reload: ReloadFn,
-        is_embedded: bool,
+        commits: CommitSource,
     ) -> Result<Self, StartError> {
         let DatabaseContext { store, shared_status, .. } = &context;
         let source = resolve_source(&config, store).await?;
@@ -100,7 +99,8 @@ impl Database {
         let actors =
             ActorTree::start(args).await.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))?;
         let pause_changed = Arc::new(Notify::new());
-        let watcher = start_watcher(&context, is_embedded, config.database.watch, relay, pause_changed.clone())?;
+        let watcher = start_watcher(&context, commits, config.database.watch, relay, pause_changed.clone()).await;
+        let watcher = watcher.inspect_err(|_| actors.abort())?;
         let mut tasks = JoinSet::new();
         if let Some(gate) = gate {
             tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
@@ -127,28 +127,31 @@ impl Database {
 
     /// Stops all actors and tasks and closes all connections. See [`ActorTree::stop`] for `in_flight`.
     pub(super) async fn close(&mut self, in_flight: bool) {
+        self.stop(in_flight).await;
+        self.store.close().await;
+    }
+
+    /// Like [`close`](Self::close), but leaves the store open.
+    pub(super) async fn stop(&mut self, in_flight: bool) {
         self.tasks.shutdown().await;
         self.actors.stop(in_flight).await;
         self.actors.stopped().await;
         let watcher = self.watcher.take();
         // Dropping the watcher joins its thread, which blocks.
         let _ = tokio::task::spawn_blocking(move || drop(watcher)).await;
-        self.store.close().await;
     }
 
     /// Applies a new configuration. It governs everything that is committed after this returns.
-    pub(super) async fn reconfigure(&self, config: &Config, inboxes: Inboxes, plan: &ReloadPlan) {
+    pub(super) async fn reconfigure_actors(&self, config: &Config) {
         self.actors.reconfigure(SettingsUpdate::Durability(durability(config)));
         self.actors.reconfigure(SettingsUpdate::Relay(Arc::new(relay_settings(config, &self.source))));
-        // A secret file may have new contents under the same path, so the settings alone do not show every change.
-        self.inboxes.reconfigure(config, &self.source, inboxes, &self.actors, plan.affects("nats."));
         self.actors.reconfigure(SettingsUpdate::Retention(retention_policy(config)));
         self.actors.flush().await;
         self.status.update(|status| status.rate_limit = describe_rate_limit(config));
     }
 }
 
-fn describe_rate_limit(config: &Config) -> Option<String> {
+pub(super) fn describe_rate_limit(config: &Config) -> Option<String> {
     Some(config.relay.max_rate.describe()).filter(|limit| config.nats.enabled && !limit.is_empty())
 }
 
@@ -167,9 +170,9 @@ async fn resolve_source(config: &Config, store: &Store) -> Result<String, StartE
     })
 }
 
-fn start_watcher(
+async fn start_watcher(
     context: &DatabaseContext,
-    is_embedded: bool,
+    commits: CommitSource,
     watch: Watch,
     relay: ActorSlot<RelayMsg>,
     pause_changed: Arc<Notify>,
@@ -184,7 +187,14 @@ fn start_watcher(
         WatchEvent::WebhooksChanged => relay.cast(RelayMsg::Input(LeaderInput::WebhooksChanged)),
         WatchEvent::Heartbeat => heartbeat.beat(),
     };
-    commit_watcher::spawn(&context.store, is_embedded, watch == Watch::Poll, report).map_err(store_failure)
+    let store = context.store.clone();
+    // Opening its connection blocks.
+    let started =
+        tokio::task::spawn_blocking(move || commit_watcher::spawn(&store, commits, watch == Watch::Poll, report));
+    started
+        .await
+        .map_err(|error| fail(exit::INTERNAL, "cannot start the commit watcher", &error))?
+        .map_err(store_failure)
 }
 
 /// Copies every change of the connection state that the relay sees to the database status.

@@ -15,7 +15,7 @@ use crate::config::{Checkpoint, Config};
 use crate::control::ControlMsg;
 use crate::daemon::database::{Database, Destinations};
 use crate::daemon::shutdown::locked_out;
-use crate::daemon::start::{reload_before_takeover, store_failure};
+use crate::daemon::start::{commit_source, reload_before_takeover, store_failure};
 use crate::daemon::{Daemon, StartError, exit, fail, reload};
 use crate::database::DatabaseContext;
 use crate::database::pool::{Store, StoreOptions};
@@ -69,7 +69,7 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
     }
     let store = Store::open(&options).await?;
     for note in store.notes() {
-        tracing::warn!("{note}");
+        tracing::warn!(tenant = config.tenant.as_deref(), "{note}");
     }
     // The daemon can work without the lock. `maintenance` notices the relay's lock and refuses to run.
     let lock = lock.inspect_err(|error| tracing::warn!(error = %chain(error), "`outboxd maintenance` will not work"));
@@ -228,9 +228,8 @@ impl Daemon {
         };
         let handlers = self.options.handlers.clone();
         let destinations = Destinations { broker: self.broker.clone(), endpoints: self.webhooks.endpoints() };
-        let (reload, is_embedded) = (reload_before_takeover(services.control.clone()), !self.signals.is_from_process());
-        let started =
-            self.work.spawn(Database::start(context, config, handlers, destinations, reload, is_embedded)).await;
+        let (reload, commits) = (reload_before_takeover(services.control.clone()), commit_source(&self.signals));
+        let started = self.work.spawn(Database::start(context, config, handlers, destinations, reload, commits)).await;
         let mut database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         if database.source != self.database.source {
             database.close(true).await;
@@ -249,10 +248,7 @@ impl Daemon {
     /// Stops a daemon that has nothing in flight.
     async fn stop_closed(&mut self) -> u8 {
         self.notifier.stopping("stopping");
-        self.stop_listeners.cancel();
-        let _ = tokio::time::timeout(super::shutdown::HTTP_DRAIN_TIMEOUT, &mut self.http).await;
-        self.broker.close();
-        tracing::info!(code = exit::OK, "stopped");
-        exit::OK
+        self.stop_serving(exit::OK).await;
+        self.finish_shutdown(exit::OK)
     }
 }

@@ -11,6 +11,8 @@
 //! 5. Start HTTP and the control socket.
 //! 6. Send `READY=1` to the service manager.
 //!
+//! With a file per tenant, [`tenants`] opens the files and starts their actors as they have work.
+//!
 //! The daemon exits after a graceful shutdown ([`shutdown`]), a forced stop, or an unrecoverable failure.
 
 mod broker;
@@ -29,6 +31,7 @@ mod settings;
 mod shutdown;
 mod start;
 pub mod supervisor;
+mod tenants;
 mod webhooks;
 
 use std::ops::ControlFlow;
@@ -117,7 +120,10 @@ pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>
         let signals =
             Signals::install().map_err(|error| fail(exit::INTERNAL, "cannot install signal handlers", &error))?;
         let environment = Environment { signals, notifier: Notifier::from_env(), logging, user, work };
-        Ok(Daemon::start(loaded, options, environment).await?.run().await)
+        Ok(match loaded.config.tenant_pattern() {
+            Some(pattern) => Daemon::start_tenants(pattern, loaded, options, environment)?.run_tenants().await,
+            None => Daemon::start(loaded, options, environment).await?.run().await,
+        })
     };
     let code = run_on_runtimes(threads, daemon).unwrap_or_else(|failure: StartError| failure.code);
     trace::stop();
@@ -127,10 +133,11 @@ pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>
 
 /// Returns the number of threads for the work runtime.
 ///
-/// A second thread pays off only with two or more publishers. Otherwise the threads would wake each other for every
+/// A second thread pays off only with two or more publishers, or with many files. Otherwise the threads would wake each other for every
 /// single event.
 fn work_threads(loaded: &LoadedConfig) -> usize {
-    settings::publisher_counts(&loaded.config).publishers.min(2)
+    let config = &loaded.config;
+    if config.tenant_pattern().is_some() { 2 } else { settings::publisher_counts(config).publishers.min(2) }
 }
 
 /// Runs `daemon` with two runtimes, each with its own threads.
@@ -174,8 +181,8 @@ fn fail(code: u8, what: &str, error: &dyn std::fmt::Display) -> StartError {
     StartError { code, message: format!("{what}: {error}") }
 }
 
-/// A running daemon.
-struct Daemon {
+/// A running daemon, which serves one [`Database`] or [`tenants::Tenants`].
+struct Daemon<D = Database> {
     loaded: LoadedConfig,
     options: RunOptions,
     logging: Option<LogHandle>,
@@ -183,8 +190,9 @@ struct Daemon {
     generation: u64,
     broker: BrokerLink,
     webhooks: WebhookClients,
-    database: Database,
-    /// The store of `database`, shared with HTTP and the control socket. Empty during maintenance.
+    database: D,
+    /// The store of `database`, shared with HTTP and the control socket. Empty during maintenance, and for
+    /// tenants.
     store: CurrentStore,
     /// Held while the database is open.
     maintenance_lock: Option<SharedLock>,
@@ -211,10 +219,7 @@ impl Daemon {
             tokio::select! {
                 biased;
                 signal = self.signals.next() => match signal {
-                    Signal::Reload => {
-                        self.heartbeat.beat();
-                        self.reload().await;
-                    }
+                    Signal::Reload => drop(self.reload().await),
                     Signal::Stop => return self.stop().await,
                     Signal::StopNow => return exit::FORCED,
                 },

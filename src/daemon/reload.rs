@@ -7,9 +7,10 @@
 //! Reloads run one at a time. Signals that arrive during a reload are coalesced into one more, and shutdown does not
 //! wait for a reload in progress.
 
-use crate::config::{self, LoadedConfig, ReloadPlan};
-use crate::control::{ReloadOutcome, ReloadResult};
+use crate::config::{self, Config, LoadedConfig, ReloadPlan};
+use crate::control::{ReloadOutcome, ReloadResult, Services};
 use crate::daemon::Daemon;
+use crate::daemon::database::Database;
 use crate::daemon::inboxes;
 use crate::daemon::settings::http_settings;
 use crate::daemon::start::configure_ingest;
@@ -18,14 +19,45 @@ use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
+use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::sqlite::error::chain;
 
 /// The reason given for rejecting a reload during shutdown.
 pub(super) const STOPPING: &str = "the daemon is stopping; the configuration will be read at the next start";
 
-impl Daemon {
+/// The part of a reload that depends on what the daemon serves.
+pub(super) trait Reconfigurable {
+    type Prepared;
+
+    /// Checks a new configuration and builds what it needs, without changing anything.
+    async fn prepare(&self, config: &Config, handlers: &Handlers) -> Result<Self::Prepared, String>;
+
+    /// Puts the configuration into effect.
+    async fn apply(&self, config: &Config, prepared: Self::Prepared, plan: &ReloadPlan, services: &Services);
+}
+
+impl Reconfigurable for Database {
+    type Prepared = Inboxes;
+
+    async fn prepare(&self, config: &Config, handlers: &Handlers) -> Result<Inboxes, String> {
+        let checked = inboxes::load(config, &self.source, handlers, &self.store).await;
+        let (inboxes, problems) = checked.map_err(|error| chain(&error))?;
+        let texts: Vec<String> = problems.into_iter().map(|problem| problem.text).collect();
+        if texts.is_empty() { Ok(inboxes) } else { Err(texts.join("; ")) }
+    }
+
+    async fn apply(&self, config: &Config, inboxes: Inboxes, plan: &ReloadPlan, services: &Services) {
+        // A secret file may have new contents under the same path, so the settings alone do not show every change.
+        self.inboxes.reconfigure(config, &self.source, inboxes, &self.actors, plan.affects("nats."));
+        self.reconfigure_actors(config).await;
+        configure_ingest(&services.database.ingest, config, &self.source);
+    }
+}
+
+impl<D: Reconfigurable> Daemon<D> {
     /// Reloads the configuration and reports the result to the service manager, the log and the shared status.
     pub(super) async fn reload(&mut self) -> ReloadResult {
+        self.heartbeat.beat();
         self.notifier.reloading();
         let mut plan = ReloadPlan::default();
         let (result, message) = match self.try_reload(&mut plan).await {
@@ -63,13 +95,8 @@ impl Daemon {
         if let Some(why) = plan.rejection_reason() {
             return Err(why);
         }
-        let (config, handlers, database) = (&new.config, &self.options.handlers, &self.database);
-        let checked = inboxes::load(config, &database.source, handlers, &database.store).await;
-        let (inboxes, problems) = checked.map_err(|error| chain(&error))?;
-        if !problems.is_empty() {
-            let texts: Vec<String> = problems.into_iter().map(|problem| problem.text).collect();
-            return Err(texts.join("; "));
-        }
+        let config = &new.config;
+        let prepared = self.database.prepare(config, &self.options.handlers).await?;
         check_level(&config.log.level).map_err(|error| error.to_string())?;
         if plan.is_empty() {
             return Ok(());
@@ -82,12 +109,12 @@ impl Daemon {
             () = self.signals.stop_requested() => return Err(STOPPING.into()),
         }
         self.webhooks.install(clients);
-        self.apply_config(new, inboxes, plan).await;
+        self.apply_config(new, prepared, plan).await;
         Ok(())
     }
 
     /// Puts the validated configuration into effect.
-    async fn apply_config(&mut self, new: LoadedConfig, inboxes: Inboxes, plan: &ReloadPlan) {
+    async fn apply_config(&mut self, new: LoadedConfig, prepared: D::Prepared, plan: &ReloadPlan) {
         for warning in &new.warnings {
             tracing::warn!("{warning}");
         }
@@ -98,8 +125,7 @@ impl Daemon {
         {
             tracing::error!(%error, "cannot change the log level");
         }
-        self.database.reconfigure(config, inboxes, plan).await;
-        configure_ingest(&self.services.database.ingest, config, &self.database.source);
+        self.database.apply(config, prepared, plan, &self.services).await;
         // The send fails only if the HTTP server has exited.
         let _ = self.http_settings.send(http_settings(config));
         self.loaded = new;

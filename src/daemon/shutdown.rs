@@ -16,6 +16,8 @@
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
+
 use crate::control::ControlMsg;
 use crate::daemon::{Daemon, exit, reload};
 use crate::database::pool::Store;
@@ -24,7 +26,7 @@ use crate::signals::Signal;
 use outboxd_core::sqlite::error::chain;
 
 /// The time limit for sending the last HTTP responses.
-pub(super) const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time limit for the final checkpoint.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,58 +37,79 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(1_500);
 impl Daemon {
     /// Shuts down gracefully and returns the exit code.
     pub(super) async fn stop(mut self) -> u8 {
+        self.begin_shutdown();
+        let (ingest, store) = (self.services.database.ingest.clone(), self.database.store.clone());
+        let actors = self.database.actors.drain();
+        let drain = async {
+            tokio::select! {
+                () = ingest.close().then(|()| actors) => return exit::OK,
+                by = locked_out(&store) => {
+                    tracing::warn!(by, "the database is still locked; events in flight will be recovered at the next start");
+                }
+                error = store.fatal_error() => {
+                    tracing::error!(error = %chain(&error), "the database is no longer usable; stopping immediately");
+                }
+            }
+            exit::FORCED
+        };
+        let code = self.wait_for_drain(drain).await;
+        self.stop_serving(code).await;
+        if code == exit::OK {
+            // After a checkpoint the main file holds the whole database, so it can be copied while nothing is running.
+            let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, store.truncate_wal()).await;
+        }
+        self.database.actors.stop(code != exit::OK).await;
+        self.finish_shutdown(code)
+    }
+}
+
+impl<D> Daemon<D> {
+    pub(super) fn begin_shutdown(&self) {
         let grace = self.options.grace;
         self.services.process_status.update(|status| status.is_draining = true);
         self.notifier.stopping("draining");
         self.notifier.extend_timeout(grace.saturating_add(Duration::from_secs(5)));
         tracing::info!(grace_s = grace.as_secs(), "stopping: waiting for events in flight");
         self.broker.drain();
-        let mut drain = pin!(async {
-            self.services.database.ingest.close().await;
-            self.database.actors.drain().await;
-        });
-        let mut deadline = pin!(tokio::time::sleep(grace));
-        let mut locked = pin!(locked_out(&self.database.store));
-        let code = loop {
+    }
+
+    /// Returns the exit code of `drain`, unless the grace period or a second signal ends it.
+    pub(super) async fn wait_for_drain(&mut self, drain: impl Future<Output = u8>) -> u8 {
+        let (mut drain, mut deadline) = (pin!(drain), pin!(tokio::time::sleep(self.options.grace)));
+        let reject_reload = || reload::reject_while_stopping(&self.services.process_status, self.services.clock.now());
+        loop {
             tokio::select! {
-                () = &mut drain => break exit::OK,
+                code = &mut drain => return code,
                 () = &mut deadline => {
                     tracing::warn!("the grace period ended with events in flight; the next leader will recover them");
-                    break exit::FORCED;
+                    return exit::FORCED;
                 }
                 Some(control) = self.control.recv() => {
                     // The other messages announce changes in the database, which the next start reads anyway.
                     if let ControlMsg::Reload { reply } = control {
-                        let _ = reply.send(reload::reject_while_stopping(&self.services.process_status, self.services.clock.now()));
+                        let _ = reply.send(reject_reload());
                     }
                 }
-                by = &mut locked => {
-                    tracing::warn!(by, "the database is still locked; events in flight will be recovered at the next start");
-                    break exit::FORCED;
-                }
-                error = self.database.store.fatal_error() => {
-                    tracing::error!(error = %chain(&error), "the database is no longer usable; stopping immediately");
-                    break exit::FORCED;
-                }
                 signal = self.signals.next() => match signal {
-                    Signal::Reload => drop(reload::reject_while_stopping(&self.services.process_status, self.services.clock.now())),
+                    Signal::Reload => drop(reject_reload()),
                     Signal::Stop | Signal::StopNow => {
                         tracing::warn!("received another stop request; stopping immediately");
-                        break exit::FORCED;
+                        return exit::FORCED;
                     }
                 },
             }
-        };
+        }
+    }
+
+    /// Closes the listeners. After a graceful shutdown, HTTP clients get a moment to read their last responses.
+    pub(super) async fn stop_serving(&mut self, code: u8) {
         self.stop_listeners.cancel();
-        // Give HTTP clients a moment to read their last responses.
         if code == exit::OK && tokio::time::timeout(HTTP_DRAIN_TIMEOUT, &mut self.http).await.is_err() {
             tracing::debug!("closed HTTP connections that were still active");
         }
-        if code == exit::OK {
-            // After a checkpoint the main file holds the whole database, so it can be copied while nothing is running.
-            let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, self.database.store.truncate_wal()).await;
-        }
-        self.database.actors.stop(code != exit::OK).await;
+    }
+
+    pub(super) fn finish_shutdown(&self, code: u8) -> u8 {
         self.broker.close();
         tracing::info!(code, "stopped");
         code
@@ -98,9 +121,14 @@ impl Daemon {
 ///
 /// No results can be recorded in that state, and nothing is lost by giving up.
 pub(super) async fn locked_out(store: &Store) -> String {
+    locked_out_for(store, LOCK_TIMEOUT).await
+}
+
+/// Like [`locked_out`], with another time limit.
+pub(super) async fn locked_out_for(store: &Store, timeout: Duration) -> String {
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let started = Instant::now();
-    while store.writes().waiting_since().is_none_or(|since| since.max(started).elapsed() < LOCK_TIMEOUT) {
+    while store.writes().waiting_since().is_none_or(|since| since.max(started).elapsed() < timeout) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     store.holders().writer().unwrap_or_else(|| "another process".into())

@@ -1,5 +1,6 @@
 //! Daemon startup: opens the database and starts the broker, the actors and the listeners.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -10,6 +11,7 @@ use crate::control::dashboard_keys::DashboardKeys;
 use crate::control::history::{self, History};
 use crate::control::ingest::Ingest;
 use crate::control::rates::RateMeter;
+use crate::control::tenants::TenantServices;
 use crate::control::{self, ControlMsg, DatabaseServices, Services};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::{Database, Destinations};
@@ -17,6 +19,7 @@ use crate::daemon::settings::http_settings;
 use crate::daemon::webhooks::{WebhookClients, refuse_to_abandon_stream};
 use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, exit, fail, maintenance};
 use crate::database::DatabaseContext;
+use crate::database::commit_watcher::CommitSource;
 use crate::database::current_store::CurrentStore;
 use crate::database::pool::Store;
 use crate::database::writer::Writer;
@@ -31,13 +34,22 @@ use crate::telemetry::shared_status::SharedStatus;
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
-impl Daemon {
-    pub(super) async fn start(
-        loaded: LoadedConfig,
-        options: RunOptions,
-        environment: Environment,
-    ) -> Result<Self, StartError> {
-        let Environment { mut signals, notifier, logging, user, work } = environment;
+/// The process-wide parts that exist before any database is opened.
+pub(super) struct Startup {
+    loaded: LoadedConfig,
+    options: RunOptions,
+    pub(super) environment: Environment,
+    /// The configuration, with copies of the files that only root could read.
+    pub(super) config: Config,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) shared_status: SharedStatus,
+    pub(super) metrics: Metrics,
+    pub(super) webhooks: WebhookClients,
+    control: (mpsc::Sender<ControlMsg>, mpsc::Receiver<ControlMsg>),
+}
+
+impl Startup {
+    pub(super) fn new(loaded: LoadedConfig, options: RunOptions, environment: Environment) -> Result<Self, StartError> {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let (shared_status, metrics) = (SharedStatus::default(), Metrics::new());
         shared_status.process.update(|status| {
@@ -48,72 +60,54 @@ impl Daemon {
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
         }
-        let config = &user.with_readable_files(&loaded.config);
-        let webhooks = WebhookClients::start(config, shared_status.database.clone())?;
-        let (store, maintenance_lock) =
-            notifier.with_extended_timeout("opening the database", open(config, &mut signals, &notifier)).await?;
-        if loaded.is_nats_implicitly_disabled {
-            refuse_to_abandon_stream(&store).await?;
-        }
-        let broker = BrokerLink::start(config, &shared_status.process, &clock)?;
-        let (control_sender, control) = mpsc::channel(16);
-        let context = DatabaseContext {
-            store,
-            writer: Writer::default(),
-            clock,
-            shared_status: shared_status.database.clone(),
-            metrics,
-        };
-        let (owned_config, handlers) = (config.clone(), options.handlers.clone());
-        let (refresh, is_embedded) = (reload_before_takeover(control_sender.clone()), !signals.is_from_process());
-        let destinations = Destinations { broker: broker.clone(), endpoints: webhooks.endpoints() };
-        let start = Database::start(context.clone(), owned_config, handlers, destinations, refresh, is_embedded);
-        let started = work.spawn(start).await;
-        let database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
-        let DatabaseContext { store, writer, clock, metrics, .. } = context;
-        let source = &database.source;
-        let current = CurrentStore::from(store.clone());
+        let config = environment.user.with_readable_files(&loaded.config);
+        let webhooks = WebhookClients::start(&config, shared_status.database.clone())?;
+        let control = mpsc::channel(16);
+        Ok(Self { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control })
+    }
 
+    /// Starts the listeners and tells the service manager that the daemon is ready. `path` is that of the database, or
+    /// the pattern of the tenants' files.
+    pub(super) fn finish<D>(
+        self,
+        database: D,
+        broker: BrokerLink,
+        database_services: DatabaseServices,
+        tenants: Option<TenantServices>,
+        store: CurrentStore,
+        path: &Path,
+    ) -> Daemon<D> {
+        let Self { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control } = self;
+        let Environment { signals, notifier, logging, user, work } = environment;
         let services = Services {
             process_status: shared_status.process.clone(),
             metrics,
-            clock: clock.clone(),
-            control: control_sender,
+            clock,
+            control: control.0,
             keys: DashboardKeys::default(),
             sockets: user.sockets.clone(),
-            database: DatabaseServices {
-                status: shared_status.database.clone(),
-                stats: control::stats::reader(current.clone(), source.clone(), clock),
-                writer: writer.clone(),
-                ingest: Ingest::new(current.clone(), writer),
-                rates: RateMeter::default(),
-                history: History::default(),
-                inboxes: database.inboxes.current(),
-            },
-            tenants: None,
+            database: database_services,
+            tenants,
         };
-        configure_ingest(&services.database.ingest, config, source);
         let sampled = services.clone();
         tokio::spawn(async move { sampled.database.rates.run(&sampled.metrics).await });
-        tokio::spawn(history::run(services.clone(), current.clone()));
+        tokio::spawn(history::run(services.clone(), store.clone()));
         let stop_listeners = CancellationToken::new();
-        let (http_settings, settings_rx) = watch::channel(http_settings(config));
+        let (http_settings, settings_rx) = watch::channel(http_settings(&config));
         let http = tokio::spawn(http::run(services.clone(), settings_rx, stop_listeners.clone()));
-        let sockets = control::socket::candidates(config.admin.socket.as_deref(), store.path());
-        tokio::spawn(control::server::run(services.clone(), sockets, store.path().to_owned(), stop_listeners.clone()));
-        broker.watch_for_duplicate(source, &shared_status.database, &stop_listeners);
+        let sockets = control::socket::candidates(config.admin.socket.as_deref(), path);
+        tokio::spawn(control::server::run(services.clone(), sockets, path.to_owned(), stop_listeners.clone()));
 
-        notifier.ready(&shared_status.snapshot().summary());
-        tokio::spawn(notifier.clone().run_watchdog(shared_status.clone()));
+        notifier.ready(&services.shared_status().snapshot().summary());
+        tokio::spawn(notifier.clone().run_watchdog(services.shared_status()));
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
-            source,
-            database = %store.path().display(),
+            source = Some(services.database.ingest.source()).filter(|source| !source.is_empty()),
+            database = %path.display(),
             config = loaded.display_path(),
             "outboxd started"
         );
-        let heartbeat = shared_status.process.loops().register("main", crate::daemon::MAIN_LOOP_TIMEOUT);
-        Ok(Self {
+        Daemon {
             loaded,
             options,
             logging,
@@ -122,19 +116,82 @@ impl Daemon {
             broker,
             webhooks,
             database,
-            store: current,
-            maintenance_lock,
+            store,
+            maintenance_lock: None,
             work,
             signals,
-            control,
+            control: control.1,
             services,
             http,
             http_settings,
             stop_listeners,
             notifier,
-            heartbeat,
-        })
+            heartbeat: shared_status.process.loops().register("main", crate::daemon::MAIN_LOOP_TIMEOUT),
+        }
     }
+}
+
+impl Daemon {
+    pub(super) async fn start(
+        loaded: LoadedConfig,
+        options: RunOptions,
+        environment: Environment,
+    ) -> Result<Self, StartError> {
+        let mut startup = Startup::new(loaded, options, environment)?;
+        let Startup { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control } =
+            &mut startup;
+        let Environment { signals, notifier, work, .. } = environment;
+        let (store, maintenance_lock) =
+            notifier.with_extended_timeout("opening the database", open(config, signals, notifier)).await?;
+        if loaded.is_nats_implicitly_disabled {
+            refuse_to_abandon_stream(&store).await?;
+        }
+        let broker = BrokerLink::start(config, &shared_status.process, clock)?;
+        let context = DatabaseContext {
+            store: store.clone(),
+            writer: Writer::default(),
+            clock: clock.clone(),
+            shared_status: shared_status.database.clone(),
+            metrics: metrics.clone(),
+        };
+        let (handlers, reload) = (options.handlers.clone(), reload_before_takeover(control.0.clone()));
+        let destinations = Destinations { broker: broker.clone(), endpoints: webhooks.endpoints() };
+        let start =
+            Database::start(context.clone(), config.clone(), handlers, destinations, reload, commit_source(signals));
+        let started = work.spawn(start).await;
+        let database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
+        let current = CurrentStore::from(store.clone());
+        let ingest = Ingest::new(current.clone(), context.writer.clone());
+        let services = database_services(&context, &database, current.clone(), config, ingest);
+        let mut daemon = startup.finish(database, broker, services, None, current, store.path());
+        daemon.broker.watch_for_duplicate(&daemon.database.source, &daemon.database.status, &daemon.stop_listeners);
+        daemon.maintenance_lock = maintenance_lock;
+        Ok(daemon)
+    }
+}
+
+/// Returns what the handlers of requests use of an open database.
+pub(super) fn database_services(
+    context: &DatabaseContext,
+    database: &Database,
+    store: CurrentStore,
+    config: &Config,
+    ingest: Ingest,
+) -> DatabaseServices {
+    configure_ingest(&ingest, config, &database.source);
+    DatabaseServices {
+        status: context.shared_status.clone(),
+        stats: control::stats::reader(store, database.source.clone(), context.clock.clone()),
+        writer: context.writer.clone(),
+        ingest,
+        rates: RateMeter::default(),
+        history: History::default(),
+        inboxes: database.inboxes.current(),
+    }
+}
+
+pub(super) fn commit_source(signals: &Signals) -> CommitSource {
+    if signals.is_from_process() { CommitSource::OtherProcesses } else { CommitSource::Embedded }
 }
 
 /// Tells HTTP ingest the source and, if there is a stream, the subjects that events must fit into.

@@ -260,7 +260,9 @@ impl ActorTree {
 
     /// Completes when the supervisor has stopped. This method is cancel safe.
     pub async fn stopped(&mut self) {
-        let _ = (&mut self.task).await;
+        if !self.task.is_finished() {
+            let _ = (&mut self.task).await;
+        }
     }
 
     /// Applies an update, including to children that are restarted later.
@@ -291,16 +293,20 @@ impl ActorTree {
     ///
     /// The consumers apply and acknowledge the messages they have pulled while the relay releases its leases. Then the
     /// writer commits its queue. The caller sets the time limit, and cancelling the drain loses nothing.
-    pub async fn drain(&self) {
-        let _ = self.root.cast(RootMsg::Quiesce);
-        let consumers: Vec<_> = self.consumers.iter().filter_map(ActorSlot::get).collect();
-        let consumers = consumers.iter().map(|consumer| consumer.call(ConsumerMsg::Quiesce, None));
-        // The relay replies when every publisher has released its leases.
-        let relay = self.relay.get();
-        let relay = OptionFuture::from(relay.as_ref().map(|relay| relay.call(RelayMsg::Drain, None)));
-        join(join_all(consumers), relay).await;
-        if let Some(writer) = self.writer.get() {
-            let _ = writer.drain_and_wait(None).await;
+    pub fn drain(&self) -> impl Future<Output = ()> + use<> {
+        let (root, consumers) = (self.root.clone(), self.consumers.clone());
+        let (relay, writer) = (self.relay.clone(), self.writer.clone());
+        async move {
+            let _ = root.cast(RootMsg::Quiesce);
+            let consumers: Vec<_> = consumers.iter().filter_map(ActorSlot::get).collect();
+            let consumers = consumers.iter().map(|consumer| consumer.call(ConsumerMsg::Quiesce, None));
+            // The relay replies when every publisher has released its leases.
+            let relay = relay.get();
+            let relay = OptionFuture::from(relay.as_ref().map(|relay| relay.call(RelayMsg::Drain, None)));
+            join(join_all(consumers), relay).await;
+            if let Some(writer) = writer.get() {
+                let _ = writer.drain_and_wait(None).await;
+            }
         }
     }
 
@@ -312,6 +318,11 @@ impl ActorTree {
         if in_flight && let Some(relay) = self.relay.get() {
             let _ = relay.call(RelayMsg::MarkCleanShutdown, Some(Duration::from_millis(200))).await;
         }
+        self.abort();
+    }
+
+    /// Tells the supervisor to stop, which kills its children.
+    pub fn abort(&self) {
         self.root.stop(None);
     }
 }

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use crate::database::pool::Store;
+pub use crate::database::wal_watcher::CommitSignal;
 use crate::database::wal_watcher::WalWatcher;
 use crate::limits;
 use outboxd_core::event::Seq;
@@ -62,6 +63,17 @@ pub enum WatchEvent {
     Heartbeat,
 }
 
+/// How the watcher learns of commits.
+#[derive(Clone, Debug)]
+pub enum CommitSource {
+    /// It watches the WAL for the writes of other processes.
+    OtherProcesses,
+    /// The same, but other connections in this process may write too.
+    Embedded,
+    /// It is told about the writes of other processes.
+    Signal(CommitSignal),
+}
+
 /// A handle to the watcher thread. Dropping it stops and joins the thread.
 #[derive(Debug)]
 pub struct CommitWatcher {
@@ -85,15 +97,14 @@ struct OutboxMarkers {
 
 /// Starts the watcher thread.
 ///
-/// `is_embedded` means that other connections in this process may write, and `must_poll` rules out inotify. `report` is
-/// called on the thread and must not block.
+/// `must_poll` rules out notifications. `report` is called on the thread and must not block.
 pub fn spawn(
     store: &Store,
-    is_embedded: bool,
+    source: CommitSource,
     must_poll: bool,
     report: impl Fn(WatchEvent) + Send + 'static,
 ) -> Result<CommitWatcher> {
-    let mut watch = WatcherThread::new(store.clone(), is_embedded, must_poll)?;
+    let mut watch = WatcherThread::new(store.clone(), source, must_poll)?;
     let (stop, wal_watcher) = (watch.stop.clone(), watch.wal_watcher.clone());
     let thread = std::thread::Builder::new()
         .name("outboxd-watch".into())
@@ -119,7 +130,8 @@ struct WatcherThread {
     stop: Arc<AtomicBool>,
     wal_watcher: Arc<WalWatcher>,
     identity: Option<FileIdentity>,
-    data_version: i64,
+    /// `None` before the first poll.
+    data_version: Option<i64>,
     last: OutboxMarkers,
     /// When the postponed schema change is to be reported.
     postponed_until: Option<Instant>,
@@ -130,13 +142,17 @@ struct WatcherThread {
 }
 
 impl WatcherThread {
-    fn new(store: Store, is_embedded: bool, must_poll: bool) -> Result<Self> {
+    fn new(store: Store, source: CommitSource, must_poll: bool) -> Result<Self> {
         let conn = connection::open(store.path(), Access::Read, &ConnectionSettings::default())?.conn;
-        let wal_watcher = Arc::new(WalWatcher::new(store.path(), must_poll));
+        let is_embedded = matches!(source, CommitSource::Embedded);
+        let wal_watcher = Arc::new(match source {
+            CommitSource::Signal(signal) if !must_poll => WalWatcher::Signaled(signal),
+            _ => WalWatcher::new(store.path(), must_poll),
+        });
         if !is_embedded {
             store.set_wal_watcher(wal_watcher.clone());
         }
-        let (identity, data_version) = (FileIdentity::from_path(store.path()), data_version(&conn)?);
+        let identity = FileIdentity::from_path(store.path());
         // The first poll reports all existing work. The pause is read now so that its end is reported too.
         let last = OutboxMarkers {
             pause: pause::read(&conn)?,
@@ -153,7 +169,7 @@ impl WatcherThread {
             stop,
             wal_watcher,
             identity,
-            data_version,
+            data_version: None,
             last,
             postponed_until: None,
             own_writes: (0, true),
@@ -162,6 +178,8 @@ impl WatcherThread {
     }
 
     fn run(&mut self, report: &impl Fn(WatchEvent)) {
+        // The relay may have read before this connection was opened, and a commit may have come in between.
+        self.poll(report);
         while !self.stop.load(Ordering::Relaxed) {
             let is_woken = self.wal_watcher.wait(limits::SAFETY_POLL);
             let identity = FileIdentity::from_path(self.store.path());
@@ -230,7 +248,7 @@ impl WatcherThread {
         // All values are read from one snapshot.
         let Ok(snapshot) = self.conn.unchecked_transaction() else { return false };
         let Ok(version) = data_version(&snapshot) else { return false };
-        let has_changed = std::mem::replace(&mut self.data_version, version) != version;
+        let has_changed = self.data_version.replace(version) != Some(version);
         let is_due = self.postponed_until.take_if(|due| *due <= Instant::now()).is_some();
         if !has_changed && !is_due {
             return false;
@@ -323,8 +341,8 @@ mod tests {
     #[tokio::test]
     async fn own_commit_is_reported_after_a_slow_fsync() {
         let (_dir, store) = open_store().await;
-        for is_embedded in [false, true] {
-            let mut watch = WatcherThread::new(store.clone(), is_embedded, false).unwrap();
+        for (is_embedded, source) in [(false, CommitSource::OtherProcesses), (true, CommitSource::Embedded)] {
+            let mut watch = WatcherThread::new(store.clone(), source, false).unwrap();
             let own = store.writes().begin(true);
             let is_reported = std::thread::scope(|scope| {
                 let waiter = scope.spawn(|| {
@@ -344,9 +362,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn commit_before_the_start_is_reported() {
+        let (_dir, store) = open_store().await;
+        commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
+        let (sender, events) = std::sync::mpsc::channel();
+        let report = move |event| drop(sender.send(event));
+        let _watcher = spawn(&store, CommitSource::Signal(CommitSignal::default()), false, report).unwrap();
+        assert!(events.iter().take(4).any(|event| matches!(event, WatchEvent::Work { .. })));
+    }
+
+    #[tokio::test]
     async fn only_a_restore_is_reported_as_a_schema_change() {
         let (dir, store) = open_store().await;
-        let mut watch = WatcherThread::new(store.clone(), false, false).unwrap();
+        let mut watch = WatcherThread::new(store.clone(), CommitSource::OtherProcesses, false).unwrap();
         let mut is_reported = || {
             let is_reported = Cell::new(false);
             assert!(
@@ -370,7 +398,7 @@ mod tests {
     #[tokio::test]
     async fn migration_is_reported_when_finished_or_at_the_next_event() {
         let (_dir, store) = open_store().await;
-        let mut watch = WatcherThread::new(store.clone(), false, false).unwrap();
+        let mut watch = WatcherThread::new(store.clone(), CommitSource::OtherProcesses, false).unwrap();
         let poll = |watch: &mut WatcherThread| {
             let events = std::cell::RefCell::new(Vec::new());
             watch.poll(&|event| events.borrow_mut().push(event));
@@ -380,6 +408,7 @@ mod tests {
         let is_reported = |events: Vec<WatchEvent>| {
             matches!(events[..], [WatchEvent::Heartbeat, WatchEvent::SchemaChanged(_), WatchEvent::Work { .. }])
         };
+        poll(&mut watch);
         for table in ["a", "b"] {
             commit(&store, |tx| tx.execute_batch(&format!("CREATE TABLE {table} (x)")).unwrap());
             assert_eq!(poll(&mut watch), [WatchEvent::Heartbeat]);
@@ -397,7 +426,7 @@ mod tests {
     async fn end_of_a_preexisting_pause_is_reported() {
         let (_dir, store) = open_store().await;
         commit(&store, |tx| assert!(pause::begin(tx, "ann", 0, None).is_ok()));
-        let mut watch = WatcherThread::new(store.clone(), false, false).unwrap();
+        let mut watch = WatcherThread::new(store.clone(), CommitSource::OtherProcesses, false).unwrap();
         commit(&store, |tx| assert!(pause::resume(tx, "ann").unwrap()));
         let is_reported = Cell::new(false);
         watch.poll(&|event| is_reported.set(is_reported.get() || event == WatchEvent::PauseChanged));

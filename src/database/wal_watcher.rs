@@ -1,4 +1,4 @@
-//! Waits for writes to the WAL, with notifications from the kernel or by polling.
+//! Waits for writes to the WAL, with notifications from the kernel or the directory watcher, or by polling.
 //!
 //! The writer mutes notifications during the relay's own transactions. At low event rates, each of them would otherwise
 //! wake the commit watcher for nothing.
@@ -8,6 +8,7 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::limits;
@@ -18,7 +19,30 @@ use outboxd_core::sqlite::locks::LockInspector;
 #[derive(Debug)]
 pub(super) enum WalWatcher {
     Notified(WalNotifier),
+    Signaled(CommitSignal),
     Polling { index: LockInspector, commits: AtomicU32, is_woken: AtomicBool },
+}
+
+/// Passes the notices of the directory watcher to the commit watcher of one file, which then needs no inotify instance
+/// of its own. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct CommitSignal(Arc<(Mutex<bool>, Condvar)>);
+
+impl CommitSignal {
+    /// Reports that the file or its WAL was written.
+    pub fn notify(&self) {
+        let (is_set, changed) = &*self.0;
+        *is_set.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        changed.notify_one();
+    }
+
+    /// Returns whether a write was reported since the last call, and otherwise waits for one.
+    fn wait(&self, timeout: Duration) -> bool {
+        let (is_set, changed) = &*self.0;
+        let is_set = is_set.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = changed.wait_timeout_while(is_set, timeout, |is_set| !*is_set);
+        std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0)
+    }
 }
 
 /// Keeps a [`WalWatcher`] muted.
@@ -69,23 +93,24 @@ impl WalWatcher {
     fn notifier(&self) -> Option<&WalNotifier> {
         match self {
             Self::Notified(notifier) => Some(notifier),
-            Self::Polling { .. } => None,
+            Self::Signaled(_) | Self::Polling { .. } => None,
         }
     }
 
     pub(super) fn is_polling(&self) -> bool {
-        self.notifier().is_none()
+        matches!(self, Self::Polling { .. })
     }
 
     /// Ends the current or the next [`wait`](Self::wait).
     pub(super) fn wake(&self) {
         match self {
             Self::Notified(notifier) => notifier.wake(),
+            Self::Signaled(signal) => signal.notify(),
             Self::Polling { is_woken, .. } => is_woken.store(true, Ordering::Relaxed),
         }
     }
 
-    /// Ignores writes to the WAL until the returned guard is dropped. A polling watcher cannot be muted.
+    /// Ignores writes to the WAL until the returned guard is dropped. Only inotify can be muted.
     pub(super) fn mute(&self) -> Option<MuteGuard<'_>> {
         let notifier = self.notifier()?;
         notifier.set_muted(true);
@@ -97,6 +122,7 @@ impl WalWatcher {
     pub(super) fn wait(&self, timeout: Duration) -> bool {
         let (index, commits, is_woken) = match self {
             Self::Notified(notifier) => return notifier.wait(timeout),
+            Self::Signaled(signal) => return signal.wait(timeout),
             Self::Polling { index, commits, is_woken } => (index, commits, is_woken),
         };
         let started = Instant::now();

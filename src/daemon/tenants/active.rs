@@ -1,0 +1,221 @@
+//! The task that runs one opening of a tenant's file: it starts the actors, answers the runner, and closes the file.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::destinations::TenantMemory;
+use super::inspector::Inspector;
+use super::runner::RunnerMsg;
+use super::settings::TenantSettings;
+use crate::config::Config;
+use crate::control::DatabaseServices;
+use crate::control::ingest::Ingest;
+use crate::control::tenants::TenantHandle;
+use crate::daemon::database::{Database, Destinations};
+use crate::daemon::maintenance;
+use crate::daemon::shutdown::{locked_out, locked_out_for};
+use crate::daemon::start::{configure_ingest, database_services};
+use crate::database::DatabaseContext;
+use crate::database::commit_watcher::{CommitSignal, CommitSource};
+use crate::database::pool::Store;
+use crate::database::writer::Writer;
+use crate::ports::Clock;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::shared_status::{RelayRole, SharedDatabaseStatus};
+use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::maintenance::lock;
+use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::tenants::claim::FileClaim;
+use outboxd_core::tenants::identity;
+use outboxd_core::tenants::types::{FileState, Ownership, TenantName};
+
+/// How long a close waits for operators' requests in progress.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a close waits for another process's write lock. Giving up means that webhook requests are repeated.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a close waits for the work in flight in all.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(lock::RELEASE_TIMEOUT.as_secs() / 2);
+
+/// The reply to an operator's request for an open file.
+pub(super) type HandleReply = oneshot::Sender<Result<TenantHandle, StoreError>>;
+
+/// What the runner asks of an open file.
+pub(super) enum Command {
+    Inspect(Inspector),
+    /// The receiver is dropped when the settings are in effect.
+    Reconfigure(Arc<TenantSettings>, watch::Receiver<()>),
+    /// Replies with a handle that owns the guard.
+    Serve(HandleReply, Box<dyn Send + Sync>),
+    Close,
+}
+
+/// The stages of the daemon's shutdown.
+#[derive(Clone, Default)]
+pub(super) struct Shutdown {
+    pub(super) started: CancellationToken,
+    /// The work in flight is abandoned.
+    pub(super) forced: CancellationToken,
+}
+
+/// Everything that one opening needs.
+pub(super) struct Opening {
+    pub(super) name: TenantName,
+    /// The state for which the scheduler has decided to open the file.
+    pub(super) state: FileState,
+    pub(super) settings: Arc<TenantSettings>,
+    pub(super) destinations: Destinations,
+    pub(super) history: TenantMemory,
+    pub(super) commits: CommitSignal,
+    pub(super) status: SharedDatabaseStatus,
+    pub(super) metrics: Metrics,
+    /// The process-wide admission control of HTTP.
+    pub(super) ingest: Ingest,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) shutdown: Shutdown,
+    pub(super) runner: mpsc::UnboundedSender<RunnerMsg>,
+}
+
+impl Opening {
+    /// Runs until the file is closed. Returns the error that prevented or ended its use.
+    pub(super) async fn run(self, commands: &mut mpsc::UnboundedReceiver<Command>) -> Result<(), StoreError> {
+        let config = self.settings.config_of(&self.name);
+        let claim = FileClaim::acquire(&config.database.path)?;
+        let (store, _maintenance_lock) = tokio::select! {
+            opened = maintenance::open(&config.database.path, &config) => opened?,
+            () = self.shutdown.forced.cancelled() => return Ok(()),
+        };
+        let result = self.serve(&store, config, commands).await;
+        store.close_cleanly(claim, !result.as_ref().is_err_and(StoreError::is_fatal)).await;
+        result
+    }
+
+    async fn serve(
+        &self,
+        store: &Store,
+        mut config: Config,
+        commands: &mut mpsc::UnboundedReceiver<Command>,
+    ) -> Result<(), StoreError> {
+        config.source = self.adopt(store).await?;
+        let context = DatabaseContext {
+            store: store.clone(),
+            writer: Writer::default(),
+            clock: self.clock.clone(),
+            shared_status: self.status.clone(),
+            metrics: self.metrics.clone(),
+        };
+        let commits = CommitSource::Signal(self.commits.clone());
+        // A standby has nothing to reload: the daemon applies its configuration to all tenants.
+        let reload = Arc::new(|| Box::pin(std::future::ready(())) as _);
+        let (handlers, destinations) = (Handlers::default(), self.destinations.clone());
+        let started = Database::start(context.clone(), config.clone(), handlers, destinations, reload, commits).await;
+        let mut database = started.map_err(|error| StoreError::Crashed(error.message))?;
+        let ingest = self.ingest.for_tenant(store.clone(), context.writer.clone());
+        let services = database_services(&context, &database, store.clone().into(), &config, ingest);
+        // Each request in progress holds a receiver.
+        let requests = watch::Sender::new(());
+        let result = self.answer(&mut database, &services, &requests, commands).await;
+        let is_drained = result.is_ok() && self.drain(&database, &services, &requests).await;
+        if is_drained {
+            let history = self.history.clone();
+            // If this fails, the next opening compares the file with the stream again.
+            let _ = store.read(move |conn| history.record(conn)).await;
+        }
+        database.stop(!is_drained).await;
+        result
+    }
+
+    /// Stores the tenant's name in the file if it is not there yet, and returns the source.
+    async fn adopt(&self, store: &Store) -> Result<String, StoreError> {
+        let (name, state, history) = (self.name.clone(), self.state.clone(), self.history.clone());
+        // The writer actor has not started, so its connection is free.
+        let source = store
+            .with_writer(move |conn| {
+                let source = identity::adopt(conn, &name, &state)?;
+                if state.ownership == Ownership::Unpublished {
+                    history.record_new_source(conn)?;
+                }
+                Ok(source)
+            })
+            .await?;
+        if let Ownership::Moved { from } = &self.state.ownership {
+            let (tenant, from) = (&*self.name, from.as_deref());
+            tracing::info!(tenant, from, source, "the file was renamed or moved in, and keeps its source");
+        }
+        Ok(source)
+    }
+
+    /// Handles commands until the file has to be closed.
+    async fn answer(
+        &self,
+        database: &mut Database,
+        services: &DatabaseServices,
+        requests: &watch::Sender<()>,
+        commands: &mut mpsc::UnboundedReceiver<Command>,
+    ) -> Result<(), StoreError> {
+        loop {
+            let command = tokio::select! {
+                biased;
+                error = database.store.fatal_error() => return Err(error),
+                () = database.actors.stopped() => return Err(StoreError::Crashed("actors crashed too often".into())),
+                command = commands.recv() => command.unwrap_or(Command::Close),
+            };
+            match command {
+                Command::Inspect(inspector) => {
+                    database.store.ensure_not_replaced()?;
+                    let _ = self.runner.send(inspector.inspect_open(&database.store).await?);
+                }
+                Command::Reconfigure(settings, _unapplied) => {
+                    let config = settings.config_of(&self.name);
+                    database.reconfigure_actors(&config).await;
+                    configure_ingest(&services.ingest, &config, &database.source);
+                }
+                Command::Serve(reply, guard) => {
+                    let guard = Box::new((guard, requests.subscribe()));
+                    // The client may have disconnected.
+                    let _ = reply.send(Ok(TenantHandle { database: services.clone(), guard }));
+                }
+                Command::Close => return Ok(()),
+            }
+        }
+    }
+
+    /// Finishes the work in flight, and returns whether all results were recorded.
+    async fn drain(&self, database: &Database, services: &DatabaseServices, requests: &watch::Sender<()>) -> bool {
+        let (store, tenant) = (&database.store, &*self.name);
+        let drain = async {
+            let _ = tokio::time::timeout(REQUEST_TIMEOUT, requests.closed()).await;
+            services.ingest.close().await;
+            database.actors.drain().await;
+        };
+        // Only a leader can have results to record.
+        let is_leader = self.status.update(|status| status.relay_role == RelayRole::Active);
+        let locked_at_shutdown = async {
+            self.shutdown.started.cancelled().await;
+            locked_out(store).await
+        };
+        let why = tokio::select! {
+            biased;
+            () = drain => return true,
+            () = self.shutdown.forced.cancelled() => return false,
+            error = store.fatal_error() => chain(&error),
+            by = locked_out_for(store, if is_leader { LOCK_TIMEOUT } else { Duration::from_millis(100) }) => {
+                format!("{by} holds the write lock")
+            }
+            by = locked_at_shutdown => format!("{by} holds the write lock"),
+            () = tokio::time::sleep(DRAIN_TIMEOUT) => "the requests in flight did not finish in time".into(),
+        };
+        if is_leader {
+            tracing::warn!(
+                tenant,
+                why,
+                "closing the file early; events in flight will be recovered when it is opened again"
+            );
+        }
+        false
+    }
+}

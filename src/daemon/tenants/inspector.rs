@@ -1,0 +1,83 @@
+//! Runs one inspection of a tenant's file on a blocking thread, and remembers failures that it cannot see.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::runner::RunnerMsg;
+use super::settings::TenantSettings;
+use crate::database::pool::Store;
+use outboxd_core::event::Millis;
+use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::tenants::inspect::{self, Findings, InspectCache};
+use outboxd_core::tenants::stamp::FileStamp;
+use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
+
+/// What one inspection of a file leaves for the next. Cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct InspectionMemory(Arc<Mutex<Remembered>>);
+
+#[derive(Default)]
+struct Remembered {
+    cache: InspectCache,
+    /// Why the file failed while it was open, and its state afterwards. An inspection reads few pages and writes none,
+    /// so it may find nothing wrong.
+    failure: Option<(String, Option<FileStamp>)>,
+}
+
+impl InspectionMemory {
+    fn lock(&self) -> MutexGuard<'_, Remembered> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes inspections report a failure for as long as the file has this stamp.
+    pub(super) fn record_failure(&self, reason: String, stamp: Option<FileStamp>) {
+        self.lock().failure = Some((reason, stamp));
+    }
+
+    pub(super) fn forget_failure(&self) {
+        self.lock().failure = None;
+    }
+}
+
+/// One inspection that the scheduler has asked for.
+pub(super) struct Inspector {
+    pub(super) name: TenantName,
+    pub(super) with_stats: WithStats,
+    pub(super) settings: Arc<TenantSettings>,
+    pub(super) memory: InspectionMemory,
+    pub(super) now: Millis,
+}
+
+impl Inspector {
+    /// Inspects a closed file. This blocks.
+    pub(super) fn inspect_closed(self) -> RunnerMsg {
+        let Self { name, with_stats, settings, memory, now } = self;
+        let path = settings.pattern.path(&name);
+        // The lock is not held during the inspection, so that the runner never waits for it.
+        let Remembered { mut cache, failure } = std::mem::take(&mut *memory.lock());
+        let failure = failure.filter(|(_, stamp)| stamp.is_some() && *stamp == FileStamp::read(&path));
+        let inspect = || inspect::inspect_file(&path, &name, &settings.inspect, &mut cache, with_stats, now);
+        let mut findings = catch_unwind(AssertUnwindSafe(inspect)).unwrap_or_else(|panic| Findings {
+            inspection: Inspection::Unusable(chain(&StoreError::panicked(&*panic))),
+            stats: None,
+            warnings: Vec::new(),
+        });
+        if let (Some((reason, _)), Inspection::Ready(_)) = (&failure, &findings.inspection) {
+            findings.inspection = Inspection::Unusable(reason.clone());
+        }
+        *memory.lock() = Remembered { cache, failure };
+        RunnerMsg::Inspected(name, Box::new(findings))
+    }
+
+    /// Inspects an open file.
+    pub(super) async fn inspect_open(self, store: &Store) -> Result<RunnerMsg, StoreError> {
+        let Self { name, with_stats, settings, memory, now } = self;
+        let inspected = store.read(move |conn| {
+            let (path, mut cache) = (settings.pattern.path(&name), std::mem::take(&mut memory.lock().cache));
+            let findings = inspect::inspect_open(conn, &path, &name, &settings.inspect, &mut cache, with_stats, now);
+            memory.lock().cache = cache;
+            Ok(RunnerMsg::Inspected(name, Box::new(findings)))
+        });
+        inspected.await
+    }
+}

@@ -1,0 +1,183 @@
+//! The daemon for a `database.path` with `{tenant}`, which serves every file that matches.
+//!
+//! ```text
+//!  directory watcher ──notices──▶ runner ──▶ inspections of closed files
+//!  HTTP requests ───────────────▶   │
+//!                                   └──────▶ a task for each open file, with the actors of a single-file daemon
+//! ```
+//!
+//! The process-wide parts, such as the NATS connection, the listeners and reloading, are those of a single-file daemon.
+//! No failure of a file ends the process.
+
+mod active;
+mod destinations;
+mod inspector;
+mod problem_log;
+mod requests;
+mod runner;
+mod settings;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Config, LoadedConfig, ReloadPlan, Watch};
+use crate::control::ControlMsg;
+use crate::control::Services;
+use crate::control::tenants::{OpenTenant, TenantServices, TenantTable};
+use crate::daemon::broker::BrokerLink;
+use crate::daemon::database::describe_rate_limit;
+use crate::daemon::reload::Reconfigurable;
+use crate::daemon::start::Startup;
+use crate::daemon::{Daemon, Environment, RunOptions, StartError, exit, fail};
+use crate::database::directory_watcher::{self, DirectoryWatcher};
+use crate::limits;
+use crate::signals::Signal;
+use crate::telemetry::shared_status::{DatabasePhase, RelayRole};
+use active::Shutdown;
+use destinations::SharedDestinations;
+use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::tenants::pattern::TenantPattern;
+use runner::{Runner, RunnerArgs, RunnerMsg};
+use settings::TenantSettings;
+
+/// How long a forced stop waits for the open files to record that they did not crash.
+const FORCED_STOP_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// How long a reload waits for the open files. One that is stuck applies the configuration later.
+const RECONFIGURE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A handle to the tenants of a running daemon.
+pub(super) struct Tenants {
+    pattern: TenantPattern,
+    runner: mpsc::UnboundedSender<RunnerMsg>,
+    /// Cancelled when the runner has ended.
+    ended: CancellationToken,
+    shutdown: Shutdown,
+    _watcher: DirectoryWatcher,
+}
+
+impl Reconfigurable for Tenants {
+    type Prepared = ();
+
+    async fn prepare(&self, _: &Config, _: &Handlers) -> Result<(), String> {
+        Ok(())
+    }
+
+    async fn apply(&self, config: &Config, (): (), _: &ReloadPlan, services: &Services) {
+        let (applied, unapplied) = watch::channel(());
+        // If the runner has crashed, the main loop exits next.
+        let _ = self.runner.send(RunnerMsg::Reconfigure(TenantSettings::new(config, self.pattern.clone()), unapplied));
+        let _ = tokio::time::timeout(RECONFIGURE_TIMEOUT, applied.closed()).await;
+        services.database.status.update(|status| status.rate_limit = describe_rate_limit(config));
+    }
+}
+
+impl Daemon<Tenants> {
+    /// Starts the daemon without waiting for any file.
+    pub(super) fn start_tenants(
+        pattern: TenantPattern,
+        loaded: LoadedConfig,
+        options: RunOptions,
+        environment: Environment,
+    ) -> Result<Self, StartError> {
+        let startup = Startup::new(loaded, options, environment)?;
+        let Startup { config, shared_status, clock, .. } = &startup;
+        let broker = BrokerLink::start(config, &shared_status.process, clock)?;
+        let status = shared_status.database.clone();
+        status.update(|status| {
+            (status.phase, status.relay_role) = (DatabasePhase::Running, RelayRole::Active);
+            status.rate_limit = describe_rate_limit(config);
+        });
+        let ((runner, messages), table, shutdown) =
+            (mpsc::unbounded_channel(), TenantTable::default(), Shutdown::default());
+        let services =
+            TenantServices { pattern: pattern.clone(), table: table.clone(), open: open_tenant(runner.clone()) };
+        let totals = services.totals(status.clone(), clock.clone());
+        let args = RunnerArgs {
+            settings: TenantSettings::new(config, pattern.clone()),
+            max_open: settings::max_open(config.tenants.max_active),
+            destinations: SharedDestinations::new(config, startup.webhooks.endpoints(), &broker, status, clock.clone()),
+            table: table.clone(),
+            metrics: startup.metrics.clone(),
+            ingest: totals.ingest.clone(),
+            clock: clock.clone(),
+            heartbeat: shared_status.process.loops().register("tenants", limits::STALL),
+            shutdown: shutdown.clone(),
+            myself: runner.clone(),
+        };
+        let ended = CancellationToken::new();
+        let guard = ended.clone().drop_guard();
+        startup.environment.work.spawn(async move {
+            let _guard = guard;
+            Runner::new(args).run(messages).await;
+        });
+        let notices = runner.clone();
+        let report = move |batch| drop(notices.send(RunnerMsg::Notices(batch)));
+        let watcher = directory_watcher::spawn(pattern.clone(), config.database.watch == Watch::Poll, report)
+            .map_err(|error| fail(exit::INTERNAL, "cannot watch the tenants' directory", &error))?;
+        table.set_watcher(watcher.status());
+        let path = config.database.path.clone();
+        let tenants = Tenants { pattern, runner, ended, shutdown, _watcher: watcher };
+        Ok(startup.finish(tenants, broker, totals, Some(services), Default::default(), &path))
+    }
+
+    /// Runs the main loop, which handles signals and control messages, and returns the exit code.
+    pub(super) async fn run_tenants(mut self) -> u8 {
+        loop {
+            self.heartbeat.set_idle();
+            tokio::select! {
+                biased;
+                signal = self.signals.next() => match signal {
+                    Signal::Reload => drop(self.reload().await),
+                    Signal::Stop => return self.stop_tenants().await,
+                    Signal::StopNow => return exit::FORCED,
+                },
+                () = self.database.ended.cancelled() => {
+                    tracing::error!("the tenants' scheduler crashed; exiting so that the service manager can restart the daemon");
+                    return exit::INTERNAL;
+                }
+                // An open file notices a pause by itself, and there is no inbox.
+                Some(control) = self.control.recv() => if let ControlMsg::Reload { reply } = control {
+                    // The client may have disconnected. The result is also in the status and the log.
+                    let _ = reply.send(self.reload().await);
+                },
+            }
+        }
+    }
+
+    /// Closes all files gracefully and returns the exit code. A file that cannot be drained does not affect the code.
+    async fn stop_tenants(mut self) -> u8 {
+        self.begin_shutdown();
+        let (ingest, runner) = (self.services.database.ingest.clone(), self.database.runner.clone());
+        self.database.shutdown.started.cancel();
+        let ended = self.database.ended.clone();
+        let code = self
+            .wait_for_drain(async {
+                ingest.close().await;
+                let _ = runner.send(RunnerMsg::Drain);
+                ended.cancelled().await;
+                exit::OK
+            })
+            .await;
+        self.stop_serving(code).await;
+        if code == exit::FORCED {
+            self.database.shutdown.forced.cancel();
+            let _ = tokio::time::timeout(FORCED_STOP_TIMEOUT, ended.cancelled()).await;
+        }
+        self.finish_shutdown(code)
+    }
+}
+
+fn open_tenant(runner: mpsc::UnboundedSender<RunnerMsg>) -> OpenTenant {
+    Arc::new(move |name| {
+        let (reply, response) = oneshot::channel();
+        // If the runner has ended, the reply is dropped.
+        let _ = runner.send(RunnerMsg::Request(name, reply));
+        let closed = |_| Err(StoreError::Crashed("the tenant's file was closed".into()));
+        Box::pin(async move { response.await.unwrap_or_else(closed) })
+    })
+}
