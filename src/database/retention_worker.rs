@@ -5,6 +5,9 @@
 //! rounds. It does not delay shutdown: a drain stops it after the current step.
 //!
 //! Rows deleted while the system clock is wrongly set ahead cannot be recovered, so expiry uses [`RetentionClock`].
+//!
+//! The file of a tenant is usually open for milliseconds. There a round starts only when the [`schedule`] calls for one,
+//! and nothing is written otherwise.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +17,8 @@ use ractor::{Actor, ActorRef};
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::retention::{self, DeleteResult, RetentionClass};
+use outboxd_core::maintenance::retention::clock::{ProcessTime, RetentionClock};
+use outboxd_core::maintenance::retention::{self, DeleteResult, RetentionClass, schedule};
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// The retention period of each class of rows, in the order in which they are scanned. Zero keeps rows forever.
@@ -40,6 +44,8 @@ pub struct RetentionWorkerState {
     clock: Option<RetentionClock>,
     /// When the trusted time was last saved.
     time_saved_at: Instant,
+    /// For a tenant, the trusted time of the round in progress.
+    scheduled_round: Option<Millis>,
     /// The table being scanned, as an index into [`RetentionPeriods`].
     class_index: usize,
     cursor: i64,
@@ -53,46 +59,15 @@ pub struct RetentionWorker;
 /// The pause between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 const INITIAL_DELAY: Duration = Duration::from_secs(5);
+/// For a tenant, the delay before the first look at the schedule, which lets its events go first, and between the others.
+const TENANT_INITIAL_DELAY: Duration = Duration::from_millis(50);
+const TENANT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows scanned in one step.
 const SCAN_ROWS: usize = 1_000;
 /// The bounds of the pause after a scan or transaction. One that took longer than the upper bound was waiting for
 /// another process's lock.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
-
-/// How long a forward jump of the system clock must persist before it makes rows expire.
-const TRUST_PERIOD: Duration = Duration::from_secs(24 * 3_600);
-
-/// The clock that decides whether a row has expired.
-///
-/// It follows the monotonic clock, plus the smallest offset of the system clock seen in the last one to two days. A
-/// forward jump therefore deletes nothing before an operator has had time to correct it. A backward jump takes effect
-/// immediately.
-#[derive(Debug)]
-struct RetentionClock {
-    started_at: Instant,
-    /// The smallest offset of the system clock from the monotonic clock, in the current period and the previous one.
-    min_offsets: [Millis; 2],
-    period_start: Instant,
-}
-
-impl RetentionClock {
-    /// Creates a clock. `earlier` is the time returned by [`retention::record_start`]; the system clock may have been
-    /// set forward since then.
-    fn new(wall: Millis, earlier: Millis, now: Instant) -> Self {
-        Self { started_at: now, min_offsets: [wall, earlier], period_start: now }
-    }
-
-    fn now(&mut self, wall: Millis, now: Instant) -> Millis {
-        let elapsed = Millis::try_from(now.duration_since(self.started_at).as_millis()).unwrap_or(Millis::MAX / 2);
-        let offset = wall - elapsed;
-        if now.duration_since(self.period_start) >= TRUST_PERIOD {
-            (self.min_offsets, self.period_start) = ([offset, self.min_offsets[0]], now);
-        }
-        self.min_offsets[0] = self.min_offsets[0].min(offset);
-        self.min_offsets[0].min(self.min_offsets[1]) + elapsed
-    }
-}
 
 /// Lets rounds skip a long backlog of old events that are queued or have failed at a webhook.
 ///
@@ -139,12 +114,14 @@ impl Actor for RetentionWorker {
         myself: ActorRef<RetentionMsg>,
         (context, periods): (DatabaseContext, RetentionPeriods),
     ) -> ActorResult<RetentionWorkerState> {
-        myself.send_after(INITIAL_DELAY, || RetentionMsg::Sweep);
+        let delay = if context.shared_status.tenant().is_some() { TENANT_INITIAL_DELAY } else { INITIAL_DELAY };
+        myself.send_after(delay, || RetentionMsg::Sweep);
         Ok(RetentionWorkerState {
             context,
             periods,
             clock: None,
             time_saved_at: Instant::now(),
+            scheduled_round: None,
             class_index: 0,
             cursor: 0,
             backlog: UndeliveredBacklog::new(Instant::now()),
@@ -172,28 +149,17 @@ impl Actor for RetentionWorker {
 impl RetentionWorkerState {
     /// Processes one chunk, and returns the delay before the next step.
     async fn step(&mut self) -> Duration {
-        let Some((class, period)) = self.periods.get(self.class_index).copied() else {
-            (self.class_index, self.cursor) = (0, 0);
-            return ROUND_INTERVAL;
-        };
-        if period.is_zero() {
-            self.next_class();
-            return Duration::ZERO;
-        }
-        let period_ms = Millis::try_from(period.as_millis()).unwrap_or(Millis::MAX / 2);
-        match self.prune(class, period_ms).await {
-            Ok(more) => {
+        let table = self.periods.get(self.class_index).map(|(class, _)| class.table());
+        match self.try_step().await {
+            Ok(delay) => {
                 self.error_logged = false;
-                if !more {
-                    self.next_class();
-                }
-                MIN_PAUSE
+                delay
             }
             // The writer is stopping, or has crashed and that is already logged. The next round continues.
             Err(StoreError::Crashed(_)) => ROUND_INTERVAL,
             Err(error) => {
                 if !std::mem::replace(&mut self.error_logged, true) {
-                    let (tenant, table) = (self.context.shared_status.tenant(), class.table());
+                    let tenant = self.context.shared_status.tenant();
                     tracing::error!(tenant, table, error = %chain(&error), "cannot delete expired rows; retrying");
                 }
                 ROUND_INTERVAL
@@ -201,8 +167,53 @@ impl RetentionWorkerState {
         }
     }
 
+    async fn try_step(&mut self) -> Result<Duration, StoreError> {
+        if self.context.shared_status.tenant().is_some() && self.scheduled_round.is_none() {
+            return self.begin_scheduled_round().await;
+        }
+        let Some((class, period)) = self.periods.get(self.class_index).copied() else {
+            (self.class_index, self.cursor) = (0, 0);
+            return self.end_round().await;
+        };
+        if period.is_zero() {
+            self.next_class();
+            return Ok(Duration::ZERO);
+        }
+        if !self.prune(class, Millis::try_from(period.as_millis()).unwrap_or(Millis::MAX / 2)).await? {
+            self.next_class();
+        }
+        Ok(MIN_PAUSE)
+    }
+
+    /// Returns whether the schedule of a tenant calls for a round. If the file cannot be read, its inspection says why.
+    async fn is_round_due(&self, time: ProcessTime) -> bool {
+        let periods = self.periods;
+        matches!(self.context.store.read(move |conn| schedule::next_round(conn, &periods, true, time)).await, Ok(Some(0)))
+    }
+
+    async fn begin_scheduled_round(&mut self) -> Result<Duration, StoreError> {
+        let time = ProcessTime::read(self.context.clock.now());
+        if !self.is_round_due(time).await {
+            return Ok(TENANT_POLL_INTERVAL);
+        }
+        let trusted = self.context.writer.write(JobKind::Prune, move |tx| schedule::begin_round(tx, time)).await?;
+        self.scheduled_round = Some(trusted);
+        Ok(Duration::ZERO)
+    }
+
+    async fn end_round(&mut self) -> Result<Duration, StoreError> {
+        let Some(trusted) = self.scheduled_round.take() else { return Ok(ROUND_INTERVAL) };
+        if self.is_round_due(ProcessTime::read(self.context.clock.now())).await {
+            self.context.writer.write(JobKind::Prune, move |tx| schedule::record_leftovers(tx, trusted)).await?;
+        }
+        Ok(TENANT_INITIAL_DELAY)
+    }
+
     /// Returns the time of the [`RetentionClock`], and saves it periodically.
     async fn trusted_now(&mut self) -> Result<Millis, StoreError> {
+        if let Some(trusted) = self.scheduled_round {
+            return Ok(trusted);
+        }
         let DatabaseContext { writer, clock, .. } = &self.context;
         let (wall, now) = (clock.now(), Instant::now());
         let trusted = self.clock.as_mut().map(|calendar| calendar.now(wall, now));
@@ -282,31 +293,5 @@ mod tests {
         backlog.record(&[20_500]);
         assert_eq!(backlog.start_round(after(60)), 20_500);
         assert_eq!((backlog.start_round(after(61)), backlog.start_round(after(62))), (0, 0));
-    }
-
-    #[test]
-    fn forward_clock_jump_is_trusted_only_after_a_day() {
-        const HOUR: Millis = 3_600_000;
-        let (start, wall) = (Instant::now(), 1_800_000_000_000);
-        let mut clock = RetentionClock::new(wall, wall, start);
-        let mut at = |hours: Millis, jump: Millis| {
-            let now = start + Duration::from_secs(hours.unsigned_abs() * 3_600);
-            (clock.now(wall + (hours + jump) * HOUR, now) - wall) / HOUR
-        };
-        assert_eq!((at(1, 0), at(2, 1_000), at(3, 1_000), at(25, 1_000)), (1, 2, 3, 25));
-        assert_eq!(at(26, 0), 26, "the clock was corrected");
-        assert_eq!((at(27, 1_000), at(50, 1_000)), (27, 50));
-        assert_eq!(at(75, 1_000), 1_075, "a jump that persists is trusted");
-        assert_eq!(at(76, -5), 71, "a backward jump takes effect immediately");
-    }
-
-    #[test]
-    fn clock_that_is_ahead_at_startup_expires_nothing_early() {
-        const HOUR: Millis = 3_600_000;
-        let (start, wall, ahead) = (Instant::now(), 1_800_000_000_000, 9_000 * HOUR);
-        let mut clock = RetentionClock::new(wall + ahead, wall, start);
-        let later = |hours: u64| start + Duration::from_secs(hours * 3_600);
-        assert_eq!(clock.now(wall + ahead + HOUR, later(1)), wall + HOUR);
-        assert_eq!(clock.now(wall + 2 * HOUR, later(2)), wall + 2 * HOUR, "the clock was corrected");
     }
 }

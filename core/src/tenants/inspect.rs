@@ -69,6 +69,14 @@ pub struct InspectCache {
     stats: stats::Throttle,
 }
 
+/// A version of a schema that needs a repair, and has not changed for long enough.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SettledSchema {
+    pub version: i64,
+    /// For how long it has been unchanged, at least.
+    pub age: Duration,
+}
+
 /// The result of an inspection.
 #[derive(Clone, Debug)]
 pub struct Findings {
@@ -329,7 +337,7 @@ fn wait_for_commit(path: &Path) {
 }
 
 /// Returns the system time of the last write to a database or its WAL.
-pub fn last_write(path: &Path) -> Option<Millis> {
+fn last_write(path: &Path) -> Option<Millis> {
     let modified = |path: &Path| path.metadata().ok().filter(|file| file.len() > 0)?.modified().ok();
     let latest = modified(path).max(modified(&sidecar(path, "-wal")))?;
     Millis::try_from(latest.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis()).ok()

@@ -1,8 +1,10 @@
 //! Finds what a migration has done to our schema objects and captures. A schema is checked once, unless it has problems.
 
+use std::time::Duration;
+
 use rusqlite::Connection;
 
-use super::{Inspector, last_write};
+use super::{InspectCache, Inspector, SettledSchema, last_write};
 use crate::capture;
 use crate::event::Millis;
 use crate::maintenance::dropped_tables;
@@ -28,6 +30,14 @@ pub(super) struct SchemaCheck {
     pub(super) repair_at: Option<Millis>,
     pub(super) has_dropped_tables: bool,
     pub(super) warnings: Vec<String>,
+}
+
+impl InspectCache {
+    /// Returns the schema that the last inspection has found, if it is time to restore objects or update captures in it.
+    pub fn due_repair(&self, now: Millis) -> Option<SettledSchema> {
+        let check = self.schema.as_ref().filter(|check| check.repair_at.is_some_and(|at| at <= now))?;
+        Some(SettledSchema { version: check.version, age: Duration::from_millis(now.abs_diff(check.changed_at)) })
+    }
 }
 
 impl Inspector<'_> {
