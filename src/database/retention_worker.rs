@@ -188,7 +188,10 @@ impl RetentionWorkerState {
     /// Returns whether the schedule of a tenant calls for a round. If the file cannot be read, its inspection says why.
     async fn is_round_due(&self, time: ProcessTime) -> bool {
         let periods = self.periods;
-        matches!(self.context.store.read(move |conn| schedule::next_round(conn, &periods, true, time)).await, Ok(Some(0)))
+        matches!(
+            self.context.store.read(move |conn| schedule::next_round(conn, &periods, true, time)).await,
+            Ok(Some(0))
+        )
     }
 
     async fn begin_scheduled_round(&mut self) -> Result<Duration, StoreError> {

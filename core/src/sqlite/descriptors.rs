@@ -98,3 +98,18 @@ impl Drop for Reservation {
 pub(super) fn is_reserved(path: &Path) -> bool {
     registry().reserved.iter().any(|(reserved, _)| reserved.as_os_str() == path.as_os_str())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn end_of_a_reservation_closes_its_descriptors_despite_other_handles() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["a.db", "a.db-shm", "b.db"].map(|name| dir.path().join(name));
+        let files = paths.each_ref().map(|path| File::create(path).ok().and_then(|_| keep_open(path)).unwrap());
+        drop(Reservation::acquire(paths[0].clone(), files[0].identity).unwrap());
+        assert_eq!(files.map(|file| file.with(|_| ()).is_some()), [false, false, true]);
+        assert!(keep_open(&paths[0]).unwrap().with(|_| ()).is_some());
+    }
+}

@@ -10,6 +10,7 @@ mod ordering;
 mod publisher;
 mod replay;
 mod table_copy;
+mod tenants;
 mod validation;
 mod webhook_maintenance;
 mod webhook_operations;

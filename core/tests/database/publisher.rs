@@ -59,7 +59,7 @@ struct Harness {
     _dir: tempfile::TempDir,
 }
 
-fn up(generation: u64) -> ConnectionState {
+pub(crate) fn up(generation: u64) -> ConnectionState {
     let capabilities = StreamCapabilities {
         stream: "EVENTS".into(),
         created: "then".into(),
@@ -74,7 +74,7 @@ fn up(generation: u64) -> ConnectionState {
     ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
 }
 
-fn rules() -> Arc<RelaySettings> {
+pub(crate) fn rules() -> Arc<RelaySettings> {
     let s = Duration::from_secs;
     Arc::new(RelaySettings {
         barrier: true,
