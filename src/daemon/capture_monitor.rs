@@ -6,9 +6,11 @@
 //! cannot write to a captured table without them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
+use tokio::sync::Mutex;
 
 use crate::control::status::BACKFILL_MISSED;
 use crate::database::DatabaseContext;
@@ -22,6 +24,7 @@ use outboxd_core::event::time;
 use outboxd_core::maintenance::dropped_tables;
 use outboxd_core::schema;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::tenants::inspect::SettledSchema;
 
 /// Interval between reads of the schema version.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,10 +80,19 @@ struct BrokenCapture {
     since: Option<Millis>,
 }
 
-/// Monitors the captures until the task is dropped. `may_update` is the value of `capture.restore`.
-pub(super) async fn run(context: DatabaseContext, may_update: bool) {
+/// Monitors the captures until the task is dropped. `may_update` is the value of `capture.restore`, and `updating` is
+/// held during each check.
+pub(super) async fn run(
+    context: DatabaseContext,
+    may_update: bool,
+    settled: Option<SettledSchema>,
+    updating: Arc<Mutex<()>>,
+) {
     let DatabaseContext { store, clock, shared_status, .. } = &context;
     let (mut debounce, mut state) = (Debounce::default(), CheckState::default());
+    if let Some(settled) = settled {
+        (debounce.version, debounce.due_at) = (Some(settled.version), Some(Instant::now()));
+    }
     loop {
         let now = clock.now();
         // Other tasks report a database that cannot be read.
@@ -89,6 +101,7 @@ pub(super) async fn run(context: DatabaseContext, may_update: bool) {
                 report_dropped_tables(&context).await;
             }
             if debounce.is_due(version, Instant::now()) {
+                let _updating = updating.lock().await;
                 match check(&context, may_update, version, &mut state).await {
                     Ok(Some(checked)) => (debounce.version, debounce.checked) = (Some(checked), true),
                     Ok(None) => {}

@@ -10,12 +10,12 @@ use tokio::task::JoinSet;
 
 use crate::config::{Config, Watch};
 use crate::daemon::broker::BrokerLink;
-use crate::daemon::capture_monitor;
 use crate::daemon::inboxes::{self, HandlerProblem, RunningInboxes};
+use crate::daemon::monitors::Monitors;
 use crate::daemon::pause::follow_pause;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
-use crate::daemon::{StartError, exit, fail, schema_repair, store_failure};
+use crate::daemon::{StartError, exit, fail, store_failure};
 use crate::database::commit_watcher::{self, CommitSource, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
@@ -44,6 +44,7 @@ pub(super) struct Database {
     pub(super) inboxes: RunningInboxes,
     /// Notified when the pause stored in the database may have changed.
     pub(super) pause_changed: Arc<Notify>,
+    pub(super) monitors: Monitors,
     watcher: Option<CommitWatcher>,
     /// Background tasks, which are aborted when the handle is dropped.
     tasks: JoinSet<()>,
@@ -106,8 +107,10 @@ impl Database {
             tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
             tasks.spawn(gate.run(context.clone(), source.clone(), has_relay));
         }
-        tasks.spawn(capture_monitor::run(context.clone(), config.capture.restore));
-        tasks.spawn(schema_repair::run(context.clone()));
+        let mut monitors = Monitors::new(context.clone(), config.capture.restore);
+        if config.tenant.is_none() {
+            monitors.start(None);
+        }
         shared_status.update(|status| {
             status.phase = if paused.is_some() { DatabasePhase::Paused } else { DatabasePhase::Running };
             status.rate_limit = describe_rate_limit(&config);
@@ -120,6 +123,7 @@ impl Database {
             actors,
             inboxes,
             pause_changed,
+            monitors,
             watcher: Some(watcher),
             tasks,
         })
@@ -133,6 +137,7 @@ impl Database {
 
     /// Like [`close`](Self::close), but leaves the store open.
     pub(super) async fn stop(&mut self, in_flight: bool) {
+        self.monitors.stop().await;
         self.tasks.shutdown().await;
         self.actors.stop(in_flight).await;
         self.actors.stopped().await;

@@ -22,6 +22,7 @@ mod duplicate_source;
 pub mod embedded;
 mod inboxes;
 mod maintenance;
+mod monitors;
 mod pause;
 mod privileges;
 mod reload;

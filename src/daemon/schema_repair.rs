@@ -11,6 +11,7 @@ use crate::database::writer::JobKind;
 use outboxd_core::maintenance::dropped_tables;
 use outboxd_core::schema::{self, ddl::SchemaObject, repair};
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::tenants::inspect::SettledSchema;
 
 /// How often the schema version is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,11 +86,11 @@ impl Timer {
 }
 
 /// Watches the schema until the task is dropped.
-pub(super) async fn run(context: DatabaseContext) {
+pub(super) async fn run(context: DatabaseContext, settled: Option<SettledSchema>) {
     let mut reported = String::new();
     let (mut checked, tenant) = (None, context.shared_status.tenant());
     loop {
-        match check(&context, &mut checked, &mut reported).await {
+        match check(&context, settled, &mut checked, &mut reported).await {
             Ok(()) => tokio::time::sleep(POLL_INTERVAL).await,
             // Other tasks report a database that cannot be read.
             Err(_) if reported.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
@@ -104,7 +105,12 @@ pub(super) async fn run(context: DatabaseContext) {
 
 /// Repairs the current version of the schema, unless it changes first. `checked` is the last version that was complete,
 /// and `reported` is what the log last named as missing.
-async fn check(context: &DatabaseContext, checked: &mut Option<i64>, reported: &mut String) -> Result<(), StoreError> {
+async fn check(
+    context: &DatabaseContext,
+    settled: Option<SettledSchema>,
+    checked: &mut Option<i64>,
+    reported: &mut String,
+) -> Result<(), StoreError> {
     let DatabaseContext { store, writer, shared_status, .. } = context;
     let tenant = shared_status.tenant();
     let version = store.read_for_monitoring(schema::cookie).await?;
@@ -125,6 +131,9 @@ async fn check(context: &DatabaseContext, checked: &mut Option<i64>, reported: &
         *checked = Some(version);
         return Ok(());
     };
+    if let Some(settled) = settled.filter(|settled| settled.version == version) {
+        timer.delay.unchanged = timer.delay.unchanged.saturating_sub(settled.age);
+    }
     while !timer.is_due(sample_other_writers(context), Instant::now()) {
         tokio::time::sleep(POLL_WHILE_MISSING).await;
         if store.read_for_monitoring(schema::cookie).await? != version {

@@ -261,7 +261,7 @@ pub fn configure(conn: &Connection, access: Access, settings: &ConnectionSetting
     // Without the query planner stability guarantee, SQLite recompiles a statement with `LIMIT ?` on every execution.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).step(STEP)?;
     // That checkpoint runs under an exclusive lock, which the application must not meet each time a file is closed.
-    let keeps_wal = !settings.autocheckpoint || conn.path().is_some_and(|path| descriptors::is_reserved(path.as_ref()));
+    let keeps_wal = is_reserved(conn)? || !settings.autocheckpoint;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps_wal).step(STEP)?;
     crate::sqlite::math::register(conn).step(STEP)?;
     conn.execute_batch(&format!(
@@ -277,6 +277,19 @@ pub fn configure(conn: &Connection, access: Access, settings: &ConnectionSetting
     crate::sqlite::span::register(conn)?;
     // This read detects a file that is not a database.
     conn.query_row("PRAGMA schema_version", [], |_| Ok(())).step("read the database")
+}
+
+/// Returns whether a connection that has not read anything yet belongs to a reserved file.
+///
+/// # Errors
+/// Returns [`StoreError::Replaced`] if it may have opened a replacement of that file. Its first read would reset the
+/// -shm file under our other connections, and apply their WAL to the replacement.
+fn is_reserved(conn: &Connection) -> Result<bool> {
+    let path = Path::new(conn.path().unwrap_or_default());
+    match descriptors::reserved_file(path) {
+        Some(file) if FileIdentity::from_path(path) != Some(file) => Err(StoreError::Replaced { path: path.into() }),
+        reserved => Ok(reserved.is_some()),
+    }
 }
 
 /// Shrinks the page cache of a connection that reads alongside a busy writer. Every commit invalidates the cache, so a

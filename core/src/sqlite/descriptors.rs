@@ -94,9 +94,10 @@ impl Drop for Reservation {
     }
 }
 
-/// Returns whether this canonical path is reserved.
-pub(super) fn is_reserved(path: &Path) -> bool {
-    registry().reserved.iter().any(|(reserved, _)| reserved.as_os_str() == path.as_os_str())
+/// Returns the file for which this canonical path is reserved, if any.
+pub(super) fn reserved_file(path: &Path) -> Option<FileIdentity> {
+    let is_same = |(reserved, _): &&(PathBuf, _)| reserved.as_os_str() == path.as_os_str();
+    registry().reserved.iter().find(is_same).map(|(_, identity)| *identity)
 }
 
 #[cfg(test)]

@@ -255,11 +255,14 @@ impl Inspector<'_> {
         if !was_served && !conn.map_or(Ok(false), schema::was_initialized)? {
             return Ok(Inspection::Uninitialized.into());
         }
-        Err(StoreError::Refused(format!(
+        let why = format!(
             "outboxd's tables in {} were dropped or emptied, possibly by a migration; run `outboxd db init` to \
              recreate them",
             self.path.display()
-        )))
+        );
+        // A migration may be creating them one by one, or a backup may be being copied over the file.
+        let verdict = if self.was_just_written() { Inspection::Unavailable } else { Inspection::Unusable };
+        Ok(verdict(advice::for_tenant(&why, self.name)).into())
     }
 
     fn explain(&self, error: StoreError) -> Inspection {
@@ -338,8 +341,9 @@ fn wait_for_commit(path: &Path) {
 
 /// Returns the system time of the last write to a database or its WAL.
 fn last_write(path: &Path) -> Option<Millis> {
-    let modified = |path: &Path| path.metadata().ok().filter(|file| file.len() > 0)?.modified().ok();
-    let latest = modified(path).max(modified(&sidecar(path, "-wal")))?;
+    // Readers create an empty WAL.
+    let wal = sidecar(path, "-wal").metadata().ok().filter(|wal| wal.len() > 0);
+    let latest = path.metadata().into_iter().chain(wal).filter_map(|file| file.modified().ok()).max()?;
     Millis::try_from(latest.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis()).ok()
 }
 

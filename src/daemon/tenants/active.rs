@@ -167,7 +167,12 @@ impl Opening {
             match command {
                 Command::Inspect(inspector) => {
                     database.store.ensure_not_replaced()?;
-                    let _ = self.runner.send(inspector.inspect_open(&database.store).await?);
+                    let memory = inspector.memory.clone();
+                    let inspected = inspector.inspect_open(&database.store).await?;
+                    if let Some(settled) = memory.due_repair(self.clock.now()) {
+                        database.monitors.start(Some(settled));
+                    }
+                    let _ = self.runner.send(inspected);
                 }
                 Command::Reconfigure(settings, _unapplied) => {
                     let config = settings.config_of(&self.name);
@@ -190,6 +195,7 @@ impl Opening {
         let drain = async {
             let _ = tokio::time::timeout(REQUEST_TIMEOUT, requests.closed()).await;
             services.ingest.close().await;
+            database.monitors.finish_update().await;
             database.actors.drain().await;
         };
         // Only a leader can have results to record.

@@ -8,7 +8,7 @@ use super::settings::TenantSettings;
 use crate::database::pool::Store;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::tenants::inspect::{self, Findings, InspectCache};
+use outboxd_core::tenants::inspect::{self, Findings, InspectCache, SettledSchema};
 use outboxd_core::tenants::stamp::FileStamp;
 use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
 
@@ -32,6 +32,11 @@ impl InspectionMemory {
     /// Makes inspections report a failure for as long as the file has this stamp.
     pub(super) fn record_failure(&self, reason: String, stamp: Option<FileStamp>) {
         self.lock().failure = Some((reason, stamp));
+    }
+
+    /// See [`InspectCache::due_repair`].
+    pub(super) fn due_repair(&self, now: Millis) -> Option<SettledSchema> {
+        self.lock().cache.due_repair(now)
     }
 
     pub(super) fn forget_failure(&self) {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use outboxd_core::sqlite::connection::sidecar;
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::tenants::claim::FileClaim;
 use rusqlite::Connection;
@@ -90,6 +90,8 @@ fn wal_is_not_applied_to_a_replacement() {
     let (claim, conn) = claim_with_event(&file);
     let wal = claim.wal_identity();
     std::fs::rename(&replacement.path, &file.path).unwrap();
+    let late = connection::open(&file.path, Access::Read, &ConnectionSettings::default());
+    assert!(matches!(late, Err(StoreError::Replaced { .. })), "{late:?}");
     claim.close(conn, wal, true);
     assert_eq!(count_events(&file.path), 50);
 }

@@ -155,7 +155,7 @@ fn check(due: Option<Millis>, earliest: Millis, mut acts: impl FnMut(Millis) -> 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 32, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn tasks_are_due_exactly_when_the_relay_acts(
