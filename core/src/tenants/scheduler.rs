@@ -185,7 +185,10 @@ impl Scheduler {
             SchedulerInput::Inspected(name, inspection) => self.on_inspected(&name, inspection),
             SchedulerInput::Closed(name, outcome) => {
                 self.open.remove(&name);
-                self.update(&name, |tenant| tenant.on_closed(outcome, now));
+                if let Some(tenant) = self.tenants.get_mut(&name) {
+                    tenant.on_closed(outcome, self.clocks, &self.unavailable);
+                }
+                self.advance(&name);
             }
             SchedulerInput::SetRequested(name, is_requested) => {
                 if is_requested {

@@ -1,6 +1,6 @@
 //! Shares the limited number of open files among the tenants that have work.
 //!
-//! Backlogs and housekeeping get a quarter of the slots each, so that a tenant with a few new events normally finds a
+//! Backlogs and slow work get a quarter of the slots each, so that a tenant with a few new events normally finds a
 //! free one. An open file gives up its slot only if another is waiting: at once if it is idle, and otherwise at the end
 //! of its turn.
 
@@ -16,19 +16,20 @@ pub(super) enum WorkClass {
     /// A few events, or an operator's request.
     Prompt,
     Backlog,
-    Housekeeping,
+    /// Housekeeping, which first waits for a migration to end, or work for which an ordinary turn was not enough.
+    Slow,
 }
 
 impl WorkClass {
-    const ALL: [Self; 3] = [Self::Prompt, Self::Backlog, Self::Housekeeping];
+    const ALL: [Self; 3] = [Self::Prompt, Self::Backlog, Self::Slow];
 
     fn slots(self, total: usize) -> usize {
         if self == Self::Prompt { total } else { total.div_ceil(4) }
     }
 
-    /// Returns how long a file may stay open while others wait. Housekeeping first waits for migrations to end.
+    /// Returns how long a file may stay open while others wait.
     fn turn(self) -> Millis {
-        if self == Self::Housekeeping { 10_000 } else { 1_000 }
+        if self == Self::Slow { 10_000 } else { 1_000 }
     }
 
     /// Returns how long later arrivals of the first class may overtake. The limit prevents starvation.
@@ -36,7 +37,7 @@ impl WorkClass {
         match self {
             Self::Prompt => 0,
             Self::Backlog => 1_000,
-            Self::Housekeeping => 10_000,
+            Self::Slow => 10_000,
         }
     }
 }

@@ -79,19 +79,15 @@ pub(super) struct Tenant {
     /// Since when the file has been locked, without a sign that the holder commits.
     locked_since: Option<Millis>,
     duplicate_since: Option<Millis>,
-    backoff: Option<OpenBackoff>,
+    /// The openings in a row that left due work without any progress, and when the next one may start.
+    stalls: u32,
+    stalled_until: Millis,
+    /// The same for openings that failed. New work does not end this delay.
+    failures: u32,
+    failed_until: Millis,
     is_requested: bool,
     /// Until when the file stays open for the next request.
     requested_until: Millis,
-}
-
-/// The delay after openings that achieved nothing.
-#[derive(Clone, Copy, Debug)]
-struct OpenBackoff {
-    attempts: u32,
-    until: Millis,
-    /// New work does not end the delay after a failure.
-    has_failed: bool,
 }
 
 /// What to do with a tenant now.
@@ -142,7 +138,8 @@ impl Tenant {
         let state = self.state()?;
         let due = state.tasks.iter().filter(|(task, due)| *due <= clocks.system && !unavailable.contains(task));
         let classes = due.map(|(task, _)| match task {
-            Task::Housekeeping => WorkClass::Housekeeping,
+            Task::Housekeeping => WorkClass::Slow,
+            Task::Publish | Task::Deliver(_) if self.stalls > 0 => WorkClass::Slow,
             Task::Publish | Task::Deliver(_) if state.has_backlog => WorkClass::Backlog,
             Task::Publish | Task::Deliver(_) => WorkClass::Prompt,
         });
@@ -160,7 +157,7 @@ impl Tenant {
     }
 
     pub(super) fn cancel_backoff(&mut self) {
-        self.backoff.take_if(|backoff| !backoff.has_failed);
+        self.stalled_until = 0;
     }
 
     pub(super) fn set_requested(&mut self, is_requested: bool, now: Millis) {
@@ -171,7 +168,7 @@ impl Tenant {
     pub(super) fn start_inspection(&mut self, could_open: bool, clocks: Clocks) -> WithStats {
         (self.inspecting, self.polls.1) = (self.wanted.take(), None);
         match self.phase {
-            Phase::Closed if could_open && self.inspecting == Some(Cause::Notified) && self.backoff.is_none() => {
+            Phase::Closed if could_open && self.inspecting == Some(Cause::Notified) && self.stalls == 0 => {
                 WithStats::UnlessDue
             }
             Phase::Closed => WithStats::Always,
@@ -198,6 +195,9 @@ impl Tenant {
         if self.state().map(work) != before {
             self.cancel_backoff();
         }
+        if self.state().is_some_and(|state| state.tasks.iter().all(|(_, due)| *due > clocks.system)) {
+            self.stalls = 0;
+        }
         let is_fruitless = self.phase != Phase::Closed || self.work_class(clocks, unavailable).is_none();
         let streak = if now - self.fruitless.1 < GRACE { self.fruitless.0 } else { 0 };
         self.fruitless = (if is_fruitless { streak.saturating_add(1) } else { 0 }, now);
@@ -219,19 +219,24 @@ impl Tenant {
         Some(state)
     }
 
-    pub(super) fn on_closed(&mut self, outcome: CloseOutcome, now: Millis) {
+    pub(super) fn on_closed(&mut self, outcome: CloseOutcome, clocks: Clocks, unavailable: &BTreeSet<Task>) {
+        let now = clocks.monotonic;
         (self.phase, self.is_outdated, self.inspecting, self.fruitless) = (Phase::Closed, true, None, (0, now));
         self.request_inspection(Cause::FollowUp);
-        let attempts = self.backoff.map_or(0, |backoff| backoff.attempts.saturating_add(1));
-        let backoff = |delay, has_failed| Some(OpenBackoff { attempts, until: now + delay, has_failed });
-        self.backoff = match outcome {
-            CloseOutcome::Failure => backoff(doubled(20, attempts, MAX_RETRY_DELAY), true),
-            // A lock has a backoff of its own.
-            CloseOutcome::NoProgress if self.locked_since.is_none() => {
-                backoff(doubled(500, attempts, MAX_STALL_DELAY), false)
-            }
-            CloseOutcome::NoProgress | CloseOutcome::Progress => None,
-        };
+        if outcome == CloseOutcome::Failure {
+            self.failed_until = now + doubled(20, self.failures, MAX_RETRY_DELAY);
+            self.failures = self.failures.saturating_add(1);
+            return;
+        }
+        // A lock has a backoff of its own.
+        let could_work = self.work_class(clocks, unavailable).is_some() && self.locked_since.is_none();
+        (self.failures, self.stalled_until) = (0, 0);
+        if outcome == CloseOutcome::Progress {
+            self.stalls = 0;
+        } else if could_work {
+            self.stalled_until = now + doubled(250, self.stalls, MAX_STALL_DELAY);
+            self.stalls = self.stalls.saturating_add(1);
+        }
     }
 
     /// Decides what to do with the tenant now, and when to decide again.
@@ -264,10 +269,10 @@ impl Tenant {
     /// Returns what a closed file waits for. Opening comes first, because a busy file always needs another inspection.
     fn queue(&self, class: Option<WorkClass>, right: &SourceRight, now: Millis, plan: &mut Plan) -> Option<Queue> {
         if let Some(class) = class.filter(|_| !self.is_outdated && self.locked_since.is_none()) {
-            let backoff = self.backoff.filter(|backoff| backoff.has_failed || !self.is_requested);
+            let not_before = self.failed_until.max(if self.is_requested { 0 } else { self.stalled_until });
             if *right == SourceRight::Undecided {
                 plan.has_reached(now + MAX_POLL_INTERVAL, now);
-            } else if *right == SourceRight::Granted && backoff.is_none_or(|delay| plan.has_reached(delay.until, now)) {
+            } else if *right == SourceRight::Granted && plan.has_reached(not_before, now) {
                 return Some(Queue::Opening(class));
             }
         }

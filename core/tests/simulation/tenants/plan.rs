@@ -73,6 +73,8 @@ pub(super) struct Step {
 pub(super) struct SeedPlan {
     pub(super) tenants: usize,
     pub(super) max_open: usize,
+    /// The time from opening a file to its first publish. On a slow disk it exceeds a turn.
+    pub(super) start_time: Millis,
     pub(super) steps: Vec<Step>,
 }
 
@@ -93,6 +95,8 @@ impl SeedPlan {
             }
             Step { at, action: rng.pick(&actions), tenant, other: rng.between(0, tenants - 1) as usize }
         });
-        Self { steps: steps.collect(), tenants: tenants as usize, max_open: max_open as usize }
+        let steps = steps.collect();
+        let start_time = rng.pick(&[10, 10, 10, 3_000]);
+        Self { steps, tenants: tenants as usize, max_open: max_open as usize, start_time }
     }
 }

@@ -13,7 +13,7 @@ use super::oracle::{InjectedBug, Invariant};
 use super::plan::{Action, SeedPlan, Step, TenantPhase};
 
 /// The time after the last step by which everything must be published.
-const RECOVERY_TIME: Millis = 150_000;
+const RECOVERY_TIME: Millis = 400_000;
 
 /// The number of events that a relay publishes at a time.
 const BATCH: usize = 64;
@@ -73,6 +73,7 @@ pub(super) struct Simulator {
     pub(super) violation: Option<Violation<Invariant>>,
     pub(super) injected: Vec<(Action, Option<TenantPhase>)>,
     pub(super) trace: Option<Vec<String>>,
+    start_time: Millis,
     scheduler: Scheduler,
     events: BTreeMap<(Millis, u64), Event>,
     tick: Option<(Millis, u64)>,
@@ -100,6 +101,7 @@ impl Simulator {
             violation: None,
             injected: Vec::new(),
             trace: traced.then(Vec::new),
+            start_time: plan.start_time,
             scheduler: Scheduler::new(plan.max_open, clocks),
             events: BTreeMap::new(),
             tick: None,
@@ -279,7 +281,7 @@ impl Simulator {
         }
         self.check_source(tenant, opening.source);
         self.open.insert(tenant, opening);
-        self.within(10, Event::Work(tenant));
+        self.after(self.start_time, Event::Work(tenant));
     }
 
     fn work(&mut self, tenant: usize) {
