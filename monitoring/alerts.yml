@@ -354,7 +354,7 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxdsourceshared
 
       - alert: OutboxdWalGrows
-        # With tenants the size is a total, and one large WAL raises OutboxdTenantsTroubled instead.
+        # With tenants the size is a total, and one large WAL raises OutboxdTenantsDegraded instead.
         expr: outboxd_db_wal_bytes > 268435456 unless on (job, instance) outboxd_tenants > 0
         for: 10m
         labels: { severity: ticket }
@@ -388,8 +388,8 @@ groups:
             `outboxd status` names them with the reason and the fix.
           runbook_url: docs/troubleshooting.md#outboxdtenantsfailed
 
-      - alert: OutboxdTenantsTroubled
-        expr: outboxd_tenants_troubled > 0
+      - alert: OutboxdTenantsDegraded
+        expr: outboxd_tenants_degraded > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
@@ -397,7 +397,7 @@ groups:
           description: >-
             They are served, but have failed events, an outdated capture or a similar problem. `outboxd status` names
             them with the reason and the fix.
-          runbook_url: docs/troubleshooting.md#outboxdtenantstroubled
+          runbook_url: docs/troubleshooting.md#outboxdtenantsdegraded
 
       - alert: OutboxdTenantsPausedForLong
         expr: outboxd_tenants_paused > 0 unless on (job, instance) outboxd_paused == 1

@@ -155,7 +155,7 @@ tests:
       - { series: 'outboxd_db_wal_bytes{job="outboxd", instance="healthy"}', values: 4000000000x120 }
       - { series: 'outboxd_tenants{job="outboxd", instance="damaged", state="failed"}', values: 1x120 }
       - { series: 'outboxd_tenants{job="outboxd", instance="copied", state="duplicate"}', values: 1x120 }
-      - { series: 'outboxd_tenants_troubled{job="outboxd", instance="poisoned"}', values: 2x120 }
+      - { series: 'outboxd_tenants_degraded{job="outboxd", instance="poisoned"}', values: 2x120 }
       - { series: 'outboxd_tenants_polled{job="outboxd", instance="polling"}', values: 500x120 }
       - { series: 'outboxd_tenants{job="outboxd", instance="paused", state="idle"}', values: 9x120 }
       - { series: 'outboxd_tenants_late{job="outboxd", instance="paused"}', values: 0x120 }
@@ -178,7 +178,7 @@ tests:
         exp_samples:
           - { value: 1, labels: '{alertname="OutboxdTenantsFailed", instance="damaged"}' }
           - { value: 1, labels: '{alertname="OutboxdTenantsFailed", instance="copied"}' }
-          - { value: 1, labels: '{alertname="OutboxdTenantsTroubled", instance="poisoned"}' }
+          - { value: 1, labels: '{alertname="OutboxdTenantsDegraded", instance="poisoned"}' }
           - { value: 1, labels: '{alertname="OutboxdTenantsPolled", instance="polling"}' }
           - { value: 1, labels: '{alertname="OutboxdTenantsPausedForLong", instance="paused"}' }
           - { value: 1, labels: '{alertname="OutboxdLate", instance="late"}' }

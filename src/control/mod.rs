@@ -118,7 +118,7 @@ pub struct Services {
     pub keys: dashboard_keys::DashboardKeys,
     /// Sockets that were bound before the daemon dropped root privileges.
     pub sockets: socket::PreboundSockets,
-    /// With tenants, this stands for all files together. See [`tenants::TenantServices::totals`].
+    /// With tenants, this represents all files together. See [`tenants::TenantServices::totals`].
     pub database: DatabaseServices,
     pub tenants: Option<tenants::TenantServices>,
 }

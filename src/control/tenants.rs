@@ -4,7 +4,7 @@
 //! tenants are computed from that table alone, so they never open a file and no file can delay them. A request that
 //! needs a tenant's data opens the file through [`TenantServices::open`].
 //!
-//! A tenant's trouble is counted and named, but never affects the daemon's liveness or readiness.
+//! A tenant's problem is counted and named, but never affects the daemon's liveness or readiness.
 
 mod entry;
 mod table;
@@ -49,7 +49,7 @@ pub struct TenantHandle {
 }
 
 impl TenantServices {
-    /// Returns the services that stand for all files together. They have no store and no writer, and their statistics
+    /// Returns the services that represent all files together. They have no store and no writer, and their statistics
     /// are totals. From now on, `status` also includes the state of the tenants.
     pub fn totals(&self, status: SharedDatabaseStatus, clock: Arc<dyn Clock>) -> DatabaseServices {
         let stats = self.table.stats_reader(clock.clone(), &self.pattern);

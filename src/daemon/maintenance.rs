@@ -66,13 +66,20 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
             actor: "outboxd".into(),
         })
         .await?;
+        tracing::info!(tenant = config.tenant.as_deref(), "finished an interrupted maintenance");
     }
     let store = Store::open(&options).await?;
+    let tenant = config.tenant.as_deref();
     for note in store.notes() {
-        tracing::warn!(tenant = config.tenant.as_deref(), "{note}");
+        match tenant {
+            None => tracing::warn!("{note}"),
+            // The notes of a tenant's file would be repeated for every file and every opening.
+            Some(tenant) => tracing::debug!(tenant, "{note}"),
+        }
     }
     // The daemon can work without the lock. `maintenance` notices the relay's lock and refuses to run.
-    let lock = lock.inspect_err(|error| tracing::warn!(error = %chain(error), "`outboxd maintenance` will not work"));
+    let lock =
+        lock.inspect_err(|error| tracing::warn!(tenant, error = %chain(error), "`outboxd maintenance` will not work"));
     Ok((store, lock.ok()))
 }
 
@@ -82,7 +89,6 @@ async fn finish(maintenance: Maintenance) -> Result<(), StoreError> {
     let _guard = observer.dropped.clone().drop_guard();
     let finished = tokio::task::spawn_blocking(move || maintenance.finish(&observer)).await;
     finished.map_err(|error| StoreError::Crashed(format!("while finishing a maintenance: {error}")))??;
-    tracing::info!("finished an interrupted maintenance");
     Ok(())
 }
 

@@ -166,10 +166,12 @@ impl RestoreGate {
                 .map_err(|error| CompareError { required, why: error.to_string() })?;
             compare(scan, source, failures, comparison, apply_page).await
         };
+        let tenant = context.shared_status.tenant();
         match compared.await {
             Ok(None) => true,
             Ok(Some(lost)) => {
                 tracing::warn!(
+                    tenant,
                     "the database is older than the stream, possibly restored from a backup: {lost}; new events \
                      continue with higher versions"
                 );
@@ -183,7 +185,11 @@ impl RestoreGate {
             }
             Err(CompareError { required: false, .. }) if connection.has_changed().unwrap_or(true) => false,
             Err(CompareError { required: false, why }) => {
-                tracing::warn!(why, "cannot check whether the database is older than the stream; publishing anyway");
+                tracing::warn!(
+                    tenant,
+                    why,
+                    "cannot check whether the database is older than the stream; publishing anyway"
+                );
                 true
             }
         }

@@ -22,14 +22,14 @@ pub(super) fn may_be_late(status: &Status) -> bool {
 
 fn of_all(tenants: &TenantsStatus, state: DaemonState) -> impl Iterator<Item = StatusProblem> {
     let counts = tenants.counts;
-    let group = |number: u64, level, verbs: [&str; 2], select: fn(TenantProblem) -> bool, advice: &str| {
+    let group = |number: u64, level, predicates: [&str; 2], select: fn(TenantProblem) -> bool, advice: &str| {
         let selected = tenants.worst.iter().filter(|tenant| tenant.problem.is_some_and(select)).take(NAMED);
         let mut items: Vec<String> = selected.map(|tenant| format!("{}: {}", tenant.name, tenant.reason)).collect();
         let rest = number.saturating_sub(items.len() as u64);
         if rest > 0 && !items.is_empty() {
             items.push(format!("and {rest} more"));
         }
-        let text = format!("{} {}", count(number, "tenant"), verbs[usize::from(number != 1)]);
+        let text = format!("{} {}", count(number, "tenant"), predicates[usize::from(number != 1)]);
         (number > 0).then(|| problem(level, text, items.join(". ")).with_list(items, advice))
     };
     const OTHERS: &str = "Other tenants are not affected.";
@@ -39,7 +39,7 @@ fn of_all(tenants: &TenantsStatus, state: DaemonState) -> impl Iterator<Item = S
     let watch = &tenants.watch_problem;
     [
         group(counts.failed, level, ["is not served", "are not served"], TenantProblem::is_failure, OTHERS),
-        group(counts.troubled, Warn, ["needs attention", "need attention"], TenantProblem::is_trouble, OTHERS),
+        group(counts.degraded, Warn, ["needs attention", "need attention"], TenantProblem::is_degradation, OTHERS),
         group(paused, Warn, ["is paused", "are paused"], |problem| problem == TenantProblem::Paused, OTHERS),
         (!watch.is_empty()).then(|| problem(Warn, "Changes to some files are detected late".into(), watch.clone())),
     ]
@@ -53,13 +53,13 @@ fn of_one(TenantSummary { name, state, problem: found, reason, .. }: &TenantSumm
         let detail = "Its file is left alone until `outboxd db init` or the application creates them.";
         return Some(problem(Warn, format!("Tenant {name} does not have outboxd's tables"), detail.into()));
     }
-    let (level, verb) = match (*found)? {
+    let (level, predicate) = match (*found)? {
         TenantProblem::Unusable | TenantProblem::Duplicate => (Fail, "is not served"),
         TenantProblem::Locked => (Warn, "is not served"),
         TenantProblem::Warning => (Warn, "needs attention"),
         _ => return None,
     };
-    Some(problem(level, format!("Tenant {name} {verb}"), reason.clone()))
+    Some(problem(level, format!("Tenant {name} {predicate}"), reason.clone()))
 }
 
 fn problem(level: ProblemLevel, text: String, detail: String) -> StatusProblem {

@@ -115,8 +115,8 @@ impl TenantProblem {
         self <= Self::Locked
     }
 
-    /// Returns whether the tenant counts as `troubled`.
-    pub fn is_trouble(self) -> bool {
+    /// Returns whether the tenant counts as `degraded`.
+    pub fn is_degradation(self) -> bool {
         (Self::Stalled..=Self::Warning).contains(&self)
     }
 }

@@ -128,7 +128,7 @@ impl TenantTable {
         self.lock().list(|name, _| search.is_empty() || name.to_lowercase().contains(&search), offset, limit, now)
     }
 
-    /// Adds the live state of all tenants to the status that stands for all files.
+    /// Adds the live state of all tenants to the status of all files together.
     pub(super) fn add_live_totals(&self, total: &mut LiveDatabaseStatus, now: Millis) {
         let tenants = self.lock();
         let (mut parked, mut parked_aggregates, mut readings) = (Vec::new(), 0, 0);
@@ -219,7 +219,7 @@ impl Tenants {
             counts.paused += u64::from(entry.reading.as_ref().is_some_and(|r| r.paused_until(now).is_some()));
             let Some(problem) = entry.problem(now) else { continue };
             counts.late += u64::from(!problem.is_failure() && entry.is_late(now));
-            counts.troubled += u64::from(problem.is_trouble());
+            counts.degraded += u64::from(problem.is_degradation());
             counts.failed += u64::from(problem.is_failure());
             if problem.is_failure() && failed_names.len() < NAMED {
                 failed_names.push(name.to_string());

@@ -206,7 +206,7 @@ const views = {
     name: "Tenants",
     show: tenants.show,
     read: (options) => tenants.read(request, options, known.rows),
-    badge: (status) => status.tenants.failed + status.tenants.troubled,
+    badge: (status) => status.tenants.failed + status.tenants.degraded,
     isHidden: (status) => !status.tenants,
   },
   events: { name: "Events", show: outbox.events, read: events },

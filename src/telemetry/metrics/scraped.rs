@@ -79,8 +79,8 @@ const DAEMON_GAUGES: MetricTable<fn(&LiveStatus, Millis) -> f64> = &[
         "Tenants that are served and not paused, with an event that has been due for a minute",
         |live, _| tenants(live).late as f64,
     ),
-    ("tenants_troubled", "Tenants that are served but need an operator, for example for a failed event", |live, _| {
-        tenants(live).troubled as f64
+    ("tenants_degraded", "Tenants that are served but need an operator, for example for a failed event", |live, _| {
+        tenants(live).degraded as f64
     }),
     ("tenants_polled", "Tenants that are polled because their files cannot be watched", |live, _| {
         tenants(live).polled as f64

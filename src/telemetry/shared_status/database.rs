@@ -145,7 +145,7 @@ pub struct LiveDatabaseStatus {
     /// When the disk will be full at the growth rate of the last hour, if it is filling up.
     pub disk_full_at: Option<Millis>,
     pub last_error: Option<String>,
-    /// Present if this status stands for the files of all tenants.
+    /// Present if this status covers the files of all tenants.
     pub tenants: Option<LiveTenants>,
 }
 

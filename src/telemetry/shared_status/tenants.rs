@@ -28,7 +28,7 @@ pub struct TenantCounts {
     /// Tenants that are served, and whose oldest event has been due for too long.
     pub late: u64,
     /// Tenants that are served, and that need an operator for another reason, such as a failed event.
-    pub troubled: u64,
+    pub degraded: u64,
     /// Tenants that are polled because their files cannot be watched.
     pub polled: u64,
 }
