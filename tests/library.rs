@@ -137,6 +137,8 @@ fn startup_errors_give_the_reason() {
         matches!(&handled, Err(Error::Config(message)) if message.contains("inbox.enabled is false")),
         "{handled:?}"
     );
+    let Error::Config(message) = start("database.path = 'tenants/{tenant}.db'") else { panic!() };
+    assert!(message.contains("serves one file") && message.contains("outboxd run"), "{message}");
     let missing = dir.path().join("no.db");
     let Error::Ended(message) = start(&config(&missing, "nats://127.0.0.1:9")) else { panic!() };
     assert!(message.contains("there is no database at") && message.contains("outboxd db init"), "{message}");

@@ -49,6 +49,8 @@ fn push_key<T>(text: &mut String, key: &Key<T>, prefix: &str) {
         text.push_str(&format!("# [[{}]]\n", key.path));
         HANDLER_KEYS.iter().for_each(|key| push_key(text, key, "# "));
     } else {
+        // The default subject depends on database.path, so it must stay unset when that is edited.
+        let prefix = if key.path == "relay.subject" { "# " } else { prefix };
         text.push_str(&format!("{prefix}{} = {}\n", key.split().1, key.default));
     }
 }

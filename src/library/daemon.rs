@@ -235,6 +235,12 @@ impl Builder {
         if options.load.has_custom_handlers && !loaded.config.inboxes().any(|inbox| inbox.enabled) {
             return Err(Error::Config("handlers are registered, but inbox.enabled is false".into()));
         }
+        if let Some(pattern) = loaded.config.tenant_pattern() {
+            return Err(Error::Config(format!(
+                "an embedded daemon serves one file, but database.path is the pattern {pattern}; name one tenant's \
+                 file, or serve them all with `outboxd run`"
+            )));
+        }
         embedded::start(loaded, options).map(|inside| Daemon(Some(inside))).map_err(Error::Ended)
     }
 }

@@ -8,6 +8,7 @@ mod relations;
 mod reload;
 mod sources;
 mod spellings;
+mod tenants;
 mod webhook_overrides;
 mod webhooks;
 
@@ -141,14 +142,14 @@ fn config_toml_contains_the_defaults() {
 }
 
 #[test]
-fn config_toml_sets_every_key_except_handlers_and_webhooks() {
+fn config_toml_sets_every_key_except_handlers_webhooks_and_the_subject() {
     let loaded = parse(&checked_in_file()).unwrap();
     let set: BTreeSet<&str> = loaded.origins.keys().map(String::as_str).collect();
     let all: BTreeSet<&str> = KEYS
         .iter()
         .filter(|key| is_in_defaults(key))
         .map(|key| key.path)
-        .filter(|path| *path != "inbox.handler")
+        .filter(|path| !["inbox.handler", "relay.subject"].contains(path))
         .collect();
     assert_eq!(set, all);
 }
@@ -168,7 +169,11 @@ fn every_field_of_the_configuration_is_a_key() {
     }
     assert!(fields.len() > KEYS.iter().filter(|key| is_in_defaults(key)).count(), "{fields:?}");
     fields.retain(|field| !KEYS.iter().any(|key| key.path == field));
-    assert_eq!(fields, ["webhooks", "more_inboxes"], "only the lists of repeated tables may lack a key");
+    assert_eq!(
+        fields,
+        ["tenant", "pattern_path", "webhooks", "more_inboxes"],
+        "only the fields of `for_tenant` and the lists of repeated tables may lack a key"
+    );
 }
 
 /// Returns the commented-out lines of `config.toml` from `header` to the next plain table, uncommented.

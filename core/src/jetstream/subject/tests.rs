@@ -300,3 +300,17 @@ proptest! {
         prop_assert_eq!(parsed.covered_by(&subjects, ""), all, "{} in {:?}", template, subjects);
     }
 }
+
+#[test]
+fn template_of_a_tenant_has_the_escaped_name_and_can_be_recorded() {
+    let template = SubjectTemplate::parse("events.{tenant}.{aggregate_id}.{event}.end").unwrap();
+    assert_eq!(template.for_tenant("acme").as_str(), "events.acme.{aggregate_id}.{event}.end");
+    for (name, token) in [("a.b c", "a%2Eb%20c"), ("*", "%2A"), ("{event}", "{event}"), ("é%41", "%C3%A9%2541")] {
+        let bound = template.for_tenant(name);
+        assert!(!bound.as_str().contains(' '), "{bound}");
+        assert_eq!(render(bound.as_str(), "order", "7", "order.paid"), format!("events.{token}.7.paid.end"));
+        assert_eq!(bound.filter("shop"), format!("events.{token}.*.>"));
+    }
+    let too_long = template.for_tenant(&"é".repeat(200));
+    assert!(too_long.render(&fields("order", "7", "order.paid")).is_err());
+}
