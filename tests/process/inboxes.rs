@@ -1,5 +1,6 @@
 //! Tests of multiple inboxes in one daemon, and of retrying their dead letters.
 
+mod bench;
 mod schemas;
 
 use outboxd_lab::application::{self, EventGenerator};

@@ -7,12 +7,16 @@ use serde_json::{Value, json};
 
 use crate::bench::drain::{DRAIN_TIMEOUT, drain_backlog, percent};
 use crate::bench::report::{format_rate, format_thousands};
-use crate::bench::{AGGREGATES, BenchContext, BenchFixture, median_of, micros_per_event, rate, table_copy};
+use crate::bench::{AGGREGATES, BenchContext, BenchFixture, median, median_of, micros_per_event, rate, table_copy};
+use crate::nats_client::Client;
 use crate::node::Node;
 use crate::{LabError, application, baseline, cannot, ensure, wait};
 
 /// Messages per pull request of the raw client. This is the default of `inbox.batch`.
 const BATCH: usize = 256;
+
+/// The largest request of an inbox that catches up. A second raw client shows what that size alone is worth.
+const GROWN_BATCH: usize = 2_048;
 
 /// The target rate, as a fraction of the raw rate.
 const TARGET_RATIO: f64 = 0.70;
@@ -32,7 +36,7 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "inbox: a second node applies {} events to `assets`, one savepoint or statement each, synchronous=full",
         format_thousands(events as f64)
     ));
-    let mut rounds = Vec::new();
+    let (mut rounds, mut grown_rates) = (Vec::new(), Vec::new());
     for round in 1..=ctx.options.rounds.max(1) {
         let mut fixture = ctx.fixture("inbox")?;
         fixture.fill(events, AGGREGATES)?;
@@ -42,6 +46,9 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         let effects = application::query_i64(&node.database(), "SELECT sum(version) FROM assets")?;
         ensure(effects == events as i64, || format!("{effects} of {events} versions were applied"))?;
         let raw = baseline::pull(&fixture.nats.url(), "EVENTS", events, BATCH)?;
+        let client = Client::connect(&fixture.nats.url())?;
+        client.block_on(client.stream("EVENTS")?.delete_consumer("raw")).map_err(cannot("delete the raw consumer"))?;
+        grown_rates.push(rate(events, baseline::pull(&fixture.nats.url(), "EVENTS", events, GROWN_BATCH)?.elapsed));
         let note = format!("pull + ack only {}", format_thousands(rate(events, raw.elapsed)));
         ctx.row(&format!("round {round}"), &format_rate(applied.steady), &note);
         rounds.push((applied, raw));
@@ -56,6 +63,8 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ctx.row("including startup", &format_rate(with_startup), "from process start");
     let note = format!("CPU {raw_cpu:.1} us/event; no database");
     ctx.row("raw async-nats, median", &format_rate(raw_rate), &note);
+    let grown_rate = median(&grown_rates);
+    ctx.row("the same, requests of 2,048", &format_rate(grown_rate), "");
     ctx.target_row("outboxd / raw", &percent(ratio), "at least 70 %", ratio >= TARGET_RATIO);
     Ok(json!({
         "events": events,
@@ -64,6 +73,7 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "with_start_per_second": with_startup,
         "cpu_us_per_event": cpu,
         "raw": { "per_second": raw_rate, "cpu_us_per_event": raw_cpu, "batch": BATCH },
+        "raw_grown": { "per_second": grown_rate, "batch": GROWN_BATCH },
         "ratio_to_raw": ratio,
         "copy": table_copy::compare(ctx)?,
     }))

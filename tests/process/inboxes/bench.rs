@@ -1,0 +1,15 @@
+//! `outboxd bench inbox`, at a size that shows only that it works.
+
+use serde_json::Value;
+
+use crate::support::World;
+
+#[test]
+fn benchmark_compares_the_inbox_and_the_table_handler_with_their_baselines() {
+    let world = World::new();
+    let output = world.bare_node("bench").cli(&["bench", "inbox", "--events=1200", "--rounds=1", "--json"]);
+    let result: Value = serde_json::from_str(&output.expect("run command").ok().expect("bench")).expect("JSON");
+    for field in ["/inbox/ratio_to_raw", "/inbox/raw_grown/per_second", "/inbox/copy/ratio_to_upsert"] {
+        assert!(result.pointer(field).and_then(Value::as_f64).is_some(), "{field}: {result:#}");
+    }
+}
