@@ -582,8 +582,9 @@ keys! {
         deliver: Deliver, Choice(names::<Deliver>), "\"all\"", Restart,
             "Where a new durable starts: \"all\" stored messages, or only \"new\" ones.";
         batch: usize, Count { min: 1, max: 10_000 }, "256", Hot,
-            "Maximum number of messages per transaction. The default amortizes the fsync while holding the write \
-             lock for only milliseconds.";
+            "Number of messages per transaction. The default amortizes the fsync while holding the write lock for \
+             only milliseconds. During a backlog, a batch of 256 or more grows up to 2048 while it takes less \
+             than 20 ms.";
         ack_wait: Duration, POSITIVE_DURATION, "\"30s\"", Reconnect,
             "The server redelivers a message that is not acknowledged within this time.";
         max_deliver: u32, ATTEMPTS, "10", Hot,
