@@ -39,6 +39,14 @@ pub(super) enum Command {
         #[arg(long, conflicts_with = "watch")]
         check: bool,
     },
+    /// List the tenants with their state and backlog, worst first
+    Tenants {
+        /// The same as without it
+        #[arg(value_parser = ["list"], hide = true)]
+        list: Option<String>,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
     /// Initialize, migrate, check, back up and restore the database
     #[command(subcommand)]
     Db(DbCommand),
@@ -279,6 +287,8 @@ pub(super) enum DbCommand {
         #[arg(value_hint = ValueHint::FilePath)]
         copy: PathBuf,
     },
+    /// Give a tenant a source of its own, if its file is held because it is a copy of another tenant's
+    NewSource,
     /// Remove old rows now, according to the [retention] settings
     Prune {
         #[command(flatten)]

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
+use crate::cli::tenants::{FileUse, Scope};
 use crate::cli::{CliError, Exit, control, db, render};
 use crate::control::protocol::Request;
 pub(super) use args::CaptureCommand;
@@ -21,7 +22,18 @@ use outboxd_core::capture;
 use outboxd_core::maintenance::direct;
 use report::CaptureReport;
 
-pub(super) fn dispatch(context: &Context, command: CaptureCommand) -> Result<Exit, CliError> {
+pub(super) fn dispatch(scope: Scope, command: CaptureCommand) -> Result<Exit, CliError> {
+    let (file_use, json) = match &command {
+        CaptureCommand::List { json } => (FileUse::Read, json),
+        CaptureCommand::Refresh { json, .. } => (FileUse::Write, json),
+        CaptureCommand::Add { change, .. }
+        | CaptureCommand::Backfill { change, .. }
+        | CaptureCommand::Remove { change, .. } => (FileUse::Write, &change.json),
+    };
+    scope.run("capture", file_use, json.json, |context| run(context, command.clone()))
+}
+
+fn run(context: &Context, command: CaptureCommand) -> Result<Exit, CliError> {
     match command {
         CaptureCommand::Add { table: None, all: _, options, change: ChangeFlags { dry_run, json } } => {
             add_all::run(context, &options.definition(String::new()), dry_run, json.json)
@@ -80,7 +92,7 @@ pub fn change(context: &Context, request: &Request, dry_run: bool, as_json: bool
     if matches!(request, Request::CaptureAdd { .. }) && !dry_run {
         text.push_str(&db::migration_tools(context.database())?);
     }
-    let written = render::text(&text);
+    let written = if dry_run { render::text(&text) } else { render::advice(&text) };
     report::warn(&reports);
     render::with_exit(written, exit)
 }

@@ -10,7 +10,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::cli::error::{CliError, Exit};
-use crate::cli::render;
+use crate::cli::tenants::selection::{self, Presence};
+use crate::cli::{hints, render};
 use crate::config::{self, Checkpoint, Config, LoadOptions, LoadedConfig, Problems};
 use crate::control::client::{self, RequestOutcome};
 use crate::control::protocol::{Fault, Reply, Request};
@@ -24,7 +25,9 @@ use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::store::is_summarizing;
 
 /// The configuration of a subcommand, and the sockets on which its daemon may listen.
-#[derive(Debug)]
+///
+/// With `--tenant`, the configuration is that of the tenant's file, and the sockets are those of the pattern's daemon.
+#[derive(Clone, Debug)]
 pub struct Context {
     config: Config,
     /// The configuration's errors, if any. The daemon may still be running with an earlier version.
@@ -42,9 +45,7 @@ impl Context {
     /// # Errors
     /// Prints the problems and fails with exit code 78 if the configuration is invalid.
     pub fn load(options: &LoadOptions) -> Result<Self, CliError> {
-        let context = Self::load_lenient(options)?;
-        context.require_valid()?;
-        Ok(context)
+        Self::load_lenient(options)?.valid()
     }
 
     /// Like [`Context::load`], but accepts an invalid configuration if it still names the database.
@@ -52,12 +53,49 @@ impl Context {
     /// An operator who has just broken the file must still be able to reach the running daemon.
     ///
     /// # Errors
-    /// Prints the problems and fails with exit code 78 if the database cannot be determined.
+    /// Prints the problems and fails with exit code 78 if the database cannot be determined. Also fails if the path is
+    /// a pattern and `--tenant` names none of its files.
     pub fn load_lenient(options: &LoadOptions) -> Result<Self, CliError> {
-        Self::load_quietly(options).map_err(|problems| report_problems(&problems))
+        Self::load_any(options)?.require_file()
     }
 
-    /// Like [`Context::load_lenient`], but prints nothing.
+    /// Like [`Context::load_lenient`], but accepts a pattern without `--tenant`. [`Context::database`] is then no file.
+    ///
+    /// # Errors
+    /// See [`Context::load_lenient`].
+    pub fn load_any(options: &LoadOptions) -> Result<Self, CliError> {
+        Self::load_with(options, Presence::Required)
+    }
+
+    pub(super) fn load_with(options: &LoadOptions, presence: Presence) -> Result<Self, CliError> {
+        Self::load_quietly(options).map_err(|problems| report_problems(&problems))?.select(options, presence)
+    }
+
+    /// Applies `--tenant`.
+    pub(super) fn select(self, options: &LoadOptions, presence: Presence) -> Result<Self, CliError> {
+        let Some(name) = &options.tenant else {
+            if self.config.tenant_pattern().is_some() {
+                hints::address(None);
+            }
+            return Ok(self);
+        };
+        selection::check(&self.config, name, presence)?;
+        hints::address(Some(name));
+        Ok(self.for_tenant(name))
+    }
+
+    /// Returns the context of one of the pattern's files.
+    pub(super) fn for_tenant(&self, name: &str) -> Self {
+        let (problems, sockets) = (self.problems.clone(), self.sockets.clone());
+        Self { config: self.config.for_tenant(name), problems, sockets, ..*self }
+    }
+
+    /// Rejects a pattern, for a command that works on one file.
+    pub(super) fn require_file(self) -> Result<Self, CliError> {
+        self.config.tenant_pattern().map_or(Ok(self), |pattern| Err(selection::tenant_required(&pattern)))
+    }
+
+    /// Like [`Context::load_any`], but prints nothing and ignores `--tenant`.
     ///
     /// # Errors
     /// Returns the problems if the database cannot be determined.
@@ -69,8 +107,10 @@ impl Context {
                 None => return Err(problems),
             },
         };
-        if config.database.checkpoint == Checkpoint::Off {
-            connection::disable_checkpoints(&config.database.path);
+        match (config.database.checkpoint == Checkpoint::Off, config.tenant_pattern()) {
+            (true, None) => connection::disable_checkpoints(&config.database.path),
+            (true, Some(_)) => connection::disable_all_checkpoints(),
+            (false, _) => {}
         }
         let sockets = socket::candidates(config.admin.socket.as_deref(), &config.database.path);
         let private_port = DevDirectory::of(&config.database.path).running_port();
@@ -86,6 +126,11 @@ impl Context {
     /// Prints the problems and fails with exit code 78 if the configuration is invalid.
     pub fn require_valid(&self) -> Result<(), CliError> {
         self.problems.as_ref().map_or(Ok(()), |problems| Err(report_problems(problems)))
+    }
+
+    /// Returns the context if its configuration is valid. See [`Context::require_valid`].
+    pub(super) fn valid(self) -> Result<Self, CliError> {
+        self.require_valid().map(|()| self)
     }
 
     pub fn config(&self) -> &Config {
@@ -126,7 +171,12 @@ impl Context {
 
     /// Sends a request to the daemon, if one is running.
     pub fn send(&self, request: &Request) -> RequestOutcome {
-        client::send_request(&self.sockets, socket::owner(self.database()), request, now())
+        client::send_request(&self.sockets, socket::owner(self.config.configured_path()), request, now())
+    }
+
+    /// Returns the request for the status of the database, which may be a tenant's.
+    pub(super) fn status_request(&self) -> Request {
+        self.config.tenant.as_ref().map_or(Request::Status, |name| Request::TenantStatus { name: name.to_string() })
     }
 
     /// Sends a request to the daemon and returns its result, or `None` if no daemon is running.

@@ -1,6 +1,7 @@
 //! Operator commands: `reload`, `pause`, `resume`, `dashboard`, `token` and bulk changes.
 //!
-//! A change goes through the daemon if one is running, and is otherwise applied directly to the database.
+//! A change goes through the daemon if one is running, and is otherwise applied directly to the database. A tenant's file
+//! is always changed directly, and its daemon notices that like any other write.
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +49,9 @@ impl<'a> Session<'a> {
 
     /// Like [`change`].
     pub fn change(&mut self, request: &Request) -> Result<(Exit, Value), CliError> {
-        if let Some(result) = self.context.call_daemon(request)? {
+        if self.context.config().tenant.is_none()
+            && let Some(result) = self.context.call_daemon(request)?
+        {
             return Ok(result);
         }
         self.context.require_valid()?;
@@ -63,7 +66,7 @@ impl<'a> Session<'a> {
                 | Request::Webhook { action: WebhookAction::Remove(_), .. }
         );
         if !is_series {
-            return context::into_result(apply_directly(self.context, conn, request)?);
+            return context::into_result(apply_directly(self.context, conn, request, limits::PAUSE_WAIT)?);
         }
         let path = self.context.database();
         let yielder = self.yielder.get_or_insert_with(|| Yielder::new(&path.canonicalize().unwrap_or(path.into())));
@@ -105,7 +108,12 @@ fn apply_yielding(
     }
 }
 
-fn apply_directly(context: &Context, conn: &mut Connection, request: &Request) -> Result<Reply, StoreError> {
+fn apply_directly(
+    context: &Context,
+    conn: &mut Connection,
+    request: &Request,
+    pause_wait: Duration,
+) -> Result<Reply, StoreError> {
     let tx = connection::begin(conn, context.database())?;
     let inboxes = inboxes(context, &tx)?;
     let outcome = operate::execute(&tx, request, &inboxes, &context::actor(), context::now());
@@ -113,16 +121,16 @@ fn apply_directly(context: &Context, conn: &mut Connection, request: &Request) -
     let mut result = Value::Null;
     operate::merge_result(&mut result, request, outcome)?;
     if operate::is_pause(request) {
-        result["obeyed"] = await_pause(conn, request)?.into();
+        result["obeyed"] = await_pause(conn, request, pause_wait)?.into();
     }
     Ok(operate::reply(result))
 }
 
 /// Waits until the pause is in effect. A daemon with a different socket, or none, may be publishing from this database.
-fn await_pause(conn: &Connection, request: &Request) -> Result<bool, StoreError> {
-    let deadline = Instant::now() + limits::PAUSE_WAIT;
+fn await_pause(conn: &Connection, request: &Request, timeout: Duration) -> Result<bool, StoreError> {
+    let deadline = Instant::now() + timeout;
     while !operate::pause_has_taken_effect(conn, request, context::now())? {
-        if Instant::now() > deadline {
+        if Instant::now() >= deadline {
             return Ok(false);
         }
         std::thread::sleep(pause::POLL_INTERVAL);
@@ -198,20 +206,34 @@ fn tally(rows: &[Value]) -> String {
 
 /// Runs `pause`. Exits with 3 if a relay has not confirmed the pause yet.
 pub fn pause(context: &Context, period: Option<Duration>, webhook: Option<&str>) -> Result<Exit, CliError> {
-    let for_ms = period.map(|period| u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
-    let (exit, result) = change(context, &Request::Pause { for_ms }.narrowed(webhook))?;
+    let (exit, result) = change(context, &pause_request(period, webhook))?;
     let written = render::text(&format!("paused: {}\n", cell(&result["paused_until"])));
     if result["obeyed"] == false {
-        render::stderr(if webhook.is_some() || !context.config().nats.enabled {
-            "a relay has not confirmed the pause yet, because it is waiting for a webhook's response or is stuck; \
-             requests that are in flight may still arrive"
-        } else {
-            "a relay has not confirmed the pause yet, because it is waiting for NATS or a webhook, or is stuck; leased \
-             events may still be published until relay.leased in `outboxd status` is 0"
-        });
+        render::stderr(unconfirmed_pause(context, webhook));
         return render::with_exit(written, Exit::Partial);
     }
     render::with_exit(written, exit)
+}
+
+pub(super) fn pause_request(period: Option<Duration>, webhook: Option<&str>) -> Request {
+    let for_ms = period.map(|period| u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
+    Request::Pause { for_ms }.narrowed(webhook)
+}
+
+/// Stores a pause in a tenant's file, without waiting for it to take effect.
+pub(super) fn begin_pause(context: &Context, request: &Request) -> Result<Value, CliError> {
+    Ok(context::into_result(apply_directly(context, &mut open(context)?, request, Duration::ZERO)?)?.1)
+}
+
+/// Explains why a pause has not taken effect yet.
+pub(super) fn unconfirmed_pause(context: &Context, webhook: Option<&str>) -> &'static str {
+    if webhook.is_some() || !context.config().nats.enabled {
+        "a relay has not confirmed the pause yet, because it is waiting for a webhook's response or is stuck; requests \
+         that are in flight may still arrive"
+    } else {
+        "a relay has not confirmed the pause yet, because it is waiting for NATS or a webhook, or is stuck; leased \
+         events may still be published until relay.leased in `outboxd status` is 0"
+    }
 }
 
 /// Runs `resume`, and says which other pauses remain.
@@ -228,7 +250,7 @@ pub fn resume(context: &Context, webhook: Option<&str>) -> Result<Exit, CliError
     if result["relay_paused"] == true {
         text += "all publishing remains paused; resume it with `outboxd resume`\n";
     }
-    render::text(&text)
+    render::advice(&text)
 }
 
 /// Runs `dashboard`. Only users with access to the daemon's socket can obtain a key.

@@ -10,7 +10,11 @@ use crate::cli::context::{self, Context};
 use crate::cli::doctor::processes;
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing};
+use crate::cli::tenants::identity::{self, RestoredSource};
+use crate::cli::tenants::selection;
 use crate::cli::{CliError, Exit, findings, verify};
+use crate::control::client::RequestOutcome;
+use crate::control::protocol::Request;
 use crate::daemon::restore_gate;
 use crate::database::retention_worker::RetentionPeriods;
 use crate::telemetry::humanize::{count, count_with};
@@ -20,6 +24,7 @@ use outboxd_core::maintenance::backup;
 use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::classic::ConversionPlan;
 use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::lock::ExclusiveLock;
 use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::retention;
@@ -32,32 +37,41 @@ use outboxd_core::sqlite::connection;
 const NEXT_STEP: &str =
     "start the daemon with `outboxd run`, or with `outboxd run --webhook URL` to post events to a URL without NATS\n";
 
+/// The same for a tenant.
+const NEXT_STEP_OF_TENANT: &str =
+    "a running daemon serves a new tenant at once; otherwise start it with `outboxd run`\n";
+
 /// Runs `db init`, the only command that creates a missing database. It is idempotent.
-pub fn init(path: &Path, source: &str, example: bool) -> Result<Exit, CliError> {
+pub fn init(context: &Context, example: bool) -> Result<Exit, CliError> {
+    let (path, is_tenant) = (context.database(), context.config().tenant.is_some());
+    if is_tenant {
+        selection::create_directories(path)?;
+    }
     let is_announced = announce_wal_switch(path)?;
     let is_new = !path.exists();
-    let result = maintenance::init(path, source, example)?;
+    let result = maintenance::init(path, &context.config().source, example)?;
     let mut lines = Vec::new();
     if is_new {
         lines.push(format!("{}: created a new database", path.display()));
     }
     lines.extend(result.notes.into_iter().filter(|note| !(is_announced && note.contains("is now in WAL mode"))));
     lines.extend(result.restored);
+    // A tenant gets its source when the daemon first opens its file.
+    let source = if is_tenant { String::new() } else { format!(", source {}", result.source) };
     lines.push(if result.created_tables {
-        format!(
-            "{}: created outboxd's tables, schema version {}, source {}",
-            path.display(),
-            ddl::VERSION,
-            result.source
-        )
+        format!("{}: created outboxd's tables, schema version {}{source}", path.display(), ddl::VERSION)
     } else {
-        format!("{}: already initialized, source {}", path.display(), result.source)
+        format!("{}: already initialized{source}", path.display())
     });
     if result.created_example {
         lines.push("created the example table assets".into());
     }
-    let next_step = if result.created_tables { NEXT_STEP } else { "" };
-    render::text(&(lines.join("\n") + "\n" + &migration_tools(path)? + &application_advice(path)? + next_step))
+    let next_step = match (result.created_tables, is_tenant) {
+        (true, false) => NEXT_STEP,
+        (true, true) => NEXT_STEP_OF_TENANT,
+        (false, _) => "",
+    };
+    render::advice(&(lines.join("\n") + "\n" + &migration_tools(path)? + &application_advice(path)? + next_step))
 }
 
 /// Returns the settings that the application needs to run alongside outboxd, and a pointer to the other limitations.
@@ -97,7 +111,7 @@ pub fn migrate(path: &Path, options: &MigrateOptions, dry_run: bool, json: bool)
     }
     // A takeover replaces `db init` for this database, so it prints the same advice.
     let advice = if migration.plan.is_some() { application_advice(path)? } else { String::new() };
-    render::text(&(migration_text(&migration, dry_run) + &advice))
+    render::advice(&(migration_text(&migration, dry_run) + &advice))
 }
 
 /// Warns of an upcoming switch to WAL mode, which affects other programs. Returns whether there is one.
@@ -122,7 +136,8 @@ fn migration_text(migration: &MigrationReport, dry_run: bool) -> String {
         }
         _ => {
             lines.extend(migration.changes.iter().map(|d| format!("{path}: {d}")));
-            if let Some(locked) = migration.lock_duration {
+            // The output for all tenants has one entry for each distinct text.
+            if let Some(locked) = migration.lock_duration.filter(|_| !render::is_recording()) {
                 lines.push(format!("the write lock was held for {}", render::duration(locked.as_secs_f64())));
             }
         }
@@ -253,16 +268,24 @@ pub fn backup(path: &Path, file: &Path) -> Result<Exit, CliError> {
 /// Runs `db restore`. The backup is reconciled with the stream, if there is one, before it replaces the database.
 pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     let path = context.database();
-    let processes = processes::list(path, None);
+    let _lock = exclude_daemon(context)?;
+    // A tenant's daemon only looks at the file to find out that it is locked.
+    let processes = processes::list(path, daemon_pid(context));
     if let Some(process) = processes.first() {
         let message = format!("{process} has {} open; nothing was changed", path.display());
         return Err(CliError::failure(message).fix("stop every process that uses the database and try again"));
+    }
+    let tenant = context.config().tenant.as_deref();
+    if tenant.is_some() && copy.exists() {
+        selection::create_directories(path)?;
     }
     let progress = Progress::spinner("restore");
     progress.set_message("copying".into());
     let candidate = PreparedRestore::prepare(path, copy)?;
     let (events, notes) = (count(candidate.events, "event"), candidate.notes.clone());
-    let comparison = context.uses_nats_with(&[path, &candidate.file]).then(|| {
+    let source = tenant.map_or(Ok(RestoredSource::Known), |name| identity::keep_source(name, path, &candidate.file))?;
+    let has_published = !matches!(source, RestoredSource::Unused);
+    let comparison = (has_published && context.uses_nats_with(&[path, &candidate.file])).then(|| {
         progress.set_message("comparing with the stream".into());
         compare_with_stream(context, &candidate.file)
     });
@@ -273,7 +296,34 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     lines.extend(notes.iter().map(|note| render::escape_control(note)));
     lines.extend(kept.map(|kept| format!("the previous file was saved as {}", kept.display())));
     lines.extend(comparison);
-    render::text(&(lines.join("\n") + "\n"))
+    if let RestoredSource::Foreign(other) = source {
+        lines.push(format!(
+            "the backup has the source of tenant {}; if that tenant still has a file, nothing is published from this \
+             one until you run `outboxd db new-source`",
+            render::escape_control(&other)
+        ));
+    }
+    render::advice(&(lines.join("\n") + "\n"))
+}
+
+/// Makes sure that no daemon uses the database while its tables or its file are removed.
+///
+/// A daemon of tenants keeps serving the others, and leaves this file closed for as long as the returned lock is held.
+fn exclude_daemon(context: &Context) -> Result<Option<ExclusiveLock>, CliError> {
+    let path = context.database();
+    if context.config().tenant.is_some() {
+        return Ok(path.exists().then(|| ExclusiveLock::acquire(path)).transpose()?);
+    }
+    if matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
+        return Ok(None);
+    }
+    let message = format!("a daemon is running on {}; nothing was changed", path.display());
+    Err(CliError::failure(message).fix("stop it with `systemctl stop outboxd` and try again"))
+}
+
+fn daemon_pid(context: &Context) -> Option<u32> {
+    let (_, status) = context.call_daemon(&Request::Status).ok()??;
+    status["pid"].as_u64()?.try_into().ok()
 }
 
 /// Reconciles a restored file with the stream, and describes the result.
@@ -295,6 +345,11 @@ fn compare_with_stream(context: &Context, file: &Path) -> Result<String, CliErro
 /// Runs `db prune`, which applies retention once. After each transaction it sleeps at least as long as it held the
 /// lock.
 pub fn prune(path: &Path, keep: RetentionPeriods, json: bool) -> Result<Exit, CliError> {
+    render::list(&removed_listing(remove_expired(path, keep)?), json)
+}
+
+/// Returns the number of rows that it has removed from each table.
+pub(super) fn remove_expired(path: &Path, keep: RetentionPeriods) -> Result<Vec<(&'static str, u64)>, CliError> {
     let now = context::now();
     let mut before = Vec::new();
     for (class, kept) in keep {
@@ -302,15 +357,19 @@ pub fn prune(path: &Path, keep: RetentionPeriods, json: bool) -> Result<Exit, Cl
             before.push((class, now.saturating_sub(Millis::try_from(kept.as_millis()).unwrap_or(Millis::MAX))));
         }
     }
-    let removed = retention::prune(path, &before, &context::actor(), std::thread::sleep)?;
+    Ok(retention::prune(path, &before, &context::actor(), std::thread::sleep)?)
+}
+
+pub(super) fn removed_listing(removed: Vec<(&str, u64)>) -> Listing {
     let rows = removed.into_iter().map(|(table, count)| vec![table.into(), count.into()]).collect();
-    render::list(&Listing { columns: vec!["table", "removed"], rows }, json)
+    Listing { columns: vec!["table", "removed"], rows }
 }
 
 /// Runs `db uninstall`, which lists outboxd's objects and removes them if `yes` is set.
-pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit, CliError> {
+pub fn uninstall(context: &Context, yes: bool, force: bool, json: bool) -> Result<Exit, CliError> {
+    let _lock = yes.then(|| exclude_daemon(context)).transpose()?;
     let UninstallPlan { removes, keeps, blockers, unpublished, undelivered, done } =
-        uninstall::uninstall(path, yes, force)?;
+        uninstall::uninstall(context.database(), yes, force)?;
     if json {
         let removes: Vec<Value> = removes.iter().map(|(kind, name)| json!({"kind": kind, "name": name})).collect();
         let undelivered: Vec<Value> =
@@ -335,5 +394,5 @@ pub fn uninstall(path: &Path, yes: bool, force: bool, json: bool) -> Result<Exit
         lines
             .push("nothing was changed; make a backup with `outboxd db backup FILE`, then run again with --yes".into());
     }
-    render::text(&(lines.join("\n") + "\n"))
+    render::advice(&(lines.join("\n") + "\n"))
 }

@@ -22,7 +22,7 @@ impl ListOptions {
     ///
     /// # Errors
     /// Returns a usage error for an unknown status or an aggregate without a slash.
-    fn filter(&self, now: Millis) -> Result<EventFilter, CliError> {
+    pub(super) fn filter(&self, now: Millis) -> Result<EventFilter, CliError> {
         if let Some(status) = self.status.as_deref().filter(|s| !matches!(*s, "pending" | "published" | "failed")) {
             return Err(CliError::usage(format!("unknown status {status}")).fix("use pending, published or failed"));
         }
@@ -69,21 +69,26 @@ const SHOW_FIELDS: [&str; 23] = [
 
 /// Runs `events list`. Pending and failed events are listed oldest first, others newest first.
 pub(super) fn list(path: &Path, options: &ListOptions, now: Millis, json: bool) -> Result<Exit, CliError> {
-    let lines = find(path, options, now)?;
+    let lines = find(path, &options.filter(now)?, options.limit)?;
     if json {
         return render::json(&json!(lines));
     }
-    render::list(&listing(&lines), false)?;
-    if lines.len() == options.limit as usize {
-        render::stderr(&format!("showing the first {}; use --limit to see more", count(options.limit.into(), "event")));
-    }
+    let rows: Vec<Value> = lines.iter().map(table_row).collect();
+    render::list(&Listing::from_rows(&COLUMNS, &rows), false)?;
+    mention_limit(rows.len(), options.limit);
     Ok(Exit::Ok)
 }
 
-/// Returns the events that match the options, in the order of `events list`.
-fn find(path: &Path, options: &ListOptions, now: Millis) -> Result<Vec<EventSummary>, CliError> {
-    let filter = options.filter(now)?;
-    Ok(direct::read(path, |conn| statistics::list(conn, &filter, options.limit))?)
+/// Says that there may be more events, if the list has reached its limit.
+pub(super) fn mention_limit(listed: usize, limit: u32) {
+    if listed == limit as usize {
+        render::stderr(&format!("showing the first {}; use --limit to see more", count(limit.into(), "event")));
+    }
+}
+
+/// Returns the matching events in the order of `events list`.
+pub(super) fn find(path: &Path, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>, CliError> {
+    Ok(direct::read(path, |conn| statistics::list(conn, filter, limit))?)
 }
 
 /// Returns the given IDs, or the IDs of the failed events that match the filter, oldest first.
@@ -140,16 +145,15 @@ pub(super) fn default_reason(path: &Path, which: &EventSelector, now: Millis) ->
     Ok("failed, and discarded by an operator".into())
 }
 
-/// Builds the table of `events list`, which has only the most useful columns.
-fn listing(lines: &[EventSummary]) -> Listing {
-    let row = |line: &EventSummary| {
-        let mut row = json!(line);
-        row["aggregate"] = format!("{}/{}", line.aggregate_type, line.aggregate_id).into();
-        row["version"] = line.aggregate_version.into();
-        row
-    };
-    let rows: Vec<Value> = lines.iter().map(row).collect();
-    Listing::from_rows(&["seq", "event_id", "aggregate", "version", "event_type", "status", "last_error"], &rows)
+/// The table of `events list` has only the most useful columns.
+pub(super) const COLUMNS: [&str; 7] = ["seq", "event_id", "aggregate", "version", "event_type", "status", "last_error"];
+
+/// Returns the values for [`COLUMNS`].
+pub(super) fn table_row(line: &EventSummary) -> Value {
+    let mut row = json!(line);
+    row["aggregate"] = format!("{}/{}", line.aggregate_type, line.aggregate_id).into();
+    row["version"] = line.aggregate_version.into();
+    row
 }
 
 /// Runs `events show`, which prints every column of an event, its lease, its crash count and its state at each

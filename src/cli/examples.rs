@@ -47,12 +47,20 @@ Exits with 78 if the database has published to another stream, and with 69 if a 
   outboxd status
   outboxd status --watch
   outboxd status --json | jq .outbox.pending
+  outboxd status --tenant acme                   One file, if database.path contains {tenant}
   outboxd status --check                         Container health check
 
 If no daemon is running, the statistics are read from the database. Without --check, the exit code
 is 0 in every state.
 --check reports the same result as /livez and fails only if a restart could help. The daemon counts
 as healthy while NATS is down, the disk is full or publishing is paused; `status` shows the reason.
+
+## tenants
+  outboxd tenants
+  outboxd tenants --json | jq -r '.[] | select(.failed > 0) | .name'
+  outboxd status --tenant acme                   Show one tenant in detail
+
+There are tenants if database.path contains {tenant}. If no daemon is running, their files are read.
 
 ## maintenance
   outboxd maintenance -- npx prisma migrate deploy
@@ -71,6 +79,7 @@ Exits with COMMAND's exit code, with 128 plus the signal number if it was killed
 
 Events accumulate in the outbox and are published in order afterwards. The pause applies to every
 daemon on the database. The command returns once publishing has stopped.
+Without --tenant it pauses every tenant's file, but not those that are created later.
 
 ## resume
   outboxd resume
@@ -150,6 +159,7 @@ Exits with 0 only if every event arrived exactly once, in order and unmodified.
   outboxd version
 
 ## db init
+  outboxd db init --tenant acme                  Create a tenant's file
   outboxd db init                                Use the configured database
   outboxd db init shop.db
   outboxd db init --example                      Also create the example table `assets`
@@ -187,6 +197,12 @@ Stop the application and outboxd first. The backup is not modified, and the repl
 next to the database. Aggregate versions continue after those published since the backup, and the
 command reports how many published events the backup lacks. If NATS is unreachable, the daemon
 does this before it publishes again.
+
+## db new-source
+  outboxd db new-source --tenant acme-copy
+
+Two files must not publish under one source, so the copy of a file that has published is held until
+this command is run. A renamed file and a copy of an unused template do not need it.
 
 ## db prune
   outboxd db prune

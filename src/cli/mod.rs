@@ -18,6 +18,7 @@ pub mod events;
 mod examples;
 pub mod explain;
 mod findings;
+mod hints;
 pub mod inbox;
 #[cfg(feature = "lab")]
 mod lab;
@@ -31,6 +32,7 @@ pub mod replay;
 pub mod run;
 mod shell;
 pub mod status;
+mod tenants;
 mod time_arg;
 pub mod verify;
 mod webhook;
@@ -43,9 +45,10 @@ use clap::{Parser, ValueHint};
 use args::{AssetCommand, Command, ConfigCommand, DbCommand, EventsCommand};
 use context::Context;
 pub use error::{CliError, Exit};
+use tenants::selection::Presence;
+use tenants::{FileUse, Scope};
 
 use crate::config::LoadOptions;
-use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::daemon;
 use outboxd_core::maintenance::migrate::MigrateOptions;
@@ -59,9 +62,13 @@ pub struct Cli {
     #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
     config: Option<PathBuf>,
 
-    /// Database file; overrides database.path and makes the configuration file optional
+    /// Database file, or a pattern such as 'tenants/{tenant}.db'; overrides database.path and makes the configuration file optional
     #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
     database: Option<PathBuf>,
+
+    /// Work on this tenant's file, if the database path contains {tenant}
+    #[arg(long, global = true, value_name = "NAME", value_hint = ValueHint::Other)]
+    tenant: Option<String>,
 
     #[command(subcommand)]
     command: Command,
@@ -103,35 +110,49 @@ fn silence_nats_header_panics() {
 
 fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     // Commands that talk to the daemon load leniently, so that an invalid file does not lock the operator out.
-    let load = LoadOptions::from_process(cli.config, cli.database);
-    let find = || Context::load_lenient(&load);
-    let available = || find().and_then(maintenance::reject_during_maintenance);
+    let load = LoadOptions { tenant: cli.tenant, ..LoadOptions::from_process(cli.config, cli.database) };
+    let find = || Context::load_any(&load);
+    let available = || Context::load_lenient(&load).and_then(maintenance::reject_during_maintenance);
+    let scope = || find().and_then(Scope::available);
     let loaded = || Context::load(&load).and_then(maintenance::reject_during_maintenance);
     match cli.command {
+        Command::Run(_) | Command::Dev(_) | Command::Tenants { .. } if load.tenant.is_some() => Err(CliError::usage(
+            "--tenant cannot be used with this command, which concerns every file that the path matches",
+        )
+        .fix("to work on one file alone, pass its path to --database")),
         Command::Run(args) => run::run(load, args),
         Command::Dev(args) => dev::run(load, args),
         Command::Status { json, check: true, .. } => status::check(&find()?, json.json),
         Command::Status { json, watch, .. } => status::status(&find()?, json.json, watch),
+        Command::Tenants { list: _, json } => tenants::status::list(&find()?, json.json),
         // This command needs no configuration.
         Command::Db(DbCommand::Schema) => db::schema(),
         Command::Db(command) => dispatch_db(load, command),
-        Command::Events(command) => dispatch_events(&available()?, command),
+        Command::Events(command) => dispatch_events(find()?, command),
         Command::Webhook(command) => webhook::dispatch(&load, command),
         Command::Inbox(command) => inbox::dispatch(&available()?, command),
-        Command::Capture(command) => capture::dispatch(&available()?, command),
+        Command::Capture(command) => capture::dispatch(scope()?, command),
         Command::Maintenance(options) => maintenance::run(&Context::load(&load)?, &options),
         Command::Asset(command) => dispatch_asset(&loaded()?, command),
-        Command::Pause { period, webhook } => control::pause(&available()?, period, webhook.as_deref()),
-        Command::Resume { webhook } => control::resume(&available()?, webhook.as_deref()),
+        Command::Pause { period, webhook } => match scope()? {
+            Scope::File(context) => control::pause(&context, period, webhook.as_deref()),
+            Scope::Tenants(all) => tenants::commands::pause(&all, period, webhook.as_deref()),
+        },
+        Command::Resume { webhook } => {
+            scope()?.run("resume", FileUse::Write, false, |context| control::resume(context, webhook.as_deref()))
+        }
         Command::Reload { wait: _, json } => control::reload(find(), json.json),
         Command::Dashboard => control::dashboard(&find()?),
-        Command::Token { name, role } => control::token(&Context::load(&load)?, &name, role),
+        Command::Token { name, role } => control::token(&find()?.valid()?, &name, role),
         Command::Audit { limit, json } => events::audit(available()?.database(), limit, json.json),
         Command::Config(ConfigCommand::Check) => config::check(&load),
         Command::Config(ConfigCommand::Show { json }) => config::show(&load, json.json),
         Command::Config(ConfigCommand::Schema) => render::json(&crate::config::schema()),
         Command::Config(ConfigCommand::Default) => render::text(&crate::config::default_file()),
-        Command::Verify { since, repair, json } => verify::verify(&loaded()?, since, repair, json.json),
+        Command::Verify { since, repair, json } => match Scope::available(find()?.valid()?)? {
+            Scope::File(context) => verify::verify(&context, since, repair, json.json),
+            Scope::Tenants(all) => verify::all_tenants::verify(&all, since, repair, json.json),
+        },
         Command::Doctor { json } => doctor::doctor(&load, json.json),
         Command::Demo { fast, keep } => lab::demo(fast, keep),
         Command::Bench(options) => lab::bench(options),
@@ -146,10 +167,13 @@ fn dispatch_db(mut load: LoadOptions, command: DbCommand) -> Result<Exit, CliErr
     if let DbCommand::Init { file: Some(file), .. } = &command {
         load.database = Some(file.clone());
     }
-    let context = Context::load(&load)?;
-    let path = context.database();
+    let creates_file = matches!(command, DbCommand::Init { .. } | DbCommand::Restore { .. });
+    let context =
+        Context::load_with(&load, if creates_file { Presence::Optional } else { Presence::Required })?.valid()?;
     match command {
-        DbCommand::Init { file: _, example } => db::init(path, &context.config().source, example),
+        DbCommand::Init { file: _, example } => {
+            Scope::of(context)?.run("init", FileUse::Initialize, false, |context| db::init(context, example))
+        }
         DbCommand::Migrate { dry_run, failed, compat, json } => {
             let options = MigrateOptions {
                 failed_hold: failed.is_some(),
@@ -157,36 +181,36 @@ fn dispatch_db(mut load: LoadOptions, command: DbCommand) -> Result<Exit, CliErr
                 source: context.config().source.clone(),
                 actor: context::actor(),
             };
-            db::migrate(path, &options, dry_run, json.json)
+            let migrate = |context: &Context| db::migrate(context.database(), &options, dry_run, json.json);
+            Scope::of(context)?.run("migrate", if dry_run { FileUse::Read } else { FileUse::Write }, json.json, migrate)
         }
         DbCommand::Schema => db::schema(),
-        DbCommand::Check { json } => db::check(path, json.json),
-        DbCommand::Backup { file } => db::backup(path, &file),
-        DbCommand::Restore { copy } => {
-            require_no_daemon(&context)?;
-            db::restore(&context, &copy)
-        }
-        DbCommand::Prune { json } => db::prune(path, daemon::retention_policy(context.config()), json.json),
-        DbCommand::Uninstall { yes, force, json } => {
-            if yes {
-                require_no_daemon(&context)?;
+        DbCommand::Check { json } => match Scope::of(context)? {
+            Scope::File(context) => db::check(context.database(), json.json),
+            Scope::Tenants(all) => tenants::commands::check(&all, json.json),
+        },
+        DbCommand::Backup { file } => db::backup(context.require_file()?.database(), &file),
+        DbCommand::Restore { copy } => db::restore(&context.require_file()?, &copy),
+        DbCommand::NewSource => tenants::identity::new_source(&context.require_file()?),
+        DbCommand::Prune { json } => match Scope::of(context)? {
+            Scope::File(context) => {
+                db::prune(context.database(), daemon::retention_policy(context.config()), json.json)
             }
-            db::uninstall(path, yes, force, json.json)
+            Scope::Tenants(all) => tenants::commands::prune(&all, json.json),
+        },
+        DbCommand::Uninstall { yes, force, json } => db::uninstall(&context.require_file()?, yes, force, json.json),
+    }
+}
+
+fn dispatch_events(context: Context, command: EventsCommand) -> Result<Exit, CliError> {
+    let context = match (Scope::available(context)?, &command) {
+        (Scope::File(context), _) => context,
+        (Scope::Tenants(all), EventsCommand::List { options, json }) => {
+            return tenants::commands::list_events(&all, options, json.json);
         }
-    }
-}
-
-/// Fails if a daemon is running, so that its tables or its file are not removed while it uses them.
-fn require_no_daemon(context: &Context) -> Result<(), CliError> {
-    if matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
-        return Ok(());
-    }
-    let message = format!("a daemon is running on {}; nothing was changed", context.database().display());
-    Err(CliError::failure(message).fix("stop it with `systemctl stop outboxd` and try again"))
-}
-
-fn dispatch_events(context: &Context, command: EventsCommand) -> Result<Exit, CliError> {
-    let path = context.database();
+        (Scope::Tenants(all), _) => return Err(tenants::selection::tenant_required(all.pattern())),
+    };
+    let (context, path) = (&*context, context.database());
     match command {
         EventsCommand::List { options, json } => events::list(path, &options, context::now(), json.json),
         EventsCommand::Show { id, webhook, json } => {

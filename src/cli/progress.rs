@@ -57,13 +57,17 @@ impl Progress {
     /// Creates a spinner for work of unknown length, such as a long SQL statement.
     pub(super) fn spinner(label: &str) -> Self {
         let bar = Self::with_template(None, &format!("{label} {{spinner}} {{elapsed}} {{msg}}"));
-        bar.0.enable_steady_tick(Duration::from_millis(200));
+        if !bar.0.is_hidden() {
+            bar.0.enable_steady_tick(Duration::from_millis(200));
+        }
         bar
     }
 
     fn with_template(total: Option<u64>, template: &str) -> Self {
-        // This target draws nothing if standard error is not a terminal.
-        let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr_with_hz(10));
+        // Nothing is drawn if standard error is not a terminal. A command for all tenants has one bar for them all.
+        let target =
+            if render::is_recording() { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(10) };
+        let bar = ProgressBar::with_draw_target(total, target);
         // An invalid template falls back to the default style instead of failing the command.
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
@@ -73,7 +77,7 @@ impl Progress {
 
     /// Prints occasional lines if standard error is not a terminal.
     pub(super) fn or_lines(mut self, label: &'static str, unit: &'static str) -> Self {
-        if self.0.is_hidden() {
+        if self.0.is_hidden() && !render::is_recording() {
             let lines = LineReporter { label, unit, due: Cell::new(FIRST_INTERVAL) };
             if self.0.length() >= Some(ANNOUNCE_THRESHOLD) {
                 lines.print(&self.0);

@@ -1,5 +1,6 @@
 //! Output of the command line: text, tables and JSON.
 
+use std::cell::RefCell;
 use std::io::{self, IsTerminal, Write};
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
@@ -7,6 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::error::{CliError, Exit};
+use crate::cli::hints;
 pub use crate::telemetry::humanize::{bytes, duration};
 use crate::telemetry::logging::is_bidi_control;
 
@@ -120,10 +122,23 @@ pub fn json(value: &Value) -> Result<Exit, CliError> {
 ///
 /// Like the other writers in this module, it returns [`Exit::Ok`], because most subcommands end by printing.
 pub fn text(text: &str) -> Result<Exit, CliError> {
+    if with_recording(|recording| recording.stdout += text) {
+        return Ok(Exit::Ok);
+    }
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()?;
     Ok(Exit::Ok)
+}
+
+/// Like [`text`], for messages that may suggest commands, to which it adds `--tenant`. Not for the user's data.
+pub fn advice(message: &str) -> Result<Exit, CliError> {
+    text(&complete_advice(message))
+}
+
+/// Adds `--tenant` to the commands in a message. A recording gets it later, once equal texts have been merged.
+pub fn complete_advice(message: &str) -> String {
+    if is_recording() { message.to_owned() } else { hints::complete(message) }
 }
 
 /// Returns `exit` unless writing the output failed. A closed pipe does not count as a failure.
@@ -135,12 +150,43 @@ pub fn with_exit(written: Result<Exit, CliError>, exit: Exit) -> Result<Exit, Cl
 /// since there is nowhere to report them.
 pub fn stderr(text: &str) {
     let text = escaped(text, |c| matches!(c, '\n' | '\t'));
+    if with_recording(|recording| recording.stderr.extend([&text, "\n"])) {
+        return;
+    }
+    let text = hints::complete(&text);
     if cfg!(test) {
         // The test harness captures only the macro, which would panic on a closed pipe in production.
         eprintln!("{text}");
     } else {
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
+}
+
+/// What a command has printed for one of many tenants.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Recording {
+    pub stdout: String,
+    pub stderr: String,
+}
+
+thread_local! {
+    static RECORDING: RefCell<Option<Recording>> = const { RefCell::new(None) };
+}
+
+/// Runs `command`, and returns what it writes through this module instead of printing it.
+pub fn record<T>(command: impl FnOnce() -> T) -> (T, Recording) {
+    RECORDING.set(Some(Recording::default()));
+    (command(), RECORDING.take().unwrap_or_default())
+}
+
+/// Returns whether this thread is within [`record`].
+pub fn is_recording() -> bool {
+    with_recording(|_| {})
+}
+
+/// Calls `write` and returns true if this thread is recording.
+fn with_recording(write: impl FnOnce(&mut Recording)) -> bool {
+    RECORDING.with_borrow_mut(|recording| recording.as_mut().map(write).is_some())
 }
 
 /// Returns the width of the terminal on standard output.

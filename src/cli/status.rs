@@ -9,7 +9,9 @@ use serde_json::Value;
 
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
+use crate::cli::hints;
 use crate::cli::render::{self, bytes, duration, escape_control};
+use crate::cli::tenants::{self, TenantSet};
 use crate::control::client::RequestOutcome;
 use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::protocol::Request;
@@ -37,7 +39,7 @@ pub fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliErr
         let exit = match (json, watch) {
             (true, false) => render::json(&raw)?,
             (true, true) => render::text(&format!("{raw}\n"))?,
-            (false, _) => render::text(&text(&status))?,
+            (false, _) => render::advice(&text(&status))?,
         };
         if !watch {
             return Ok(exit);
@@ -51,7 +53,9 @@ pub fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
     let not_alive = |doing: String| Health { alive: false, doing, stuck: vec![] };
     let health = match context.send(&Request::Health) {
         RequestOutcome::Replied(reply) => context::parse_result(context::into_result(reply)?.1)?,
-        RequestOutcome::NoDaemon => not_alive(format!("no daemon is running on {}", context.database().display())),
+        RequestOutcome::NoDaemon => {
+            not_alive(format!("no daemon is running on {}", context.config().configured_path().display()))
+        }
         RequestOutcome::Forbidden(fault) | RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => {
             not_alive(fault.what)
         }
@@ -63,7 +67,27 @@ pub fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
 
 /// Returns the status together with its raw JSON, which may have more fields if the daemon is a different version.
 pub fn read(context: &Context) -> Result<(Status, Value), CliError> {
-    let (state, why) = match context.send(&Request::Status) {
+    let (status, mut raw) = read_verbatim(context)?;
+    for part in ["troubles", "capture"] {
+        raw.get_mut(part).into_iter().for_each(complete_hints);
+    }
+    Ok((status, raw))
+}
+
+fn complete_hints(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = hints::complete(text),
+        Value::Array(values) => values.iter_mut().for_each(complete_hints),
+        Value::Object(fields) => fields.values_mut().for_each(complete_hints),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+fn read_verbatim(context: &Context) -> Result<(Status, Value), CliError> {
+    let (state, why) = match context.send(&context.status_request()) {
+        RequestOutcome::Replied(reply) if reply.error.is_some() && context.config().tenant.is_some() => {
+            (DaemonState::Running, "the daemon has not found this file yet".to_owned())
+        }
         RequestOutcome::Replied(reply) => {
             let (_, raw) = context::into_result(reply)?;
             let status = serde_json::from_value(raw.clone())
@@ -78,6 +102,13 @@ pub fn read(context: &Context) -> Result<(Status, Value), CliError> {
     let stopped = |stats: &DatabaseStats| {
         Status::stopped_with_config(stats, &config.http.listen, config.nats.enabled, webhooks::urls(config))
     };
+    if let Some(pattern) = config.tenant_pattern() {
+        let (table, now) = (tenants::status::read_table(&TenantSet::list(context)?), context::now());
+        let mut status = stopped(&table.totals(&pattern, now)).with_tenants(table.status(now));
+        (status.state, status.doing) = (state, format!("{why}; statistics are read from the tenants' files"));
+        let raw = serde_json::json!(status);
+        return Ok((status, raw));
+    }
     if let Err(request) = lock::check(context.database()) {
         // Opening the database could get in the way of the migration.
         let mut status = stopped(&DatabaseStats::default());
@@ -100,6 +131,12 @@ pub fn text(status: &Status) -> String {
     let mut lines = vec![headline(status)];
     // Some values come from other programs, so control characters are escaped to protect the terminal.
     let mut line = |name: &str, text: &str| lines.push(format!("  {name:<10} {}", escape_control(text)));
+    for (index, text) in status.tenants.iter().flat_map(tenants::status::describe).enumerate() {
+        line(if index == 0 { "tenants" } else { "" }, &text);
+    }
+    if let Some(tenant) = &status.tenant {
+        line("tenant", &format!("{}, {}", tenant.name, tenant.state));
+    }
     if status.nats.enabled {
         line("nats", &nats(status));
     }
@@ -140,7 +177,8 @@ pub fn text(status: &Status) -> String {
     let missed = count_if_nonzero(missed, "removed from the stream before they were received");
     let own = count_if_nonzero(skipped.own, "skipped as our own");
     let unmatched = count_if_nonzero(skipped.unmatched, "skipped as unmatched");
-    if status.nats.enabled || !inbox.durables.is_empty() {
+    let is_single = status.tenants.is_none() && status.tenant.is_none();
+    if status.nats.enabled && is_single || !inbox.durables.is_empty() {
         line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed, &own, &unmatched]));
     }
     if !inbox.hint.is_empty() {

@@ -3,19 +3,23 @@
 //! The database is read in pages, so that no long-lived snapshot blocks checkpoints. `--repair` marks missing events
 //! for republishing. Like any change, it goes through the daemon if one is running.
 
+pub(super) mod all_tenants;
+mod streams;
+
 use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use rusqlite::Connection;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit, control, time_arg};
 use crate::control::protocol::Request;
-use crate::nats::inspector::{Inspector, StreamReadError};
-use crate::nats::read::verify::{PublishedEvent, StreamVerifier, VerifyResult};
+use crate::nats::read::verify::{PublishedEvent, VerifyResult};
 use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
@@ -24,6 +28,7 @@ use outboxd_core::jetstream::subject::{SubjectFields, SubjectTemplate};
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::replay::{self, MissingEvent, OutboxRecord, PageRequest};
 use outboxd_core::outbox::subjects;
+use streams::Streams;
 
 /// The rows compared at a time, limited because their payloads are held in memory.
 const PAGE: PageRequest = PageRequest { after: 0, rows: 2_000, bytes: 16 << 20 };
@@ -37,6 +42,9 @@ const DUPLICATE_WINDOW_MARGIN: Millis = 10_000;
 /// A row that does not match the stream.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 struct Mismatch {
+    /// Set if all tenants are verified.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
     seq: i64,
     event_id: String,
     stream: String,
@@ -65,52 +73,38 @@ struct VerifyReport {
 pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: bool) -> Result<Exit, CliError> {
     let now = context::now();
     let since = since.map(|text| time_arg::parse_time(&text, now)).transpose()?;
-    let runtime = runtime()?;
     let conn = direct::open(context.database())?;
     let (total, unproven) = replay::count_published(&conn)?;
     if !context.uses_nats() {
         return without_stream(total, as_json);
     }
-    let (source, used) = (context.source(&conn)?, subjects::read(&conn)?);
-    let inspector = runtime
-        .block_on(Inspector::connect(&context.config().nats))
-        .map_err(|e| CliError::unavailable(format!("cannot query the stream: {e}")).fix("outboxd doctor"))?;
-    let mut run = Verification::new(context, source, &used, inspector);
-    run.report.unproven = unproven;
-    let started = Instant::now();
-    let progress = Progress::bar("verify", total, "rows");
-    let mut page = PAGE;
-    loop {
-        let rows = replay::read_verifiable(&conn, since, page)?;
-        let Some(last) = rows.last() else { break };
-        page.after = last.seq;
-        let found = runtime.block_on(run.compare(&rows)).map_err(|error| {
-            CliError::unavailable(error.to_string())
-                .fix("try again when NATS is available; the verification is incomplete")
-        })?;
-        run.record(&rows, found, repair, now)?;
-        progress.advance(rows.len() as u64);
-        progress.set_message(format!("{} missing", run.report.missing));
-    }
-    drop(progress);
-    run.report.seconds = started.elapsed().as_secs_f64();
-    let exit = if run.report.rows.is_empty() { Exit::Ok } else { Exit::Partial };
-    render::with_exit(show(&run.report, repair, as_json), exit)
+    let streams = Mutex::new(Streams::new(context.config())?);
+    let report = Verification::new(context, &conn, &streams)?.run(&conn, (total, unproven), since, repair, now)?;
+    let exit = if report.rows.is_empty() { Exit::Ok } else { Exit::Partial };
+    render::with_exit(show(&report, repair, as_json), exit)
+}
+
+fn lock<'a, 'c>(streams: &'a Mutex<Streams<'c>>) -> MutexGuard<'a, Streams<'c>> {
+    streams.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn nats_disabled(published: u64) -> CliError {
+    let events = count(published, "event");
+    let message = format!("NATS is not enabled, so {events} published to a stream cannot be compared");
+    CliError::unavailable(message).fix("run the command again with OUTBOXD_NATS_ENABLED=true")
 }
 
 /// Reports that there is no stream. That is an error only if `published` rows refer to one.
 fn without_stream(published: u64, as_json: bool) -> Result<Exit, CliError> {
     if published > 0 {
-        let events = count(published, "event");
-        let message = format!("NATS is not enabled, so {events} published to a stream cannot be compared");
-        return Err(CliError::unavailable(message).fix("run the command again with OUTBOXD_NATS_ENABLED=true"));
+        return Err(nats_disabled(published));
     }
     let text = "there is no stream to compare with; `outboxd status` shows the deliveries to webhooks";
     if as_json {
         render::stderr(text);
         return show(&VerifyReport::default(), false, true);
     }
-    render::text(&format!("{text}\n"))
+    render::advice(&format!("{text}\n"))
 }
 
 /// Creates a single-threaded runtime. The server is the bottleneck, so one thread is enough.
@@ -133,40 +127,61 @@ pub(super) fn subject_fields<'a>(event: &'a OutboxRecord, source: &'a str) -> Su
     }
 }
 
-/// The state of one `verify` run.
-struct Verification<'a> {
+/// The state of the verification of one database.
+struct Verification<'a, 'c> {
     context: &'a Context,
     source: String,
     /// The current subject template, followed by those used earlier.
     templates: Vec<SubjectTemplate>,
-    inspector: Inspector,
-    /// One verifier per stream, since older rows may have gone to another stream. `None` if the stream does not exist.
-    verifiers: HashMap<String, Option<StreamVerifier>>,
+    streams: &'a Mutex<Streams<'c>>,
     report: VerifyReport,
 }
 
-impl<'a> Verification<'a> {
-    fn new(context: &'a Context, source: String, used: &[String], inspector: Inspector) -> Self {
+impl<'a, 'c> Verification<'a, 'c> {
+    fn new(context: &'a Context, conn: &Connection, streams: &'a Mutex<Streams<'c>>) -> Result<Self, CliError> {
+        let (source, used) = (context.source(conn)?, subjects::read(conn)?);
+        lock(streams).connect()?;
         let current = context.config().relay.template();
         let former =
             used.iter().filter_map(|text| SubjectTemplate::parse(text).ok()).filter(|template| *template != current);
         let templates = std::iter::once(current.clone()).chain(former).collect();
-        Self { context, source, templates, inspector, verifiers: HashMap::new(), report: VerifyReport::default() }
+        Ok(Self { context, source, templates, streams, report: VerifyReport::default() })
+    }
+
+    /// Verifies the rows, of which `total` have a stream sequence and `unproven` have none.
+    fn run(
+        mut self,
+        conn: &Connection,
+        (total, unproven): (u64, u64),
+        since: Option<Millis>,
+        repair: bool,
+        now: Millis,
+    ) -> Result<VerifyReport, CliError> {
+        let started = Instant::now();
+        let progress = Progress::bar("verify", total, "rows");
+        let mut page = PAGE;
+        loop {
+            let rows = replay::read_verifiable(conn, since, page)?;
+            let Some(last) = rows.last() else { break };
+            page.after = last.seq;
+            let found = self.compare(&rows)?;
+            self.record(&rows, found, repair, now)?;
+            progress.advance(rows.len() as u64);
+            progress.set_message(format!("{} missing", self.report.missing));
+        }
+        Ok(VerifyReport { unproven, seconds: started.elapsed().as_secs_f64(), ..self.report })
     }
 
     /// Compares a page of rows with their streams and returns one result per row, in order.
-    async fn compare(&mut self, rows: &[OutboxRecord]) -> Result<Vec<VerifyResult>, StreamReadError> {
-        let mut by_stream: HashMap<String, Vec<usize>> = HashMap::new();
+    fn compare(&self, rows: &[OutboxRecord]) -> Result<Vec<VerifyResult>, CliError> {
+        let mut by_stream: HashMap<&str, Vec<usize>> = HashMap::new();
         for (index, row) in rows.iter().enumerate() {
-            by_stream.entry(self.stream_of(row).to_owned()).or_default().push(index);
+            by_stream.entry(self.stream_of(row)).or_default().push(index);
         }
         let mut results = vec![VerifyResult::Expired; rows.len()];
         for (stream, indexes) in by_stream {
             let claims: Vec<PublishedEvent> = indexes.iter().map(|i| self.claim(&rows[*i])).collect();
-            let held = match self.verifier(&stream).await? {
-                Some(verifier) => verifier.verify(&claims).await?,
-                None => vec![VerifyResult::Missing(format!("stream {stream} does not exist")); claims.len()],
-            };
+            let held = lock(self.streams).verify(stream, &claims)?;
             for (index, held) in indexes.into_iter().zip(held) {
                 results[index] = held;
             }
@@ -176,14 +191,6 @@ impl<'a> Verification<'a> {
 
     fn stream_of<'r>(&'r self, row: &'r OutboxRecord) -> &'r str {
         row.stream.as_deref().unwrap_or(&self.context.config().stream.name)
-    }
-
-    async fn verifier(&mut self, stream: &str) -> Result<Option<&mut StreamVerifier>, StreamReadError> {
-        if !self.verifiers.contains_key(stream) {
-            let found = self.inspector.verifier(stream, &self.context.config().stream.domain).await?;
-            self.verifiers.insert(stream.to_owned(), found);
-        }
-        Ok(self.verifiers.get_mut(stream).and_then(Option::as_mut))
     }
 
     fn claim(&self, row: &OutboxRecord) -> PublishedEvent {
@@ -240,7 +247,15 @@ impl<'a> Verification<'a> {
             }
             if self.report.rows.len() < MAX_LISTED_ROWS {
                 let event_id = row.event_id.clone();
-                self.report.rows.push(Mismatch { seq: row.seq, event_id, stream, stream_seq, finding, detail });
+                self.report.rows.push(Mismatch {
+                    tenant: None,
+                    seq: row.seq,
+                    event_id,
+                    stream,
+                    stream_seq,
+                    finding,
+                    detail,
+                });
             }
         }
         if repair && !missing.is_empty() {
@@ -253,25 +268,33 @@ impl<'a> Verification<'a> {
 
     /// Returns whether the stream may still drop this event's ID as a duplicate.
     fn is_in_duplicate_window(&self, stream: &str, row: &OutboxRecord, now: Millis) -> bool {
-        let window = self.verifiers.get(stream).and_then(Option::as_ref).map(StreamVerifier::duplicate_window);
-        let window = window.unwrap_or(self.context.config().stream.duplicate_window);
+        let window = lock(self.streams).duplicate_window(stream);
         let until = Millis::try_from(window.as_millis()).unwrap_or(Millis::MAX).saturating_add(DUPLICATE_WINDOW_MARGIN);
         row.published_at.as_deref().and_then(time::parse).is_none_or(|at| now < at.saturating_add(until))
     }
 }
 
+impl VerifyReport {
+    fn rows_per_second(&self) -> f64 {
+        if self.seconds > 0.0 { self.checked as f64 / self.seconds } else { 0.0 }
+    }
+
+    fn to_json(&self) -> Value {
+        let mut value = json!(self);
+        value["rows_per_second"] = self.rows_per_second().into();
+        value
+    }
+}
+
 fn show(report: &VerifyReport, repair: bool, as_json: bool) -> Result<Exit, CliError> {
-    let rate = if report.seconds > 0.0 { report.checked as f64 / report.seconds } else { 0.0 };
     if as_json {
-        let mut value = json!(report);
-        value["rows_per_second"] = rate.into();
-        return render::json(&value);
+        return render::json(&report.to_json());
     }
-    if !report.rows.is_empty() {
-        let columns = ["seq", "event_id", "stream", "stream_seq", "finding", "detail"];
-        render::list(&Listing::from_rows(&columns, &report.rows), false)?;
+    if let Some(first) = report.rows.first() {
+        let columns = ["tenant", "seq", "event_id", "stream", "stream_seq", "finding", "detail"];
+        render::list(&Listing::from_rows(&columns[usize::from(first.tenant.is_none())..], &report.rows), false)?;
     }
-    render::text(&summary(report, rate, repair))
+    render::advice(&summary(report, report.rows_per_second(), repair))
 }
 
 fn summary(report: &VerifyReport, rate: f64, repair: bool) -> String {

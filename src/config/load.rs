@@ -26,6 +26,8 @@ pub struct LoadOptions {
     pub path: Option<PathBuf>,
     /// `--database`, which overrides the file and the environment.
     pub database: Option<PathBuf>,
+    /// `--tenant`. It does not affect loading: a command applies it to the result.
+    pub tenant: Option<String>,
     /// `--webhook`: the URL of the webhook named `default`. It disables NATS, unless NATS is configured.
     pub webhook: Option<String>,
     /// `--webhook-secret-file`: the `secret_file` of that webhook.

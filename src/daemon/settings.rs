@@ -4,13 +4,14 @@
 
 use std::sync::Arc;
 
-use crate::config::{Config, Http, OnFailed, Ordering};
+use crate::config::{Checkpoint, Config, Http, OnFailed, Ordering};
 use crate::database::retention_worker::RetentionPeriods;
 use crate::database::writer::Durability;
 use crate::nats::PublishSettings;
 use outboxd_core::maintenance::retention::RetentionClass;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::rate_limiter::MaxRate;
+use outboxd_core::tenants::inspect::InspectSettings;
 
 pub(super) fn durability(config: &Config) -> Durability {
     Durability { record_results: config.database.synchronous, barrier: config.relay.barrier }
@@ -18,6 +19,21 @@ pub(super) fn durability(config: &Config) -> Durability {
 
 pub(super) fn publisher_counts(config: &Config) -> Partitioning {
     Partitioning::new(config.relay.publishers)
+}
+
+impl From<&Config> for InspectSettings {
+    fn from(config: &Config) -> Self {
+        let RelaySettings { has_stream, webhooks, block_on_failure, ordered, .. } = relay_settings(config, "");
+        Self {
+            has_stream,
+            webhooks,
+            block_on_failure,
+            ordered,
+            retention: retention_policy(config),
+            updates_captures: config.capture.restore,
+            checkpoints: config.database.checkpoint != Checkpoint::Off,
+        }
+    }
 }
 
 /// Returns the relay's settings.

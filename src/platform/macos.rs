@@ -74,6 +74,14 @@ pub(crate) fn libraries(_: u32) -> Vec<PathBuf> {
     Vec::new()
 }
 
+pub(crate) fn descriptor_limit(_: u32) -> Option<u64> {
+    None
+}
+
+pub(crate) fn watch_limit() -> Option<u64> {
+    None
+}
+
 /// Has no values, because commits are always polled for. FSEvents reports a write only when the file is closed.
 #[derive(Debug)]
 pub(crate) enum WalNotifier {}

@@ -41,7 +41,8 @@ pub(super) fn run(context: &Context, options: &CaptureOptions, dry_run: bool, as
     }
     let reports: Vec<CaptureReport> = context::parse_result(results)?;
     let advice = if dry_run { String::new() } else { db::migration_tools(context.database())? };
-    let written = render::text(&format!("{}{advice}", summary(&reports, dry_run)));
+    let text = summary(&reports, dry_run) + &advice;
+    let written = if dry_run { render::text(&text) } else { render::advice(&text) };
     warn(&reports);
     written
 }

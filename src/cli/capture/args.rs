@@ -8,7 +8,7 @@ use crate::cli::args::{ChangeFlags, JsonFlag};
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::{CaptureOptions, Image};
 
-#[derive(Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub(in crate::cli) enum CaptureCommand {
     /// Capture a table's changes as TYPE.created, TYPE.updated and TYPE.deleted events
     #[command(override_usage = "outboxd capture add [OPTIONS] <TABLE|--all>")]
@@ -68,7 +68,7 @@ pub(in crate::cli) enum CaptureCommand {
     },
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(in crate::cli) struct AddOptions {
     /// Columns that identify a row; they need a unique constraint [default: the primary key]
     #[arg(long, value_name = "COL", value_delimiter = ',')]

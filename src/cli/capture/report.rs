@@ -70,7 +70,7 @@ pub(super) fn listing(captures: &[CaptureInfo]) -> Listing {
         let withheld = (!withheld.is_empty()).then(|| format!("withheld: {}", withheld.join(", ")));
         let detail: Vec<String> =
             withheld.into_iter().chain([detail.clone()]).filter(|part| !part.is_empty()).collect();
-        let (options, detail) = (options(capture), detail.join("; "));
+        let (options, detail) = (options(capture), render::complete_advice(&detail.join("; ")));
         listing.push_row(vec![
             json!(table),
             json!(aggregate_type),

@@ -53,7 +53,11 @@ pub(super) struct DevArgs {
 pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     // Nothing can connect to port 0, which stands in until the server has started.
     let mut load = LoadOptions { webhook: args.webhook, private_broker: Some(0), ..load };
-    let context = maintenance::reject_during_maintenance(Context::load(&load)?)?;
+    let context = maintenance::reject_during_maintenance(Context::load_any(&load)?.valid()?)?;
+    if let Some(pattern) = context.config().tenant_pattern() {
+        return Err(CliError::usage(format!("dev works on one database, and {pattern} is a pattern"))
+            .fix("pass the path of one tenant's file to --database, or serve them all with `outboxd run`"));
+    }
     let (database, has_stream) = (context.database(), context.config().nats.enabled);
     let directory = DevDirectory::of(database);
     let survey = setup::check(&context, &directory, &args.capture)?;

@@ -6,7 +6,6 @@ use crate::cli::doctor::nats;
 use crate::cli::render::duration;
 use crate::config::{DEFAULT_WEBHOOK, LoadedConfig};
 use crate::control::problems::LATE_SECONDS;
-use crate::control::protocol::Request;
 use crate::control::status::{PauseEnd, Status, WebhookStatus};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{DaemonState, LastReload, RelayRole};
@@ -20,7 +19,7 @@ const LOCK_WARNING_SECONDS: f64 = 5.0;
 pub(super) type StatusResult = Result<Option<Status>, CliError>;
 
 pub(super) fn query_status(context: &Context) -> StatusResult {
-    let Some((_, status)) = context.call_daemon(&Request::Status)? else { return Ok(None) };
+    let Some((_, status)) = context.call_daemon(&context.status_request())? else { return Ok(None) };
     serde_json::from_value(status).map(Some).map_err(|error| {
         CliError::failure(format!("cannot parse the daemon's status: {error}"))
             .fix("run `systemctl restart outboxd`; the running version differs from the installed one")
@@ -142,7 +141,7 @@ fn has_webhook_flag(status: &Status, loaded: &LoadedConfig) -> bool {
     status.webhooks.iter().any(is_default) && loaded.config.webhook(DEFAULT_WEBHOOK).is_none()
 }
 
-fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&Status>) -> Vec<Finding> {
+pub(super) fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&Status>) -> Vec<Finding> {
     let counts = &diagnostics.counts;
     let mut findings = vec![match (counts.outbox.failed, counts.outbox.held_aggregates) {
         (0, _) => Finding::ok("failed events", "none"),

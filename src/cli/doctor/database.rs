@@ -20,6 +20,9 @@ use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
+/// The name of the check of the free space.
+pub(super) const DISK: &str = "disk";
+
 /// The time limit for each check that scans the database.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -130,8 +133,8 @@ fn suggested_fix(error: &StoreError) -> &'static str {
     }
 }
 
-fn check_disk(path: &Path, diagnostics: &DatabaseDiagnostics) -> Finding {
-    const NAME: &str = "disk";
+pub(super) fn check_disk(path: &Path, diagnostics: &DatabaseDiagnostics) -> Finding {
+    const NAME: &str = DISK;
     let Some(free) = diagnostics.sizes.disk_free_bytes else {
         return Finding::ok(NAME, "free space is unknown");
     };

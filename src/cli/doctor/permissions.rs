@@ -98,6 +98,30 @@ pub(super) fn check_database(database: &Path, writer: &Credentials) -> Option<Fi
     Some(evaluate(&file, &dir, &sidecars, writer, &SystemAccounts))
 }
 
+/// Checks that the daemon can list the tenants' directory and, if the files are in it, create their sidecar files.
+pub(super) fn check_directory(root: &Path, has_files: bool, daemon: &Credentials) -> Option<Finding> {
+    Some(evaluate_directory(stat(root)?, has_files, daemon, &SystemAccounts))
+}
+
+fn evaluate_directory(dir: FileStat, has_files: bool, daemon: &Credentials, accounts: &impl Accounts) -> Finding {
+    const NAME: &str = "directory";
+    let (required, verb) = if has_files { (dir.required | READ, "list and write") } else { (READ | SEARCH, "list") };
+    let shown = format!("{} {}", dir.path.display(), dir.describe(accounts));
+    let dir = FileStat { required, ..dir };
+    if dir.permits(daemon) {
+        return Finding::ok(NAME, shown);
+    }
+    let (who, path) = (accounts.user_name(daemon.uid), shell_quote(&dir.path));
+    let fix = match daemon.groups.contains(&dir.gid) {
+        _ if daemon.uid == dir.uid => format!("chmod u+rwx {path}"),
+        true => format!("chmod 2770 {path}"),
+        false => {
+            format!("usermod -aG {} {who} && chmod 2770 {path}, then restart the daemon", accounts.group_name(dir.gid))
+        }
+    };
+    Finding::fail(NAME, format!("the daemon's user {who} cannot {verb} {shown}"), fix)
+}
+
 fn evaluate(
     file: &FileStat,
     dir: &FileStat,
@@ -269,6 +293,16 @@ mod tests {
     fn at(path: &str, uid: u32, gid: u32, mode: u32) -> FileStat {
         let required = if path.ends_with("data") { 0o3 } else { 0o2 };
         FileStat { path: path.into(), uid, gid, mode, required }
+    }
+
+    #[test]
+    fn directory_of_tenants_must_be_listable_and_for_files_writable() {
+        let member = Credentials { uid: 990, groups: vec![SHOP] };
+        let fix = |mode, has_files| {
+            evaluate_directory(at("/srv/data", SHOP, SHOP, mode), has_files, &member, &FakeAccounts).fix
+        };
+        assert_eq!([fix(0o770, true), fix(0o750, false)], ["", ""]);
+        assert_eq!([fix(0o750, true), fix(0o730, true), fix(0o710, false)], ["chmod 2770 /srv/data"; 3]);
     }
 
     fn check_modes(dir: u32, file: u32, sidecars: &[FileStat], writer: &Credentials) -> Finding {

@@ -70,13 +70,20 @@ pub(super) fn inspect(database: &Path, daemon: Option<u32>) -> Vec<OtherProcess>
 pub(in crate::cli) fn list(database: &Path, daemon: Option<u32>) -> Vec<OtherProcess> {
     let own = std::process::id();
     let others = platform::processes_using(database).into_iter().filter(|pid| *pid != own && Some(*pid) != daemon);
-    let with_name = |pid| {
-        let name = outboxd_core::platform::process_name(pid).unwrap_or_default();
-        OtherProcess { pid, name, sqlite: None, other_databases: Vec::new() }
-    };
     let mut found: Vec<OtherProcess> = others.map(with_name).collect();
     found.sort_by_key(|n| n.pid);
     found
+}
+
+fn with_name(pid: u32) -> OtherProcess {
+    let name = outboxd_core::platform::process_name(pid).unwrap_or_default();
+    OtherProcess { pid, name, sqlite: None, other_databases: Vec::new() }
+}
+
+/// Checks the SQLite versions of these processes.
+pub(super) fn check_versions_of(pids: impl Iterator<Item = u32>) -> Finding {
+    let examine = |pid| OtherProcess { sqlite: sqlite_version(pid), ..with_name(pid) };
+    check_sqlite_versions(&pids.map(examine).collect::<Vec<_>>())
 }
 
 /// Returns the databases other than `file` that a process has open, recognized by their headers.

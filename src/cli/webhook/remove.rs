@@ -10,7 +10,7 @@ use crate::cli::control::Session;
 use crate::cli::progress::Progress;
 use crate::cli::{CliError, Exit, render};
 use crate::config::{self, LoadOptions};
-use crate::control::protocol::WebhookAction;
+use crate::control::protocol::{Request, WebhookAction};
 use outboxd_core::maintenance::direct;
 use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
 
@@ -18,6 +18,18 @@ pub(super) fn remove(context: &Context, load: &LoadOptions, name: &str, flags: C
     if context.config().webhook(name).is_some() {
         return Err(CliError::failure(format!("webhook {name} is still configured; nothing was changed"))
             .fix("delete its [[webhook]] section, run `outboxd reload`, and try again"));
+    }
+    // The daemon has a tenant's file open only at times, so the file does not show whether it still has the webhook.
+    if context.config().tenant.is_some()
+        && let Some((_, status)) = context.call_daemon(&Request::Status)?
+        && status["webhooks"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|webhook| webhook["name"] == name && webhook["url"] != "")
+    {
+        return Err(CliError::failure(format!("the running daemon still has the webhook {name}; nothing was changed"))
+            .fix("run `outboxd reload`, and try again"));
     }
     // Without a valid file, nothing shows that the next daemon will start without this webhook.
     let is_unconfigured = config::load(load).is_ok_and(|loaded| !loaded.is_without_file());

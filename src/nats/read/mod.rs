@@ -16,6 +16,7 @@ mod connection;
 mod consumer;
 mod direct;
 mod history;
+mod id_index;
 pub(crate) mod lookup;
 mod page;
 pub mod reverse_scan;

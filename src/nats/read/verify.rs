@@ -10,6 +10,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::nats::api::{RequestError, StreamInfo};
 use crate::nats::inspector::{Inspector, StreamReadError};
+use crate::nats::read::id_index::MessageIdIndex;
 use crate::nats::read::lookup;
 use crate::nats::read::{StreamEntry, StreamReader, msg_id};
 use crate::nats::stream_setup;
@@ -21,6 +22,9 @@ use outboxd_core::jetstream::message;
 
 /// Gaps of up to this many sequences between two events are read through rather than skipped with another request.
 const MAX_GAP: u64 = 64;
+
+/// The gap limit if many sources are verified in turn, each of which would read the others' messages again.
+const MAX_SHARED_GAP: u64 = 2;
 
 /// The gap limit across a leaf node connection, where requests are more expensive and return only headers.
 const MAX_LEAF_GAP: u64 = 1_024;
@@ -64,16 +68,23 @@ type SequenceCheck = Result<VerifyResult, String>;
 /// Compares published events with a stream.
 pub struct StreamVerifier {
     reader: StreamReader,
+    /// Present if many sources are verified.
+    index: Option<MessageIdIndex>,
 }
 
 impl Inspector {
     /// Returns a verifier for a stream, or `None` if the stream does not exist.
     pub async fn verifier(&self, stream: &str, domain: &str) -> Result<Option<StreamVerifier>, StreamReadError> {
-        Ok(self.reader(stream, domain).await?.map(|reader| StreamVerifier { reader }))
+        Ok(self.reader(stream, domain).await?.map(|reader| StreamVerifier { reader, index: None }))
     }
 }
 
 impl StreamVerifier {
+    /// Prepares for verifying many sources in turn, such that the stream is not read once for each.
+    pub fn for_many_sources(self) -> Self {
+        Self { index: Some(MessageIdIndex::default()), ..self }
+    }
+
     /// Returns how long the stream remembers message IDs.
     pub fn duplicate_window(&self) -> Duration {
         stream_setup::duration_from_nanos(self.reader.info.config.duplicate_window)
@@ -112,8 +123,9 @@ impl StreamVerifier {
         let mut sequences: Vec<(u64, usize)> = events.iter().enumerate().map(|(i, c)| (c.stream_seq, i)).collect();
         sequences.retain(|(seq, _)| (state.first_seq..=state.last_seq).contains(seq));
         sequences.sort_unstable();
+        let gap = if self.index.is_some() { MAX_SHARED_GAP } else { MAX_GAP };
         // Across a leaf node connection each range needs a consumer, and the account may allow only a few.
-        let (gap, concurrency) = if reader.is_limited() { (MAX_LEAF_GAP, 1) } else { (MAX_GAP, reader.concurrency()) };
+        let (gap, concurrency) = if reader.is_limited() { (MAX_LEAF_GAP, 1) } else { (gap, reader.concurrency()) };
         let ranges = sequences.chunk_by(|a, b| b.0 - a.0 <= gap);
         let mut read =
             stream::iter(ranges).map(|range| check_range(reader, range, events)).buffer_unordered(concurrency);
@@ -132,14 +144,17 @@ impl StreamVerifier {
     ) -> Result<(), StreamReadError> {
         self.reader.info = self.reader.context.api.stream_info().await?;
         let lost: Vec<&Misplaced> = misplaced.iter().filter(|(index, _)| !self.has_expired(&events[*index])).collect();
+        if let Some(index) = self.index.as_mut().filter(|_| !lost.is_empty()) {
+            index.update(&self.reader).await?;
+        }
         let requests = lost.iter().map(|(index, _)| {
             let event = &events[*index];
             LookupRequest {
                 subjects: event.subjects.clone(),
                 msg_id: event.msg_id.clone(),
                 payload: event.payload.clone(),
-                lower_bound: 0,
-                stream_created: String::new(),
+                lower_bound: self.index.as_ref().map_or(0, |index| index.lower_bound(&event.msg_id)),
+                stream_created: self.reader.info.created.clone(),
             }
         });
         let requests: Vec<LookupRequest> = requests.collect();

@@ -56,6 +56,17 @@ pub(crate) fn process_credentials(pid: u32) -> Option<Credentials> {
     Some(Credentials { uid, groups })
 }
 
+/// Returns a process's soft limit on open files.
+pub(crate) fn descriptor_limit(pid: u32) -> Option<u64> {
+    let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
+    limits.lines().find_map(|line| line.strip_prefix("Max open files")?.split_whitespace().next()?.parse().ok())
+}
+
+/// Returns how many inotify watches the processes of one user may have.
+pub(crate) fn watch_limit() -> Option<u64> {
+    std::fs::read_to_string("/proc/sys/fs/inotify/max_user_watches").ok()?.trim().parse().ok()
+}
+
 /// Returns whether SIGHUP is ignored, as under `nohup`, from the `SigIgn` mask of proc_pid_status(5).
 pub(crate) fn is_hangup_ignored() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();

@@ -1,1 +1,4 @@
 //! One daemon that serves a file per tenant.
+
+mod commands;
+mod commands_with_daemon;

@@ -1,0 +1,181 @@
+//! `doctor` for all tenants. The daemon, NATS, the webhooks and the system's limits are checked once, and the rest for
+//! each file.
+
+use std::collections::BTreeSet;
+
+use rustix::process::{Resource, getrlimit};
+
+use super::{captures, daemon, database, nats, permissions, processes, webhooks};
+use crate::cli::context::Context;
+use crate::cli::tenants::findings::TenantFindings;
+use crate::cli::tenants::identity::Sources;
+use crate::cli::tenants::{FileUse, TenantSet};
+use crate::cli::{CliError, Exit, hints, render};
+use crate::config::LoadedConfig;
+use crate::control::status::{Status, TenantProblem, TenantSummary};
+use crate::limits::{PROCESS_DESCRIPTORS, TENANT_DESCRIPTORS};
+use crate::platform::{self, Credentials};
+use crate::telemetry::humanize::count;
+use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
+use outboxd_core::maintenance::direct;
+use outboxd_core::sqlite::locks;
+use outboxd_core::tenants::identity;
+use outboxd_core::tenants::types::{Ownership, TenantName};
+
+/// What the checks of one file have found.
+struct FileReport {
+    findings: Vec<Finding>,
+    diagnostics: Option<DatabaseDiagnostics>,
+    source: Option<(String, Ownership)>,
+    /// One of the other processes that have the file open.
+    user: Option<u32>,
+}
+
+/// Runs the checks and prints them after `shared`, which are those of the configuration.
+pub(super) fn doctor(
+    tenants: &TenantSet,
+    mut shared: Vec<Finding>,
+    loaded: Option<&LoadedConfig>,
+    json: bool,
+) -> Result<Exit, CliError> {
+    let (context, pattern) = (tenants.context(), tenants.pattern());
+    let daemon = daemon::query_status(context);
+    let status = daemon::status(&daemon);
+    let pid = status.and_then(|status| status.pid);
+    let writer = permissions::daemon_credentials(pid, loaded.map(|loaded| loaded.path.as_path()));
+
+    let (mut found, mut sources, mut users) = (TenantFindings::default(), Sources::default(), BTreeSet::new());
+    // The file with the newest event stands for all in the checks of the disk and of NATS.
+    let mut sample: Option<(TenantName, DatabaseDiagnostics)> = None;
+    let job = |context: &Context| Ok(check_file(context, &writer));
+    let mut summary = tenants.visit("doctor", FileUse::Read, job, |name, report| {
+        found.add(&name, report.findings);
+        users.extend(report.user);
+        if let Some((source, ownership)) = &report.source {
+            sources.add(&name, source, ownership);
+        }
+        let newest = |diagnostics: &DatabaseDiagnostics| diagnostics.newest.as_ref().map(|e| e.created_at.clone());
+        if let Some(diagnostics) = report.diagnostics
+            && sample.as_ref().is_none_or(|(_, known)| newest(known) < newest(&diagnostics))
+        {
+            sample = Some((name, diagnostics));
+        }
+    });
+    for name in summary.failed.keys() {
+        found.add(name, permissions::check_database(&pattern.path(name), &writer).filter(|f| f.level != Level::Ok));
+    }
+    found.add_errors(&mut summary);
+    for tenant in status.iter().flat_map(|status| &status.tenants).flat_map(|tenants| &tenants.worst) {
+        let name = tenant.name.as_str().into();
+        if !found.has_failed(&name) && tenant.problem != Some(TenantProblem::Duplicate) {
+            found.add(&name, check_relay(tenant));
+        }
+    }
+    let duplicates = sources.duplicates();
+    shared.extend(duplicates.is_empty().then(|| Finding::ok("source", "no two files publish under the same source")));
+    for (name, of) in duplicates {
+        let detail = format!("it has the same source as tenant {of}, so its events are not published");
+        let fix = format!(
+            "if it is a copy, run `outboxd db new-source {}`; otherwise remove one of the files",
+            hints::flag(&name)
+        );
+        found.add(&name, [Finding::fail("source", detail, fix)]);
+    }
+
+    shared.extend(permissions::check_directory(pattern.root(), !pattern.is_nested(), &writer));
+    shared.extend(loaded.map(|loaded| permissions::check_secrets(loaded, &writer)));
+    // The daemon raises its own limit up to the hard one.
+    let limit = pid.and_then(platform::descriptor_limit).or_else(|| getrlimit(Resource::Nofile).maximum);
+    shared.extend(limit.map(|limit| check_descriptors(limit, context.config().tenants.max_active)));
+    let watches = pattern.is_nested().then(platform::watch_limit).flatten();
+    shared.extend(check_watches(watches, tenants.len() as u64, status));
+    let diagnostics = sample.as_ref().map(|(_, diagnostics)| diagnostics);
+    let sample = sample.as_ref().map(|(name, _)| context.for_tenant(name));
+    let sample = sample.as_ref().unwrap_or(context);
+    shared.extend(diagnostics.map(|diagnostics| database::check_disk(sample.database(), diagnostics)));
+    shared.push(processes::check_versions_of(users.into_iter().filter(|user| Some(*user) != pid)));
+    shared.extend(
+        nats::check(sample, diagnostics, status).into_iter().filter(|f| f.check != "source" || f.level != Level::Ok),
+    );
+    shared.extend(webhooks::check(context, diagnostics, status));
+    shared.extend(daemon::check(sample, &daemon, loaded, None));
+
+    found.shared = shared;
+    let exit = super::exit(found.worst());
+    render::with_exit(found.show(pattern, &summary, json), exit)
+}
+
+fn check_file(context: &Context, writer: &Credentials) -> FileReport {
+    let (path, name) = (context.database(), context.config().tenant.as_deref().unwrap_or_default());
+    let mut findings = Vec::from_iter(permissions::check_database(path, writer));
+    let (of_database, diagnostics) = database::check(context, &[]);
+    findings.extend(of_database.into_iter().filter(|finding| finding.check != database::DISK));
+    findings.extend(captures::check(path));
+    findings.extend(diagnostics.iter().flat_map(|diagnostics| daemon::check_events(diagnostics, None)));
+    let read = |conn: &_| Ok((identity::source(conn)?, identity::ownership(conn, name)?));
+    let source = diagnostics.as_ref().and_then(|_| direct::read(path, read).ok());
+    FileReport { findings, diagnostics, source, user: locks::connected_pid(path) }
+}
+
+/// Reports why the daemon does not publish a tenant's events.
+pub(super) fn check_relay(tenant: &TenantSummary) -> Option<Finding> {
+    use TenantProblem::{Duplicate, FailedEvents, Late, Locked, Paused, Rejected, Stalled, Unknown, Unusable, Warning};
+    let finding = match tenant.problem? {
+        Unusable | Duplicate | Stalled => Finding::fail,
+        Locked | Rejected | Warning | Late | Paused | Unknown => Finding::warn,
+        // The check of the file reports them.
+        FailedEvents => return None,
+    };
+    Some(finding("relay", tenant.reason.as_str(), "see `outboxd status`"))
+}
+
+fn check_descriptors(limit: u64, max_active: usize) -> Finding {
+    const NAME: &str = "open files";
+    let needed = (PROCESS_DESCRIPTORS + TENANT_DESCRIPTORS * max_active) as u64;
+    let detail = format!("the limit is {limit}, and tenants.max_active = {max_active} needs about {needed}");
+    if limit >= needed {
+        return Finding::ok(NAME, detail);
+    }
+    Finding::warn(NAME, detail, "raise LimitNOFILE in the systemd unit or `ulimit -n`, or lower tenants.max_active")
+}
+
+/// `limit` is the user's number of inotify watches, if each tenant needs one. Other programs need some too.
+fn check_watches(limit: Option<u64>, tenants: u64, status: Option<&Status>) -> Option<Finding> {
+    const NAME: &str = "file watches";
+    let problem = status.and_then(|status| status.tenants.as_ref()).map_or("", |tenants| &tenants.watch_problem);
+    if !problem.is_empty() {
+        return Some(Finding::warn(NAME, problem, ""));
+    }
+    let limit = limit?;
+    let detail = format!("the limit is {limit}, for the directories of {}", count(tenants, "tenant"));
+    Some(if tenants <= limit / 10 * 8 {
+        Finding::ok(NAME, detail)
+    } else {
+        let fix = format!("sysctl fs.inotify.max_user_watches={}", tenants * 2);
+        Finding::warn(
+            NAME,
+            format!("{detail}; directories beyond the limit are polled, which delays their events"),
+            fix,
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn descriptor_limit_must_cover_the_active_tenants() {
+        assert_eq!(check_descriptors(1_024, 32).level, Level::Ok);
+        assert_eq!(check_descriptors(1_024, 64).level, Level::Warn);
+    }
+
+    #[test]
+    fn watch_limit_is_a_warning_before_it_is_reached() {
+        let level = |limit, tenants| check_watches(limit, tenants, None).map(|finding| finding.level);
+        assert_eq!(level(Some(8_192), 1_000), Some(Level::Ok));
+        assert_eq!(level(Some(8_192), 8_000), Some(Level::Warn));
+        assert_eq!(level(None, 1_000_000), None);
+    }
+}

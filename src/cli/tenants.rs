@@ -1,0 +1,212 @@
+//! The command line for one file per tenant.
+//!
+//! With `--tenant`, the [`Context`] is that of one file, and commands run as they do on any database. Without it, a
+//! command that covers all files gets a [`TenantSet`]. [`TenantSet::visit`] runs a job on each file, and
+//! [`TenantSet::repeat`] runs a whole single-file command on each and merges the output.
+
+pub(super) mod commands;
+pub(super) mod findings;
+mod groups;
+pub(super) mod identity;
+mod repeat;
+pub(super) mod selection;
+pub(super) mod status;
+mod summary;
+
+use std::io::ErrorKind;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+
+use crate::cli::context::{self, Context};
+use crate::cli::progress::Progress;
+use crate::cli::render::{self, Recording};
+use crate::cli::{CliError, Exit, maintenance};
+use outboxd_core::tenants::claim::FileClaim;
+use outboxd_core::tenants::inspect::{self, Findings, InspectCache, InspectSettings};
+use outboxd_core::tenants::pattern::TenantPattern;
+use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
+pub(super) use summary::Summary;
+
+/// The number of files that are worked on at once. Most of the time is spent waiting for syncs and locks.
+const WORKERS: usize = 8;
+
+/// What a command that can cover all tenants works on.
+pub(super) enum Scope {
+    File(Box<Context>),
+    Tenants(Box<TenantSet>),
+}
+
+impl Scope {
+    /// # Errors
+    /// Fails if the tenants cannot be listed.
+    pub(super) fn of(context: Context) -> Result<Self, CliError> {
+        if context.config().tenant_pattern().is_none() {
+            return Ok(Self::File(Box::new(context)));
+        }
+        context.require_valid()?;
+        Ok(Self::Tenants(Box::new(TenantSet::list(&context)?)))
+    }
+
+    /// Like [`Scope::of`], but rejects a single file during its maintenance.
+    pub(super) fn available(context: Context) -> Result<Self, CliError> {
+        maintenance::reject_during_maintenance(context).and_then(Self::of)
+    }
+
+    /// Runs a command on the file, or [repeats](TenantSet::repeat) it for each tenant.
+    pub(super) fn run(
+        &self,
+        label: &'static str,
+        file_use: FileUse,
+        json: bool,
+        command: impl Fn(&Context) -> Result<Exit, CliError> + Sync,
+    ) -> Result<Exit, CliError> {
+        match self {
+            Self::File(context) => command(context),
+            Self::Tenants(tenants) => tenants.repeat(label, file_use, json, command),
+        }
+    }
+}
+
+/// What a job does with a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FileUse {
+    Read,
+    Write,
+    /// It creates our tables, so a file without them is not skipped.
+    Initialize,
+}
+
+/// The tenants that had a file when the command started.
+pub(super) struct TenantSet {
+    context: Context,
+    pattern: TenantPattern,
+    names: Vec<TenantName>,
+    settings: InspectSettings,
+}
+
+/// What became of one file.
+enum Visit<T> {
+    Done(T, Recording),
+    Failed(CliError),
+    Uninitialized,
+    Removed,
+}
+
+impl TenantSet {
+    /// Lists the files of a context that has a pattern.
+    ///
+    /// # Errors
+    /// Fails if there is no pattern, or its directory cannot be read.
+    pub(super) fn list(context: &Context) -> Result<Self, CliError> {
+        let context = context.clone();
+        let pattern = selection::require_pattern(context.config())?;
+        let names = pattern.list().map_err(|error| {
+            let fix = match error.kind() {
+                ErrorKind::NotFound => {
+                    "create the first file with `outboxd db init --tenant NAME`, or correct database.path"
+                }
+                _ => "run the command as root or as the owner of the directory, or correct database.path",
+            };
+            CliError::unavailable(format!("cannot list the tenants in {}: {error}", pattern.root().display())).fix(fix)
+        })?;
+        let settings = InspectSettings { checkpoints: false, ..context.config().into() };
+        Ok(Self { context, pattern, names, settings })
+    }
+
+    /// Returns the context of the pattern, whose database is no file.
+    pub(super) fn context(&self) -> &Context {
+        &self.context
+    }
+
+    pub(super) fn pattern(&self) -> &TenantPattern {
+        &self.pattern
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Runs `job` on each file, and passes each result to `collect`, in no particular order. An error affects only its
+    /// own file. What a job prints is dropped.
+    pub(super) fn visit<T: Send>(
+        &self,
+        label: &'static str,
+        file_use: FileUse,
+        job: impl Fn(&Context) -> Result<T, CliError> + Sync,
+        mut collect: impl FnMut(TenantName, T),
+    ) -> Summary<'_> {
+        self.visit_recording(label, file_use, job, |name, value, _| collect(name, value))
+    }
+
+    fn visit_recording<T: Send>(
+        &self,
+        label: &'static str,
+        file_use: FileUse,
+        job: impl Fn(&Context) -> Result<T, CliError> + Sync,
+        mut collect: impl FnMut(TenantName, T, Recording),
+    ) -> Summary<'_> {
+        let mut summary = Summary::new(&self.pattern);
+        let visit = |name: &TenantName| self.visit_file(name, file_use, &job).unwrap_or_else(Visit::Failed);
+        self.in_parallel(label, visit, |name, visit| match visit {
+            Visit::Done(value, recording) => {
+                summary.done += 1;
+                collect(name, value, recording);
+            }
+            Visit::Failed(error) => drop(summary.failed.insert(name, error)),
+            Visit::Uninitialized => drop(summary.skipped.insert(name)),
+            Visit::Removed => {}
+        });
+        summary
+    }
+
+    fn visit_file<T>(
+        &self,
+        name: &str,
+        file_use: FileUse,
+        job: impl Fn(&Context) -> Result<T, CliError>,
+    ) -> Result<Visit<T>, CliError> {
+        // Opening a file without our tables could convert it to WAL mode. Other problems are left to the job.
+        match self.inspect(name, WithStats::Never).inspection {
+            Inspection::Missing => return Ok(Visit::Removed),
+            Inspection::Uninitialized if file_use != FileUse::Initialize => return Ok(Visit::Uninitialized),
+            _ => {}
+        }
+        let context = maintenance::reject_during_maintenance(self.context.for_tenant(name))?;
+        // Its end closes the descriptors that would otherwise be kept for as long as the file exists.
+        let claim = FileClaim::acquire(context.database())?;
+        let (result, recording) = render::record(|| job(&context));
+        claim.release(file_use != FileUse::Read);
+        Ok(Visit::Done(result?, recording))
+    }
+
+    /// Reads a file as the daemon does, without changing it.
+    fn inspect(&self, name: &str, with_stats: WithStats) -> Findings {
+        let (path, cache) = (self.pattern.path(name), &mut InspectCache::default());
+        inspect::inspect_file(&path, name, &self.settings, cache, with_stats, context::now())
+    }
+
+    /// Calls `job` for each name on worker threads, and `collect` on this one, which also shows the progress.
+    fn in_parallel<T: Send>(
+        &self,
+        label: &'static str,
+        job: impl Fn(&TenantName) -> T + Sync,
+        mut collect: impl FnMut(TenantName, T),
+    ) {
+        let progress = Progress::bar(label, self.names.len() as u64, "tenants");
+        let (next, (results, received)) = (AtomicUsize::new(0), mpsc::sync_channel(WORKERS));
+        std::thread::scope(|scope| {
+            for results in vec![results; WORKERS] {
+                let (next, job) = (&next, &job);
+                scope.spawn(move || {
+                    while let Some(name) = self.names.get(next.fetch_add(1, Ordering::Relaxed))
+                        && results.send((name.clone(), job(name))).is_ok()
+                    {}
+                });
+            }
+            for (name, result) in received {
+                collect(name, result);
+                progress.advance(1);
+            }
+        });
+    }
+}

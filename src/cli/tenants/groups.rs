@@ -1,0 +1,70 @@
+//! Groups the tenants that have the same result, so that the output for thousands of files fits on a screen.
+
+use std::collections::BTreeMap;
+
+use crate::cli::render::escape_control;
+use outboxd_core::tenants::pattern::TenantPattern;
+use outboxd_core::tenants::types::TenantName;
+
+/// The number of different results that are printed. JSON output has all of them.
+const MAX_GROUPS: usize = 10;
+
+/// The number of tenants that are named for one problem.
+const MAX_NAMES: usize = 20;
+
+/// Tenants by result.
+pub(super) struct Groups<K>(BTreeMap<K, Vec<TenantName>>);
+
+impl<K> Default for Groups<K> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord> Groups<K> {
+    pub(super) fn add(&mut self, result: K, name: TenantName) {
+        self.0.entry(result).or_default().push(name);
+    }
+
+    /// Returns the most common results, and the tenants that have any other. All names are sorted.
+    pub(super) fn most_common(self) -> (Vec<(K, Vec<TenantName>)>, Vec<TenantName>) {
+        let mut groups: Vec<(K, Vec<TenantName>)> = self.0.into_iter().collect();
+        groups.iter_mut().for_each(|(_, names)| names.sort());
+        groups.sort_by(|(_, a), (_, b)| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
+        let others = groups.split_off(MAX_GROUPS.min(groups.len()));
+        let mut others: Vec<TenantName> = others.into_iter().flat_map(|(_, names)| names).collect();
+        others.sort();
+        (groups, others)
+    }
+}
+
+/// Replaces the path of a tenant's file with the pattern, so that the messages of different files can be equal.
+pub(super) fn generalize(text: &str, pattern: &TenantPattern, name: &str) -> String {
+    text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string())
+}
+
+/// Reverses [`generalize`].
+pub(super) fn specialize(text: &str, pattern: &TenantPattern, name: &str) -> String {
+    text.replace(&pattern.to_string(), &pattern.path(name).to_string_lossy())
+}
+
+/// Lists tenants that have a problem, such as `a, b and 12 more`.
+pub(super) fn list(names: &[TenantName]) -> String {
+    let shown = escape_control(&names[..MAX_NAMES.min(names.len())].join(", "));
+    if names.len() > MAX_NAMES { format!("{shown} and {} more", names.len() - MAX_NAMES) } else { shown }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rare_results_are_left_out_but_their_tenants_are_kept() {
+        let mut groups = Groups::default();
+        (0..10_000).for_each(|n| groups.add(n.min(30), format!("t{n:04}").into()));
+        let (common, others) = groups.most_common();
+        assert_eq!((common.len(), common[0].0, common[0].1.len()), (MAX_GROUPS, 30, 9_970));
+        assert_eq!(others.len(), 21);
+        assert!(list(&others).starts_with("t0009, t0010, ") && list(&others).ends_with("t0028 and 1 more"));
+    }
+}

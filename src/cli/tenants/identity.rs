@@ -1,0 +1,120 @@
+//! The sources of tenants: `db new-source`, finding duplicates, and the source of a restored file.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use rusqlite::Connection;
+
+use super::selection;
+use crate::cli::context::{self, Context};
+use crate::cli::render::{self, escape_control};
+use crate::cli::{CliError, Exit};
+use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::lock::ExclusiveLock;
+use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::lock_file;
+use outboxd_core::tenants::identity;
+use outboxd_core::tenants::types::{Ownership, TenantName};
+
+/// The tenants that have each source.
+#[derive(Default)]
+pub(in crate::cli) struct Sources(BTreeMap<String, Vec<(Claim, TenantName)>>);
+
+/// How strong a file's claim to its source is, strongest first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Claim {
+    UnderOwnName,
+    Moved,
+}
+
+impl Sources {
+    /// A file that has never published is ignored. It may carry its template's source, and gets a new one first.
+    pub(in crate::cli) fn add(&mut self, name: &TenantName, source: &str, ownership: &Ownership) {
+        let claim = match ownership {
+            Ownership::Own => Claim::UnderOwnName,
+            Ownership::Moved { .. } => Claim::Moved,
+            Ownership::Unpublished => return,
+        };
+        self.0.entry(source.to_owned()).or_default().push((claim, name.clone()));
+    }
+
+    /// Returns each tenant that a daemon would hold, with the tenant that keeps the source.
+    pub(in crate::cli) fn duplicates(self) -> Vec<(TenantName, TenantName)> {
+        let mut duplicates = Vec::new();
+        for mut claims in self.0.into_values() {
+            claims.sort();
+            duplicates.extend(claims[1..].iter().map(|(_, name)| (name.clone(), claims[0].1.clone())));
+        }
+        duplicates
+    }
+}
+
+/// Runs `db new-source`.
+pub(in crate::cli) fn new_source(context: &Context) -> Result<Exit, CliError> {
+    let Some(name) = &context.config().tenant else {
+        let error = selection::no_tenants(context.config());
+        return Err(error.fix("to give a single database another source, set `source` in the configuration"));
+    };
+    let path = context.database();
+    // This fails before a file without our tables is changed in any way.
+    let old = direct::read(path, identity::source)?;
+    // A relay keeps its source for as long as it has the file open.
+    let _lock = ExclusiveLock::acquire(path)?;
+    let new = direct::write(path, |tx| identity::assign_new_source(tx, name, &context::actor()))?;
+    let (path, old) = (path.display(), escape_control(&old));
+    render::text(&format!(
+        "{path}: the source is now {new} instead of {old}\nits pending events are published under the new source, \
+         even if the file that it was copied from has published them too\n"
+    ))
+}
+
+/// How a tenant's backup relates to what the tenant has published.
+pub(in crate::cli) enum RestoredSource {
+    /// The file has the source under which the tenant has published.
+    Known,
+    /// Neither the backup nor the tenant has published, so the source may be that of a template.
+    Unused,
+    /// The backup was made under another tenant's name.
+    Foreign(TenantName),
+}
+
+/// Prepares the copy of a backup in `file` to replace a tenant's `database`.
+///
+/// A backup from before the tenant's first event would get a new source, and repeat versions that consumers have seen.
+/// It gets the source that the tenant has used since instead.
+pub(in crate::cli) fn keep_source(name: &str, database: &Path, file: &Path) -> Result<RestoredSource, StoreError> {
+    match direct::read(file, |conn| identity::ownership(conn, name))? {
+        Ownership::Own | Ownership::Moved { from: None } => return Ok(RestoredSource::Known),
+        Ownership::Moved { from: Some(other) } => return Ok(RestoredSource::Foreign(other)),
+        Ownership::Unpublished => {}
+    }
+    let own_source = |conn: &Connection| {
+        (identity::ownership(conn, name)? == Ownership::Own).then(|| identity::source(conn)).transpose()
+    };
+    // SQLite would delete the WAL of an empty file.
+    let has_content = database.metadata().is_ok_and(|file| file.len() > 0);
+    let stored = has_content.then(|| direct::read(database, own_source).ok()).flatten();
+    // The lock file of a deleted database may be that of a file that was renamed, and still has its source.
+    let Some(source) = stored.unwrap_or_else(|| lock_file::last_source(database).filter(|_| database.exists())) else {
+        return Ok(RestoredSource::Unused);
+    };
+    direct::write(file, |tx| identity::assign(tx, name, &source))?;
+    Ok(RestoredSource::Known)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_stays_with_the_file_that_has_it_under_its_own_name() {
+        let mut sources = Sources::default();
+        sources.add(&"copy".into(), "s", &Ownership::Moved { from: Some("original".into()) });
+        sources.add(&"original".into(), "s", &Ownership::Own);
+        sources.add(&"renamed".into(), "t", &Ownership::Moved { from: Some("gone".into()) });
+        for name in ["new", "newer"] {
+            sources.add(&name.into(), "s", &Ownership::Unpublished);
+        }
+        assert_eq!(sources.duplicates(), [("copy".into(), "original".into())]);
+    }
+}

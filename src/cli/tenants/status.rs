@@ -1,0 +1,134 @@
+//! The state of all tenants: `outboxd tenants`, and their part of `outboxd status`.
+//!
+//! The daemon answers from its table of tenants. Without a daemon, the same table is filled from the files.
+
+use std::collections::HashSet;
+
+use serde_json::{Value, json};
+
+use super::{TenantSet, identity, selection};
+use crate::cli::context::{self, Context};
+use crate::cli::render::{self, Listing};
+use crate::cli::{CliError, Exit};
+use crate::control::client::RequestOutcome;
+use crate::control::protocol::Request;
+use crate::control::status::{TenantList, TenantState, TenantSummary, TenantsStatus};
+use crate::control::tenants::TenantTable;
+use outboxd_core::tenants::inspect::Findings;
+use outboxd_core::tenants::types::{Condition, Inspection, TenantName, WithStats};
+
+/// How many tenants with a backlog the text of `status` shows.
+const BACKLOGS_SHOWN: usize = 5;
+
+/// How often the daemon's list is read if tenants move between its pages meanwhile.
+const MAX_PASSES: usize = 5;
+
+/// Reads every file. A locked one is reported instead of being waited for.
+pub(in crate::cli) fn read_table(tenants: &TenantSet) -> TenantTable {
+    let (table, mut sources) = (TenantTable::default(), identity::Sources::default());
+    let inspect = |name: &TenantName| tenants.inspect(name, WithStats::Always);
+    tenants.in_parallel("read", inspect, |name, Findings { inspection, stats, warnings }| {
+        let condition = match inspection {
+            Inspection::Missing => return,
+            Inspection::Uninitialized => Condition::Uninitialized,
+            Inspection::Unavailable(why) => Condition::Locked(why),
+            Inspection::Unusable(why) => Condition::Failed(why),
+            Inspection::Ready(state) => {
+                sources.add(&name, &state.source, &state.ownership);
+                let has_pending = stats.as_ref().is_some_and(|stats| stats.counts.outbox.pending > 0);
+                if has_pending { Condition::Waiting } else { Condition::Idle }
+            }
+        };
+        table.set_condition(&name, condition);
+        if let Some(stats) = stats {
+            table.set_findings(&name, stats, warnings, context::now());
+        }
+    });
+    for (name, of) in sources.duplicates() {
+        table.set_condition(&name, Condition::Duplicate { of });
+    }
+    table.set_listing_complete();
+    table
+}
+
+/// Runs `tenants`.
+pub(in crate::cli) fn list(context: &Context, json: bool) -> Result<Exit, CliError> {
+    selection::require_pattern(context.config())?;
+    let tenants = match ask_daemon(context)? {
+        Some(tenants) => tenants,
+        None => read_table(&TenantSet::list(context)?).list("", 0, usize::MAX, context::now()).tenants,
+    };
+    if json {
+        return render::json(&json!(tenants));
+    }
+    let rows: Vec<Value> = tenants.iter().map(table_row).collect();
+    render::list(
+        &Listing::from_rows(&["name", "state", "pending", "failed", "oldest", "published", "reason"], &rows),
+        false,
+    )
+}
+
+/// Returns the daemon's list, or `None` if no daemon answers.
+fn ask_daemon(context: &Context) -> Result<Option<Vec<TenantSummary>>, CliError> {
+    let (mut tenants, mut seen) = (Vec::new(), HashSet::new());
+    let (mut offset, mut passes) = (0, 1);
+    loop {
+        let page: TenantList =
+            match context.send(&Request::Tenants { search: String::new(), offset, limit: usize::MAX }) {
+                RequestOutcome::Replied(reply) => context::parse_result(context::into_result(reply)?.1)?,
+                RequestOutcome::NoDaemon => return Ok(None),
+                RequestOutcome::Forbidden(fault)
+                | RequestOutcome::Unresponsive(fault)
+                | RequestOutcome::Unknown(fault) => {
+                    render::stderr(&format!("{}; the files are read instead", fault.what));
+                    return Ok(None);
+                }
+            };
+        offset += page.tenants.len();
+        let is_last_page = page.tenants.is_empty() || offset as u64 >= page.matched;
+        tenants.extend(page.tenants.into_iter().filter(|tenant| seen.insert(tenant.name.clone())));
+        if is_last_page && (tenants.len() as u64 >= page.matched || passes == MAX_PASSES) {
+            return Ok(Some(tenants));
+        }
+        if is_last_page {
+            (offset, passes) = (0, passes + 1);
+        }
+    }
+}
+
+fn table_row(tenant: &TenantSummary) -> Value {
+    // Counts that were never read are not zero.
+    let mut row = match tenant.read_at {
+        Some(_) => json!(tenant),
+        None => json!({"name": tenant.name, "state": tenant.state, "reason": tenant.reason}),
+    };
+    if tenant.outbox.oldest_pending_age_seconds > 0.0 {
+        row["oldest"] = render::duration(tenant.outbox.oldest_pending_age_seconds).into();
+    }
+    row
+}
+
+/// Returns the lines of `status`: the totals, and the largest backlogs. Problems are listed at the top of the status.
+pub(in crate::cli) fn describe(status: &TenantsStatus) -> Vec<String> {
+    let counts = &status.counts;
+    let states = [
+        (counts.idle, "idle"),
+        (counts.waiting, "waiting"),
+        (counts.paused, "paused"),
+        (counts.uninitialized, "without outboxd's tables"),
+        (counts.unread, "not read yet"),
+    ];
+    let states: String = states.iter().filter(|(n, _)| *n > 0).map(|(n, state)| format!(", {n} {state}")).collect();
+    let listing = if status.listing_complete { "" } else { " so far" };
+    let mut lines =
+        vec![format!("{} in all{listing}: {} active, {} failed{states}", counts.total, counts.active, counts.failed)];
+    let has_backlog = |tenant: &&TenantSummary| tenant.outbox.pending > 0 && tenant.state != TenantState::Failed;
+    for TenantSummary { name, outbox, .. } in status.worst.iter().filter(has_backlog).take(BACKLOGS_SHOWN) {
+        let due = render::duration(outbox.oldest_pending_age_seconds);
+        lines.push(format!("{name}: {} pending, oldest due {due}", outbox.pending));
+    }
+    if !status.worst.is_empty() {
+        lines.push("`outboxd tenants` lists them all, worst first".into());
+    }
+    lines
+}
