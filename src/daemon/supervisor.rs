@@ -298,6 +298,8 @@ impl ActorTree {
         let (relay, writer) = (self.relay.clone(), self.writer.clone());
         async move {
             let _ = root.cast(RootMsg::Quiesce);
+            // Supervision events overtake messages, so a child that exited first would count as a crash.
+            let _ = root.call(RootMsg::Flush, None).await;
             let consumers: Vec<_> = consumers.iter().filter_map(ActorSlot::get).collect();
             let consumers = consumers.iter().map(|consumer| consumer.call(ConsumerMsg::Quiesce, None));
             // The relay replies when every publisher has released its leases.
