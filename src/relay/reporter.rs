@@ -90,7 +90,8 @@ impl TelemetryReporter {
             }
             TelemetryEvent::RowUpdateRejected { seq, aggregate, error, retry_in: delay } => {
                 let error = chain(&error);
-                tracing::error!(tenant, seq, %aggregate, error, "the database rejected an event's status update; retrying");
+                let message = "the database rejected an event's status update; retrying";
+                tracing::error!(tenant, seq, %aggregate, error, "{message}");
                 let text = format!("the database rejected the status update of row {seq} of {aggregate}: {error}");
                 let action = NextAction::Park { delay, reason: sanitize_reason(&text), in_doubt: false };
                 self.status.attempts().record(seq, now, &action);

@@ -1,8 +1,8 @@
 //! Suppresses repeated log lines, so that a recurring error cannot fill the disk.
 //!
 //! Lines count as repeats if they have the same call site, message and cause, ignoring digits, other fields and the
-//! tenant's name in a path. The first [`BURST`] lines in each [`WINDOW`] are written and the rest are counted. [`flush`]
-//! logs the counts.
+//! tenant's name in a path. The first [`BURST`] lines in each [`WINDOW`] are written and the rest are counted.
+//! [`flush`] logs the counts.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
