@@ -4,6 +4,7 @@
 
 mod browse;
 mod overview;
+mod tenants;
 mod waiting;
 mod webhooks;
 

@@ -24,6 +24,16 @@ def results(ctx, response):
 
 
 @schemathesis.hook
+def before_load_schema(context, raw_schema):
+    """The daemon has a single database, so a request with a tenant would get a 404 before anything else is checked."""
+    tenant = {"$ref": "#/components/parameters/Tenant"}
+    for item in raw_schema["paths"].values():
+        for operation in item.values():
+            if isinstance(operation, dict) and tenant in operation.get("parameters", []):
+                operation["parameters"].remove(tenant)
+
+
+@schemathesis.hook
 def map_body(context, body):
     """JSON Schema takes 7.0 for an integer; as text it is none, and many parsers of consumers refuse it."""
     return whole(body)

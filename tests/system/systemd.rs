@@ -197,6 +197,34 @@ fn drop_in_gives_access_to_another_users_database() {
 }
 
 #[test]
+fn drop_in_serves_tenants_and_a_damaged_file_does_not_stop_the_service() {
+    let fixture = fixture(true);
+    let machine = &fixture.machine;
+    machine.run(&["useradd", "--system", "--user-group", "shop"]);
+    machine.run(&["install", "-d", "-o", "shop", "-g", "shop", "/srv/shop/tenants"]);
+    machine.run(&["outboxd", "db", "init", "--database", "/srv/shop/template.db"]);
+    let pattern = config(&fixture.url).replace(DATABASE, "/srv/shop/tenants/{tenant}.db");
+    machine.configure(&pattern.replace("source = \"machine\"\n", ""));
+    let example = include_str!("../../systemd/outboxd.service.d/tenants.conf.example");
+    machine.write("run/systemd/system/outboxd.service.d/tenants.conf", example);
+    machine.run(&["systemctl", "daemon-reload"]);
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    // The limits that the unit's comment promises for 256 open files.
+    for (limit, per_file) in [("LimitNOFILESoft", 32), ("TasksMax", 8)] {
+        assert!(machine.property(limit).parse::<u32>().expect("a number") >= 256 * per_file + 1_024, "{limit}");
+    }
+    let database = "/srv/shop/tenants/acme.db";
+    for (from, to) in [("/etc/passwd", "/srv/shop/tenants/damaged.db"), ("/srv/shop/template.db", database)] {
+        machine.run(&["install", "-o", "shop", "-g", "shop", "-m", "0644", from, to]);
+    }
+    machine.commit(database, 0, 3);
+    machine.await_published(database, 3);
+    machine.await_property("StatusText", |text| text.contains("2 tenants, 1 not served (damaged)"));
+    machine.run(&["systemctl", "reload", "outboxd.service"]);
+    assert_eq!(machine.property("NRestarts"), "0");
+}
+
+#[test]
 fn secrets_are_read_from_systemd_credentials() {
     let fixture = fixture(true);
     let machine = fixture.init();

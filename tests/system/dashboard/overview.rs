@@ -21,7 +21,7 @@ fn run(node: &Node, arguments: &[&str]) -> String {
 
 /// Waits until the elements that match `selector` have these texts.
 #[track_caller]
-fn await_texts(browser: &Browser, selector: &str, expected: &[&str]) {
+pub(super) fn await_texts(browser: &Browser, selector: &str, expected: &[&str]) {
     let script = format!("return [...document.querySelectorAll({})].map((e) => e.textContent)", json!(selector));
     eventually(selector, s(40), || match browser.run(&script) {
         texts if texts == json!(expected) => Ok(()),
