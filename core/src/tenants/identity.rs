@@ -26,9 +26,14 @@ pub fn source(conn: &Connection) -> Result<String> {
     Ok(meta_get(conn, SOURCE_KEY)?.unwrap_or_default())
 }
 
+/// Returns the name of the tenant that the file was last assigned to.
+pub fn tenant(conn: &Connection) -> Result<Option<String>> {
+    meta_get(conn, TENANT_KEY)
+}
+
 /// Returns how the file's source relates to the tenant `name`.
 pub fn ownership(conn: &Connection, name: &str) -> Result<Ownership> {
-    let (stored, source) = (meta_get(conn, TENANT_KEY)?, source(conn)?);
+    let (stored, source) = (tenant(conn)?, source(conn)?);
     if source.is_empty() {
         return Ok(Ownership::Unpublished);
     }
