@@ -285,6 +285,14 @@ impl WriterState {
         }
     }
 
+    fn sync_point(&self, kind: JobKind) -> SyncPoint {
+        // For a tenant, a takeover precedes nearly every event. The barrier of that event syncs it too.
+        if kind == JobKind::Leadership && self.args.shared_status.tenant().is_some() {
+            return SyncPoint::Deferred;
+        }
+        self.args.durability.sync_point(kind)
+    }
+
     fn has_other_writers(&self) -> bool {
         self.args.store.writes().has_external_writer()
     }
@@ -308,9 +316,7 @@ impl WriterState {
         let (batch, mut later): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|entry| only_prunes || entry.kind != JobKind::Prune);
         later.extend(next);
-        let durability = self.args.durability;
-        let sync_point =
-            batch.iter().map(|entry| durability.sync_point(entry.kind)).max().unwrap_or(SyncPoint::Deferred);
+        let sync_point = batch.iter().map(|entry| self.sync_point(entry.kind)).max().unwrap_or(SyncPoint::Deferred);
         let level = if sync_point == SyncPoint::AtCommit { Synchronous::Full } else { Synchronous::Normal };
         // The cached level is restored only if the transaction runs.
         let is_new_level = self.synchronous.take() != Some(level);
