@@ -17,6 +17,9 @@ use crate::tenants::types::{FileState, Ownership};
 /// The keys in `outboxd_meta`.
 const SOURCE_KEY: &str = "source";
 const TENANT_KEY: &str = "tenant";
+/// Written before the first event is sent. Every other trace of that may be lost with the WAL, if the database is renamed
+/// by itself while it is open.
+const HAS_EVENTS_KEY: &str = "tenant_has_events";
 
 /// A file that has had a leader is assumed to have published if it has more events than this.
 const MAX_UNPUBLISHED: i64 = 10_000;
@@ -55,23 +58,27 @@ fn may_have_published(conn: &Connection) -> Result<bool> {
     const POSTED: &str = "SELECT 1 FROM outboxd_webhooks WHERE position > 0";
     const STEP: &str = "check whether the database has published";
     let highest = generation::highest_seq(conn)?;
-    if highest == 0 || lease::current_epoch(conn)? == Some(0) {
+    let is_marked = meta_get(conn, HAS_EVENTS_KEY)?.is_some();
+    if highest == 0 || !is_marked && lease::current_epoch(conn)? == Some(0) {
         return Ok(false);
     }
-    if highest > MAX_UNPUBLISHED || webhooks::exist(conn)? && conn.exists(POSTED, []).step(STEP)? {
+    if is_marked || highest > MAX_UNPUBLISHED || webhooks::exist(conn)? && conn.exists(POSTED, []).step(STEP)? {
         return Ok(true);
     }
     Ok(!conn.fetch_one(UNTRIED, [highest], |row| row.get::<_, bool>(0)).step(STEP)?)
 }
 
-/// Makes the file belong to the tenant `name`, and returns its source. Nothing is written if it does already.
+/// Makes the file belong to the tenant `name`, and returns its source. This writes only under a new name, and for
+/// the first events of a file.
 ///
 /// # Errors
 /// Returns [`StoreError::Conflict`] if the file is no longer the `expected` one.
 pub fn adopt(conn: &mut Connection, name: &str, expected: &FileState) -> Result<String> {
     const STEP: &str = "record the name of the tenant";
     let is_own = expected.ownership == Ownership::Own;
-    let behavior = if is_own { TransactionBehavior::Deferred } else { TransactionBehavior::Immediate };
+    let has_first_events = expected.last_seq > 0 && meta_get(conn, HAS_EVENTS_KEY)?.is_none();
+    let behavior =
+        if is_own && !has_first_events { TransactionBehavior::Deferred } else { TransactionBehavior::Immediate };
     let tx = conn.transaction_with_behavior(behavior).step(STEP)?;
     let mut source = source(&tx)?;
     if source != *expected.source || ownership(&tx, name)? != expected.ownership {
@@ -82,6 +89,9 @@ pub fn adopt(conn: &mut Connection, name: &str, expected: &FileState) -> Result<
     }
     if !is_own {
         assign(&tx, name, &source)?;
+    }
+    if has_first_events {
+        meta_set(&tx, HAS_EVENTS_KEY, 1)?;
     }
     tx.commit().step(STEP).map(|()| source)
 }

@@ -182,6 +182,20 @@ impl Inspector<'_> {
         }
         // A writer that has released the lock by now is visible in the snapshot.
         let locked_by = LockInspector::new(&sidecar(canonical, "-shm")).writer();
+        let findings = self.read_snapshot(conn, canonical, locked_by.clone());
+        let is_ready = matches!(findings, Ok(Findings { inspection: Inspection::Ready(_), .. }));
+        match locked_by {
+            // That transaction may create or repair our tables, and its commit would not be announced.
+            Some(holder)
+                if !is_ready && has_frames(canonical) && !findings.as_ref().is_err_and(StoreError::is_fatal) =>
+            {
+                Ok(Inspection::Unavailable(format!("{holder} holds the write lock")).into())
+            }
+            _ => findings,
+        }
+    }
+
+    fn read_snapshot(&mut self, conn: &Connection, canonical: &Path, locked_by: Option<String>) -> Result<Findings> {
         let snapshot = conn.unchecked_transaction().step("begin a read transaction")?;
         let is_unfinished = !self.is_open && session::is_unfinished(canonical);
         let is_current = match schema::require_current(conn, self.path) {

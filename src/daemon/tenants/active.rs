@@ -28,6 +28,7 @@ use crate::telemetry::shared_status::{RelayRole, SharedDatabaseStatus};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::lock;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::wal;
 use outboxd_core::tenants::claim::FileClaim;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::types::{FileState, Ownership, TenantName};
@@ -132,10 +133,15 @@ impl Opening {
     /// Stores the tenant's name in the file if it is not there yet, and returns the source.
     async fn adopt(&self, store: &Store) -> Result<String, StoreError> {
         let (name, state, history) = (self.name.clone(), self.state.clone(), self.history.clone());
+        let may_checkpoint = self.settings.inspect.checkpoints;
         // The writer actor has not started, so its connection is free.
         let source = store
             .with_writer(move |conn| {
                 let source = identity::adopt(conn, &name, &state)?;
+                // A file that is renamed without its WAL right after its first event must not get another source.
+                if conn.total_changes() > 0 && may_checkpoint {
+                    wal::checkpoint(conn);
+                }
                 if state.ownership == Ownership::Unpublished {
                     history.record_new_source(conn)?;
                 }

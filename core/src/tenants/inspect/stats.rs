@@ -31,9 +31,11 @@ impl Inspector<'_> {
     /// Reads the statistics if they are wanted. It needs a connection without a transaction.
     pub(super) fn read_stats(&mut self, conn: &Connection, state: &FileState) -> Result<Option<DatabaseStats>> {
         let started = Instant::now();
+        let is_allowed = self.cache.stats.not_before.is_none_or(|at| at <= started);
         let is_wanted = match self.with_stats {
-            WithStats::Always => true,
-            WithStats::UnlessDue if state.has_backlog => self.cache.stats.not_before.is_none_or(|at| at <= started),
+            // The inspection that follows the close makes up for any that is skipped.
+            WithStats::Always => !self.is_open || is_allowed,
+            WithStats::UnlessDue if state.has_backlog => is_allowed,
             WithStats::UnlessDue => !state.tasks.iter().any(|(task, at)| *task != Task::Housekeeping && *at == 0),
             WithStats::Never => false,
         };

@@ -46,6 +46,19 @@ fn any_trace_of_publishing_keeps_the_source() {
 }
 
 #[test]
+fn file_that_was_opened_for_its_events_counts_as_having_published() {
+    let mut file = TenantFile::new();
+    for (sql, expected) in
+        [(String::new(), Ownership::Unpublished), (events("a", 1), Ownership::Moved { from: Some("acme".into()) })]
+    {
+        file.execute(&sql);
+        let state = file.state();
+        identity::adopt(&mut file.connect(), "acme", &state).unwrap();
+        assert_eq!(identity::ownership(&file.connect(), "other").unwrap(), expected);
+    }
+}
+
+#[test]
 fn source_that_was_restored_from_the_lock_file_is_kept() {
     let mut file = TenantFile::new();
     LeaderLock::try_acquire(&file.path).unwrap().unwrap().record_source("template");
