@@ -2,4 +2,5 @@
 
 mod commands;
 mod commands_with_daemon;
+mod files;
 mod monitoring;
