@@ -276,13 +276,15 @@ impl Handler for AssetsHandler {
         event: &InboundEvent<'_>,
         context: &HandlerContext<'_>,
     ) -> Result<Disposition, HandlerError> {
-        // An empty blob as the source marks a version migrated from schema 5, which applies to every source.
+        // An empty blob as the source marks a version migrated from schema 5, which applies to every source. With
+        // `IN` instead of two lookups, SQLite would build a temporary index for each event.
         const ASSET: &str =
             "INSERT INTO assets (asset_id, name, material, version, updated_at) VALUES (?1, ?2, ?3, min(?4, ?5), ?6)
             ON CONFLICT (asset_id) DO UPDATE SET name = excluded.name, material = excluded.material,
                 version = max(excluded.version, assets.version + 1), updated_at = excluded.updated_at
-            WHERE ?4 > iif(?8, assets.version, coalesce(
-                (SELECT max(version) FROM outboxd_asset_versions WHERE asset_id = ?1 AND source IN (?7, x'')), 0))";
+            WHERE ?4 > iif(?8, assets.version, max(
+                coalesce((SELECT version FROM outboxd_asset_versions WHERE asset_id = ?1 AND source = ?7), 0),
+                coalesce((SELECT version FROM outboxd_asset_versions WHERE asset_id = ?1 AND source = x''), 0)))";
         const VERSION: &str = "INSERT INTO outboxd_asset_versions (asset_id, source, version) VALUES (?1, ?2, ?3)
             ON CONFLICT (asset_id, source) DO UPDATE SET version = max(excluded.version, version)";
         let lacks = |what: &str| HandlerError::Failed(format!("the assets handler needs {what}"));
