@@ -115,8 +115,9 @@ pub(super) async fn load(
             for inbox in &settings {
                 let suffix = if has_several { format!(" of {}", inbox.durable) } else { String::new() };
                 for (event_type, action) in &inbox.handlers {
-                    let HandlerAction::Sql { statements, .. } = action else { continue };
-                    problems.extend(sql::check(conn, statements).into_iter().map(|problem| HandlerProblem {
+                    let HandlerAction::Sql { statements, foreign_keys } = action else { continue };
+                    let found = sql::check_handler(conn, statements, *foreign_keys);
+                    problems.extend(found.into_iter().map(|problem| HandlerProblem {
                         text: format!("inbox.handler {event_type:?}{suffix}: {problem}"),
                         is_transient: problem.is_transient(),
                     }));

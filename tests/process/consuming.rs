@@ -1,6 +1,7 @@
 //! Tests of the inbox under server restarts, daemon crashes and failover.
 
 mod limits;
+mod tables;
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;

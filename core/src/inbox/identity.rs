@@ -56,6 +56,13 @@ pub enum EventBody<'a> {
     Opaque(String),
 }
 
+impl EventBody<'_> {
+    /// Returns whether the body has a `capture` member as the triggers write it. This does not parse the body.
+    pub(crate) fn is_captured_change(&self) -> bool {
+        matches!(self, Self::Json { event, .. } if event.contains(",\"capture\":{\"table\":"))
+    }
+}
+
 /// Why a message became a dead letter. `Display` gives the stored reason, and [`Self::label`] the metric label.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeadLetterCause {
@@ -138,9 +145,15 @@ pub fn identify(message: &InboundMessage) -> Result<InboundEvent<'_>, DeadLetter
         ("source", Some(&source)),
         ("event_type", Some(&event_type)),
         ("aggregate_type", aggregate_type.as_ref()),
-        ("aggregate_id", aggregate_id.as_ref()),
     ] {
         validate_name(field, value.map_or("", |v| v))?;
+    }
+    if let Some(id) = &aggregate_id
+        && let Err(cause) = validate_name("aggregate_id", id)
+        // The key of a captured row can contain any character, and its copy must not lose the row.
+        && (id.len() > MAX_NAME || !body.is_captured_change())
+    {
+        return Err(cause);
     }
     Ok(InboundEvent {
         source,

@@ -9,11 +9,11 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ToSql;
 use rusqlite::{Connection, Transaction};
 
-use crate::inbox::enforcement::Enforcement;
+use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, is_missing_object_error, with_advice};
 use crate::inbox::identity::{EventBody, InboundEvent};
 use crate::inbox::types::Disposition;
-use crate::sqlite::error::StoreError;
+use crate::sqlite::error::{StoreError, chain};
 use crate::sqlite::sql_text::tokens;
 
 /// The parameters that a statement may use.
@@ -61,6 +61,15 @@ pub fn check(conn: &Connection, sql: &str) -> Vec<SqlProblem> {
         return vec![SqlProblem { line: 1, message: "there is no statement".into() }];
     }
     statements.iter().filter_map(|statement| check_one(conn, statement).err()).collect()
+}
+
+/// Like [`check`], for a handler with this value of `foreign_keys`. Without them, a parent table need not exist.
+pub fn check_handler(conn: &Connection, sql: &str, foreign_keys: bool) -> Vec<SqlProblem> {
+    let guard = EnforcementGuard::new(conn);
+    match guard.set(Enforcement { foreign_keys, ..Enforcement::FULL }) {
+        Ok(()) => check(conn, sql),
+        Err(error) => vec![SqlProblem { line: 1, message: chain(&error) }],
+    }
 }
 
 fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem> {
@@ -190,18 +199,28 @@ impl Handler for SqlHandler {
     ) -> Result<Disposition, HandlerError> {
         let (before, mut writes) = (tx.total_changes(), false);
         for statement in &self.statements {
-            let step = |cause| StoreError::classify("run the SQL of a handler", cause);
-            let mut prepared = tx.prepare_cached(&statement.sql).map_err(step)?;
+            let mut prepared = tx.prepare_cached(&statement.sql).map_err(explain)?;
             for index in 1..=prepared.parameter_count() {
                 let name = prepared.parameter_name(index).unwrap_or_default().to_owned();
                 let value = parameter_value(&name, event).map_err(HandlerError::Failed)?;
-                prepared.raw_bind_parameter(index, value).map_err(step)?;
+                prepared.raw_bind_parameter(index, value).map_err(explain)?;
             }
             writes |= !prepared.readonly();
             let mut rows = prepared.raw_query();
-            while rows.next().map_err(step)?.is_some() {}
+            while rows.next().map_err(explain)?.is_some() {}
         }
         Ok(if writes && tx.total_changes() == before { Disposition::Unchanged } else { Disposition::Applied })
+    }
+}
+
+/// Classifies the error of a statement, and adds the remedy to a foreign key violation.
+fn explain(cause: rusqlite::Error) -> HandlerError {
+    const ADVICE: &str =
+        "if the events of related rows can arrive in any order, set foreign_keys = false in the handler";
+    let is_foreign_key = cause.sqlite_extended_error_code() == Some(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
+    match StoreError::classify("run the SQL of a handler", cause).into() {
+        HandlerError::Failed(reason) if is_foreign_key => HandlerError::Failed(format!("{reason}; {ADVICE}")),
+        other => other,
     }
 }
 
@@ -301,6 +320,14 @@ mod tests {
             let actual = problems(sql);
             assert!(actual.len() == 1 && actual[0].contains(expected), "{sql:?}: {actual:?}");
         }
+    }
+
+    #[test]
+    fn parent_table_is_needed_only_with_foreign_keys() {
+        let conn = schema();
+        conn.execute_batch("PRAGMA foreign_keys = ON; CREATE TABLE child (id REFERENCES absent)").unwrap();
+        let count = |foreign_keys| check_handler(&conn, "INSERT INTO child VALUES (1)", foreign_keys).len();
+        assert_eq!([count(false), count(true)], [0, 1]);
     }
 
     #[test]

@@ -85,8 +85,8 @@ impl WaitingSummary {
     }
 }
 
-/// Returns the value of the `lane` column: source, aggregate type and aggregate id, separated by line feeds, which none
-/// of them can contain. Returns `None` if the event has no aggregate.
+/// Returns the value of the `lane` column: source, aggregate type and aggregate id, separated by line feeds, which only
+/// the id can contain. Returns `None` if the event has no aggregate.
 pub(crate) fn aggregate_key(event: &InboundEvent<'_>) -> Option<String> {
     match (&event.aggregate_type, &event.aggregate_id) {
         (Some(kind), Some(id)) if !id.is_empty() => Some(format!("{}\n{kind}\n{id}", event.source)),

@@ -58,20 +58,17 @@ impl<'a> Metadata<'a> {
             capture: Metadata<'a>,
         }
         // The triggers write the member last, which saves a pass over the data.
-        let last =
-            envelope.rsplit_once(MEMBER).and_then(|(_, rest)| serde_json::from_str(rest.strip_suffix('}')?).ok());
+        let last = envelope
+            .rsplit_once(",\"capture\":")
+            .and_then(|(_, rest)| serde_json::from_str(rest.strip_suffix('}')?).ok());
         last.or_else(|| serde_json::from_str(envelope).ok().map(|Envelope { capture }| capture))
     }
 }
 
-const MEMBER: &str = ",\"capture\":";
-
 /// Returns whether the envelope has a `capture` member.
 pub(super) fn has_metadata(event: &InboundEvent<'_>) -> bool {
-    // The triggers' own spelling is recognized without parsing.
-    let is_spelled_out =
-        |envelope: &str| envelope.rsplit_once(MEMBER).is_some_and(|(_, rest)| rest.starts_with("{\"table\":"));
-    matches!(&event.body, EventBody::Json { event, .. } if is_spelled_out(event) || Metadata::read(event).is_some())
+    event.body.is_captured_change()
+        || matches!(&event.body, EventBody::Json { event, .. } if Metadata::read(event).is_some())
 }
 
 /// Returns the part of the event type after the aggregate type, if it is one that a capture writes.

@@ -68,12 +68,15 @@ pub(super) fn store(
         "aggregate_id": event.aggregate_id,
         "aggregate_version": event.aggregate_version,
         "data": data,
-        "capture": {"table": plan.table.name, "key": key, "types": types},
-    });
+    })
+    .to_string();
+    // The member is spelled as the triggers do, which `identify` relies on.
+    let (start, table, types) = (&envelope[..envelope.len() - 1], json!(plan.table.name), json!(types));
+    let payload = format!(r#"{start},"capture":{{"table":{table},"key":{},"types":{types}}}}}"#, json!(key));
     let original = context.message;
     // The original may have been a structured CloudEvent.
     let headers = original.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("content-type")).collect();
-    let message = InboundMessage { headers, payload: envelope.to_string().into(), ..original.clone() };
+    let message = InboundMessage { headers, payload: payload.into(), ..original.clone() };
     // The rest of the batch often resolves the conflict, so the first retry follows at once.
     let (retry_at, reason) = (Some(context.now), text::sanitize_reason(reason));
     let wait = WaitState { retry_at, failures: 0, reason, dead_letter: None };

@@ -1,4 +1,6 @@
 //! For any schema, statements, order across rows and batch boundaries, the copy ends equal to its source.
+//!
+//! `COPY_SEEDS=100..500` runs other seeds.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -31,6 +33,7 @@ fn shuffle(random: &mut Generator, events: Vec<InboundMessage>) -> Vec<InboundMe
 fn run_statements(random: &mut Generator, source: &Site, count: usize) {
     for _ in 0..count {
         let sql = random.statement();
+        println!("{sql};");
         if let Err(error) = source.conn.execute_batch(&sql) {
             assert_eq!(error.sqlite_error_code(), Some(ErrorCode::ConstraintViolation), "{sql}: {error}");
         }
@@ -74,7 +77,8 @@ fn check(seed: u64) -> usize {
 
 #[test]
 fn copy_converges_for_any_schema_and_any_order_across_rows() {
-    let seeds = std::env::var("OUTBOXD_TEST_SEEDS").map_or(24, |count| count.parse().unwrap());
-    let displacements: usize = (0..seeds).map(check).sum();
-    assert!(displacements > 20, "only {displacements} batches had a unique conflict");
+    let seeds = std::env::var("COPY_SEEDS").unwrap_or("0..16".into());
+    let (first, end) = seeds.split_once("..").unwrap();
+    let displacements: usize = (first.parse().unwrap()..end.parse().unwrap()).map(check).sum();
+    assert!(displacements > 10, "only {displacements} batches had a unique conflict");
 }

@@ -98,7 +98,7 @@ fn each_handler_of_a_batch_has_its_own_enforcement() {
     );
     let applied: Vec<bool> = copy.apply(&events).iter().map(|result| *result == Disposition::Applied).collect();
     assert_eq!(applied, [true, false, true, false, true]);
-    copy.assert_problem("FOREIGN KEY constraint failed");
+    copy.assert_problem("FOREIGN KEY constraint failed; if the events of related rows");
     assert_eq!(copy.site.texts("SELECT id || '' FROM log"), ["3"]);
 }
 
