@@ -58,9 +58,9 @@ impl InstalledTriggers {
         KINDS.into_iter().all(|kind| self.sql(kind).is_some() || is_optional(kind))
     }
 
-    /// Returns true if the triggers report every change as those of the plan do, if only without the `capture` member.
+    /// Returns true if the triggers are those of the plan, or their predecessors without the `capture` member.
     pub(super) fn matches(&self, plan: &TriggerPlan) -> bool {
-        self.equals(plan) || self.equals(&TriggerPlan { has_metadata: false, ..plan.clone() })
+        self.equals(plan) || self.equals(&TriggerPlan { has_metadata: false, updates_itself: false, ..plan.clone() })
     }
 
     /// Returns true if the triggers that write events are those of the plan.

@@ -73,6 +73,7 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         generator_inputs: names.iter().filter(|name| uses_generated && !is_generated(name)).cloned().collect(),
         all_columns: names,
         uniques,
+        updates_itself: updates_itself(conn, table)?,
         image: spec.image,
         inbound: spec.inbound,
         skip_unchanged: spec.skip_unchanged,
@@ -81,6 +82,12 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         record: spec.to_json(),
     };
     Ok((spec, plan))
+}
+
+fn updates_itself(conn: &Connection, table: &str) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM pragma_foreign_key_list(?1)
+        WHERE \"table\" = ?1 COLLATE NOCASE AND on_delete IN ('SET NULL', 'SET DEFAULT')";
+    conn.exists(SQL, [table]).step(STEP)
 }
 
 /// Returns the names of a table's columns, if it is of a kind that can be captured.

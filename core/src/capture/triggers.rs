@@ -6,6 +6,8 @@
 //! OR REPLACE fires no DELETE trigger unless `recursive_triggers` is on. So the BEFORE triggers save the rows that
 //! conflict with the new one in `outboxd_capture_rows`, and the AFTER triggers check which of them are gone. Every
 //! change of a row removes its saved copy, so a copy that was not needed (OR IGNORE, an upsert) does no harm later.
+//! The exception is a table with a foreign key that sets its own rows to NULL: removing one conflicting row can update
+//! another before that is removed too, so there an update refreshes the saved copy.
 //!
 //! An event holds the row as it is stored, not `NEW`: a self-referencing foreign key or a trigger of the application
 //! may have changed the row again, and written that event, before our trigger runs.
@@ -57,6 +59,8 @@ pub(crate) struct TriggerPlan {
     /// The ordinary columns, if a unique constraint uses a generated one. In a BEFORE UPDATE trigger SQLite computes
     /// generated columns of `NEW` only from the columns that the statement assigns or the trigger mentions.
     pub(crate) generator_inputs: Vec<String>,
+    /// Deleting a row can update other rows of the table, through a foreign key.
+    pub(crate) updates_itself: bool,
     pub(crate) image: Image,
     /// Also capture what the inbox changes.
     pub(crate) inbound: bool,
@@ -146,7 +150,7 @@ impl TriggerPlan {
         let old = self.id("OLD");
         let mut body = vec![
             self.delete_oldest_saved(&self.ty()),
-            self.delete_saved(&format!("aggregate_id = {old}")),
+            self.delete_saved(&format!("aggregate_id = {old}{}", self.unless_refreshed())),
             self.save_conflicts(&format!(" AND r.id IS NOT {old} COLLATE BINARY")),
         ];
         if self.by_name {
@@ -167,11 +171,25 @@ impl TriggerPlan {
             self.deleted(&format!(" AND NOT ({same})")),
             self.written(&format!("{same} OR {replaced} IS NOT NULL"), &before),
         ]));
-        body.push(
-            self.delete_saved(&format!("aggregate_id IN ({old}, {new}) OR {}", self.is_gone("outboxd_capture_rows"))),
-        );
+        let (unless, is_gone) = (self.unless_refreshed(), self.is_gone("outboxd_capture_rows"));
+        body.push(self.delete_saved(&format!("aggregate_id IN ({old}, {new}){unless} OR {is_gone}")));
+        if self.updates_itself {
+            body.push(format!(
+                "UPDATE outboxd_capture_rows SET data = coalesce({}, data) WHERE aggregate_type = {} AND aggregate_id = {new}",
+                self.stored_json(&self.image_columns(), &self.key_of("NEW"), OBJECT_END),
+                self.ty()
+            ));
+        }
         body.extend(self.by_name.then(|| self.delete_saved_old()));
         body
+    }
+
+    /// Returns a condition, beginning with AND, that is false if an UPDATE refreshes the row's saved copy.
+    fn unless_refreshed(&self) -> String {
+        if !self.updates_itself {
+            return String::new();
+        }
+        format!(" AND {} IS NOT {} COLLATE BINARY", self.id("OLD"), self.id("NEW"))
     }
 
     /// Removes the row's saved copy, because its own AFTER trigger reports the deletion. Otherwise a cascade within the

@@ -334,6 +334,23 @@ fn cascades_are_captured_like_any_change() {
 }
 
 #[test]
+fn row_that_replace_updates_and_then_removes_is_reported_as_deleted() {
+    let file = TestDb::captured(
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, u UNIQUE, up REFERENCES t ON DELETE SET NULL)",
+        &of("t"),
+    );
+    file.run(
+        "PRAGMA foreign_keys = ON; INSERT INTO t VALUES (1, 1, NULL), (2, 2, 1); REPLACE INTO t VALUES (1, 2, NULL)",
+    );
+    assert_eq!(Vec::from_iter(replay_events(&file.conn).unwrap().into_keys()), ["1"]);
+    let deleted = texts(
+        &file.conn,
+        "SELECT payload_json -> 'data' FROM outbox_events WHERE event_type = 't.deleted' AND aggregate_id = '2'",
+    );
+    assert_eq!(deleted, [r#"{"id":2,"u":2,"up":null}"#]);
+}
+
+#[test]
 fn self_referencing_table_emits_one_deletion_and_the_final_row() {
     let file = TestDb::captured(
         "CREATE TABLE p (id TEXT PRIMARY KEY, up TEXT REFERENCES p (id) ON DELETE SET NULL ON UPDATE CASCADE)",
