@@ -10,6 +10,11 @@ use super::{Scheduler, SchedulerEffect};
 use crate::event::Millis;
 use crate::tenants::types::TenantName;
 
+/// The number of files that may be starting at a time, and for how long one counts as starting. Opening a file mostly
+/// takes CPU time, so more of them at once would only need more threads and memory.
+const STARTS: usize = 6;
+pub(super) const START_TIME: Millis = 60;
+
 /// The kind of work for which a file is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum WorkClass {
@@ -58,11 +63,14 @@ impl Scheduler {
             return;
         }
         let mut occupants = self.occupants();
+        let now = self.clocks.monotonic;
+        let is_starting = |occupant: &&Occupant| occupant.class.is_some() && now < occupant.since + START_TIME;
         while self.open.len() < self.max_open
+            && occupants.iter().filter(is_starting).count() < STARTS
             && let Some((class, name)) = self.next_to_open(&occupants)
         {
             self.open_file(&name);
-            occupants.push(Occupant { name, class: Some(class), since: self.clocks.monotonic });
+            occupants.push(Occupant { name, class: Some(class), since: now });
         }
         let mut admissible = 0;
         for class in WorkClass::ALL {
@@ -73,7 +81,7 @@ impl Scheduler {
             }
             admissible += if class == WorkClass::Prompt { waiting } else { waiting.min(self.room(class, &occupants)) };
         }
-        let missing = (occupants.len() + admissible).saturating_sub(self.max_open);
+        let missing = (occupants.len() + admissible.min(STARTS)).saturating_sub(self.max_open);
         self.evict(&mut occupants, missing, |_| true);
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::queues::{Place, Queue};
-use super::slots::WorkClass;
+use super::slots::{START_TIME, WorkClass};
 use super::sources::SourceRight;
 use super::{Clocks, CloseOutcome};
 use crate::event::Millis;
@@ -32,6 +32,9 @@ const MAX_POLL_INTERVAL: Millis = 250;
 
 /// The longest delay of an inspection for a file that keeps changing without new work.
 const MAX_INSPECTION_GAP: Millis = 24;
+
+/// How long after opening or closing a file it is not inspected. Until then, notices are mostly about our own writes.
+const SETTLING_TIME: Millis = 6;
 
 /// How often the statistics of an open file are read.
 const STATS_INTERVAL: Millis = 1_000;
@@ -75,6 +78,8 @@ pub(super) struct Tenant {
     fruitless: (u32, Millis),
     /// The inspections since the last notice, and when the next one is due without a notice.
     polls: (u32, Option<Millis>),
+    /// See [`SETTLING_TIME`].
+    settles_at: Millis,
     next_stats_at: Millis,
     /// Since when the file has been locked, without a sign that the holder commits.
     locked_since: Option<Millis>,
@@ -214,14 +219,15 @@ impl Tenant {
     pub(super) fn open(&mut self, now: Millis) -> Option<FileState> {
         let state = self.state()?.clone();
         self.phase = Phase::Open { since: now, idle_since: None };
-        (self.polls, self.fruitless) = ((0, Some(now + MAX_POLL_INTERVAL)), (0, now));
-        self.next_stats_at = now + MAX_POLL_INTERVAL;
+        (self.polls, self.fruitless) = ((0, Some(now + START_TIME)), (0, now));
+        (self.settles_at, self.next_stats_at) = (now + SETTLING_TIME, now + MAX_POLL_INTERVAL);
         Some(state)
     }
 
     pub(super) fn on_closed(&mut self, outcome: CloseOutcome, clocks: Clocks, unavailable: &BTreeSet<Task>) {
         let now = clocks.monotonic;
         (self.phase, self.is_outdated, self.inspecting, self.fruitless) = (Phase::Closed, true, None, (0, now));
+        self.settles_at = now + SETTLING_TIME;
         self.request_inspection(Cause::FollowUp);
         if outcome == CloseOutcome::Failure {
             self.failed_until = now + doubled(20, self.failures, MAX_RETRY_DELAY);
@@ -258,6 +264,8 @@ impl Tenant {
             Phase::Open { since, idle_since } => {
                 let idle_since = class.is_none().then(|| idle_since.unwrap_or(now));
                 self.phase = Phase::Open { since, idle_since };
+                // Another file may be waiting for this one's start to end.
+                plan.has_reached(since + START_TIME, now);
                 plan.should_close = self.should_close(idle_since, right, now, &mut plan);
                 plan.should_inspect = self.inspecting.is_none() && self.is_inspection_due(now, &mut plan);
             }
@@ -284,9 +292,9 @@ impl Tenant {
     /// application may write thousands of times per second without an event.
     fn is_inspection_due(&self, now: Millis, plan: &mut Plan) -> bool {
         let (streak, last) = self.fruitless;
-        // Closing a file is followed by about two inspections, which must not delay the next event.
-        let gap = streak.checked_sub(3).map_or(0, |excess| doubled(2, excess / 2, MAX_INSPECTION_GAP));
-        self.wanted.is_some() && plan.has_reached(last + gap, now)
+        // The inspection after a close must not delay the next event.
+        let gap = streak.checked_sub(2).map_or(0, |excess| doubled(2, excess / 2, MAX_INSPECTION_GAP));
+        self.wanted.is_some() && plan.has_reached(self.settles_at.max(last + gap), now)
     }
 
     fn should_close(&self, idle_since: Option<Millis>, right: &SourceRight, now: Millis, plan: &mut Plan) -> bool {
