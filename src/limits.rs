@@ -123,8 +123,8 @@ pub const TENANT_RECENT: Duration = Duration::from_secs(30);
 /// How often they are polled.
 pub const TENANT_RECENT_POLL: Duration = Duration::from_millis(20);
 
-/// The descriptors of one open tenant: two for each of seven connections, and those of the WAL index, the locks and
-/// the syncs.
+/// The descriptors of one open tenant: two for each of six connections, and those of the WAL index, the locks and the
+/// syncs.
 pub const TENANT_DESCRIPTORS: usize = 20;
 /// The descriptors that are set aside for everything else: HTTP, the destinations and the inspections.
 pub const PROCESS_DESCRIPTORS: usize = HTTP_CONNECTIONS + 128;

@@ -26,6 +26,7 @@ use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::pause;
+use outboxd_core::sqlite::error::StoreError;
 
 /// Where the relay delivers events.
 #[derive(Clone)]
@@ -45,6 +46,8 @@ pub(super) struct Database {
     /// Notified when the pause stored in the database may have changed.
     pub(super) pause_changed: Arc<Notify>,
     pub(super) monitors: Monitors,
+    context: DatabaseContext,
+    relay: ActorSlot<RelayMsg>,
     watcher: Option<CommitWatcher>,
     /// Background tasks, which are aborted when the handle is dropped.
     tasks: JoinSet<()>,
@@ -53,14 +56,15 @@ pub(super) struct Database {
 impl Database {
     /// Starts the actors and background tasks without waiting for NATS.
     ///
-    /// `reload` asks the daemon to reload its configuration.
+    /// `reload` asks the daemon to reload its configuration. Without `commits`, the relay sees only the events that
+    /// exist now, until [`watch_commits`](Self::watch_commits) is called.
     pub(super) async fn start(
         context: DatabaseContext,
         config: Config,
         handlers: Handlers,
         Destinations { broker, endpoints }: Destinations,
         reload: ReloadFn,
-        commits: CommitSource,
+        commits: Option<CommitSource>,
     ) -> Result<Self, StartError> {
         let DatabaseContext { store, shared_status, .. } = &context;
         let source = resolve_source(&config, store).await?;
@@ -100,8 +104,6 @@ impl Database {
         let actors =
             ActorTree::start(args).await.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))?;
         let pause_changed = Arc::new(Notify::new());
-        let watcher = start_watcher(&context, commits, config.database.watch, relay, pause_changed.clone()).await;
-        let watcher = watcher.inspect_err(|_| actors.abort())?;
         let mut tasks = JoinSet::new();
         if let Some(gate) = gate {
             tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
@@ -116,7 +118,7 @@ impl Database {
             status.rate_limit = describe_rate_limit(&config);
         });
         tasks.spawn(follow_pause(context.clone(), paused, pause_changed.clone(), actors.reconfigure_fn()));
-        Ok(Self {
+        let mut database = Self {
             store: store.clone(),
             source,
             status: shared_status.clone(),
@@ -124,9 +126,25 @@ impl Database {
             inboxes,
             pause_changed,
             monitors,
-            watcher: Some(watcher),
+            context,
+            relay,
+            watcher: None,
             tasks,
-        })
+        };
+        if let Some(commits) = commits {
+            database.watch_commits(commits, config.database.watch).await.map_err(store_failure)?;
+        }
+        Ok(database)
+    }
+
+    /// Starts the commit watcher unless it is running. It first reports what has happened so far.
+    pub(super) async fn watch_commits(&mut self, commits: CommitSource, watch: Watch) -> Result<(), StoreError> {
+        if self.watcher.is_none() {
+            let (relay, pause_changed) = (self.relay.clone(), self.pause_changed.clone());
+            self.watcher = Some(start_watcher(&self.context, commits, watch, relay, pause_changed).await?);
+            self.pause_changed.notify_one();
+        }
+        Ok(())
     }
 
     /// Stops all actors and tasks and closes all connections. See [`ActorTree::stop`] for `in_flight`.
@@ -141,9 +159,10 @@ impl Database {
         self.tasks.shutdown().await;
         self.actors.stop(in_flight).await;
         self.actors.stopped().await;
-        let watcher = self.watcher.take();
-        // Dropping the watcher joins its thread, which blocks.
-        let _ = tokio::task::spawn_blocking(move || drop(watcher)).await;
+        if let Some(watcher) = self.watcher.take() {
+            // Dropping the watcher joins its thread, which blocks.
+            let _ = tokio::task::spawn_blocking(move || drop(watcher)).await;
+        }
     }
 
     /// Applies a new configuration. It governs everything that is committed after this returns.
@@ -181,7 +200,7 @@ async fn start_watcher(
     watch: Watch,
     relay: ActorSlot<RelayMsg>,
     pause_changed: Arc<Notify>,
-) -> Result<CommitWatcher, StartError> {
+) -> Result<CommitWatcher, StoreError> {
     let heartbeat = context.shared_status.loops().register("watch", limits::STALL);
     let report = move |event| match event {
         WatchEvent::Work { touched } => relay.cast(RelayMsg::Input(LeaderInput::Wake { modified: touched })),
@@ -196,10 +215,7 @@ async fn start_watcher(
     // Opening its connection blocks.
     let started =
         tokio::task::spawn_blocking(move || commit_watcher::spawn(&store, commits, watch == Watch::Poll, report));
-    started
-        .await
-        .map_err(|error| fail(exit::INTERNAL, "cannot start the commit watcher", &error))?
-        .map_err(store_failure)
+    started.await.map_err(|error| StoreError::Crashed(format!("while starting the commit watcher: {error}")))?
 }
 
 /// Copies every change of the connection state that the relay sees to the database status.

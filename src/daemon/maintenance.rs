@@ -235,7 +235,8 @@ impl Daemon {
         let handlers = self.options.handlers.clone();
         let destinations = Destinations { broker: self.broker.clone(), endpoints: self.webhooks.endpoints() };
         let (reload, commits) = (reload_before_takeover(services.control.clone()), commit_source(&self.signals));
-        let started = self.work.spawn(Database::start(context, config, handlers, destinations, reload, commits)).await;
+        let started =
+            self.work.spawn(Database::start(context, config, handlers, destinations, reload, Some(commits))).await;
         let mut database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         if database.source != self.database.source {
             database.close(true).await;

@@ -156,8 +156,14 @@ impl Daemon {
         };
         let (handlers, reload) = (options.handlers.clone(), reload_before_takeover(control.0.clone()));
         let destinations = Destinations { broker: broker.clone(), endpoints: webhooks.endpoints() };
-        let start =
-            Database::start(context.clone(), config.clone(), handlers, destinations, reload, commit_source(signals));
+        let start = Database::start(
+            context.clone(),
+            config.clone(),
+            handlers,
+            destinations,
+            reload,
+            Some(commit_source(signals)),
+        );
         let started = work.spawn(start).await;
         let database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
         let current = CurrentStore::from(store.clone());

@@ -320,11 +320,6 @@ impl ActorTree {
         if in_flight && let Some(relay) = self.relay.get() {
             let _ = relay.call(RelayMsg::MarkCleanShutdown, Some(Duration::from_millis(200))).await;
         }
-        self.abort();
-    }
-
-    /// Tells the supervisor to stop, which kills its children.
-    pub fn abort(&self) {
         self.root.stop(None);
     }
 }

@@ -88,10 +88,10 @@ pub async fn forward_changes<T, M: Message>(
     }
 }
 
-/// Closes a connection that cannot be moved out of its owner, by replacing it with an empty in-memory database.
-pub fn close_in_place(conn: &mut Connection) {
-    // This fails only when out of memory. The connection is then closed when its owner is dropped.
-    if let Ok(empty) = Connection::open_in_memory() {
-        *conn = empty;
-    }
+/// Takes a connection that cannot be moved out of its owner, and leaves an empty in-memory database in its place.
+/// Returns `None` the second time.
+fn take_connection(conn: &mut Connection) -> Option<Connection> {
+    // Opening fails only when out of memory. The connection is then closed when its owner is dropped.
+    let taken = std::mem::replace(conn, Connection::open_in_memory().ok()?);
+    (taken.path() != Some("")).then_some(taken)
 }

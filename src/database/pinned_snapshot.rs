@@ -107,8 +107,7 @@ impl PinnedSnapshot {
     pub(super) fn take_connection(&self) -> Option<Connection> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.release();
-        let conn = std::mem::replace(&mut state.conn, Connection::open_in_memory().ok()?);
-        (conn.path() != Some("")).then_some(conn)
+        super::take_connection(&mut state.conn)
     }
 
     /// Releases the snapshot and runs `job` on the connection.

@@ -123,7 +123,8 @@ impl Store {
             FileIdentity::from_path(&path).ok_or_else(|| StoreError::missing_or_inaccessible(&path))?;
         let holders = LockInspector::new(&connection::sidecar(&path, "-shm"));
         Ok(Self(Arc::new(Inner {
-            writer: ConnectionPool::new(&path, Access::Write, settings, 1)?,
+            pinned_snapshot: PinnedSnapshot::new(connection::open_for_checkpoints(&path, &settings)?)?,
+            writer: ConnectionPool::new(&path, Access::Write, settings, 1)?.starting_with(opened.conn),
             readers: ConnectionPool::new(&path, Access::Read, settings, options.readers.max(1))?,
             monitors: ConnectionPool::new(&path, Access::Read, settings, MONITOR_CONNECTIONS)?,
             truncate_timeout: options.truncate_timeout,
@@ -139,7 +140,6 @@ impl Store {
             holders,
             writes: WriteTracker::default(),
             wal_watcher: OnceLock::new(),
-            pinned_snapshot: PinnedSnapshot::new(opened.conn)?,
             path,
         })))
     }
@@ -167,11 +167,15 @@ impl Store {
 
     /// Closes the pools, and passes the last connection to `finish` on a blocking thread, unless it is closed already.
     async fn close_with(&self, finish: impl FnOnce(&Store, Option<Connection>) + Send + 'static) {
-        tokio::join!(self.0.monitors.close(), self.0.readers.close(), self.0.writer.close());
+        let (monitors, readers, writer) =
+            tokio::join!(self.0.monitors.close(), self.0.readers.close(), self.0.writer.close());
         let store = self.clone();
         let close = move || {
             store.0.wal_file.lock().unwrap_or_else(PoisonError::into_inner).take();
-            finish(&store, store.0.pinned_snapshot.take_connection());
+            drop((monitors, readers));
+            // The write connection has parsed the schema already, which a checkpoint needs.
+            let last = store.0.pinned_snapshot.take_connection().into_iter().chain(writer).last();
+            finish(&store, last);
         };
         let _ = tokio::task::spawn_blocking(close).await;
     }
@@ -420,6 +424,8 @@ struct ConnectionPool {
     /// One permit per connection.
     permits: Semaphore,
     ready: Mutex<Vec<Object>>,
+    /// A configured connection that takes the place of the first one from deadpool.
+    first: Mutex<Option<Connection>>,
 }
 
 impl ConnectionPool {
@@ -428,7 +434,22 @@ impl ConnectionPool {
         let manager = Manager::from_config(&Config::new(connection::uri(path, access)), Runtime::Tokio1);
         let pool = Pool::builder(manager).max_size(size).runtime(Runtime::Tokio1).build();
         let pool = pool.map_err(|e| StoreError::Crashed(format!("cannot create the connection pool: {e}")))?;
-        Ok(Self { pool, access, settings, permits: Semaphore::new(size), ready: Mutex::default() })
+        Ok(Self {
+            pool,
+            access,
+            settings,
+            permits: Semaphore::new(size),
+            ready: Mutex::default(),
+            first: Mutex::default(),
+        })
+    }
+
+    fn starting_with(self, conn: Connection) -> Self {
+        Self { first: Mutex::new(Some(conn)), ..self }
+    }
+
+    fn take_first(&self) -> Option<Connection> {
+        self.first.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     fn ready(&self) -> std::sync::MutexGuard<'_, Vec<Object>> {
@@ -440,13 +461,16 @@ impl ConnectionPool {
         self.permits.acquire_many(u32::try_from(self.pool.status().max_size).unwrap_or(u32::MAX)).await.ok()
     }
 
-    async fn close(&self) {
-        let Some(_all) = self.reserve_all().await else { return };
+    /// Waits for running jobs, and returns the connections for the caller to close.
+    async fn close(&self) -> Vec<Connection> {
+        let Some(_all) = self.reserve_all().await else { return Vec::new() };
         self.permits.close();
         self.ready().clear();
+        let mut connections = Vec::from_iter(self.take_first());
         for conn in self.pool.retain(|_, _| false).removed {
-            let _ = conn.interact(super::close_in_place).await;
+            connections.extend(conn.interact(super::take_connection).await.ok().flatten());
         }
+        connections
     }
 
     async fn run<T: Send + 'static>(
@@ -463,11 +487,13 @@ impl ConnectionPool {
                 other => StoreError::Crashed(other.to_string()),
             })?,
         };
-        let (access, settings) = (self.access, self.settings);
+        let (access, settings, first) = (self.access, self.settings, self.take_first());
         let work = move |conn: &mut Connection| -> (Result<T>, bool) {
             let cache = |()| if access == Access::Read { connection::use_small_cache(conn) } else { Ok(()) };
-            // A connection from deadpool may be newly opened.
-            if is_from_pool && let Err(error) = connection::configure(conn, access, &settings).and_then(cache) {
+            if let Some(first) = first {
+                *conn = first;
+            } else if is_from_pool && let Err(error) = connection::configure(conn, access, &settings).and_then(cache) {
+                // A connection from deadpool may be newly opened.
                 return (Err(error), false);
             }
             connection::set_busy_timeout(settings.busy_timeout);

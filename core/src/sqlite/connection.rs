@@ -5,7 +5,8 @@
 //! # Invariants
 //!
 //! - Only [`Access::Create`] creates a file.
-//! - Every connection starts with this module's busy handler, mmap disabled and `synchronous=FULL`.
+//! - Every connection starts with this module's busy handler, mmap disabled and, if it may commit,
+//!   `synchronous=FULL`.
 //! - A connection that [`open`] returns for writing is in WAL mode.
 //! - The application's foreign keys are enforced.
 
@@ -220,6 +221,16 @@ pub(crate) fn open_immutable(path: &Path) -> Result<Connection> {
     configure(&conn, Access::Read, &ConnectionSettings::default()).map(|()| conn)
 }
 
+/// Opens another writable connection to a database that [`open`] has accepted, without parsing its schema. That is most
+/// of the cost of a connection, and happens when a statement first needs it.
+///
+/// The connection has SQLite's default for `synchronous`, and is meant for snapshots and checkpoints only.
+pub fn open_for_checkpoints(path: &Path, settings: &ConnectionSettings) -> Result<Connection> {
+    let settings = ConnectionSettings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
+    let conn = Connection::open(uri(path, Access::Write)).step("open the database")?;
+    configure_without_schema(&conn, Access::Write, &settings).map(|()| conn).map_err(|e| e.with_path(path))
+}
+
 /// Begins an IMMEDIATE transaction, which takes the write lock.
 ///
 /// # Errors
@@ -254,6 +265,11 @@ pub fn uri(path: &Path, access: Access) -> String {
 
 /// Applies the settings that all our connections share, including those opened by a pool.
 pub fn configure(conn: &Connection, access: Access, settings: &ConnectionSettings) -> Result<()> {
+    configure_without_schema(conn, access, settings)?;
+    set_synchronous(conn, Synchronous::Full)
+}
+
+fn configure_without_schema(conn: &Connection, access: Access, settings: &ConnectionSettings) -> Result<()> {
     const STEP: &str = "configure the connection";
     set_busy_timeout(settings.busy_timeout);
     conn.busy_handler(Some(busy_handler)).step(STEP)?;
@@ -272,7 +288,6 @@ pub fn configure(conn: &Connection, access: Access, settings: &ConnectionSetting
     // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore these settings.
     conn.execute_batch("PRAGMA fullfsync = ON; PRAGMA checkpoint_fullfsync = ON").step(STEP)?;
     wal::install_commit_hook(conn, settings.autocheckpoint);
-    set_synchronous(conn, Synchronous::Full)?;
     values::register(conn)?;
     crate::sqlite::span::register(conn)?;
     // This read detects a file that is not a database.

@@ -1,7 +1,7 @@
 //! The task that runs one opening of a tenant's file: it starts the actors, answers the runner, and closes the file.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,11 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::wal;
 use outboxd_core::tenants::claim::FileClaim;
 use outboxd_core::tenants::identity;
-use outboxd_core::tenants::types::{FileState, Ownership, TenantName};
+use outboxd_core::tenants::types::{FileState, Inspection, Ownership, TenantName};
+
+/// How long a file may be open without a commit watcher, which costs a connection and a thread. Most openings are
+/// shorter, and inspections notice new events meanwhile.
+const UNWATCHED_TIME: Duration = Duration::from_millis(150);
 
 /// How long a close waits for operators' requests in progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -109,11 +113,10 @@ impl Opening {
             shared_status: self.status.clone(),
             metrics: self.metrics.clone(),
         };
-        let commits = CommitSource::Signal(self.commits.clone());
         // A standby has nothing to reload: the daemon applies its configuration to all tenants.
         let reload = Arc::new(|| Box::pin(std::future::ready(())) as _);
         let (handlers, destinations) = (Handlers::default(), self.destinations.clone());
-        let started = Database::start(context.clone(), config.clone(), handlers, destinations, reload, commits).await;
+        let started = Database::start(context.clone(), config.clone(), handlers, destinations, reload, None).await;
         let mut database = started.map_err(|error| StoreError::Crashed(error.message))?;
         let ingest = self.ingest.for_tenant(store.clone(), context.writer.clone());
         let services = database_services(&context, &database, store.clone().into(), &config, ingest);
@@ -163,7 +166,12 @@ impl Opening {
         requests: &watch::Sender<()>,
         commands: &mut mpsc::UnboundedReceiver<Command>,
     ) -> Result<(), StoreError> {
+        let (opened_at, mut needs_watcher) = (Instant::now(), self.state.is_shared);
         loop {
+            if needs_watcher {
+                let commits = CommitSource::Signal(self.commits.clone());
+                database.watch_commits(commits, self.settings.config.database.watch).await?;
+            }
             let command = tokio::select! {
                 biased;
                 error = database.store.fatal_error() => return Err(error),
@@ -174,11 +182,13 @@ impl Opening {
                 Command::Inspect(inspector) => {
                     database.store.ensure_not_replaced()?;
                     let memory = inspector.memory.clone();
-                    let inspected = inspector.inspect_open(&database.store).await?;
+                    let findings = inspector.inspect_open(&database.store).await?;
+                    needs_watcher |= opened_at.elapsed() > UNWATCHED_TIME
+                        || matches!(&findings.inspection, Inspection::Ready(now) if now.last_seq != self.state.last_seq);
                     if let Some(settled) = memory.due_repair(self.clock.now()) {
                         database.monitors.start(Some(settled));
                     }
-                    let _ = self.runner.send(inspected);
+                    let _ = self.runner.send(RunnerMsg::Inspected(self.name.clone(), Box::new(findings)));
                 }
                 Command::Reconfigure(settings, _unapplied) => {
                     let config = settings.config_of(&self.name);
@@ -186,6 +196,7 @@ impl Opening {
                     configure_ingest(&services.ingest, &config, &database.source);
                 }
                 Command::Serve(reply, guard) => {
+                    needs_watcher = true;
                     let guard = Box::new((guard, requests.subscribe()));
                     // The client may have disconnected.
                     let _ = reply.send(Ok(TenantHandle { database: services.clone(), guard }));

@@ -3,6 +3,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use rusqlite::Connection;
+
 use super::runner::RunnerMsg;
 use super::settings::TenantSettings;
 use crate::database::pool::Store;
@@ -74,15 +76,19 @@ impl Inspector {
         RunnerMsg::Inspected(name, Box::new(findings))
     }
 
-    /// Inspects an open file.
-    pub(super) async fn inspect_open(self, store: &Store) -> Result<RunnerMsg, StoreError> {
+    /// Inspects an open file. Statistics can be slow, so they are not read on the relay's connection.
+    pub(super) async fn inspect_open(self, store: &Store) -> Result<Findings, StoreError> {
         let Self { name, with_stats, settings, memory, now } = self;
-        let inspected = store.read(move |conn| {
+        let inspect = move |conn: &Connection| {
             let (path, mut cache) = (settings.pattern.path(&name), std::mem::take(&mut memory.lock().cache));
             let findings = inspect::inspect_open(conn, &path, &name, &settings.inspect, &mut cache, with_stats, now);
             memory.lock().cache = cache;
-            Ok(RunnerMsg::Inspected(name, Box::new(findings)))
-        });
-        inspected.await
+            Ok(findings)
+        };
+        if with_stats == WithStats::Never {
+            store.read(inspect).await
+        } else {
+            store.read_for_monitoring(inspect).await
+        }
     }
 }
