@@ -302,6 +302,19 @@ fn webhooks_page_sends_a_signed_sample_and_a_chat_message() {
 }
 
 #[test]
+fn tenants_page_publishes_under_the_name_of_the_tenant() {
+    let mut operator = Operator::new();
+    let config = block(&page("docs/tenants.md"), "toml", "{tenant}");
+    std::fs::write(operator.home().join("config.toml"), config).expect("written");
+    operator.run_page("docs/tenants.md");
+    eventually("the event is published", s(20), || {
+        let event = operator.run("outboxd events list --tenant acme");
+        if event.contains("orders.created  published") { Ok(()) } else { Err(event) }
+    });
+    assert!(operator.run("outboxd tenants").contains("globex"));
+}
+
+#[test]
 fn troubleshooting_commands_clear_failed_events_and_dead_letters() {
     let mut operator = Operator::with_failures();
     operator.run("outboxd run");
