@@ -120,6 +120,7 @@ fn read_verbatim(context: &Context) -> Result<(Status, Value), CliError> {
     }
     let stats = stats::from_file(context.database(), context::now())?;
     let mut status = stopped(&stats);
+    status.tenant = config.tenant.as_ref().and_then(|name| tenants::status::summarize(name, stats));
     (status.state, status.doing) = (state, format!("{why}; statistics are read from the database"));
     let raw = serde_json::json!(status);
     Ok((status, raw))

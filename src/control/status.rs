@@ -18,7 +18,6 @@ use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveDatabaseStatus, LiveStatus,
     NatsStatus, RelayRole,
 };
-pub use capture::shell_quote;
 pub use capture::{BACKFILL_MISSED, CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;

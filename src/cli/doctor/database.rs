@@ -48,7 +48,10 @@ pub(super) fn check(context: &Context, processes: &[OtherProcess]) -> (Vec<Findi
             }
             (findings, diagnostics)
         }
-        Err(error) => (vec![Finding::fail("database", chain(&error), suggested_fix(&error))], None),
+        Err(error) => {
+            let is_tenant = context.config().tenant.is_some();
+            (vec![Finding::fail("database", chain(&error), suggested_fix(&error, is_tenant))], None)
+        }
     }
 }
 
@@ -103,8 +106,11 @@ fn check_handlers(config: &Config, conn: &Connection) -> Vec<Finding> {
     findings
 }
 
-fn suggested_fix(error: &StoreError) -> &'static str {
+fn suggested_fix(error: &StoreError, is_tenant: bool) -> &'static str {
     match error {
+        StoreError::NotADatabase { .. } if is_tenant => {
+            "move the file away, or replace it with `outboxd db restore COPY`"
+        }
         StoreError::NoFile { .. } => "run `outboxd db init`, or correct database.path",
         StoreError::NoTables { .. } => "outboxd db init",
         StoreError::Classic { .. } => "run `outboxd db migrate --dry-run`, then `outboxd db migrate`",

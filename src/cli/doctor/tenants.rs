@@ -10,7 +10,7 @@ use crate::cli::context::Context;
 use crate::cli::tenants::findings::TenantFindings;
 use crate::cli::tenants::identity::Sources;
 use crate::cli::tenants::{FileUse, TenantSet};
-use crate::cli::{CliError, Exit, hints, render};
+use crate::cli::{CliError, Exit, render};
 use crate::config::LoadedConfig;
 use crate::control::status::{Status, TenantProblem, TenantSummary};
 use crate::limits::{PROCESS_DESCRIPTORS, TENANT_DESCRIPTORS};
@@ -20,8 +20,8 @@ use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::locks;
-use outboxd_core::tenants::identity;
 use outboxd_core::tenants::types::{Ownership, TenantName};
+use outboxd_core::tenants::{advice, identity};
 
 /// What the checks of one file have found.
 struct FileReport {
@@ -78,7 +78,7 @@ pub(super) fn doctor(
         let detail = format!("it has the same source as tenant {of}, so its events are not published");
         let fix = format!(
             "if it is a copy, run `outboxd db new-source {}`; otherwise remove one of the files",
-            hints::flag(&name)
+            advice::option(&name)
         );
         found.add(&name, [Finding::fail("source", detail, fix)]);
     }

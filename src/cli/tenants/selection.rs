@@ -5,10 +5,11 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
-use crate::cli::{CliError, hints};
+use crate::cli::CliError;
 use crate::config::Config;
 use crate::telemetry::humanize::abridged;
 use outboxd_core::sqlite::connection::parent_dir;
+use outboxd_core::tenants::advice;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
@@ -54,7 +55,7 @@ pub(in crate::cli) fn check(config: &Config, name: &str, presence: Presence) -> 
         similar => format!("; did you mean {}?", similar.join(" or ")),
     };
     let message = format!("there is no tenant {name:?}, because {} does not exist{suggestion}", path.display());
-    let flag = hints::flag(name);
+    let flag = advice::option(name);
     Err(CliError::unavailable(message)
         .fix(format!("list the tenants with `outboxd tenants`, or create this one with `outboxd db init {flag}`")))
 }

@@ -14,6 +14,7 @@ use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::control::status::{TenantList, TenantState, TenantSummary, TenantsStatus};
 use crate::control::tenants::TenantTable;
+use outboxd_core::maintenance::statistics::DatabaseStats;
 use outboxd_core::tenants::inspect::Findings;
 use outboxd_core::tenants::types::{Condition, Inspection, TenantName, WithStats};
 
@@ -35,8 +36,7 @@ pub(in crate::cli) fn read_table(tenants: &TenantSet) -> TenantTable {
             Inspection::Unusable(why) => Condition::Failed(why),
             Inspection::Ready(state) => {
                 sources.add(&name, &state.source, &state.ownership);
-                let has_pending = stats.as_ref().is_some_and(|stats| stats.counts.outbox.pending > 0);
-                if has_pending { Condition::Waiting } else { Condition::Idle }
+                stats.as_ref().map_or(Condition::Idle, closed_condition)
             }
         };
         table.set_condition(&name, condition);
@@ -49,6 +49,18 @@ pub(in crate::cli) fn read_table(tenants: &TenantSet) -> TenantTable {
     }
     table.set_listing_complete();
     table
+}
+
+/// Describes one tenant whose file was read without a daemon.
+pub(in crate::cli) fn summarize(name: &TenantName, stats: DatabaseStats) -> Option<TenantSummary> {
+    let (table, now) = (TenantTable::default(), context::now());
+    table.set_condition(name, closed_condition(&stats));
+    table.set_findings(name, stats, Vec::new(), now);
+    table.list("", 0, 1, now).tenants.pop()
+}
+
+fn closed_condition(stats: &DatabaseStats) -> Condition {
+    if stats.counts.outbox.pending > 0 { Condition::Waiting } else { Condition::Idle }
 }
 
 /// Runs `tenants`.

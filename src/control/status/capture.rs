@@ -51,7 +51,7 @@ impl WithheldColumns {
 }
 
 /// Quotes `text` for a POSIX shell if necessary.
-pub fn shell_quote(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "_-.,".contains(c));
     if is_plain { text.into() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

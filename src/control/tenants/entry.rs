@@ -1,11 +1,12 @@
 //! What is known about one tenant, and which problem follows from it.
 
 use crate::control::problems::{LATE_SECONDS, LOCKED_SECONDS};
-use crate::control::status::{BACKFILL_MISSED, PauseEnd, TenantProblem, TenantSummary, shell_quote};
+use crate::control::status::{BACKFILL_MISSED, PauseEnd, TenantProblem, TenantSummary};
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use crate::telemetry::shared_status::{LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
 use outboxd_core::event::{Millis, time};
 use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
+use outboxd_core::tenants::advice;
 use outboxd_core::tenants::types::Condition;
 
 /// The parked aggregates of a closed file that are remembered by name.
@@ -203,9 +204,8 @@ impl Entry {
     }
 
     pub(super) fn summary(&self, name: &str, now: Millis) -> TenantSummary {
-        // A separate word that starts with a hyphen would be read as an option.
-        let option = format!("--tenant{}{}", if name.starts_with('-') { '=' } else { ' ' }, shell_quote(name));
-        let (problem, reason) = self.diagnose(now, |problem, describe| (problem, describe(&option))).unzip();
+        let (problem, reason) =
+            self.diagnose(now, |problem, describe| (problem, describe(&advice::option(name)))).unzip();
         let reading = self.reading.as_deref();
         TenantSummary {
             name: name.to_owned(),

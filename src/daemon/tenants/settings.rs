@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::config::{Checkpoint, Config};
-use crate::daemon::settings::{relay_settings, retention_policy};
+use crate::config::Config;
 use crate::limits;
 use outboxd_core::tenants::inspect::InspectSettings;
 use outboxd_core::tenants::pattern::TenantPattern;
@@ -25,17 +24,7 @@ pub(super) struct TenantSettings {
 
 impl TenantSettings {
     pub(super) fn new(config: &Config, pattern: TenantPattern) -> Arc<Self> {
-        let relay = relay_settings(config, "");
-        let inspect = InspectSettings {
-            has_stream: relay.has_stream,
-            webhooks: relay.webhooks,
-            block_on_failure: relay.block_on_failure,
-            ordered: relay.ordered,
-            retention: retention_policy(config),
-            updates_captures: config.capture.restore,
-            checkpoints: config.database.checkpoint != Checkpoint::Off,
-        };
-        Arc::new(Self { config: config.clone(), pattern, inspect })
+        Arc::new(Self { config: config.clone(), pattern, inspect: config.into() })
     }
 
     /// Returns the configuration with which a tenant's file is opened.
