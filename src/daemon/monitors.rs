@@ -39,7 +39,7 @@ impl Monitors {
         }
     }
 
-    /// Waits for an update in progress. Its first commit makes the file look idle, but missed changes are recorded later.
+    /// Waits for an update in progress. Its first commit makes the file look idle, before missed changes are recorded.
     pub(super) async fn finish_update(&self) {
         let _ = tokio::time::timeout(UPDATE_TIMEOUT, self.updating.lock()).await;
     }

@@ -6,8 +6,8 @@
 //!
 //! Rows deleted while the system clock is wrongly set ahead cannot be recovered, so expiry uses [`RetentionClock`].
 //!
-//! The file of a tenant is usually open for milliseconds. There a round starts only when the [`schedule`] calls for one,
-//! and nothing is written otherwise.
+//! The file of a tenant is usually open for milliseconds. There a round starts only when the [`schedule`] calls for
+//! one, and nothing is written otherwise.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -59,7 +59,7 @@ pub struct RetentionWorker;
 /// The pause between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 const INITIAL_DELAY: Duration = Duration::from_secs(5);
-/// For a tenant, the delay before the first look at the schedule, which lets its events go first, and between the others.
+/// For a tenant, the delay before the schedule is first read, which lets its events go first, and between reads.
 const TENANT_INITIAL_DELAY: Duration = Duration::from_millis(50);
 const TENANT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows scanned in one step.

@@ -3,7 +3,7 @@
 //! SQLite's last connection checkpoints the WAL under an exclusive lock when it closes. The application must not meet
 //! that lock after each of its events, so connections under a [`FileClaim`] skip that step. But while one of them is
 //! open, the application's own last connection skips it too, and the user may then copy or rename a database whose
-//! latest commits are in the WAL. The holder of a claim therefore truncates the WAL if no other process is left to do it.
+//! latest commits are in the WAL. The holder of a claim therefore truncates the WAL if it is the last to close it.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

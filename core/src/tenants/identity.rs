@@ -17,8 +17,8 @@ use crate::tenants::types::{FileState, Ownership};
 /// The keys in `outboxd_meta`.
 const SOURCE_KEY: &str = "source";
 const TENANT_KEY: &str = "tenant";
-/// Written before the first event is sent. Every other trace of that may be lost with the WAL, if the database is renamed
-/// by itself while it is open.
+/// Written before the first event is sent. Every other trace of that may be lost with the WAL, if the database is
+/// renamed by itself while it is open.
 const HAS_EVENTS_KEY: &str = "tenant_has_events";
 
 /// A file that has had a leader is assumed to have published if it has more events than this.

@@ -164,7 +164,7 @@ impl Inspector<'_> {
         let conn = connection::open_without_conversion(claim.path(), Access::Read, &settings)?;
         let wal = claim.wal_identity();
         let findings = self.read(&conn, claim.path());
-        // We may have kept another process from emptying the WAL. Otherwise it is left from a crash, or is being copied.
+        // We may have kept another process from emptying the WAL. If not, it is from a crash or is being copied.
         let is_ours_to_empty = match &findings {
             Err(error) if error.is_corruption() => false,
             Ok(Findings { inspection: Inspection::Ready(_), .. }) => was_shared || !self.was_just_written(),
@@ -275,8 +275,8 @@ impl Inspector<'_> {
             self.path.display()
         );
         // A migration may be creating them one by one, or a backup may be being copied over the file.
-        let verdict = if self.was_just_written() { Inspection::Unavailable } else { Inspection::Unusable };
-        Ok(verdict(advice::for_tenant(&why, self.name)).into())
+        let inspection = if self.was_just_written() { Inspection::Unavailable } else { Inspection::Unusable };
+        Ok(inspection(advice::for_tenant(&why, self.name)).into())
     }
 
     fn explain(&self, error: StoreError) -> Inspection {

@@ -132,7 +132,7 @@ impl OutboxScan {
         }
         if is_in_prefix {
             self.due_at = self.due_at.into_iter().chain(due_at).min();
-            // A retry delays its successors, and so does an oversized row if a failed one would. A scheduled row does not.
+            // A retry delays its successors, but a scheduled row does not. An oversized one acts like a failed one.
             let is_retry = rows::integer(row, 5)?.is_some_and(|attempts| attempts > 0);
             if settings.ordered && if due_at.is_some() { is_retry } else { settings.block_on_failure } {
                 self.waiting.insert(aggregate);

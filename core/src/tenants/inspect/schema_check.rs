@@ -1,4 +1,4 @@
-//! Finds what a migration has done to our schema objects and captures. A schema is checked once, unless it has problems.
+//! Finds what a migration has done to our schema objects and captures. An intact schema is checked only once.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub(super) struct SchemaCheck {
 }
 
 impl InspectCache {
-    /// Returns the schema that the last inspection has found, if it is time to restore objects or update captures in it.
+    /// Returns the schema of the last inspection, if it is time to restore objects or update captures in it.
     pub fn due_repair(&self, now: Millis) -> Option<SettledSchema> {
         let check = self.schema.as_ref().filter(|check| check.repair_at.is_some_and(|at| at <= now))?;
         Some(SettledSchema { version: check.version, age: Duration::from_millis(now.abs_diff(check.changed_at)) })
