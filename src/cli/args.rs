@@ -62,6 +62,9 @@ pub(super) enum Command {
     /// Capture changes to a table as events, using triggers
     #[command(subcommand)]
     Capture(CaptureCommand),
+    /// Create and check copies of captured tables in another database
+    #[command(subcommand)]
+    Copy(crate::cli::copy::CopyCommand),
     /// Run a migration while daemons have the database closed, then emit events for changed rows
     Maintenance(crate::cli::maintenance::MaintenanceArgs),
     /// Manage the example `assets` table, writing each row and its event in one transaction

@@ -19,6 +19,7 @@ use crate::control::protocol::Request;
 pub(super) use args::CaptureCommand;
 use backfill::TableSelection;
 use outboxd_core::capture;
+use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::maintenance::direct;
 use report::CaptureReport;
 
@@ -35,12 +36,18 @@ pub(super) fn dispatch(scope: Scope, command: CaptureCommand) -> Result<Exit, Cl
 
 fn run(context: &Context, command: CaptureCommand) -> Result<Exit, CliError> {
     match command {
-        CaptureCommand::Add { table: None, all: _, options, change: ChangeFlags { dry_run, json } } => {
-            add_all::run(context, &options.definition(String::new()), dry_run, json.json)
-        }
-        CaptureCommand::Add { table: Some(table), all: _, options, change: ChangeFlags { dry_run, json } } => {
-            let request = Request::CaptureAdd { definition: options.definition(table), dry_run, skip_refused: false };
-            change(context, &request, dry_run, json.json)
+        CaptureCommand::Add { table, all: _, backfill, options, change: ChangeFlags { dry_run, json } } => {
+            let definition = options.definition(table.clone().unwrap_or_default());
+            let exit = if table.is_some() {
+                change(context, &Request::CaptureAdd { definition, dry_run, skip_refused: false }, dry_run, json.json)?
+            } else {
+                add_all::run(context, &definition, dry_run, json.json)?
+            };
+            if !backfill || exit != Exit::Ok {
+                return Ok(exit);
+            }
+            let which = TableSelection::Incomplete(table.as_deref());
+            backfill::backfill_tables(context, which, BackfillKind::Snapshot, false, false)
         }
         CaptureCommand::List { json } => list(context.database(), json.json),
         CaptureCommand::Refresh { tables, json } => {

@@ -25,6 +25,7 @@ const EXAMPLES: &str = r#"
   outboxd --config plant-a.toml run --grace 5s
   outboxd run --database shop.db --webhook https://example.com/events
   outboxd run --database shop.db --webhook https://example.com/events --webhook-secret-file secret
+  outboxd run --database copy.db --copy          Keep the tables of `copy init` up to date
 
 --webhook needs no configuration file. Variables such as OUTBOXD_WEBHOOK_HEADERS_FILE set the
 webhook's other keys. Other users can see a command line, so put a secret URL in url_file instead.
@@ -313,6 +314,7 @@ error. A waiting event is retried only after the earlier events of its aggregate
   outboxd capture add users --include api_key    Publish a withheld column
   outboxd capture add orders --refresh --skip-unchanged
   outboxd capture add --all                      Capture every eligible table
+  outboxd capture add --all --backfill           Also emit events for the existing rows
   outboxd capture add orders --dry-run           Print the triggers without creating them
 
 Warnings about likely secrets and large values go to standard error.
@@ -341,6 +343,28 @@ then 3, unless the table was dropped.
 
 ## capture remove
   outboxd capture remove orders
+
+## copy init
+  outboxd copy init shop.db copy.db
+  outboxd copy init north.db hub.db --source-column site
+
+Does the work of `db init`, and never removes or changes anything, so it is safe to repeat after a
+migration of the source. `outboxd run --database copy.db --copy` then fills the tables.
+
+## copy schema
+  outboxd copy schema shop.db | sqlite3 copy.db
+  outboxd copy schema shop.db --table orders --table customers
+  outboxd copy schema north.db --source-column site
+
+The script is safe to run twice. It has no triggers, foreign keys, NOT NULL or CHECK constraints,
+and no columns that the captures do not publish.
+
+## copy compare
+  outboxd copy compare shop.db copy.db
+  outboxd --config hub.toml copy compare north.db --table orders --json
+
+Both databases are only read. The table names and the source column are taken from the handlers in
+the copy's configuration, if it has any. Columns that are not published are ignored.
 
 ## asset get
   outboxd asset get asset-042

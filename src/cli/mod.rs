@@ -9,6 +9,7 @@ pub mod capture;
 pub mod config;
 pub mod context;
 pub mod control;
+mod copy;
 pub mod db;
 mod dev;
 pub mod doctor;
@@ -132,6 +133,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Command::Webhook(command) => webhook::dispatch(&load, command),
         Command::Inbox(command) => inbox::dispatch(&available()?, command),
         Command::Capture(command) => capture::dispatch(scope()?, command),
+        Command::Copy(command) => copy::dispatch(load, command),
         Command::Maintenance(options) => maintenance::run(&Context::load(&load)?, &options),
         Command::Asset(command) => dispatch_asset(&loaded()?, command),
         Command::Pause { period, webhook } => match scope()? {

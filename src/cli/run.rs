@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueHint;
+use clap::builder::NonEmptyStringValueParser;
 
 use crate::cli::args::parse_duration;
 use crate::cli::{CliError, Exit, context};
@@ -23,12 +24,18 @@ pub struct RunArgs {
     /// Sign the requests of --webhook with the secret in this file
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, requires = "webhook")]
     webhook_secret_file: Option<PathBuf>,
+    /// Apply the captured changes in the stream to this database's tables of the same names
+    #[arg(long)]
+    copy: bool,
+    /// With --copy, merge several sources, and write the source of each row to this column
+    #[arg(long, value_name = "COL", requires = "copy", value_parser = NonEmptyStringValueParser::new())]
+    source_column: Option<String>,
 }
 
 /// Loads the configuration, initializes logging and runs the daemon until it exits.
 pub fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
-    let RunArgs { grace, webhook, webhook_secret_file } = args;
-    let load = LoadOptions { webhook, webhook_secret_file, ..load };
+    let RunArgs { grace, webhook, webhook_secret_file, copy, source_column } = args;
+    let load = LoadOptions { webhook, webhook_secret_file, copy, source_column, ..load };
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
     let logging = init_logging(&loaded.config.log.level, loaded.config.log.format)?;
     Ok(Exit::from_code(daemon::run(loaded, RunOptions { grace, load, handlers: Handlers::default() }, Some(logging))))

@@ -32,6 +32,10 @@ pub struct LoadOptions {
     pub webhook: Option<String>,
     /// `--webhook-secret-file`: the `secret_file` of that webhook.
     pub webhook_secret_file: Option<PathBuf>,
+    /// `--copy`: enables the first inbox, with a handler that applies `*` to tables.
+    pub copy: bool,
+    /// `--source-column`: the `source_column` of that handler.
+    pub source_column: Option<String>,
     /// The port of the nats-server of `outboxd dev`, which replaces the configured server and its credentials.
     pub private_broker: Option<u16>,
     /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.

@@ -4,11 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::config::coerce::{parse_env_value, string};
-use crate::config::keys::{self, Config, ENV_PREFIX, KEYS, Key, Nats, RESERVED_ENV_VARS, Stream};
+use crate::config::keys::{self, Config, ENV_PREFIX, Handler, KEYS, Key, Nats, RESERVED_ENV_VARS, Stream};
 use crate::config::load::LoadOptions;
 use crate::config::parser::{ConfigParser, DATABASE_PATH, ValueSource};
 use crate::config::problem::{Problem, did_you_mean};
 use crate::config::tables::{WEBHOOK, shorthand};
+use crate::config::value::Apply;
 use crate::config::{normalize, tenants};
 
 /// The name of the webhook that `--webhook` adds.
@@ -69,6 +70,9 @@ impl ConfigParser {
             self.config.use_private_broker(port);
             self.keys.locations.retain(|(path, _), _| !describes_server(path));
         }
+        if options.copy {
+            self.read_copy_flag(options.source_column.as_deref());
+        }
         let Some((url, index)) = options.webhook.as_ref().zip(webhook) else { return };
         self.read_key(&flag, key("webhook.url_file"), index, &string(""));
         self.read_key(&flag, key("webhook.url"), index, &string(url));
@@ -81,6 +85,25 @@ impl ConfigParser {
             self.read_key(&source, key("webhook.secret_file"), index, &string(&path.to_string_lossy()));
         }
         self.disable_unconfigured_nats(&flag);
+    }
+
+    /// Adds the handler of `--copy` to those of the first inbox, in place of any other for `*`.
+    fn read_copy_flag(&mut self, source_column: Option<&str>) {
+        let flag = ValueSource::Argument("--copy");
+        self.read_key(&flag, key("inbox.enabled"), 0, &string("true"));
+        let handlers = &mut self.config.inbox.handler;
+        handlers.retain(|handler| handler.event_type != "*");
+        handlers.push(Handler {
+            event_type: "*".into(),
+            apply: Apply::Table,
+            source_column: source_column.map(normalize::trim).unwrap_or_default(),
+            ..Handler::default()
+        });
+        self.keys.locations.entry(("inbox.handler", 0)).or_insert_with(|| flag.location(0..0));
+        // The source's daemon may run on the same machine, and have the default port.
+        if !self.keys.locations.contains_key(&("http.listen", 0)) {
+            self.read_key(&flag, key("http.listen"), 0, &string("127.0.0.1:0"));
+        }
     }
 
     fn read_database_flag(&mut self, database: &Path) {

@@ -3,6 +3,7 @@
 //! The commands in a page's `console` blocks run in order against a real daemon and nats-server. `systemctl` starts and
 //! stops the test's daemon, and `sudo`, `cargo`, `journalctl` and `sqlite3` are stubs.
 
+mod copy;
 mod installation;
 mod references;
 

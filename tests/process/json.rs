@@ -43,6 +43,9 @@ fn output_matches_the_documented_examples() {
         let Some((_, example)) = rest.split_once("```json\n") else { continue };
         let example = example.split("\n```").next().unwrap_or_default();
         let documented: Value = serde_json::from_str(example).unwrap_or_else(|e| panic!("{command}: {e}"));
+        if command.contains("copy compare") {
+            operator.run("outboxd copy init outboxd.db copy.db; sqlite3 copy.db 'INSERT INTO orders VALUES (7, 1)'");
+        }
         let output = operator.run(command);
         let actual: Value = serde_json::from_str(&output).unwrap_or_else(|e| panic!("{command}: {e}: {output}"));
         let mut found = Vec::new();

@@ -11,6 +11,7 @@ mod classic;
 mod cluster;
 mod compatibility;
 mod consuming;
+mod copy;
 mod demo;
 mod dev;
 mod docs;

@@ -19,6 +19,9 @@ pub(in crate::cli) enum CaptureCommand {
         /// Capture all application tables, skipping and reporting those that cannot be captured
         #[arg(long, conflicts_with_all = ["table", "key", "aggregate_type", "exclude", "columns", "all_columns", "include"])]
         all: bool,
+        /// Also emit events for the existing rows, unless a backfill has already done so
+        #[arg(long, conflicts_with_all = ["dry_run", "json"])]
+        backfill: bool,
         #[command(flatten)]
         options: AddOptions,
         #[command(flatten)]

@@ -46,9 +46,11 @@ pub fn backfill_table(
 
 /// The tables to backfill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TableSelection {
+pub enum TableSelection<'a> {
     All,
     Missed,
+    /// Those without a finished backfill, or with missed changes since. With a name, only that table.
+    Incomplete(Option<&'a str>),
 }
 
 /// The result for one of several tables.
@@ -64,7 +66,7 @@ pub struct TableResult {
 /// Backfills several tables and prints a summary. Exits with 3 if it skipped a table that still exists.
 pub fn backfill_tables(
     context: &Context,
-    which: TableSelection,
+    which: TableSelection<'_>,
     kind: BackfillKind,
     dry_run: bool,
     as_json: bool,
@@ -78,7 +80,7 @@ pub fn backfill_tables(
     render::with_exit(written, if is_partial { Exit::Partial } else { Exit::Ok })
 }
 
-fn select(conn: &Connection, which: TableSelection) -> Result<Vec<String>, StoreError> {
+fn select(conn: &Connection, which: TableSelection<'_>) -> Result<Vec<String>, StoreError> {
     let mut tables = backfill::captured_tables(conn)?;
     if which == TableSelection::Missed {
         // A table without triggers is currently missing changes. Select it so that the summary shows the fix.
@@ -87,6 +89,11 @@ fn select(conn: &Connection, which: TableSelection) -> Result<Vec<String>, Store
             missed.iter().any(|missed| missed.table == *table)
                 || holes.iter().any(|hole| hole.table == *table && !hole.overtaken)
         });
+    }
+    if let TableSelection::Incomplete(only) = which {
+        let (finished, missed) = (backfill::finished(conn)?, missed::list(conn)?);
+        tables.retain(|table| only.is_none_or(|only| only.eq_ignore_ascii_case(table)));
+        tables.retain(|table| !finished.contains(table) || missed.iter().any(|missed| missed.table == *table));
     }
     Ok(tables)
 }
@@ -148,10 +155,11 @@ fn created_label(dry_run: bool) -> &'static str {
     if dry_run { "would create" } else { "created" }
 }
 
-fn summary(outcomes: &[TableResult], which: TableSelection, dry_run: bool) -> String {
+fn summary(outcomes: &[TableResult], which: TableSelection<'_>, dry_run: bool) -> String {
     match (outcomes, which) {
         ([], TableSelection::All) => return "no tables are captured\n".into(),
         ([], TableSelection::Missed) => return "no table has missed changes\n".into(),
+        ([], TableSelection::Incomplete(_)) => return "no table needs a backfill\n".into(),
         _ => {}
     }
     let (skipped, done): (Vec<_>, Vec<_>) = outcomes.iter().partition(|outcome| outcome.skipped);

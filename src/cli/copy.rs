@@ -1,0 +1,191 @@
+//! `outboxd copy`: creates and checks the tables that `apply = "table"` keeps up to date.
+//!
+//! These commands access both databases directly. They never write to the source.
+
+mod report;
+
+use std::path::{Path, PathBuf};
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Subcommand, ValueHint};
+use rusqlite::Connection;
+use serde_json::json;
+
+use crate::cli::args::JsonFlag;
+use crate::cli::context::Context;
+use crate::cli::maintenance::reject_during_maintenance;
+use crate::cli::progress::Progress;
+use crate::cli::render::{self, escape_control};
+use crate::cli::{CliError, Exit};
+use crate::config::LoadOptions;
+use crate::telemetry::humanize::count;
+use outboxd_core::maintenance::copy::{CopyBacklog, CopyOptions, CopyPlan, TableComparison, TableDdl};
+use outboxd_core::maintenance::{self, direct, lock};
+use outboxd_core::sqlite::connection::FileIdentity;
+use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::tenants::identity;
+use report::CompareReport;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum CopyCommand {
+    /// Create a database for a copy of the captured tables, or add the tables, columns and indexes that it lacks
+    Init {
+        #[command(flatten)]
+        files: CopyFiles,
+        #[command(flatten)]
+        selection: CopySelection,
+    },
+    /// Print the SQL that creates the tables of a copy
+    Schema {
+        /// Database with the captured tables [default: database.path]
+        #[arg(value_hint = ValueHint::FilePath)]
+        source: Option<PathBuf>,
+        #[command(flatten)]
+        selection: CopySelection,
+    },
+    /// Compare a copy with its source, in value and storage type; exit with 3 if they differ
+    Compare {
+        #[command(flatten)]
+        files: CopyFiles,
+        #[command(flatten)]
+        selection: CopySelection,
+        /// Value of the source column for this source [default: the tenant or source that is stored in SOURCE]
+        #[arg(long, value_name = "NAME")]
+        source_name: Option<String>,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct CopyFiles {
+    /// Database with the captured tables; it is only read
+    #[arg(value_hint = ValueHint::FilePath)]
+    source: PathBuf,
+    /// Database with the copy [default: database.path]
+    #[arg(value_hint = ValueHint::FilePath)]
+    copy: Option<PathBuf>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct CopySelection {
+    /// Only this captured table; may be repeated
+    #[arg(long = "table", value_name = "TABLE")]
+    tables: Vec<String>,
+    /// Column that names the source of each row, in a copy that merges several sources
+    #[arg(long, value_name = "COL", value_parser = NonEmptyStringValueParser::new())]
+    source_column: Option<String>,
+}
+
+impl CopySelection {
+    /// Returns the options for the copy that `context` configures, if there is one.
+    fn options(self, context: Option<&Context>) -> CopyOptions {
+        let inboxes = context.map(|context| context.config().inbox_settings("")).unwrap_or_default();
+        CopyOptions { tables: self.tables, source_column: self.source_column, inboxes }
+    }
+}
+
+pub(super) fn dispatch(load: LoadOptions, command: CopyCommand) -> Result<Exit, CliError> {
+    let context = |file: Option<PathBuf>| {
+        let load = LoadOptions { database: file.or(load.database.clone()), ..load.clone() };
+        Context::load(&load).and_then(reject_during_maintenance)
+    };
+    match command {
+        CopyCommand::Init { files, selection } => init(&files.source, &context(files.copy)?, selection),
+        CopyCommand::Schema { source, selection } => print_schema(context(source)?.database(), selection),
+        CopyCommand::Compare { files, selection, source_name, json } => {
+            compare(&files.source, &context(files.copy)?, selection, source_name, json.json)
+        }
+    }
+}
+
+fn open_source(path: &Path) -> Result<Connection, CliError> {
+    lock::check(path)?;
+    direct::open(path).map_err(|error| match error {
+        StoreError::NoFile { .. } => CliError::unavailable(format!("there is no database at {}", path.display()))
+            .fix("pass the file that has the captured tables as SOURCE"),
+        other => other.into(),
+    })
+}
+
+/// Pairs the tables of two databases, and prints those that are left out.
+fn plan(source: &Connection, receiver: Option<&Connection>, options: &CopyOptions) -> Result<CopyPlan, CliError> {
+    let plan = CopyPlan::read(source, receiver, options)?;
+    plan.skipped.iter().for_each(|line| render::stderr(&escape_control(line)));
+    Ok(plan)
+}
+
+/// A file that is compared with itself is equal, which would hide the mistake.
+fn require_two_files(source: &Path, copy: &Path, options: &CopyOptions) -> Result<(), CliError> {
+    // With a handler, a database can copy its own tables to others.
+    if FileIdentity::from_path(source) != FileIdentity::from_path(copy) || !options.inboxes.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::usage(format!("{} is both the source and the copy", source.display()))
+        .fix("pass the copy's file as the second argument"))
+}
+
+fn generate(source: &Connection, plan: &CopyPlan) -> Result<Vec<TableDdl>, StoreError> {
+    plan.tables.iter().map(|table| TableDdl::generate(source, table)).collect()
+}
+
+fn print_schema(source: &Path, selection: CopySelection) -> Result<Exit, CliError> {
+    let source = open_source(source)?;
+    let script = |table: TableDdl| {
+        let comments: String = table.notes.iter().map(|note| format!("-- {}\n", escape_control(note))).collect();
+        comments + &table.script()
+    };
+    let tables = generate(&source, &plan(&source, None, &selection.options(None))?)?;
+    render::text(&tables.into_iter().map(script).collect::<Vec<_>>().join("\n"))
+}
+
+fn init(source_path: &Path, context: &Context, selection: CopySelection) -> Result<Exit, CliError> {
+    let (source, path, options) = (open_source(source_path)?, context.database(), selection.options(Some(context)));
+    require_two_files(source_path, path, &options)?;
+    // A request that the source refuses must not leave a new file behind.
+    generate(&source, &CopyPlan::read(&source, None, &options)?)?;
+    let mut lines = maintenance::init(path, &context.config().source, false)?.notes;
+    let tables = generate(&source, &plan(&source, Some(&direct::open(path)?), &options)?)?;
+    direct::write(path, |tx| {
+        for table in &tables {
+            let changes = table.apply(tx)?;
+            let notes = if changes.is_empty() { &[] } else { &table.notes[..] };
+            lines.extend(changes.iter().chain(notes).cloned());
+        }
+        Ok(())
+    })?;
+    lines.push(format!("{}: ready to receive {}", path.display(), count(tables.len() as u64, "table")));
+    render::text(&lines.iter().map(|line| escape_control(line) + "\n").collect::<String>())
+}
+
+fn compare(
+    source_path: &Path,
+    context: &Context,
+    selection: CopySelection,
+    source_name: Option<String>,
+    as_json: bool,
+) -> Result<Exit, CliError> {
+    let (source, options) = (open_source(source_path)?, selection.options(Some(context)));
+    require_two_files(source_path, context.database(), &options)?;
+    let receiver = direct::open(context.database())?;
+    let plan = plan(&source, Some(&receiver), &options)?;
+    let name = source_name.or(identity::tenant(&source)?).unwrap_or(identity::source(&source)?);
+    let before = CopyBacklog::read(&source, &receiver)?;
+    let progress = Progress::bar("compare", plan.tables.len() as u64, "tables");
+    let mut tables = Vec::new();
+    for table in &plan.tables {
+        progress.set_message(escape_control(&table.target));
+        tables.push(TableComparison::run(&source, &receiver, table, &name)?);
+        progress.advance(1);
+    }
+    drop(progress);
+    let report = CompareReport {
+        equal: tables.iter().all(TableComparison::is_equal),
+        source_name: plan.tables.iter().any(|table| table.source_column.is_some()).then_some(name),
+        tables,
+        // An event that was on its way at either time can explain a difference.
+        backlog: if before == CopyBacklog::default() { CopyBacklog::read(&source, &receiver)? } else { before },
+    };
+    let written = if as_json { render::json(&json!(report)) } else { render::text(&report.text()) };
+    render::with_exit(written, if report.equal { Exit::Ok } else { Exit::Partial })
+}

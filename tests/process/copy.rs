@@ -1,0 +1,68 @@
+//! Table copies: `outboxd copy`, `run --copy`, and convergence through crashes.
+
+mod compare;
+mod kills;
+mod schema;
+
+use outboxd_lab::application;
+use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::workdir::Workdir;
+use rusqlite::Connection;
+
+use super::support::executable;
+
+/// A source with captured tables and a node for its copy. Neither runs a daemon.
+struct Pair {
+    source: Node,
+    copy: Node,
+    _dir: Workdir,
+}
+
+impl Pair {
+    /// Creates the source from a script, and runs `capture add` with each of `captures`.
+    fn new(script: &str, captures: &[&[&str]]) -> Self {
+        let dir = Workdir::new("copy").expect("a directory");
+        let node = |name| Node::new(&executable(), dir.path(), name, "nats://127.0.0.1:1").expect("a node");
+        let (source, copy) = (node("site"), node("hub"));
+        source.init(&[]).expect("db init");
+        sql(&source, script);
+        for arguments in captures {
+            run(&source, &[&["capture", "add"], *arguments].concat());
+        }
+        Self { source, copy, _dir: dir }
+    }
+
+    /// Runs a subcommand of `copy` on the source's file, with the copy's configuration.
+    fn command(&self, name: &str, options: &[&str]) -> CommandOutput {
+        self.copy.cli(&[&["copy", name, "../site/app.db"], options].concat()).expect("it ran")
+    }
+
+    fn succeeds(&self, name: &str, options: &[&str]) -> String {
+        self.command(name, options).ok().expect(name)
+    }
+}
+
+fn run(node: &Node, arguments: &[&str]) -> String {
+    node.cli(arguments).expect("it ran").ok().unwrap_or_else(|error| panic!("{arguments:?}: {error}"))
+}
+
+fn open(node: &Node) -> Connection {
+    application::open(&node.database()).expect("open")
+}
+
+fn sql(node: &Node, script: &str) {
+    open(node).execute_batch(script).expect(script);
+}
+
+#[test]
+fn capture_add_backfills_each_table_once() {
+    let pair = Pair::new("CREATE TABLE a (id INTEGER PRIMARY KEY); INSERT INTO a VALUES (1), (2)", &[]);
+    let add = |table| run(&pair.source, &["capture", "add", table, "--backfill"]);
+    assert!(add("--all").contains("created 2 events for 1 table"));
+    sql(&pair.source, "CREATE TABLE b (id INTEGER PRIMARY KEY); INSERT INTO b VALUES (1)");
+    sql(&pair.source, "CREATE TABLE c (id INTEGER PRIMARY KEY); INSERT INTO c VALUES (1), (2), (3)");
+    run(&pair.source, &["capture", "add", "c"]);
+    assert!(add("B").contains("created 1 event for 1 table"));
+    assert!(add("--all").contains("created 3 events for 1 table"));
+    assert!(add("--all").contains("no table needs a backfill"));
+}
