@@ -13,9 +13,6 @@ use outboxd_core::tenants::pattern::TenantPattern;
 /// The longest wait of one statement for a lock. The writer retries indefinitely, and can be stopped only in between.
 const MAX_BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The most read connections of one file. [`limits::TENANT_DESCRIPTORS`] depends on it.
-const MAX_READERS: usize = 2;
-
 pub(super) struct TenantSettings {
     pub(super) config: Config,
     pub(super) pattern: TenantPattern,
@@ -31,7 +28,8 @@ impl TenantSettings {
     pub(super) fn config_of(&self, name: &str) -> Config {
         let mut config = self.config.for_tenant(name);
         config.database.busy_timeout = config.database.busy_timeout.min(MAX_BUSY_TIMEOUT);
-        config.database.readers = config.database.readers.min(MAX_READERS);
+        // Opening a second connection would take longer than waiting for the first.
+        config.database.readers = 1;
         config
     }
 }
