@@ -60,6 +60,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::tenants::scheduler::INSPECTIONS;
 use privileges::DaemonUser;
 pub use settings::{broker_settings, retention_policy};
 use start::store_failure;
@@ -132,13 +133,26 @@ pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>
     code
 }
 
-/// Returns the number of threads for the work runtime.
-///
-/// A second thread pays off only with two or more publishers, or with many files. Otherwise the threads would wake each other for every
-/// single event.
-fn work_threads(loaded: &LoadedConfig) -> usize {
+/// The numbers of threads of a runtime.
+#[derive(Clone, Copy)]
+struct Threads {
+    workers: usize,
+    max_blocking: usize,
+}
+
+/// Tokio's default limit on blocking threads.
+const MAX_BLOCKING_THREADS: usize = 512;
+
+/// Returns the numbers of threads for the work runtime.
+fn work_threads(loaded: &LoadedConfig) -> Threads {
     let config = &loaded.config;
-    if config.tenant_pattern().is_some() { 2 } else { settings::publisher_counts(config).publishers.min(2) }
+    if config.tenant_pattern().is_some() {
+        // On a busy machine, Tokio starts threads faster than idle ones wake up, and each keeps memory. This leaves
+        // enough for inspections and readers if the writer of every open file waits for a lock.
+        return Threads { workers: 2, max_blocking: config.tenants.max_active + 2 * INSPECTIONS };
+    }
+    // A second worker pays off only with two or more publishers. Otherwise they would wake each other for every event.
+    Threads { workers: settings::publisher_counts(config).publishers.min(2), max_blocking: MAX_BLOCKING_THREADS }
 }
 
 /// Runs `daemon` with two runtimes, each with its own threads.
@@ -146,14 +160,19 @@ fn work_threads(loaded: &LoadedConfig) -> usize {
 /// Events are processed on the work runtime, whose handle `daemon` receives. Signals, the watchdog, HTTP and the
 /// control socket run on the other one, so that a stuck loop cannot block them.
 fn run_on_runtimes<T>(
-    threads: usize,
+    threads: Threads,
     daemon: impl AsyncFnOnce(Handle) -> Result<T, StartError>,
 ) -> Result<T, StartError> {
-    let runtime = |threads: usize, name: &str| {
-        let built = Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build();
+    let runtime = |threads: Threads, name: &str| {
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(threads.workers).max_blocking_threads(threads.max_blocking);
+        let built = builder.thread_name(name).enable_all().build();
         built.map_err(|error| fail(exit::INTERNAL, "cannot start a runtime", &error))
     };
-    let (work, control) = (runtime(threads, "outboxd-work")?, runtime(1, "outboxd")?);
+    let (work, control) = (
+        runtime(threads, "outboxd-work")?,
+        runtime(Threads { workers: 1, max_blocking: MAX_BLOCKING_THREADS }, "outboxd")?,
+    );
     let result = control.block_on(daemon(work.handle().clone()));
     // A worker that is still waiting for another process's lock must not delay the exit.
     work.shutdown_timeout(Duration::from_millis(200));

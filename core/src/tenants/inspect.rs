@@ -198,7 +198,9 @@ impl Inspector<'_> {
     fn read_snapshot(&mut self, conn: &Connection, canonical: &Path, locked_by: Option<String>) -> Result<Findings> {
         let snapshot = conn.unchecked_transaction().step("begin a read transaction")?;
         let is_unfinished = !self.is_open && session::is_unfinished(canonical);
-        let is_current = match schema::require_current(conn, self.path) {
+        // An open file is inspected many times per second, and its layout changes only with its schema version.
+        let is_checked = self.is_open && self.has_checked_schema(conn)?;
+        let is_current = match if is_checked { Ok(()) } else { schema::require_current(conn, self.path) } {
             Ok(()) => !is_unfinished,
             Err(StoreError::Older { .. }) => false,
             Err(StoreError::NoTables { .. }) if is_unfinished && schema::was_initialized(conn)? => {
@@ -255,6 +257,10 @@ impl Inspector<'_> {
             add_task(state, Task::Publish, if must_compare { Some(0) } else { found.due_at }, now);
         }
         self.find_deliveries(conn, state, pause.is_some())?;
+        // The inspection that finds the backlog gone will look for expired rows.
+        if state.has_backlog && self.is_open {
+            return Ok(());
+        }
         let round = schedule::next_round(conn, &settings.retention, self.is_open, ProcessTime::read(now))?;
         add_task(state, Task::Housekeeping, round, now);
         Ok(())

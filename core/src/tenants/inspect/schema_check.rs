@@ -41,6 +41,12 @@ impl InspectCache {
 }
 
 impl Inspector<'_> {
+    /// Returns whether an earlier inspection has checked this version of the schema.
+    pub(super) fn has_checked_schema(&self, conn: &Connection) -> Result<bool> {
+        let version = schema::cookie(conn)?;
+        Ok(self.cache.schema.as_ref().is_some_and(|known| known.version == version))
+    }
+
     pub(super) fn check_schema(&mut self, conn: &Connection) -> Result<SchemaCheck> {
         let (version, updates_captures) = (schema::cookie(conn)?, self.settings.updates_captures);
         let known = self.cache.schema.as_ref().filter(|known| known.version == version);

@@ -1,6 +1,6 @@
 //! Shares the limited number of open files among the tenants that have work.
 //!
-//! Backlogs and slow work get a quarter of the slots each, so that a tenant with a few new events normally finds a
+//! Backlogs get an eighth of the slots and slow work a quarter, so that a tenant with a few new events normally finds a
 //! free one. An open file gives up its slot only if another is waiting: at once if it is idle, and otherwise at the end
 //! of its turn.
 
@@ -29,7 +29,12 @@ impl WorkClass {
     const ALL: [Self; 3] = [Self::Prompt, Self::Backlog, Self::Slow];
 
     fn slots(self, total: usize) -> usize {
-        if self == Self::Prompt { total } else { total.div_ceil(4) }
+        match self {
+            Self::Prompt => total,
+            // A few backlogs keep the broker busy. More of them only make each one's transactions smaller.
+            Self::Backlog => total.div_ceil(8),
+            Self::Slow => total.div_ceil(4),
+        }
     }
 
     /// Returns how long a file may stay open while others wait.

@@ -33,6 +33,9 @@ const MAX_POLL_INTERVAL: Millis = 250;
 /// The longest delay of an inspection for a file that keeps changing without new work.
 const MAX_INSPECTION_GAP: Millis = 24;
 
+/// The shortest interval between two inspections of a file whose backlog is being published.
+const MIN_BACKLOG_GAP: Millis = 15;
+
 /// How long after opening or closing a file it is not inspected. Until then, notices are mostly about our own writes.
 const SETTLING_TIME: Millis = 6;
 
@@ -294,6 +297,13 @@ impl Tenant {
         let (streak, last) = self.fruitless;
         // The inspection after a close must not delay the next event.
         let gap = streak.checked_sub(2).map_or(0, |excess| doubled(2, excess / 2, MAX_INSPECTION_GAP));
+        let gap = match self.phase {
+            // Every batch of a backlog is announced. The longer it has taken, the less a late close matters.
+            Phase::Open { since, .. } if self.state().is_some_and(|state| state.has_backlog) => {
+                ((last - since) / 4).clamp(MIN_BACKLOG_GAP, MAX_POLL_INTERVAL)
+            }
+            _ => gap,
+        };
         self.wanted.is_some() && plan.has_reached(self.settles_at.max(last + gap), now)
     }
 
