@@ -131,6 +131,10 @@ fn tenant_errors(config: &Config, violations: &mut Vec<Violation>) {
                        files would collide; remove it, so that each file uses the source that is stored in it";
         violations.push((&["source", "database.path"], message.into()));
     }
+    if has_pattern && !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
+        let message = "relay.enabled is false, so a daemon for tenants would have nothing to do; set it to true";
+        violations.push((&["relay.enabled", "database.path"], message.into()));
+    }
     if !has_pattern && config.relay.subject.contains("{tenant}") {
         let message = "relay.subject contains {tenant}, but database.path does not; use a path such as \
                        \"tenants/{tenant}.db\", or write the tenant's name in the subject";

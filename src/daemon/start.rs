@@ -36,7 +36,7 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// The process-wide parts that exist before any database is opened.
 pub(super) struct Startup {
-    loaded: LoadedConfig,
+    pub(super) loaded: LoadedConfig,
     options: RunOptions,
     pub(super) environment: Environment,
     /// The configuration, with copies of the files that only root could read.
@@ -144,7 +144,10 @@ impl Daemon {
         let (store, maintenance_lock) =
             notifier.with_extended_timeout("opening the database", open(config, signals, notifier)).await?;
         if loaded.is_nats_implicitly_disabled {
-            refuse_to_abandon_stream(&store).await?;
+            refuse_to_abandon_stream(&store).await.map_err(|error| match error {
+                StoreError::Refused(why) => fail(exit::CONFIGURATION, "cannot start", &why),
+                other => store_failure(other),
+            })?;
         }
         let broker = BrokerLink::start(config, &shared_status.process, clock)?;
         let context = DatabaseContext {

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::config::{Config, ReloadPlan, Webhook};
-use crate::daemon::{StartError, exit, fail, store_failure};
+use crate::daemon::{StartError, exit, fail};
 use crate::database::pool::Store;
 use crate::http_client::{ClientOptions, HttpClient};
 use crate::ports::{WebhookEndpoint, WebhookEndpoints};
 use crate::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::outbox::private_stream;
 use outboxd_core::outbox::stream_history::published_stream;
+use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::store::is_summarizing;
 
 /// The client of each webhook, by name.
@@ -87,18 +88,18 @@ impl WebhookClients {
 ///
 /// Without a stream, an event counts as published once the webhooks have it, so the stream's consumers would never
 /// receive it. The operator has to choose that explicitly, once. The private stream of `outboxd dev` does not count.
-pub(super) async fn refuse_to_abandon_stream(store: &Store) -> Result<(), StartError> {
+pub(super) async fn refuse_to_abandon_stream(store: &Store) -> Result<(), StoreError> {
     let stream = store.read(|conn| {
         if is_summarizing(conn)? || private_stream::is_only_stream(conn)? { Ok(None) } else { published_stream(conn) }
     });
-    let Some(stream) = stream.await.map_err(store_failure)? else { return Ok(()) };
+    let Some(stream) = stream.await? else { return Ok(()) };
     let why = format!(
         "{} has published to the stream {stream}, which would receive no more events, because --webhook runs without \
          NATS; to keep the stream, add a [[webhook]] table to the configuration and omit --webhook; to give it up, set \
          nats.enabled = false (OUTBOXD_NATS_ENABLED=false)",
         store.path().display()
     );
-    Err(fail(exit::CONFIGURATION, "cannot start", &why))
+    Err(StoreError::Refused(why))
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use crate::daemon::database::{Database, Destinations};
 use crate::daemon::maintenance;
 use crate::daemon::shutdown::{locked_out, locked_out_for};
 use crate::daemon::start::{configure_ingest, database_services};
+use crate::daemon::webhooks::refuse_to_abandon_stream;
 use crate::database::DatabaseContext;
 use crate::database::commit_watcher::{CommitSignal, CommitSource};
 use crate::database::pool::Store;
@@ -73,6 +74,8 @@ pub(super) struct Opening {
     /// The state for which the scheduler has decided to open the file.
     pub(super) state: FileState,
     pub(super) settings: Arc<TenantSettings>,
+    /// `--webhook` has turned NATS off.
+    pub(super) is_nats_implicitly_disabled: bool,
     pub(super) destinations: Destinations,
     pub(super) history: TenantMemory,
     pub(super) commits: CommitSignal,
@@ -105,6 +108,9 @@ impl Opening {
         mut config: Config,
         commands: &mut mpsc::UnboundedReceiver<Command>,
     ) -> Result<(), StoreError> {
+        if self.is_nats_implicitly_disabled {
+            refuse_to_abandon_stream(store).await?;
+        }
         config.source = self.adopt(store).await?;
         let context = DatabaseContext {
             store: store.clone(),

@@ -100,6 +100,7 @@ impl Daemon<Tenants> {
         let args = RunnerArgs {
             settings: TenantSettings::new(config, pattern.clone()),
             max_open: settings::max_open(config.tenants.max_active),
+            is_nats_implicitly_disabled: startup.loaded.is_nats_implicitly_disabled,
             destinations: SharedDestinations::new(config, startup.webhooks.endpoints(), &broker, status, clock.clone()),
             table: table.clone(),
             metrics: startup.metrics.clone(),

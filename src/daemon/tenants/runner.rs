@@ -62,6 +62,7 @@ pub(super) enum RunnerMsg {
 pub(super) struct RunnerArgs {
     pub(super) settings: Arc<TenantSettings>,
     pub(super) max_open: usize,
+    pub(super) is_nats_implicitly_disabled: bool,
     pub(super) destinations: SharedDestinations,
     pub(super) table: TenantTable,
     pub(super) metrics: Metrics,
@@ -293,6 +294,7 @@ impl Runner {
         let opening = Opening {
             name: name.clone(),
             state,
+            is_nats_implicitly_disabled: self.args.is_nats_implicitly_disabled,
             settings: settings.clone(),
             destinations: destinations.for_tenant(name, &history),
             history,

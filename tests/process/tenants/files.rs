@@ -1,6 +1,7 @@
 //! Files that come and go while the daemon runs.
 
 mod housekeeping;
+mod lifecycle;
 mod troubles;
 
 use std::path::Path;
