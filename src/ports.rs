@@ -80,7 +80,7 @@ pub trait WebhookEndpoint: Send + Sync + 'static {
 /// One database's share of a webhook endpoint.
 pub trait EndpointShare {
     /// Resolves when a request with a body of this size may be posted. Dropping the future withdraws the request.
-    fn wait_for_turn(&self, bytes: usize, is_suspect: bool) -> BoxFuture<'static, EndpointTurn>;
+    fn wait_for_turn(&self, bytes: usize, is_retry: bool) -> BoxFuture<'static, EndpointTurn>;
 
     /// Keeps a drained webhook's memory, whose monotonic clock started at `origin`, until the database is reopened.
     fn remember(&self, origin: Instant, memory: EndpointMemory);

@@ -55,8 +55,8 @@ impl RateLimiter {
 
 /// One limit for several senders, which take turns.
 ///
-/// Each sender waits a little longer than the one before it in the queue, and goes to the back when it has sent. An idle
-/// sender thus holds up nobody, and the wait costs no throughput, because credit accumulates meanwhile.
+/// Each sender waits a little longer than the one before it in the queue, and goes to the back when it has sent. An
+/// idle sender thus holds up nobody, and the wait costs no throughput, because credit accumulates meanwhile.
 #[derive(Debug, Default)]
 pub struct SharedRateLimiter {
     next_send_micros: i64,

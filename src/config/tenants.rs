@@ -42,7 +42,7 @@ pub(super) fn is_present(path: &Path) -> bool {
     TenantPattern::parse(path).ok().flatten().map_or_else(|| exists(path), |pattern| exists(pattern.root()))
 }
 
-/// Rejects an invalid pattern, and a path that was probably meant to be a pattern. Names that exist are taken literally.
+/// Rejects an invalid pattern, and a path that was probably meant to be a pattern. Existing names are taken literally.
 pub(super) fn check_path(path: &Path) -> Result<(), String> {
     let existing = path.ancestors().find(|ancestor| exists(ancestor)).unwrap_or(Path::new(""));
     let missing = path.strip_prefix(existing).unwrap_or(path).to_string_lossy();

@@ -44,12 +44,10 @@ impl BrokerLink {
     }
 
     /// Returns the link for one tenant's file.
-    #[allow(dead_code)]
     pub(super) fn for_tenant(&self, tenant: TenantLink) -> Self {
         Self { broker: self.broker.clone(), tenant }
     }
 
-    #[allow(dead_code)]
     pub(super) fn connection_state(&self) -> Option<watch::Receiver<ConnectionState>> {
         self.broker.as_ref().map(|broker| broker.connection_state())
     }

@@ -201,7 +201,7 @@ impl WebhookState {
             let response = endpoint.post(request, now);
             return self.spawn_input(async move { WebhookInput::Posted(seq, response.await) });
         };
-        let turn = share.wait_for_turn(request.body.len(), self.args.machine.is_suspect(seq));
+        let turn = share.wait_for_turn(request.body.len(), self.args.machine.is_retry(seq));
         let (withdrawn, _) = self.waiting.get_or_insert_with(|| {
             let token = CancellationToken::new();
             (token.clone(), token.drop_guard())

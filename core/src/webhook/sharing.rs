@@ -4,9 +4,9 @@
 //! opens if the endpoint cannot be reached or several tenants fail in a row. Requests then wait, and are let through
 //! one at a time as probes.
 //!
-//! Each tenant's state machine still backs off on its own failures. A request that it has reason to expect to fail is
-//! a *suspect*. Suspects do not open the breaker and have a probe timer of their own, so that tenants that the endpoint
-//! always refuses cannot keep the others out. All times are monotonic.
+//! Each tenant's state machine still backs off on its own failures. Its retries do not count as failures in a row and
+//! have a probe timer of their own, so that tenants that the endpoint always refuses cannot keep the others out. All
+//! times are monotonic.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub struct TurnRequest {
     /// The size of the body.
     pub bytes: usize,
     /// Its event has failed before, or its tenant is in an outage.
-    pub is_suspect: bool,
+    pub is_retry: bool,
 }
 
 /// The permission to send one request. It must be passed to [`SharedEndpoint::finish`].
@@ -53,7 +53,7 @@ pub struct SharedEndpoint<W> {
     retry_after: Millis,
     /// The tenants that have failed since the last success.
     failed: Vec<Arc<str>>,
-    /// Present while the breaker is open: the timers of ordinary requests and of suspects.
+    /// Present while the breaker is open: the timers of first attempts and of retries.
     outage: Option<[ProbeTimer; 2]>,
     /// Whether a probe of each kind is in flight.
     is_probing: [bool; 2],
@@ -101,7 +101,7 @@ impl<W> SharedEndpoint<W> {
         // A quarter is kept for tenants without a request in flight, in case those of another tenant hang.
         let is_reserved = total >= self.concurrency - self.concurrency / 4;
         let index = self.waiting.iter().position(|(request, _)| {
-            self.allowed_at(request.is_suspect).is_some_and(|at| at <= now)
+            self.allowed_at(request.is_retry).is_some_and(|at| at <= now)
                 && !(is_reserved && self.in_flight.contains_key(&request.tenant))
         })?;
         let (request, waiter) = self.waiting.remove(index)?;
@@ -109,13 +109,13 @@ impl<W> SharedEndpoint<W> {
         self.rate_limiter.consume(1, request.bytes, self.max_rate, now);
         *self.in_flight.entry(request.tenant.clone()).or_default() += 1;
         let is_probe = self.outage.is_some();
-        self.is_probing[usize::from(request.is_suspect)] |= is_probe;
+        self.is_probing[usize::from(request.is_retry)] |= is_probe;
         Some((Turn { request, is_probe }, waiter))
     }
 
     /// Returns when the breaker lets a request through, or `None` if it must wait for the probe in flight.
-    fn allowed_at(&self, is_suspect: bool) -> Option<Millis> {
-        let kind = usize::from(is_suspect);
+    fn allowed_at(&self, is_retry: bool) -> Option<Millis> {
+        let kind = usize::from(is_retry);
         match &self.outage {
             Some(timers) => (!self.is_probing[kind]).then_some(timers[kind].next_at.max(self.retry_after)),
             None => Some(self.retry_after),
@@ -124,10 +124,10 @@ impl<W> SharedEndpoint<W> {
 
     /// Ends a turn. `result` is `None` if it was not used. `random` must be uniform in `[0, 1)`.
     pub fn finish(&mut self, turn: Turn, result: Option<&PostResult>, now: Millis, random: f64) {
-        let Turn { request: TurnRequest { tenant, is_suspect, .. }, is_probe } = turn;
+        let Turn { request: TurnRequest { tenant, is_retry, .. }, is_probe } = turn;
         self.in_flight.entry(tenant.clone()).and_modify(|count| *count -= 1);
         self.in_flight.retain(|_, count| *count > 0);
-        self.is_probing[usize::from(is_suspect)] &= !is_probe;
+        self.is_probing[usize::from(is_retry)] &= !is_probe;
         let Some(result) = result else { return };
         if !matches!(result.class(), ResultClass::Outage | ResultClass::Ambiguous) {
             self.failed.clear();
@@ -142,13 +142,13 @@ impl<W> SharedEndpoint<W> {
         let concerns_everybody = delay.is_some();
         let delay = delay.unwrap_or_default().min(MAX_RETRY_AFTER);
         self.retry_after = self.retry_after.max(now + delay.as_millis() as Millis);
-        if !is_suspect && !self.failed.contains(&tenant) && self.failed.len() < OUTAGE_TENANTS {
+        if !is_retry && !self.failed.contains(&tenant) && self.failed.len() < OUTAGE_TENANTS {
             self.failed.push(tenant);
         }
         // Only probes make the backoff grow, so concurrent failures count as one.
         let opens = self.outage.is_none() && (concerns_everybody || self.failed.len() >= OUTAGE_TENANTS);
         if opens || (is_probe && self.outage.is_some()) {
-            let skipped = usize::from(is_probe && is_suspect && !concerns_everybody);
+            let skipped = usize::from(is_probe && is_retry && !concerns_everybody);
             for timer in &mut self.outage.get_or_insert_default()[skipped..] {
                 timer.failed_probes = timer.failed_probes.saturating_add((!opens).into());
                 timer.restart(now, random);

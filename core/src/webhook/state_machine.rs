@@ -83,7 +83,7 @@ impl WebhookInput {
     }
 }
 
-/// What a drained machine has learned about its endpoint. A tenant's file is opened again and again, and would otherwise
+/// What a drained machine has learned about its endpoint. A tenant's file is opened many times, and would otherwise
 /// restart its backoff each time.
 #[derive(Debug)]
 pub struct EndpointMemory {

@@ -151,9 +151,9 @@ impl WebhookEndpoint for TenantEndpoint {
 }
 
 impl EndpointShare for TenantEndpoint {
-    fn wait_for_turn(&self, bytes: usize, is_suspect: bool) -> BoxFuture<'static, EndpointTurn> {
+    fn wait_for_turn(&self, bytes: usize, is_retry: bool) -> BoxFuture<'static, EndpointTurn> {
         let (reply, granted) = oneshot::channel();
-        let request = TurnRequest { tenant: self.tenant.clone(), bytes, is_suspect };
+        let request = TurnRequest { tenant: self.tenant.clone(), bytes, is_retry };
         let (webhook, dispatcher) = (self.webhook.clone(), self.dispatcher.clone());
         let _ = dispatcher.send(Message::Ask { webhook, request, reply, dispatcher: dispatcher.clone() });
         Box::pin(async move {

@@ -6,9 +6,9 @@ fn endpoint(concurrency: usize) -> Endpoint {
     SharedEndpoint::new(concurrency, MaxRate::default())
 }
 
-fn ask(endpoint: &mut Endpoint, tenant: &'static str, is_suspect: bool, count: usize) {
+fn ask(endpoint: &mut Endpoint, tenant: &'static str, is_retry: bool, count: usize) {
     for _ in 0..count {
-        endpoint.enqueue(TurnRequest { tenant: tenant.into(), bytes: 10, is_suspect }, tenant);
+        endpoint.enqueue(TurnRequest { tenant: tenant.into(), bytes: 10, is_retry }, tenant);
     }
 }
 
@@ -22,8 +22,8 @@ fn status(status: u16) -> PostResult {
 }
 
 /// Sends one request at `now`, which must be allowed.
-fn post(endpoint: &mut Endpoint, tenant: &'static str, is_suspect: bool, result: &PostResult, now: Millis) {
-    ask(endpoint, tenant, is_suspect, 1);
+fn post(endpoint: &mut Endpoint, tenant: &'static str, is_retry: bool, result: &PostResult, now: Millis) {
+    ask(endpoint, tenant, is_retry, 1);
     let (turn, _) = endpoint.next_turn(now).expect("the request is allowed");
     endpoint.finish(turn, Some(result), now, 0.0);
 }

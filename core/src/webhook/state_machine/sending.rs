@@ -69,8 +69,8 @@ impl WebhookStateMachine {
         self.window.requeue(is_affected);
     }
 
-    /// Returns whether a request in flight is likely to fail, because its event has before or there is an outage.
-    pub fn is_suspect(&self, seq: Seq) -> bool {
+    /// Returns whether a request in flight follows a failure of its event, or is sent during an outage.
+    pub fn is_retry(&self, seq: Seq) -> bool {
         self.sender.health.is_outage() || self.sender.in_flight.get(&seq).is_some_and(|sent| !sent.attempt.is_first)
     }
 
