@@ -4,3 +4,6 @@ mod commands;
 mod commands_with_daemon;
 mod files;
 mod monitoring;
+mod restore;
+mod webhooks;
+mod wire;

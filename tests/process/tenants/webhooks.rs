@@ -1,0 +1,177 @@
+//! Tenants that share a webhook: its limits and outages concern all of them, and one tenant's failures only that one.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::node::Node;
+use outboxd_lab::receiver::{Receiver, Request, Response};
+use outboxd_lab::tenants::{FLAT, Tenants};
+
+use crate::support::eventually;
+use crate::support::webhooks::{Site, TIMEOUT, assert_received, await_webhook};
+
+const WEBHOOK: &str = "billing";
+
+struct Scenario {
+    node: Node,
+    receiver: Receiver,
+    tenants: Tenants,
+    site: Site,
+}
+
+impl Scenario {
+    fn new() -> Self {
+        let site = Site::new();
+        let mut node = site.node("saas");
+        let receiver = site.webhook(&mut node, WEBHOOK);
+        node.set("tenants.max_active", 8);
+        let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
+        Self { node, receiver, tenants, site }
+    }
+
+    /// Creates a tenant with events of different aggregates.
+    fn add(&self, name: &str, events: usize) {
+        self.tenants.create(name).expect("create");
+        let mut application = self.tenants.application(name, &self.site.expected).expect("open");
+        application.commit(&EventGenerator::new(name, events).take(events)).expect("commit");
+    }
+
+    fn start_with(&mut self, tenants: usize, events: usize) {
+        (0..tenants).for_each(|n| self.add(&format!("t{n}"), events));
+        self.node.start().expect("daemon starts");
+    }
+
+    fn requests_of(&self, tenant: &str) -> Vec<Request> {
+        self.receiver.requests().into_iter().filter(|request| request.header("outboxd-tenant") == tenant).collect()
+    }
+
+    fn await_requests_of(&self, tenant: &str, count: usize) -> Vec<Request> {
+        eventually(&format!("{count} requests of {tenant}"), TIMEOUT, || match self.requests_of(tenant) {
+            requests if requests.len() >= count => Ok(requests),
+            requests => Err(format!("{} requests; {}", requests.len(), self.node.log())),
+        })
+    }
+
+    fn assert_received(&self) {
+        assert_received(&self.receiver, &self.site.expected);
+    }
+}
+
+fn seconds_between(first: &Request, last: &Request) -> f64 {
+    (last.received_ns - first.received_ns) as f64 / 1e9
+}
+
+#[test]
+fn requests_name_their_tenant_and_share_the_concurrency() {
+    let mut scenario = Scenario::new();
+    scenario.node.set_webhook(WEBHOOK, "concurrency", 3);
+    scenario.receiver.always(Response::ok().after(Duration::from_millis(20)));
+    scenario.start_with(12, 5);
+    scenario.assert_received();
+    assert!(scenario.receiver.peak_concurrency() <= 3, "{}", scenario.receiver.peak_concurrency());
+    let requests = scenario.receiver.requests();
+    assert!(requests.iter().all(|r| r.event_id().starts_with(&format!("{}-", r.header("outboxd-tenant")))));
+    assert_eq!(requests.iter().map(|request| request.header("ce-source")).collect::<BTreeSet<_>>().len(), 12);
+}
+
+#[test]
+fn rate_holds_for_all_tenants_and_waiting_is_no_failure() {
+    let mut scenario = Scenario::new();
+    scenario.node.set_webhook(WEBHOOK, "max_rate", 20);
+    scenario.start_with(12, 5);
+    scenario.assert_received();
+    let requests = scenario.receiver.requests();
+    let elapsed = seconds_between(&requests[0], &requests[59]);
+    assert!(requests.len() == 60 && elapsed >= 2.0, "{} requests at 20 per second in {elapsed:.2} s", requests.len());
+    assert!(!scenario.node.log().contains("takes no events"), "{}", scenario.node.log());
+}
+
+#[test]
+fn endpoint_that_is_down_is_probed_and_costs_no_attempts() {
+    let mut scenario = Scenario::new();
+    scenario.node.set_webhook(WEBHOOK, "concurrency", 2).set_webhook(WEBHOOK, "retry_schedule", Vec::<&str>::new());
+    scenario.receiver.always(Response::status(500));
+    scenario.start_with(30, 2);
+    await_webhook(&scenario.node, WEBHOOK, "an outage", |webhook| webhook["state"] == "outage");
+    let before = scenario.receiver.requests().len();
+    let requests = scenario.receiver.wait_for_requests(before + 4, TIMEOUT).expect("probes");
+    // One may have been in flight. The others are probes of two kinds, each with delays that double from 200 ms.
+    let elapsed = seconds_between(&requests[before], &requests[before + 3]);
+    assert!(elapsed >= 0.3, "4 requests in {elapsed:.2} s");
+    scenario.receiver.always(Response::ok());
+    scenario.node.cli(&["reload", "--wait"]).expect("command runs").ok().expect("reload accepted");
+    scenario.assert_received();
+    await_webhook(&scenario.node, WEBHOOK, "recovery", |webhook| webhook["state"] == "active");
+}
+
+#[test]
+fn events_wait_for_an_unreachable_endpoint() {
+    let mut scenario = Scenario::new();
+    scenario.receiver.stop();
+    scenario.start_with(20, 1);
+    await_webhook(&scenario.node, WEBHOOK, "an outage", |webhook| webhook["state"] == "outage");
+    eventually("all files to be closed", TIMEOUT, || match scenario.node.status() {
+        Ok(status) if status["tenants"]["active"] == 0 => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    scenario.receiver.restart().expect("receiver restarts");
+    scenario.assert_received();
+}
+
+#[test]
+fn retry_after_holds_for_all_tenants() {
+    let mut scenario = Scenario::new();
+    scenario.node.set_webhook(WEBHOOK, "concurrency", 1);
+    let mut throttle = Some(Response::status(429).header("Retry-After", "2"));
+    scenario.receiver.respond(move |_| throttle.take().unwrap_or_else(Response::ok));
+    scenario.start_with(5, 1);
+    scenario.assert_received();
+    let requests = scenario.receiver.requests();
+    assert!(seconds_between(&requests[0], &requests[1]) >= 1.99, "{requests:?}");
+}
+
+#[test]
+fn tenants_that_fail_or_hang_do_not_stop_the_others() {
+    let mut scenario = Scenario::new();
+    scenario.node.set_webhook(WEBHOOK, "timeout", "10m");
+    scenario.receiver.respond(|request| match request.header("outboxd-tenant") {
+        "hanging" => Response::never(),
+        name => name.parse().map_or_else(|_| Response::ok(), Response::status),
+    });
+    scenario.node.start().expect("daemon starts");
+    for name in ["429", "500", "503", "hanging"] {
+        scenario.add(name, 20);
+        scenario.await_requests_of(name, 1);
+        if name == "503" {
+            scenario.add("first", 10);
+            scenario.await_requests_of("first", 10);
+        }
+    }
+    scenario.add("second", 10);
+    scenario.await_requests_of("second", 10);
+}
+
+#[test]
+fn backoff_and_attempts_of_an_event_outlast_the_closing_of_its_file() {
+    let mut scenario = Scenario::new();
+    scenario.node.set_webhook(WEBHOOK, "retry_schedule", Vec::<&str>::new());
+    scenario
+        .receiver
+        .respond(|request| Response::status(if request.event_id().starts_with("acme") { 500 } else { 204 }));
+    scenario.add("acme", 1);
+    scenario.node.start().expect("daemon starts");
+    let requests = scenario.await_requests_of("acme", 5);
+    // The delays are 200, 400, 800 and 1,600 ms, less up to a quarter.
+    assert!(seconds_between(&requests[0], &requests[4]) >= 2.2, "{requests:?}");
+
+    let mut application = scenario.tenants.application("acme", &scenario.site.expected).expect("open");
+    application.commit(&EventGenerator::new("good", 1).take(1)).expect("commit");
+    drop(application);
+    eventually("the event to fail, since another one has succeeded", TIMEOUT, || {
+        match application::count_by_status(&scenario.tenants.path("acme"), "failed") {
+            Ok(1) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
