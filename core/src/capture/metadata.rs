@@ -1,4 +1,4 @@
-//! SQL for the `capture` member of an event, which tells a receiver how to restore the row from `data`:
+//! SQL for the `capture` member of an event, with which a receiver restores the row from `data`:
 //!
 //! ```json
 //! "capture":{"table":"staff","key":["id"],"image":"both","types":{"photo":"blob"}}

@@ -75,7 +75,7 @@ impl TriggerPlan {
         with_placeholders(json, "OLD", &self.droppable(columns.iter().copied()), DROPPED)
     }
 
-    /// Renders columns of `row`. The expression `end` closes the object, and may aggregate the names `k` and values `v`.
+    /// Renders columns of `row`. The SQL in `end` closes the object, and may aggregate the names `k` and values `v`.
     ///
     /// `json_object` takes at most 63 members and rounds reals in older libraries. The columns become the rows of a
     /// subquery so that [`VALUE`] is compiled once: SQLite compiles a table's triggers whenever it prepares a statement

@@ -125,10 +125,10 @@ fn writes_only(trigger: &str, tables: &[String]) -> bool {
     let tokens = tokens(trigger);
     let starts = tokens.iter().enumerate().filter(|(_, token)| token.text == ";" || is(token, "begin"));
     let mut targets = starts.filter_map(|(at, _)| match &tokens[at + 1..] {
-        [verb, or, _, table, ..] if is(verb, "update") && is(or, "or") => Some(table),
-        [verb, table, ..] if is(verb, "update") => Some(table),
-        [verb, or, _, _, table, ..] if is(verb, "insert") && is(or, "or") => Some(table),
-        [verb, _, table, ..] if is(verb, "insert") || is(verb, "replace") || is(verb, "delete") => Some(table),
+        [first, or, _, table, ..] if is(first, "update") && is(or, "or") => Some(table),
+        [first, table, ..] if is(first, "update") => Some(table),
+        [first, or, _, _, table, ..] if is(first, "insert") && is(or, "or") => Some(table),
+        [first, _, table, ..] if is(first, "insert") || is(first, "replace") || is(first, "delete") => Some(table),
         _ => None,
     });
     let is_listed = |target: &Token<'_>| tables.iter().any(|table| table.eq_ignore_ascii_case(&unquoted(target.text)));

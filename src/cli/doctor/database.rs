@@ -92,7 +92,7 @@ fn check_handlers(config: &Config, conn: &Connection) -> Vec<Finding> {
     const NAME: &str = "inbox handler";
     let mut findings = Vec::new();
     for handler in config.inboxes().flat_map(|inbox| &inbox.handler).filter(|h| h.apply == Apply::Sql) {
-        for problem in sql::check(conn, &handler.sql) {
+        for problem in sql::check_handler(conn, &handler.sql, handler.foreign_keys) {
             let detail = format!("{:?}: {problem}", handler.event_type);
             findings.push(if problem.is_transient() {
                 let fix = "run the application's migrations, or correct sql in [[inbox.handler]]";
