@@ -44,7 +44,7 @@ pub(super) struct Remembered {
 impl Reading {
     /// Advances the age of an event that was due at the time of the reading.
     fn age(&self, seconds: f64, now: Millis) -> f64 {
-        if seconds > 0.0 { seconds + (now - self.at).max(0) as f64 / 1000.0 } else { 0.0 }
+        if seconds > 0.0 { ((seconds * 1000.0).round() + (now - self.at).max(0) as f64) / 1000.0 } else { 0.0 }
     }
 
     pub(super) fn outbox(&self, now: Millis) -> OutboxCounts {
@@ -120,7 +120,11 @@ impl Entry {
 
         let found = |problem, describe: &dyn Fn(&str) -> String| Some(report(problem, describe));
         match &self.condition {
-            Condition::Failed(why) => return found(Unusable, &|_| format!("{why}; it is retried when it changes")),
+            Condition::Failed(why) => {
+                return found(Unusable, &|tenant| {
+                    format!("{why}; it is retried when it changes, and `outboxd doctor {tenant}` shows the fix")
+                });
+            }
             Condition::Locked(why) => return found(Locked, &|_| format!("{why}; it is retried every few seconds")),
             Condition::Duplicate { of } => {
                 return found(Duplicate, &|tenant| {
