@@ -1,7 +1,7 @@
 //! Operator commands: `reload`, `pause`, `resume`, `dashboard`, `token` and bulk changes.
 //!
-//! A change goes through the daemon if one is running, and is otherwise applied directly to the database. A tenant's file
-//! is always changed directly, and its daemon notices that like any other write.
+//! A change goes through the daemon if one is running, and is otherwise applied directly to the database. A tenant's
+//! file is always changed directly, and its daemon notices that like any other write.
 
 use std::time::{Duration, Instant};
 

@@ -366,7 +366,9 @@ mod tests {
         let (_dir, store) = open_store().await;
         commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
         let (sender, events) = std::sync::mpsc::channel();
-        let report = move |event| drop(sender.send(event));
+        let report = move |event| {
+            let _ = sender.send(event);
+        };
         let _watcher = spawn(&store, CommitSource::Signal(CommitSignal::default()), false, report).unwrap();
         assert!(events.iter().take(4).any(|event| matches!(event, WatchEvent::Work { .. })));
     }

@@ -637,7 +637,16 @@ fn every_check_has_a_failing_case() {
         checks.extend(names.map(str::to_owned));
     }
     assert!(checks.len() > 25, "{checks:?}");
-    let tests = [include_str!("doctor.rs"), include_str!("webhooks/lifecycle.rs"), include_str!("../system/doctor.rs")];
+    let tests = [
+        include_str!("doctor.rs"),
+        include_str!("webhooks/lifecycle.rs"),
+        include_str!("../system/doctor.rs"),
+        include_str!("waiting.rs"),
+        include_str!("tenants/commands.rs"),
+        // These checks cannot fail for root, or without changing a limit of the kernel, so they have unit tests.
+        include_str!("../../src/cli/doctor/permissions.rs"),
+        include_str!("../../src/cli/doctor/tenants.rs"),
+    ];
     let tests = strip_whitespace(&tests.concat());
     checks.retain(|name| !["warn", "fail"].iter().any(|level| tests.contains(&format!("(\"{name}\",\"{level}\""))));
     assert!(checks.is_empty(), "no test triggers these checks: {checks:?}");

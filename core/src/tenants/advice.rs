@@ -1,7 +1,7 @@
 //! Adds `--tenant` to the commands that messages suggest.
 //!
-//! Most messages are written for a single database, by code that knows nothing of tenants. Without the option, a command
-//! that they suggest would be refused, or would act on every tenant.
+//! Most messages are written for a single database, by code that knows nothing of tenants. Without the option, a
+//! command that they suggest would be refused, or would act on every tenant.
 
 /// The commands that cover all tenants unless `--tenant` is given.
 pub const FOR_ALL_TENANTS: &[&str] = &[

@@ -298,9 +298,11 @@ mod tests {
     #[test]
     fn directory_of_tenants_must_be_listable_and_for_files_writable() {
         let member = Credentials { uid: 990, groups: vec![SHOP] };
-        let fix = |mode, has_files| {
-            evaluate_directory(at("/srv/data", SHOP, SHOP, mode), has_files, &member, &FakeAccounts).fix
-        };
+        let check =
+            |mode, has_files| evaluate_directory(at("/srv/data", SHOP, SHOP, mode), has_files, &member, &FakeAccounts);
+        let denied = serde_json::json!(check(0o700, false));
+        assert_eq!((denied["check"].as_str().unwrap(), denied["level"].as_str().unwrap()), ("directory", "fail"));
+        let fix = |mode, has_files| check(mode, has_files).fix;
         assert_eq!([fix(0o770, true), fix(0o750, false)], ["", ""]);
         assert_eq!([fix(0o750, true), fix(0o730, true), fix(0o710, false)], ["chmod 2770 /srv/data"; 3]);
     }

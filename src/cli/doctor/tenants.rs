@@ -175,7 +175,8 @@ mod tests {
     fn watch_limit_is_a_warning_before_it_is_reached() {
         let level = |limit, tenants| check_watches(limit, tenants, None).map(|finding| finding.level);
         assert_eq!(level(Some(8_192), 1_000), Some(Level::Ok));
-        assert_eq!(level(Some(8_192), 8_000), Some(Level::Warn));
+        let close = serde_json::json!(check_watches(Some(8_192), 8_000, None));
+        assert_eq!((close["check"].as_str().unwrap(), close["level"].as_str().unwrap()), ("file watches", "warn"));
         assert_eq!(level(None, 1_000_000), None);
     }
 }

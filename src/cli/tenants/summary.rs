@@ -42,7 +42,10 @@ impl<'a> Summary<'a> {
 
     /// Returns an object with `tenant` and `error` for each file that failed.
     pub(in crate::cli) fn errors_json(&self) -> Vec<Value> {
-        let object = |(name, error): (&TenantName, &CliError)| json!({"tenant": &**name, "error": hints::for_tenant(&error.message, Some(name))});
+        let object = |(name, error): (&TenantName, &CliError)| {
+            let error = hints::for_tenant(&error.message, Some(name));
+            json!({"tenant": &**name, "error": error})
+        };
         self.failed.iter().map(object).collect()
     }
 

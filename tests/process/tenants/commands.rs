@@ -59,7 +59,7 @@ pub(super) fn commit(world: &World, tenants: &Tenants, name: &str, events: &mut 
     tenants.application(name, &world.expected).expect("opened").commit(&events.take(count)).expect("committed");
 }
 
-/// Adds the tenants `broken`, which is no database, and `plain`, which lacks our tables. Returns the bytes of the latter.
+/// Adds the tenants `broken`, which is no database, and `plain`, which lacks our tables. Returns the latter's bytes.
 fn add_unusable_files(tenants: &Tenants) -> Vec<u8> {
     std::fs::write(tenants.path("broken"), [b'x'; 8_192]).expect("written");
     let plain = rusqlite::Connection::open(tenants.path("plain")).expect("created");
@@ -101,6 +101,7 @@ fn init_creates_a_tenant_with_its_directory() {
     let (node, tenants) = node_with(&world, NESTED, &[]);
     std::fs::remove_dir(tenants.root()).expect("removed");
     assert_contains(&expect(&node, "status", 69), &["cannot list the tenants", "db init --tenant NAME"]);
+    DoctorReport::run(&node).assert_finding("tenants", "fail", "cannot list", "db init --tenant NAME");
     expect(&node, "db init --tenant new --example", 0);
     expect(&node, "asset create pump --name Pump --material steel --tenant new", 0);
     assert_eq!(column(&expect_json(&node, "events list --tenant new", 0), "event_type"), ["asset.created"]);
@@ -145,8 +146,9 @@ fn many_files_need_few_descriptors_and_few_lines() {
         assert!(output.lines().count() < 30, "{command}: {output}");
     }
     let doctor = expect(&node, "doctor", 3);
-    assert_contains(&doctor, &["the limit is 96", "60 tenants: 60 checked"]);
+    assert_contains(&doctor, &["60 tenants: 60 checked"]);
     assert!(doctor.lines().count() < 60, "{doctor}");
+    DoctorReport::run(&node).assert_finding("open files", "warn", "the limit is 96", "LimitNOFILE");
     assert_eq!(expect_json(&node, "status", 0)["tenants"]["total"], 60);
 }
 

@@ -142,7 +142,7 @@ fn verify_reads_the_stream_once_for_all_tenants() {
     let mut sorted = names.clone();
     sorted.sort();
     assert_eq!(column(&report["rows"], "tenant"), sorted);
-    // A round trip follows the replies that the server has queued for this connection.
+    // This response arrives after the replies that the server has queued for this connection.
     client.count("EVENTS").expect("counted");
     assert!((TENANTS * EVENTS..TENANTS * TENANTS * EVENTS / 2).contains(&replies.count()), "{}", replies.count());
 
