@@ -63,7 +63,8 @@ pub struct Cli {
     #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
     config: Option<PathBuf>,
 
-    /// Database file, or a pattern such as 'tenants/{tenant}.db'; overrides database.path and makes the configuration file optional
+    /// Database file, or a pattern such as 'tenants/{tenant}.db'; overrides database.path and makes the
+    /// configuration file optional
     #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
     database: Option<PathBuf>,
 

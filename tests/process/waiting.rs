@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use crate::support::doctor::DoctorReport;
 use crate::support::{World, await_status, s};
 
-const CHECK: &str = "waiting inbound events";
 const BEHIND: &str = "an earlier event of its aggregate is waiting";
 const LOG: &str = "CREATE TABLE log (event TEXT)";
 const LOGGED: &str = "SELECT coalesce(group_concat(event, ' ' ORDER BY rowid), '') FROM log";
@@ -89,9 +88,19 @@ fn stall_on_circular_foreign_keys_is_shown_with_and_without_a_daemon() {
     await_waiting(&node, 3);
     for is_running in [true, false] {
         let report = DoctorReport::run(&node);
-        report.assert_finding(CHECK, "warn", "1 of type store.created, handler sql (store.*), the oldest for", "w1");
-        report.assert_finding(CHECK, "warn", "FOREIGN KEY constraint failed", "outboxd inbox show w2");
-        report.assert_finding(CHECK, "warn", "3 events in all", "outboxd inbox list");
+        report.assert_finding(
+            "waiting inbound events",
+            "warn",
+            "1 of type store.created, handler sql (store.*), the oldest for",
+            "w1",
+        );
+        report.assert_finding(
+            "waiting inbound events",
+            "warn",
+            "FOREIGN KEY constraint failed",
+            "outboxd inbox show w2",
+        );
+        report.assert_finding("waiting inbound events", "warn", "3 events in all", "outboxd inbox list");
 
         let list = run(&node, "inbox list").ok().expect("list");
         let lines: Vec<&str> = list.lines().collect();
