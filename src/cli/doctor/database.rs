@@ -117,7 +117,7 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> &'static str {
         StoreError::Older { .. } => "run `outboxd db migrate`, or start the daemon, which migrates automatically",
         StoreError::Newer { .. } => "install the version of outboxd that wrote it, or a later one",
         StoreError::Foreign { .. } => "rename that table, or correct database.path",
-        StoreError::NotADatabase { .. } => "correct database.path",
+        StoreError::NotADatabase { .. } => "restore the file from a backup, or correct database.path",
         StoreError::Unsuitable { .. } => {
             "keep the database on a local disk under a single name, and mount its directory rather than the file"
         }
