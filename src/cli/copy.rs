@@ -99,13 +99,19 @@ pub(super) fn dispatch(load: LoadOptions, command: CopyCommand) -> Result<Exit, 
     }
 }
 
-fn open_source(path: &Path) -> Result<Connection, CliError> {
-    lock::check(path)?;
+/// Opens a database read-only. If it does not exist, `fix` replaces the usual advice to create it with `db init`.
+fn open(path: &Path, fix: &str) -> Result<Connection, CliError> {
     direct::open(path).map_err(|error| match error {
-        StoreError::NoFile { .. } => CliError::unavailable(format!("there is no database at {}", path.display()))
-            .fix("pass the file that has the captured tables as SOURCE"),
+        StoreError::NoFile { .. } => {
+            CliError::unavailable(format!("there is no database at {}", path.display())).fix(fix)
+        }
         other => other.into(),
     })
+}
+
+fn open_source(path: &Path) -> Result<Connection, CliError> {
+    lock::check(path)?;
+    open(path, "pass the file that has the captured tables as SOURCE")
 }
 
 /// Pairs the tables of two databases, and prints those that are left out.
@@ -167,7 +173,7 @@ fn compare(
 ) -> Result<Exit, CliError> {
     let (source, options) = (open_source(source_path)?, selection.options(Some(context)));
     require_two_files(source_path, context.database(), &options)?;
-    let receiver = direct::open(context.database())?;
+    let receiver = open(context.database(), "create the copy with `outboxd copy init SOURCE COPY`")?;
     let plan = plan(&source, Some(&receiver), &options)?;
     let name = source_name.or(identity::tenant(&source)?).unwrap_or(identity::source(&source)?);
     let before = CopyBacklog::read(&source, &receiver)?;
@@ -179,13 +185,12 @@ fn compare(
         progress.advance(1);
     }
     drop(progress);
-    let report = CompareReport {
-        equal: tables.iter().all(TableComparison::is_equal),
-        source_name: plan.tables.iter().any(|table| table.source_column.is_some()).then_some(name),
-        tables,
-        // An event that was on its way at either time can explain a difference.
-        backlog: if before == CopyBacklog::default() { CopyBacklog::read(&source, &receiver)? } else { before },
-    };
+    let equal = tables.iter().all(TableComparison::is_equal);
+    // An event that has arrived during the comparison can still explain a difference.
+    let backlog =
+        if equal || before == CopyBacklog::default() { CopyBacklog::read(&source, &receiver)? } else { before };
+    let source_name = plan.tables.iter().any(|table| table.source_column.is_some()).then_some(name);
+    let report = CompareReport { equal, source_name, tables, backlog };
     let written = if as_json { render::json(&json!(report)) } else { render::text(&report.text()) };
     render::with_exit(written, if report.equal { Exit::Ok } else { Exit::Partial })
 }

@@ -24,8 +24,8 @@ impl PublishedTable {
     }
 }
 
-/// Returns the named captures, or all of them if `tables` is empty. In that case, a capture that no longer fits its table
-/// is skipped, and the second list has the reason.
+/// Returns the named captures, or all of them if `tables` is empty. In that case, a capture that no longer fits its
+/// table is skipped, and the second list has the reason.
 pub(crate) fn list(conn: &Connection, tables: &[String]) -> Result<(Vec<PublishedTable>, Vec<String>)> {
     let (mut published, mut skipped) = (Vec::<PublishedTable>::new(), Vec::new());
     for table in tables {

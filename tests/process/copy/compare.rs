@@ -50,7 +50,8 @@ fn examples_are_few_and_short_and_unapplied_events_are_counted() {
     pair.succeeds("init", &[]);
     sql(
         &pair.source,
-        "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50) INSERT INTO t SELECT i, zeroblob(999) FROM n;
+        "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50)
+        INSERT INTO t SELECT i, zeroblob(999) FROM n;
         UPDATE outbox_events SET status = 'published', stream = 'EVENTS', stream_seq = seq WHERE seq <= 10",
     );
     sql(
@@ -73,7 +74,8 @@ fn examples_are_few_and_short_and_unapplied_events_are_counted() {
 #[test]
 fn handlers_decide_the_table_and_the_source_column() {
     let mut pair = Pair::new(
-        "CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'x'); CREATE TABLE u (id INT PRIMARY KEY)",
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'x');
+        CREATE TABLE u (id INT PRIMARY KEY)",
         &[&["t", "--type", "thing"], &["u"]],
     );
     let handler = toml::toml! { event_type = "thing.*" apply = "table" table = "all things" source_column = "site" };

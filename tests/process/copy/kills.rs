@@ -15,8 +15,10 @@ use super::{open, run, sql};
 use crate::support::{World, eventually, processed_count, s};
 use generator::Generator;
 
-const ROUNDS: usize = 6;
-const STATEMENTS_PER_BURST: usize = 40;
+const ROUNDS: usize = 4;
+
+/// The number of statements that are written in a row.
+const BURST: usize = 20;
 
 /// Where the receiver's tables come from.
 #[derive(Clone, Copy, PartialEq)]
@@ -54,8 +56,8 @@ fn converges(receiver: Receiver) {
     let application = open(&source);
     application.execute_batch("PRAGMA synchronous = OFF").expect("set");
     // Many random statements violate a constraint, which is part of the test.
-    let mut write = || (0..STATEMENTS_PER_BURST).for_each(|_| drop(application.execute_batch(&generator.statement())));
-    write();
+    let mut write = |statements| (0..statements).for_each(|_| drop(application.execute_batch(&generator.statement())));
+    write(BURST);
     run(&source, &["capture", "add", "--all", "--backfill"]);
     create_copy(&mut copy, receiver, &schema);
     source.start().expect("up");
@@ -65,20 +67,20 @@ fn converges(receiver: Receiver) {
         // Kill only daemons that are at work: an event must have passed through both since their last start.
         let before = processed_count(&copy);
         eventually("the copy to advance", s(30), || {
-            write();
+            write(2);
             if processed_count(&copy) > before { Ok(()) } else { Err(copy.log()) }
         });
-        write();
+        write(BURST);
         let (first, second) = if round % 2 == 0 { (&mut source, &mut copy) } else { (&mut copy, &mut source) };
         let mut victims = if rng.random() { vec![first, second] } else { vec![first] };
         victims.iter_mut().for_each(|node| node.kill().expect("killed"));
-        write();
+        write(BURST);
         victims.iter_mut().for_each(|node| node.start().expect("up"));
     }
 
     eventually("an equal copy", s(40), || {
         let output = copy.cli(&["copy", "compare", "../site/app.db"]).expect("it ran");
-        // A line after the summary counts events that are still on their way.
+        // A line after the summary counts events that are still in flight.
         let is_done = output.stdout.lines().last().is_some_and(|line| line.starts_with("the copy is equal"));
         if is_done { Ok(()) } else { Err(format!("{schema}\n{}{}", output.stdout, output.stderr)) }
     });

@@ -55,7 +55,8 @@ CREATE TABLE IF NOT EXISTS "parent" (
 #[test]
 fn unpublished_columns_are_left_out_with_what_depends_on_them() {
     let pair = Pair::new(
-        "CREATE TABLE users (id INTEGER PRIMARY KEY, badge INTEGER UNIQUE, pin TEXT UNIQUE, \"has\npin\" AS (\"pin\" > ''));
+        "CREATE TABLE users (id INTEGER PRIMARY KEY, badge INTEGER UNIQUE, pin TEXT UNIQUE,
+            \"has\npin\" AS (\"pin\" > ''));
         CREATE INDEX by_pin ON users (lower(\"pin\"))",
         &[&["users", "--key", "badge", "--exclude", "pin"]],
     );
@@ -95,8 +96,8 @@ fn init_adds_what_an_existing_copy_lacks() {
     sql(&pair.copy, "INSERT INTO t VALUES (1)");
     sql(
         &pair.source,
-        "ALTER TABLE t ADD n INT NOT NULL DEFAULT 7; ALTER TABLE t ADD at DEFAULT CURRENT_TIME; CREATE INDEX by_n ON t (n);
-        CREATE TABLE u (id TEXT PRIMARY KEY)",
+        "ALTER TABLE t ADD n INT NOT NULL DEFAULT 7; ALTER TABLE t ADD at DEFAULT CURRENT_TIME;
+        CREATE INDEX by_n ON t (n); CREATE TABLE u (id TEXT PRIMARY KEY)",
     );
     run(&pair.source, &["capture", "add", "u"]);
     let output = pair.succeeds("init", &[]);
@@ -114,5 +115,6 @@ fn mistakes_are_refused_without_creating_the_copy() {
     assert!(pair.command("init", &["../site/app.db"]).stderr.contains("is both the source and the copy"));
     let output = pair.copy.cli(&["copy", "init", "absent.db"]).expect("it ran");
     assert!(output.code == Some(69) && output.stderr.contains("no database at absent.db"), "{output:?}");
+    assert!(pair.command("compare", &[]).stderr.contains("outboxd copy init"));
     assert!(!pair.copy.database().exists());
 }

@@ -1,4 +1,4 @@
-//! Counts the events that are on their way from a source to a copy, which explain differences between the two.
+//! Counts the events that are in flight from a source to a copy, which explain differences between the two.
 
 use rusqlite::Connection;
 use serde::Serialize;

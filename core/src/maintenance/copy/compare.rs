@@ -103,7 +103,7 @@ impl TableComparison {
                 self.record(DifferenceKind::Extra, copy, row, None);
             }
         })?;
-        // Further rows of the copy may share a key with one that was compared, under the source's collation or affinity.
+        // Under the source's collation or affinity, several rows of the copy may have the same key.
         self.extra = self.extra.max(copy.count()?.saturating_sub(self.rows - self.missing));
         Ok(())
     }
