@@ -3,7 +3,11 @@
 mod commands;
 mod commands_with_daemon;
 mod files;
+mod ledger;
 mod monitoring;
+#[cfg(target_os = "linux")]
+mod resources;
 mod restore;
 mod webhooks;
 mod wire;
+mod workload;

@@ -1,0 +1,105 @@
+//! What a daemon with many files holds and needs, as seen in `/proc`.
+
+use std::process::Command;
+
+use outboxd_lab::application::EventGenerator;
+use outboxd_lab::node::Node;
+use outboxd_lab::process::{Process, write_script};
+use outboxd_lab::tenants::{self, FLAT, NESTED, Tenants, Waker};
+use serde_json::Value;
+
+use crate::support::{World, assert_delivered, await_status, eventually, executable, s};
+
+#[test]
+fn descriptors_threads_and_memory_stay_flat_over_many_wakes() {
+    const FILES: usize = 24;
+    const MAX_ACTIVE: usize = 4;
+    let world = World::new();
+    let mut node = world.node("saas");
+    let tenants = Tenants::configure(&mut node, FLAT).expect("configure tenants");
+    let names = tenants.create_many(FILES).expect("create tenants");
+    node.set("tenants.max_active", MAX_ACTIVE as i64).start().expect("daemon starts");
+    let mut waker = Waker::new(&tenants, &names, &world.client()).expect("subscribe");
+    let mut wake = |node: &mut Node, count: usize| {
+        waker.wake(count).expect("every event is published");
+        tenants::wait_until_idle(node, FILES).expect("every file is closed");
+        node.resource_usage().expect("read usage")
+    };
+    let before = wake(&mut node, 2 * FILES);
+    wake(&mut node, 200);
+
+    // The connection of the last status request and idle threads of the blocking pool are closed a little later.
+    let after = eventually("descriptors and threads to return", s(60), || {
+        let now = node.resource_usage().expect("read usage");
+        let is_flat = now.descriptors <= before.descriptors && now.threads <= before.threads + 2 * MAX_ACTIVE;
+        if is_flat { Ok(now) } else { Err(format!("{before:?} grew to {now:?}")) }
+    });
+    // One connection leaked per wake would take over 50 MiB.
+    assert!(after.resident_bytes < before.resident_bytes + (24 << 20), "{before:?} grew to {after:?}");
+    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", node.daemon().expect("started").id()));
+    let open = descriptors.expect("readable").filter_map(|entry| entry.ok()?.path().read_link().ok());
+    let databases: Vec<_> = open.filter(|path| path.to_string_lossy().contains(".db")).collect();
+    assert!(databases.is_empty(), "idle files are open: {databases:?}");
+}
+
+#[test]
+fn files_beyond_the_kernels_watch_limit_are_polled() {
+    const FILES: usize = 8;
+    // A user namespace has a limit of its own, so other processes are not affected.
+    const LIMITED: &str =
+        r#"unshare --user --map-root-user sh -c 'echo 4 > /proc/sys/user/max_inotify_watches && exec "$@"' sh"#;
+    if !Command::new("sh").arg("-c").arg(format!("{LIMITED} true")).output().is_ok_and(|run| run.status.success()) {
+        return eprintln!("skipped: user namespaces are not available");
+    }
+    let world = World::new();
+    let wrapper = world.path().join("limited");
+    write_script(&wrapper, &format!("#!/bin/sh\nexec {LIMITED} '{}' \"$@\"\n", executable().display()))
+        .expect("written");
+    let mut node = Node::new(&wrapper, world.path(), "saas", &world.nats.url()).expect("create node");
+    let tenants = Tenants::configure(&mut node, NESTED).expect("configure tenants");
+    let names = tenants.create_many(FILES).expect("create tenants");
+    node.start().expect("daemon starts");
+    tenants::wait_until_idle(&node, FILES).expect("every file is read");
+
+    // The root and three tenants' directories are watched.
+    let status = await_status(&node, "five polled tenants", s(30), |status| status["tenants"]["polled"] == FILES - 3);
+    for text in [status["tenants"]["watch_problem"].to_string(), node.log()] {
+        assert!(text.contains("fs.inotify.max_user_watches"), "{text}");
+    }
+    for name in &names {
+        let mut application = tenants.application(name, &world.expected).expect("open tenant");
+        application.commit(&EventGenerator::new(name, 1).take(2)).expect("committed");
+    }
+    // This ends before the first periodic sweep would find the commits.
+    eventually("all events", s(40), || match world.check_delivery() {
+        report if report.lost.is_empty() => Ok(()),
+        report => Err(report.to_string()),
+    });
+    assert_delivered(&world);
+}
+
+#[test]
+fn benchmark_reports_every_measurement() {
+    let dir = outboxd_lab::workdir::Workdir::new("test").expect("create temp dir");
+    let output = dir.path().join("output");
+    let mut command = Command::new(executable());
+    command.args(["bench", "tenants", "--files=20", "--wakes=20", "--events=800", "--pending=2000"]);
+    command.args(["--rounds=1", "--duration=300ms", "--json"]).env("TMPDIR", dir.path());
+    command.stdout(std::fs::File::create(&output).expect("create file"));
+    let status = Process::spawn(&mut command, "outboxd bench").expect("spawn").wait(s(300)).expect("exits");
+    assert!(status.success(), "{status}");
+
+    let result: Value = serde_json::from_slice(&std::fs::read(output).expect("read output")).expect("JSON");
+    for field in [
+        "/idle/many/resident_mib",
+        "/idle/start_per_file_ratio",
+        "/latency/alone/max_ms",
+        "/latency/beside_backlog/events",
+        "/backlog/ratio_to_single_path",
+        "/wakes/per_second",
+        "/wakes/descriptors/5",
+    ] {
+        let value = result["tenants"].pointer(field).and_then(Value::as_f64);
+        assert!(value.is_some_and(|value| value > 0.0), "{field}: {result:#}");
+    }
+}
