@@ -9,8 +9,9 @@
 //! - **Polling.** Files that cannot be watched are compared with their stamps as often as a small share of a core
 //!   allows, and those that have changed recently more often.
 //!
-//! A file is watched or stamped before it is reported, so a reader that reacts to every notice misses no write. A notice
-//! can be redundant, and can arrive before the commit is visible. A request for maintenance is a lock, and causes none.
+//! A file is watched or stamped before it is reported, so a reader that reacts to every notice misses no write. A
+//! notice can be redundant, and can arrive before the commit is visible. A request for maintenance is only a lock, and
+//! causes no notice.
 
 #[cfg(test)]
 mod tests;
