@@ -19,7 +19,8 @@ const PARTS: usize = 5;
 /// The number of wakes for which syncs are counted.
 const TRACED_WAKES: usize = 50;
 
-/// The growth from the first sample to the last that still counts as flat.
+/// The growth that still counts as flat. For memory it starts after the first part, in which the pool of threads and the
+/// allocators reach their working size.
 const TARGET_DESCRIPTOR_GROWTH: usize = 4;
 const TARGET_MEMORY_RATIO: f64 = 1.2;
 
@@ -46,8 +47,13 @@ pub(super) fn measure(ctx: &BenchContext<'_>, files: usize) -> Result<Value, Lab
     let (first, last) = (samples[0], samples[PARTS]);
     let growth = format!("{:+}", last.descriptors as i64 - first.descriptors as i64);
     ctx.target_row("descriptors", &growth, "flat", last.descriptors <= first.descriptors + TARGET_DESCRIPTOR_GROWTH);
-    let memory_ratio = last.resident_bytes as f64 / first.resident_bytes as f64;
-    ctx.target_row("resident memory", &format!("{memory_ratio:.2}x"), "flat", memory_ratio <= TARGET_MEMORY_RATIO);
+    let memory_ratio = last.resident_bytes as f64 / samples[1].resident_bytes as f64;
+    ctx.target_row(
+        "resident memory",
+        &format!("{memory_ratio:.2}x"),
+        "flat after the first fifth",
+        memory_ratio <= TARGET_MEMORY_RATIO,
+    );
 
     let (per_second, cpu_ms) = (rate(wakes, elapsed), micros_per_event(cpu, wakes) / 1e3);
     ctx.row("wakes per second", &format_thousands(per_second), &format!("CPU {cpu_ms:.2} ms per wake"));
