@@ -15,6 +15,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::inbox::types::{AckAction, InboxPosition};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;
+use outboxd_core::publisher::batch_tuner::Tuning;
 use outboxd_core::rate_limiter::SharedRateLimiter;
 use outboxd_core::webhook::state_machine::EndpointMemory;
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
@@ -30,6 +31,9 @@ pub use outboxd_core::jetstream::types::{
 /// Receives the completions of one [`PublishSender`], in groups and in the order they occurred. It must not block.
 pub type CompletionSink = Arc<dyn Fn(Vec<PublishCompletion>) + Send + Sync>;
 
+/// The latest measurements of a connection that the relays of several databases share.
+pub type SharedTuning = watch::Sender<Option<Tuning>>;
+
 /// The broker that the relay publishes to.
 pub trait Broker: Send + Sync + 'static {
     /// Returns a receiver for the current connection state.
@@ -43,6 +47,11 @@ pub trait Broker: Send + Sync + 'static {
 
     /// Checks the stream's state now, because a publisher saw timeouts or rejections that it may explain.
     fn check_stream(&self);
+
+    /// Returns where publishers leave their measurements for the relays of other databases, if there are any.
+    fn shared_tuning(&self) -> Option<&SharedTuning> {
+        None
+    }
 
     /// Returns the limiter of a partition if `relay.max_rate` is shared with the relays of other databases.
     fn shared_rate_limiter(&self, _partition: usize) -> Option<Arc<Mutex<SharedRateLimiter>>> {

@@ -72,6 +72,13 @@ impl BrokerLink {
         broker.reconfigure(broker_settings(config)).await.map_err(|error| error.to_string())
     }
 
+    /// See [`JetStream::narrow_window`].
+    pub(super) fn narrow_window(&self) {
+        if let Some(broker) = &self.broker {
+            broker.narrow_window();
+        }
+    }
+
     /// See [`JetStream::drain`].
     pub(super) fn drain(&self) {
         if let Some(broker) = &self.broker {

@@ -22,6 +22,7 @@ use crate::nats::inspector::Inspector;
 use crate::nats::read::reverse_scan::ReverseScan;
 use crate::ports::{
     Broker, Clock, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender,
+    SharedTuning,
 };
 use outboxd_core::jetstream::stored_event::StoredEventPage;
 use outboxd_core::jetstream::subject::{SubjectTemplate, encode_token};
@@ -53,6 +54,7 @@ pub(super) struct TenantLink {
     pub(super) marker: ComparedMarker,
     /// One for each partition.
     pub(super) rate_limiters: Arc<[Arc<Mutex<SharedRateLimiter>>]>,
+    pub(super) tuning: SharedTuning,
 }
 
 /// The [`Broker`] given to the relay. It hides a working connection until the comparison is complete.
@@ -211,6 +213,10 @@ impl Broker for RestoreGate {
 
     fn check_stream(&self) {
         self.broker.check_stream();
+    }
+
+    fn shared_tuning(&self) -> Option<&SharedTuning> {
+        self.subjects.as_ref().map(|_| &self.link.tuning)
     }
 
     fn shared_rate_limiter(&self, partition: usize) -> Option<Arc<Mutex<SharedRateLimiter>>> {

@@ -128,6 +128,12 @@ impl JetStream {
         self.shared.slot().ack_timeouts
     }
 
+    /// Keeps few messages in flight for a moment, because an urgent one is about to be published.
+    pub fn narrow_window(&self) {
+        // Without a session, nothing is in flight.
+        let _ = self.shared.send(SessionCommand::NarrowWindow);
+    }
+
     /// Returns the current connection settings.
     fn nats_config(&self) -> Nats {
         self.worker.lock().unwrap_or_else(PoisonError::into_inner).settings.nats.clone()

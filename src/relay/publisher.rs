@@ -105,7 +105,8 @@ impl Actor for Publisher {
     type State = PublisherState;
     type Arguments = PublisherArgs;
 
-    async fn pre_start(&self, myself: ActorRef<PublisherMsg>, args: PublisherArgs) -> ActorResult<PublisherState> {
+    async fn pre_start(&self, myself: ActorRef<PublisherMsg>, mut args: PublisherArgs) -> ActorResult<PublisherState> {
+        args.machine.inherit_tuning(args.broker.shared_tuning().and_then(|shared| shared.borrow().clone()));
         let actor = myself.clone();
         let sender = args.broker.sender(Arc::new(move |completions| {
             // If the publisher has stopped, its leases are recovered and these results are not needed.
@@ -256,9 +257,12 @@ impl PublisherState {
             }
             PublisherEffect::WakeAt(at) => self.wake_at(at, now),
             PublisherEffect::Telemetry(event) => args.reporter.report(event, now),
-            PublisherEffect::Drained => self.drain_replies.drain(..).for_each(|reply| {
-                let _ = reply.send(());
-            }),
+            PublisherEffect::Drained => {
+                if let Some((shared, tuning)) = args.broker.shared_tuning().zip(args.machine.tuning(now)) {
+                    shared.send_replace(Some(tuning));
+                }
+                self.drain_replies.drain(..).for_each(|reply| drop(reply.send(())));
+            }
             PublisherEffect::Fenced => {
                 let _ = args.supervisor.cast(RelayMsg::Input(LeaderInput::Fenced(args.epoch)));
             }

@@ -37,7 +37,28 @@ pub struct BatchTuner {
     last_batch: Option<(Millis, f64)>,
 }
 
+/// What a publisher has learned about one connection. A tenant's file is rarely open for long enough to measure it.
+#[derive(Clone, Debug)]
+pub struct Tuning {
+    generation: u64,
+    tuner: BatchTuner,
+}
+
 impl BatchTuner {
+    /// Starts measuring a connection, from the conclusions of an earlier publisher if they are about the same one.
+    pub(super) fn for_connection(generation: u64, earlier: Option<Tuning>) -> Self {
+        earlier.filter(|earlier| earlier.generation == generation).map(|earlier| earlier.tuner).unwrap_or_default()
+    }
+
+    /// Returns the conclusions so far, if there are any. An unfinished trial counts as lost, and is not repeated at once.
+    pub(super) fn conclusions(&self, generation: u64, now: Millis) -> Option<Tuning> {
+        let mut tuner = Self { sample: None, ..self.clone() };
+        if tuner.baseline_rate.take().is_some() {
+            (tuner.shares_batches, tuner.next_trial_at) = (!tuner.shares_batches, now + TRIAL_INTERVAL / 10);
+        }
+        (tuner.has_measured || tuner.last_batch.is_some()).then_some(Tuning { generation, tuner })
+    }
+
     /// Returns whether messages of different aggregates are currently sent in shared batches.
     pub fn shares_batches(&self) -> bool {
         self.shares_batches
@@ -158,6 +179,18 @@ mod tests {
     fn fast_broker_is_never_sent_shared_batches() {
         let mut tuner = BatchTuner::default();
         assert_eq!(run(&mut tuner, 0, 200_000, 20, 500), 0);
+    }
+
+    #[test]
+    fn conclusions_apply_to_the_same_connection_only() {
+        let mut tuner = BatchTuner::default();
+        assert!(tuner.conclusions(1, 0).is_none());
+        run(&mut tuner, 0, MIN_SAMPLE_DURATION * 3 / 2, 2, 25);
+        let during_trial = BatchTuner::for_connection(1, tuner.conclusions(1, 0));
+        assert!(tuner.shares_batches() && !during_trial.shares_batches() && !during_trial.is_unmeasured());
+        run(&mut tuner, 1_000, 1_000, 2, 25);
+        assert!(BatchTuner::for_connection(1, tuner.conclusions(1, 0)).shares_batches());
+        assert!(BatchTuner::for_connection(2, tuner.conclusions(1, 0)).is_unmeasured());
     }
 
     #[test]

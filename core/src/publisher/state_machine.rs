@@ -19,7 +19,7 @@ use crate::jetstream::types::{
 };
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{Epoch, Fenced, LeaseGrant};
-use crate::publisher::batch_tuner::BatchTuner;
+use crate::publisher::batch_tuner::{BatchTuner, Tuning};
 use crate::publisher::broker_health::BrokerHealth;
 use crate::publisher::fetch::Fetcher;
 use crate::publisher::jobs::{
@@ -173,6 +173,7 @@ pub struct PublisherStateMachine {
     pub(super) queues: AggregateQueues,
     pub(super) batches: SharedBatches,
     pub(super) batch_tuner: BatchTuner,
+    inherited_tuning: Option<Tuning>,
     pub(super) stream: StreamPosition,
     pub(super) health: BrokerHealth,
     pub(super) results: ResultBuffer,
@@ -260,6 +261,7 @@ impl PublisherStateMachine {
             queues: AggregateQueues::new(settings.ordered, settings.block_on_failure),
             batches: SharedBatches::default(),
             batch_tuner: BatchTuner::default(),
+            inherited_tuning: None,
             stream: StreamPosition::default(),
             health: BrokerHealth::default(),
             results: ResultBuffer::new(epoch),
@@ -316,6 +318,16 @@ impl PublisherStateMachine {
     /// Returns the current settings.
     pub fn settings(&self) -> &RelaySettings {
         &self.settings
+    }
+
+    /// Returns what this publisher has learned about its connection, for [`inherit_tuning`](Self::inherit_tuning).
+    pub fn tuning(&self, now: Millis) -> Option<Tuning> {
+        self.batch_tuner.conclusions(self.stream.generation(), now)
+    }
+
+    /// Starts from what another database's publisher has learned. Call this before the first step.
+    pub fn inherit_tuning(&mut self, tuning: Option<Tuning>) {
+        self.inherited_tuning = tuning;
     }
 
     /// Returns the index of this publisher's partition.
@@ -400,7 +412,7 @@ impl PublisherStateMachine {
         let ConnectionState::Up { generation, capabilities, .. } = cx.connection else { return None };
         if let StreamChange::Connected { lost_messages } = self.stream.observe(*generation, capabilities) {
             // Earlier rejections and timeouts say nothing about the new connection.
-            self.batch_tuner = BatchTuner::default();
+            self.batch_tuner = BatchTuner::for_connection(*generation, self.inherited_tuning.take());
             self.health = BrokerHealth::default();
             self.queues.unpark_all();
             if lost_messages {

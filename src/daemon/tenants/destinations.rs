@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::Destinations;
 use crate::daemon::restore_gate::{ComparedMarker, TenantLink};
-use crate::ports::{Clock, EndpointShare, EndpointTurn, WebhookEndpoint, WebhookEndpoints};
+use crate::ports::{Clock, EndpointShare, EndpointTurn, SharedTuning, WebhookEndpoint, WebhookEndpoints};
 use crate::telemetry::shared_status::SharedDatabaseStatus;
 use dispatcher::{Dispatcher, Message};
 use outboxd_core::event::Millis;
@@ -57,6 +57,7 @@ impl TenantMemory {
 pub(super) struct SharedDestinations {
     broker: BrokerLink,
     rate_limiters: Arc<[Arc<Mutex<SharedRateLimiter>>]>,
+    tuning: SharedTuning,
     clients: watch::Receiver<WebhookEndpoints>,
     dispatcher: mpsc::UnboundedSender<Message>,
     unavailable: watch::Receiver<BTreeSet<Task>>,
@@ -81,8 +82,15 @@ impl SharedDestinations {
     ) -> Self {
         let (dispatcher, unavailable) = Dispatcher::spawn(broker.connection_state(), status, clock);
         let rate_limiters = (0..config.relay.publishers).map(|_| Arc::default()).collect();
-        let this =
-            Self { broker: broker.clone(), rate_limiters, clients, dispatcher, unavailable, tenants: Mutex::default() };
+        let this = Self {
+            broker: broker.clone(),
+            rate_limiters,
+            tuning: SharedTuning::default(),
+            clients,
+            dispatcher,
+            unavailable,
+            tenants: Mutex::default(),
+        };
         this.reconfigure(config);
         this
     }
@@ -104,8 +112,17 @@ impl SharedDestinations {
         let (channel, endpoints) = watch::channel(self.endpoints(name, memory, tenants.reloads));
         tenants.channels.retain(|(.., channel)| !channel.is_closed());
         tenants.channels.push((name.clone(), memory.clone(), channel));
-        let link = TenantLink { marker: memory.marker.clone(), rate_limiters: self.rate_limiters.clone() };
+        let link = TenantLink {
+            marker: memory.marker.clone(),
+            rate_limiters: self.rate_limiters.clone(),
+            tuning: self.tuning.clone(),
+        };
         Destinations { broker: self.broker.for_tenant(link), endpoints }
+    }
+
+    /// Slows down backlogs for as long as it takes to open a file and publish its few events.
+    pub(super) fn hold_back_backlogs(&self) {
+        self.broker.narrow_window();
     }
 
     /// Returns the tasks for which no file should be opened at the moment, because their destination is down.

@@ -32,7 +32,7 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::tenants::inspect::Findings;
 use outboxd_core::tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
 use outboxd_core::tenants::stamp::FileStamp;
-use outboxd_core::tenants::types::{Condition, FileNotice, FileState, TenantName};
+use outboxd_core::tenants::types::{Condition, FileNotice, FileState, Inspection, TenantName};
 
 /// How long after a failure a file is tried again even if it has not changed. The cause may lie elsewhere, for example
 /// in the permissions of its directory. This does not apply to a damaged file.
@@ -86,6 +86,8 @@ struct OpenFile {
     commands: mpsc::UnboundedSender<Command>,
     commits: CommitSignal,
     status: SharedDatabaseStatus,
+    /// As of the last inspection.
+    has_backlog: bool,
     is_closing: bool,
 }
 
@@ -145,6 +147,9 @@ impl Runner {
                 let Findings { inspection, stats, warnings } = *findings;
                 if let Some(stats) = stats {
                     self.args.table.set_findings(&name, stats, warnings, self.args.clock.now());
+                }
+                if let (Some(file), Inspection::Ready(state)) = (self.open.get_mut(&name), &inspection) {
+                    file.has_backlog = state.has_backlog;
                 }
                 self.step(SchedulerInput::Inspected(name, inspection));
             }
@@ -291,6 +296,10 @@ impl Runner {
         let RunnerArgs { settings, destinations, table, metrics, ingest, clock, shutdown, myself, .. } = &self.args;
         let history = self.files.entry(name.clone()).or_default().history.clone();
         let (commits, status) = (CommitSignal::default(), SharedDatabaseStatus::for_tenant(name.clone()));
+        let has_backlog = state.has_backlog;
+        if !has_backlog && self.open.values().any(|file| file.has_backlog) {
+            destinations.hold_back_backlogs();
+        }
         let opening = Opening {
             name: name.clone(),
             state,
@@ -309,7 +318,7 @@ impl Runner {
         metrics.tenant_opens(1);
         table.set_live(name, Some(status.clone()));
         let (commands, mut receiver) = mpsc::unbounded_channel();
-        self.open.insert(name.clone(), OpenFile { commands, commits, status, is_closing: false });
+        self.open.insert(name.clone(), OpenFile { commands, commits, status, has_backlog, is_closing: false });
         let (runner, closed) = (myself.clone(), name.clone());
         tokio::spawn(async move {
             let result = AssertUnwindSafe(opening.run(&mut receiver)).catch_unwind().await;

@@ -42,6 +42,11 @@ const MAX_ATOMIC_BATCHES: usize = 24;
 /// How many messages are passed to the client before yielding to its task, which writes them.
 const MESSAGES_PER_TURN: usize = 64;
 
+/// The window after [`Pipeline::narrow_window`], and for how long it applies. A full window takes the server longer to
+/// store than it takes to open a tenant's file.
+const NARROW_WINDOW: usize = 64;
+const NARROW_TIME: Duration = Duration::from_millis(30);
+
 /// The maximum size of a file store record in bytes, counting the subject, headers, body and [`RECORD_OVERHEAD`].
 pub(super) const MAX_FILE_STORE_RECORD: usize = 32 << 20;
 const RECORD_OVERHEAD: usize = 34;
@@ -137,6 +142,7 @@ pub(super) struct Pipeline {
     /// The number of messages sent, and how many of those have completed.
     sent: u64,
     settled: u64,
+    narrow_until: Option<Instant>,
     singles: FairQueue<QueuedRequest>,
     batches: VecDeque<QueuedRequest>,
     in_flight: InFlightMap<InFlightRequest>,
@@ -181,6 +187,7 @@ impl Pipeline {
             ack_wait,
             sent: 0,
             settled: 0,
+            narrow_until: None,
             singles: FairQueue::new(),
             batches: VecDeque::new(),
             in_flight: InFlightMap::default(),
@@ -199,6 +206,16 @@ impl Pipeline {
 
     pub(super) fn settled(&self) -> u64 {
         self.settled
+    }
+
+    /// Keeps few messages in flight for a moment, so that one that is about to be published does not queue behind them.
+    pub(super) fn narrow_window(&mut self, now: Instant) {
+        self.narrow_until = Some(now + NARROW_TIME);
+    }
+
+    fn is_window_full(&self, now: Instant) -> bool {
+        let window = if self.narrow_until.is_some_and(|until| now < until) { NARROW_WINDOW } else { PUBLISH_WINDOW };
+        self.sent - self.settled >= window as u64
     }
 
     /// Queues requests for [`Pipeline::send_queued`].
@@ -229,7 +246,7 @@ impl Pipeline {
     pub(super) fn send_queued(&mut self, client: &mut Client, cx: &mut Context<'_>, now: Instant) -> SendProgress {
         for _ in 0..MESSAGES_PER_TURN {
             let batch_started = self.batches.front().is_some_and(|request| request.messages.len() < request.count);
-            let is_full = self.sent - self.settled >= PUBLISH_WINDOW as u64;
+            let is_full = self.is_window_full(now);
             let batch_may_start = !is_full && self.batches_in_flight < MAX_ATOMIC_BATCHES && !self.batches.is_empty();
             // A batch that has started is finished first. New batches alternate with single messages.
             let from_batches = batch_started
@@ -547,6 +564,16 @@ mod tests {
         let mut classes: Vec<_> = reports.into_iter().map(class).collect();
         classes.sort_unstable_by_key(|(request_id, _)| *request_id);
         classes
+    }
+
+    #[test]
+    fn narrow_window_is_temporary() {
+        let now = Instant::now();
+        let (mut pipeline, _reports) = in_flight(&[], now);
+        pipeline.sent = NARROW_WINDOW as u64;
+        assert!(!pipeline.is_window_full(now));
+        pipeline.narrow_window(now);
+        assert_eq!([now, now + NARROW_TIME].map(|at| pipeline.is_window_full(at)), [true, false]);
     }
 
     #[test]

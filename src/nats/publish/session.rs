@@ -52,6 +52,7 @@ pub(in crate::nats) enum SessionCommand {
     },
     LookUp(Vec<LookupRequest>, oneshot::Sender<Result<LookupResponse, LookupError>>),
     CheckStream,
+    NarrowWindow,
     /// Requests the context for reading the stream over this connection.
     ReadContext(oneshot::Sender<Arc<ReadContext>>),
 }
@@ -300,6 +301,7 @@ impl PublishSession {
                     let _ = reply.send(lookup.await);
                 });
             }
+            SessionCommand::NarrowWindow => self.pipeline.narrow_window(Instant::now()),
             SessionCommand::CheckStream => self.checks.request(),
             // The caller may have stopped waiting.
             SessionCommand::ReadContext(reply) => drop(reply.send(self.read_context.clone())),
