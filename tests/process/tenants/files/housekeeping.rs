@@ -43,7 +43,7 @@ fn migrations_of_idle_files_are_followed() {
     saas.execute("gone", "DROP TABLE people");
     saas.execute("unindexed", "DROP INDEX idx_outbox_delivery");
 
-    saas.await_problem("gone", "idle", "`outboxd capture remove people --tenant gone`");
+    saas.await_problem("gone", "idle", "`outboxd capture remove --tenant gone people`");
     // The phone number was written before events carried that column.
     saas.await_value("altered", "SELECT count(*) FROM outboxd_meta WHERE key = 'missed people'", 1);
     saas.execute("altered", "UPDATE people SET phone = 6");
