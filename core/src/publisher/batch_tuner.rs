@@ -188,7 +188,7 @@ mod tests {
         run(&mut tuner, 0, MIN_SAMPLE_DURATION * 3 / 2, 2, 25);
         let during_trial = BatchTuner::for_connection(1, tuner.conclusions(1, 0));
         assert!(tuner.shares_batches() && !during_trial.shares_batches() && !during_trial.is_unmeasured());
-        run(&mut tuner, 1_000, 1_000, 2, 25);
+        run(&mut tuner, MIN_SAMPLE_DURATION * 3 / 2, 1_000, 2, 25);
         assert!(BatchTuner::for_connection(1, tuner.conclusions(1, 0)).shares_batches());
         assert!(BatchTuner::for_connection(2, tuner.conclusions(1, 0)).is_unmeasured());
     }
