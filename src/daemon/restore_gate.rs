@@ -224,11 +224,15 @@ impl Broker for RestoreGate {
     }
 
     fn on_takeover(&self, epoch: Epoch) {
-        // Set the epoch first, so that `forward_state` cannot report the connection as up between the two steps.
-        self.epoch.send_replace(epoch);
-        if self.connection.borrow().capabilities().is_some() {
-            self.block("comparing the database with the stream before publishing");
-        }
+        // Both change under the lock that `forward_state` takes. In between, it could report the connection as up too
+        // early, or report it for the new epoch and then be overruled for good.
+        self.connection.send_modify(|reported| {
+            self.epoch.send_replace(epoch);
+            if reported.capabilities().is_some() {
+                let reason = "comparing the database with the stream before publishing".into();
+                *reported = ConnectionState::Unusable { since: self.clock.now(), reason };
+            }
+        });
     }
 }
 
