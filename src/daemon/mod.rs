@@ -20,6 +20,7 @@ mod capture_monitor;
 mod database;
 mod duplicate_source;
 pub mod embedded;
+mod gated_connection;
 mod inboxes;
 mod maintenance;
 mod monitors;

@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use rusqlite::Connection;
 use tokio::sync::watch;
 
+use super::gated_connection::GatedConnection;
 use crate::config::Config;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
@@ -21,8 +22,7 @@ use crate::nats::JetStream;
 use crate::nats::inspector::Inspector;
 use crate::nats::read::reverse_scan::ReverseScan;
 use crate::ports::{
-    Broker, Clock, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender,
-    SharedTuning,
+    Broker, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender, SharedTuning,
 };
 use outboxd_core::jetstream::stored_event::StoredEventPage;
 use outboxd_core::jetstream::subject::{SubjectTemplate, encode_token};
@@ -60,10 +60,7 @@ pub(super) struct TenantLink {
 /// The [`Broker`] given to the relay. It hides a working connection until the comparison is complete.
 pub(super) struct RestoreGate {
     broker: Arc<JetStream>,
-    connection: watch::Sender<ConnectionState>,
-    /// The epoch in which this daemon became the leader, or 0. Every new epoch requires a new comparison.
-    epoch: watch::Sender<Epoch>,
-    clock: Arc<dyn Clock>,
+    connection: GatedConnection,
     subjects: Option<TenantSubjects>,
     link: TenantLink,
     /// The first epoch needs no comparison.
@@ -78,38 +75,18 @@ impl RestoreGate {
         config: &Config,
         link: TenantLink,
     ) -> Self {
-        let (clock, marker) = (context.clock.clone(), link.marker.clone());
+        let marker = link.marker.clone();
         let is_trusted = config.tenant.is_some()
             && context.store.read(move |conn| marker.take(conn)).await.is_ok_and(|is_same| is_same);
-        let connection =
-            watch::Sender::new(ConnectionState::Down { since: clock.now(), reason: "not connected yet".into() });
-        let subjects = TenantSubjects::new(config);
-        Self { broker, connection, epoch: watch::Sender::new(0), clock, subjects, link, is_trusted }
-    }
-
-    /// Forwards the connection state to the relay. An `Up` state is withheld unless `compared` is still the current
-    /// epoch.
-    fn forward_state(&self, state: ConnectionState, compared: Epoch) {
-        self.connection.send_modify(|reported| {
-            if compared == *self.epoch.borrow() || state.capabilities().is_none() {
-                *reported = state;
-            }
-        });
-    }
-
-    /// Reports the connection as unusable, which stops publishing.
-    fn block(&self, reason: &str) {
-        self.connection.send_modify(|reported| {
-            let since = reported.outage().map_or_else(|| self.clock.now(), |outage| outage.since);
-            *reported = ConnectionState::Unusable { since, reason: reason.to_owned() };
-        });
+        let (connection, subjects) = (GatedConnection::new(context.clock.clone()), TenantSubjects::new(config));
+        Self { broker, connection, subjects, link, is_trusted }
     }
 
     /// Forwards the connection state and runs the comparison after every takeover. Returns when the broker is closed.
     ///
     /// `has_relay` is true if this daemon is a candidate for leader.
     pub(super) async fn run(self: Arc<Self>, context: DatabaseContext, source: String, has_relay: bool) {
-        let (mut connection, mut epochs) = (self.broker.connection_state(), self.epoch.subscribe());
+        let (mut connection, mut epochs) = (self.broker.connection_state(), self.connection.epochs());
         if has_relay {
             let _ = tokio::time::timeout(TAKEOVER_WAIT, epochs.wait_for(|epoch| *epoch > 0)).await;
         }
@@ -126,7 +103,7 @@ impl RestoreGate {
                     failures = failures.saturating_add(1);
                 }
             }
-            self.forward_state(state, compared);
+            self.connection.forward(state, compared);
             tokio::select! {
                 changed = connection.changed() => if changed.is_err() { return },
                 _ = epochs.changed() => {}
@@ -149,7 +126,7 @@ impl RestoreGate {
     ) -> bool {
         let apply_page = |comparison: Reconciliation, page: StoredEventPage| {
             if comparison.is_needed() {
-                self.block("the database may be older than the stream; comparing them before publishing");
+                self.connection.block("the database may be older than the stream; comparing them before publishing");
             }
             context.writer.write(JobKind::Operate, move |tx| comparison.clone().process_page(tx, &page, "outboxd"))
         };
@@ -180,7 +157,7 @@ impl RestoreGate {
                 true
             }
             Err(CompareError { required: true, why }) => {
-                self.block(&format!(
+                self.connection.block(&format!(
                     "the database may be older than the stream, and the comparison has not succeeded yet: {why}"
                 ));
                 false
@@ -200,7 +177,7 @@ impl RestoreGate {
 
 impl Broker for RestoreGate {
     fn connection_state(&self) -> watch::Receiver<ConnectionState> {
-        self.connection.subscribe()
+        self.connection.states()
     }
 
     fn sender(&self, completions: CompletionSink) -> Box<dyn PublishSender> {
@@ -224,15 +201,7 @@ impl Broker for RestoreGate {
     }
 
     fn on_takeover(&self, epoch: Epoch) {
-        // Both change under the lock that `forward_state` takes. In between, it could report the connection as up too
-        // early, or report it for the new epoch and then be overruled for good.
-        self.connection.send_modify(|reported| {
-            self.epoch.send_replace(epoch);
-            if reported.capabilities().is_some() {
-                let reason = "comparing the database with the stream before publishing".into();
-                *reported = ConnectionState::Unusable { since: self.clock.now(), reason };
-            }
-        });
+        self.connection.take_over(epoch);
     }
 }
 

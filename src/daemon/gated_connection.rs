@@ -1,0 +1,139 @@
+//! The connection state that a relay sees behind a [`RestoreGate`](super::restore_gate::RestoreGate).
+//!
+//! The relay's supervisor announces takeovers, and the gate's task forwards the broker's state. They run concurrently,
+//! so each change happens under the lock of the reported state.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::ports::{Clock, ConnectionState};
+use outboxd_core::outbox::lease::Epoch;
+
+/// A connection state that is `Up` only in an epoch in which the database has been compared with the stream.
+pub(super) struct GatedConnection {
+    reported: watch::Sender<ConnectionState>,
+    /// The epoch in which this daemon became the leader, or 0.
+    epoch: watch::Sender<Epoch>,
+    clock: Arc<dyn Clock>,
+}
+
+impl GatedConnection {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        let state = ConnectionState::Down { since: clock.now(), reason: "not connected yet".into() };
+        Self { reported: watch::Sender::new(state), epoch: watch::Sender::new(0), clock }
+    }
+
+    pub(super) fn states(&self) -> watch::Receiver<ConnectionState> {
+        self.reported.subscribe()
+    }
+
+    pub(super) fn epochs(&self) -> watch::Receiver<Epoch> {
+        self.epoch.subscribe()
+    }
+
+    /// Starts a new epoch, which requires a new comparison.
+    pub(super) fn take_over(&self, epoch: Epoch) {
+        // If `forward` ran between the two changes, its `Up` for the new epoch would be overwritten and never repeated.
+        self.reported.send_modify(|reported| {
+            self.epoch.send_replace(epoch);
+            if reported.capabilities().is_some() {
+                let reason = "comparing the database with the stream before publishing".into();
+                *reported = ConnectionState::Unusable { since: self.clock.now(), reason };
+            }
+        });
+    }
+
+    /// Reports the broker's state. An `Up` state is withheld unless `compared` is still the current epoch.
+    pub(super) fn forward(&self, state: ConnectionState, compared: Epoch) {
+        self.reported.send_modify(|reported| {
+            if compared == *self.epoch.borrow() || state.capabilities().is_none() {
+                *reported = state;
+            }
+        });
+    }
+
+    /// Reports the connection as unusable, which stops publishing.
+    pub(super) fn block(&self, reason: &str) {
+        self.reported.send_modify(|reported| {
+            let since = reported.outage().map_or_else(|| self.clock.now(), |outage| outage.since);
+            *reported = ConnectionState::Unusable { since, reason: reason.to_owned() };
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::{Mutex, mpsc};
+    use std::task::{Context, Wake, Waker};
+    use std::thread::JoinHandle;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::daemon::SystemClock;
+    use outboxd_core::jetstream::types::StreamCapabilities;
+
+    fn up() -> ConnectionState {
+        let capabilities = StreamCapabilities {
+            stream: "EVENTS".into(),
+            created: "then".into(),
+            last_seq: 0,
+            atomic_batches: false,
+            max_batch: 1,
+            max_message_bytes: 1 << 20,
+            duplicate_window: Duration::ZERO,
+            server_version: String::new(),
+            replicas: 1,
+        };
+        ConnectionState::Up { generation: 1, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
+    }
+
+    fn is_up(connection: &GatedConnection) -> bool {
+        connection.states().borrow().capabilities().is_some()
+    }
+
+    #[test]
+    fn connection_is_withheld_until_the_current_epoch_is_compared() {
+        let connection = GatedConnection::new(Arc::new(SystemClock));
+        connection.forward(up(), 0);
+        assert!(is_up(&connection), "a standby reports the actual state");
+        connection.take_over(7);
+        assert!(!is_up(&connection));
+        connection.forward(up(), 0);
+        assert!(!is_up(&connection));
+        connection.forward(up(), 7);
+        assert!(is_up(&connection));
+    }
+
+    /// Forwards `Up` for epoch 7 from another thread as soon as it is woken, like a gate that needs no comparison.
+    struct InstantGate {
+        connection: Arc<GatedConnection>,
+        thread: Mutex<Option<JoinHandle<()>>>,
+    }
+
+    impl Wake for InstantGate {
+        fn wake(self: Arc<Self>) {
+            let (connection, (done, finished)) = (self.connection.clone(), mpsc::channel());
+            *self.thread.lock().unwrap() = Some(std::thread::spawn(move || {
+                connection.forward(up(), 7);
+                let _ = done.send(());
+            }));
+            // Hold up the takeover, so that the other thread overtakes it unless a lock prevents that.
+            let _ = finished.recv_timeout(Duration::from_millis(200));
+        }
+    }
+
+    #[test]
+    fn state_forwarded_during_a_takeover_is_not_lost() {
+        let connection = Arc::new(GatedConnection::new(Arc::new(SystemClock)));
+        let gate = Arc::new(InstantGate { connection: connection.clone(), thread: Mutex::default() });
+        let (mut epochs, waker) = (connection.epochs(), Waker::from(gate.clone()));
+        let mut changed = pin!(epochs.changed());
+        assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+
+        connection.take_over(7);
+        gate.thread.lock().unwrap().take().expect("the takeover wakes the gate").join().unwrap();
+        assert!(is_up(&connection));
+    }
+}
