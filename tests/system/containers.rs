@@ -1,10 +1,10 @@
 //! Runs the images, `compose.yml` and `pod.yaml` with Podman, using the executable under test.
 //!
-//! Requires podman, runc, catatonit, podman-compose and mmdebstrap. Public images are replaced by local stubs of the
-//! same name in a private image store.
+//! Requires podman, runc, catatonit, podman-compose, mmdebstrap and ip. Public images are replaced by local stubs of
+//! the same name in a private image store.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Instant;
 
@@ -15,6 +15,7 @@ use outboxd_lab::server_binary;
 
 use super::examples::packages;
 use super::http::combined_output;
+use super::network_namespace::NetworkNamespace;
 use super::support::{eventually, executable, s};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
@@ -42,11 +43,16 @@ const PACKAGES: &str = "libc6,libgcc-s1,coreutils,python3";
 /// A Podman instance with its own images, containers and networks.
 struct Engine {
     directory: tempfile::TempDir,
+    /// Chromium aborts its requests when an interface appears or disappears, so other tests must not see our bridges.
+    _network: NetworkNamespace,
 }
 
 impl Engine {
     fn new() -> Self {
-        let engine = Self { directory: tempfile::tempdir().unwrap() };
+        // These two may download, which is not possible in the namespace.
+        let base = base_archive();
+        server_binary::nats_server().unwrap();
+        let engine = Self { directory: tempfile::tempdir().unwrap(), _network: NetworkNamespace::enter() };
         let path = engine.directory.path();
         let at = |name: &str| path.join(name).display().to_string();
         // A container's limits cannot exceed those of the test machine.
@@ -59,15 +65,7 @@ impl Engine {
         let store = format!("driver = \"overlay\"\ngraphroot = \"{}\"\nrunroot = \"{}\"", at("store"), at("run"));
         fs::write(path.join("storage.conf"), format!("[storage]\n{store}\n")).unwrap();
 
-        let base = packages("containers", PACKAGES, |home| {
-            let merged = "for d in bin lib sbin; do mkdir -p \"$1/usr/$d\"; ln -s usr/$d \"$1/$d\"; done; \
-                          mkdir \"$1/usr/lib64\"; ln -s usr/lib64 \"$1/lib64\"";
-            let mut mmdebstrap = Command::new("mmdebstrap");
-            mmdebstrap.args(["--quiet", "--variant=extract", &format!("--include={PACKAGES}")]);
-            mmdebstrap.arg(format!("--setup-hook={merged}")).arg("bookworm").arg(home.join("base.tar"));
-            run_checked(&mut mmdebstrap);
-        });
-        engine.podman(&["import", "--quiet", &base.join("base.tar").display().to_string(), BASES[0]]);
+        engine.podman(&["import", "--quiet", &base.display().to_string(), BASES[0]]);
         engine.podman(&["tag", BASES[0], BASES[1]]);
         engine
     }
@@ -127,6 +125,19 @@ impl Drop for Engine {
         let _ = self.command("podman").args(["rm", "--all", "--force", "--time", "0"]).output();
         let _ = self.command("podman").args(["network", "prune", "--force"]).output();
     }
+}
+
+/// Returns the file system of the base images, which is cached between runs.
+fn base_archive() -> PathBuf {
+    let home = packages("containers", PACKAGES, |home| {
+        let merged = "for d in bin lib sbin; do mkdir -p \"$1/usr/$d\"; ln -s usr/$d \"$1/$d\"; done; \
+                      mkdir \"$1/usr/lib64\"; ln -s usr/lib64 \"$1/lib64\"";
+        let mut mmdebstrap = Command::new("mmdebstrap");
+        mmdebstrap.args(["--quiet", "--variant=extract", &format!("--include={PACKAGES}")]);
+        mmdebstrap.arg(format!("--setup-hook={merged}")).arg("bookworm").arg(home.join("base.tar"));
+        run_checked(&mut mmdebstrap);
+    });
+    home.join("base.tar")
 }
 
 /// Runs a command, asserts that it succeeded, and returns its standard output.

@@ -23,6 +23,7 @@ mod migrations;
 mod monitoring;
 mod nats_disk;
 mod nats_versions;
+mod network_namespace;
 mod package;
 mod privileges;
 mod storage;
