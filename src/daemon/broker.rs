@@ -72,10 +72,10 @@ impl BrokerLink {
         broker.reconfigure(broker_settings(config)).await.map_err(|error| error.to_string())
     }
 
-    /// See [`JetStream::narrow_window`].
-    pub(super) fn narrow_window(&self) {
+    /// See [`JetStream::throttle_backlogs`].
+    pub(super) fn throttle_backlogs(&self) {
         if let Some(broker) = &self.broker {
-            broker.narrow_window();
+            broker.throttle_backlogs();
         }
     }
 

@@ -128,10 +128,10 @@ impl JetStream {
         self.shared.slot().ack_timeouts
     }
 
-    /// Keeps few messages in flight for a moment, because an urgent one is about to be published.
-    pub fn narrow_window(&self) {
+    /// Slows backlogs down for a moment, because an urgent message is about to be published.
+    pub fn throttle_backlogs(&self) {
         // Without a session, nothing is in flight.
-        let _ = self.shared.send(SessionCommand::NarrowWindow);
+        let _ = self.shared.send(SessionCommand::ThrottleBacklogs);
     }
 
     /// Returns the current connection settings.

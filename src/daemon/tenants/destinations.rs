@@ -122,7 +122,7 @@ impl SharedDestinations {
 
     /// Slows down backlogs for as long as it takes to open a file and publish its few events.
     pub(super) fn hold_back_backlogs(&self) {
-        self.broker.narrow_window();
+        self.broker.throttle_backlogs();
     }
 
     /// Returns the tasks for which no file should be opened at the moment, because their destination is down.

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::throttle::Admission;
 use crate::ports::CompletionSink;
 
 /// How many messages a sender may have in flight although the window is full. A sender whose acks are lost can thus
@@ -45,9 +46,13 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns the queue of the next sender that has a request and may send, and ends that sender's turn.
-    pub(super) fn next_turn(&mut self, is_window_full: bool) -> Option<&mut VecDeque<T>> {
-        let may_send =
-            |lane: &Lane<T>| !lane.queued.is_empty() && (!is_window_full || lane.in_flight < RESERVED_PER_SENDER);
+    pub(super) fn next_turn(&mut self, admission: Admission) -> Option<&mut VecDeque<T>> {
+        let may_send = |lane: &Lane<T>| match admission {
+            _ if lane.queued.is_empty() => false,
+            Admission::All => true,
+            Admission::FewInFlight => lane.in_flight < RESERVED_PER_SENDER,
+            Admission::FewInTotal => lane.in_flight + lane.queued.len() <= RESERVED_PER_SENDER,
+        };
         let index = self.lanes.iter().position(may_send)?;
         self.lanes.rotate_left(index + 1);
         self.lanes.back_mut().map(|lane| &mut lane.queued)
@@ -75,8 +80,8 @@ impl<T> FairQueue<T> {
 mod tests {
     use super::*;
 
-    fn drain(queue: &mut FairQueue<u32>, is_window_full: bool) -> Vec<u32> {
-        std::iter::from_fn(|| queue.next_turn(is_window_full)?.pop_front()).collect()
+    fn drain(queue: &mut FairQueue<u32>, admission: Admission) -> Vec<u32> {
+        std::iter::from_fn(|| queue.next_turn(admission)?.pop_front()).collect()
     }
 
     #[test]
@@ -85,13 +90,22 @@ mod tests {
         let mut queue = FairQueue::new();
         queue.of(&busy).extend([1, 2, 3]);
         queue.of(&quiet).extend([10, 20]);
-        assert_eq!(drain(&mut queue, false), [1, 10, 2, 20, 3]);
+        assert_eq!(drain(&mut queue, Admission::All), [1, 10, 2, 20, 3]);
 
         *queue.in_flight(&busy) = RESERVED_PER_SENDER;
         queue.remove_idle();
         assert_eq!(queue.queues().count(), 1);
         queue.of(&busy).push_back(4);
         queue.of(&quiet).push_back(30);
-        assert_eq!((drain(&mut queue, true), drain(&mut queue, false)), (vec![30], vec![4]));
+        assert_eq!((drain(&mut queue, Admission::FewInFlight), drain(&mut queue, Admission::All)), (vec![30], vec![4]));
+    }
+
+    #[test]
+    fn throttle_stops_a_long_queue_even_with_nothing_in_flight() {
+        let [busy, quiet]: [CompletionSink; 2] = [Arc::new(drop), Arc::new(drop)];
+        let mut queue = FairQueue::new();
+        queue.of(&busy).extend(100..200);
+        queue.of(&quiet).extend([1, 2]);
+        assert_eq!(drain(&mut queue, Admission::FewInTotal), [1, 2]);
     }
 }

@@ -12,4 +12,5 @@ mod header_block;
 pub(crate) mod pipeline;
 pub(crate) mod session;
 mod session_state;
+mod throttle;
 pub(crate) mod worker;

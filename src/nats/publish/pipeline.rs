@@ -8,7 +8,7 @@
 //!   match another request.
 //! - At most [`MAX_ATOMIC_BATCHES`] atomic batches are accepted at a time. Further ones are rejected and sent as single
 //!   messages. That is faster than waiting, because the server stages each batch in separate files.
-//! - The publishers of one database stay within [`PUBLISH_WINDOW`] together, but those of many tenants do not. What
+//! - The publishers of one database stay within `PUBLISH_WINDOW` together, but those of many tenants do not. What
 //!   exceeds it waits here, where senders take turns, rather than in the socket or at the server, where they cannot.
 
 use std::collections::VecDeque;
@@ -27,6 +27,7 @@ use tokio::time::Instant;
 
 use crate::nats::publish::fair_queue::FairQueue;
 use crate::nats::publish::header_block::{BATCH_COMMIT, BATCH_ID, BATCH_SEQUENCE, HeaderBlock};
+use crate::nats::publish::throttle::{Admission, Throttle};
 use crate::ports::{CompletionSink, Message, PublishCompletion, PublishRequest};
 use outboxd_core::jetstream::error_codes;
 use outboxd_core::jetstream::head::{MessageHead, all_bytes};
@@ -34,18 +35,12 @@ use outboxd_core::jetstream::in_flight::InFlightMap;
 use outboxd_core::jetstream::protocol_limits::{ProtocolLimits, SizeLimit, WireSize};
 use outboxd_core::jetstream::types::Messages;
 use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
-use outboxd_core::limits::PUBLISH_WINDOW;
 
 /// The limit on atomic batches in flight. The server allows 50 per stream, which other daemons may share.
 const MAX_ATOMIC_BATCHES: usize = 24;
 
 /// How many messages are passed to the client before yielding to its task, which writes them.
 const MESSAGES_PER_TURN: usize = 64;
-
-/// The window after [`Pipeline::narrow_window`], and for how long it applies. A full window takes the server longer to
-/// store than it takes to open a tenant's file.
-const NARROW_WINDOW: usize = 64;
-const NARROW_TIME: Duration = Duration::from_millis(30);
 
 /// The maximum size of a file store record in bytes, counting the subject, headers, body and [`RECORD_OVERHEAD`].
 pub(super) const MAX_FILE_STORE_RECORD: usize = 32 << 20;
@@ -142,7 +137,7 @@ pub(super) struct Pipeline {
     /// The number of messages sent, and how many of those have completed.
     sent: u64,
     settled: u64,
-    narrow_until: Option<Instant>,
+    pub(super) throttle: Throttle,
     singles: FairQueue<QueuedRequest>,
     batches: VecDeque<QueuedRequest>,
     in_flight: InFlightMap<InFlightRequest>,
@@ -187,7 +182,7 @@ impl Pipeline {
             ack_wait,
             sent: 0,
             settled: 0,
-            narrow_until: None,
+            throttle: Throttle::default(),
             singles: FairQueue::new(),
             batches: VecDeque::new(),
             in_flight: InFlightMap::default(),
@@ -206,16 +201,6 @@ impl Pipeline {
 
     pub(super) fn settled(&self) -> u64 {
         self.settled
-    }
-
-    /// Keeps few messages in flight for a moment, so that one that is about to be published does not queue behind them.
-    pub(super) fn narrow_window(&mut self, now: Instant) {
-        self.narrow_until = Some(now + NARROW_TIME);
-    }
-
-    fn is_window_full(&self, now: Instant) -> bool {
-        let window = if self.narrow_until.is_some_and(|until| now < until) { NARROW_WINDOW } else { PUBLISH_WINDOW };
-        self.sent - self.settled >= window as u64
     }
 
     /// Queues requests for [`Pipeline::send_queued`].
@@ -246,12 +231,13 @@ impl Pipeline {
     pub(super) fn send_queued(&mut self, client: &mut Client, cx: &mut Context<'_>, now: Instant) -> SendProgress {
         for _ in 0..MESSAGES_PER_TURN {
             let batch_started = self.batches.front().is_some_and(|request| request.messages.len() < request.count);
-            let is_full = self.is_window_full(now);
-            let batch_may_start = !is_full && self.batches_in_flight < MAX_ATOMIC_BATCHES && !self.batches.is_empty();
+            let admission = self.throttle.admit(self.sent, self.sent - self.settled, now);
+            let batch_may_start =
+                admission == Admission::All && self.batches_in_flight < MAX_ATOMIC_BATCHES && !self.batches.is_empty();
             // A batch that has started is finished first. New batches alternate with single messages.
             let from_batches = batch_started
                 || (batch_may_start && (self.singles.is_empty() || self.in_flight.next_id().is_multiple_of(2)));
-            let queue = if from_batches { Some(&mut self.batches) } else { self.singles.next_turn(is_full) };
+            let queue = if from_batches { Some(&mut self.batches) } else { self.singles.next_turn(admission) };
             let Some(queue) = queue else { return SendProgress::Idle };
             let Some(mut request) = queue.pop_front() else { return SendProgress::Idle };
             let Poll::Ready(ready) = Pin::new(&mut *client).poll_ready(cx) else {
@@ -564,16 +550,6 @@ mod tests {
         let mut classes: Vec<_> = reports.into_iter().map(class).collect();
         classes.sort_unstable_by_key(|(request_id, _)| *request_id);
         classes
-    }
-
-    #[test]
-    fn narrow_window_is_temporary() {
-        let now = Instant::now();
-        let (mut pipeline, _reports) = in_flight(&[], now);
-        pipeline.sent = NARROW_WINDOW as u64;
-        assert!(!pipeline.is_window_full(now));
-        pipeline.narrow_window(now);
-        assert_eq!([now, now + NARROW_TIME].map(|at| pipeline.is_window_full(at)), [true, false]);
     }
 
     #[test]

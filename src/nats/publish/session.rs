@@ -52,7 +52,7 @@ pub(in crate::nats) enum SessionCommand {
     },
     LookUp(Vec<LookupRequest>, oneshot::Sender<Result<LookupResponse, LookupError>>),
     CheckStream,
-    NarrowWindow,
+    ThrottleBacklogs,
     /// Requests the context for reading the stream over this connection.
     ReadContext(oneshot::Sender<Arc<ReadContext>>),
 }
@@ -281,7 +281,8 @@ impl PublishSession {
 
     fn next_wake(&self) -> Instant {
         let now = Instant::now();
-        let due = [self.pipeline.next_expiry(self.health.last_ack()), self.next_check(now), self.drain_deadline];
+        let expiry = self.pipeline.next_expiry(self.health.last_ack());
+        let due = [expiry, self.pipeline.throttle.next_change(), self.next_check(now), self.drain_deadline];
         due.into_iter().flatten().fold(now + CONNECTION_CHECK_INTERVAL, Instant::min)
     }
 
@@ -301,7 +302,7 @@ impl PublishSession {
                     let _ = reply.send(lookup.await);
                 });
             }
-            SessionCommand::NarrowWindow => self.pipeline.narrow_window(Instant::now()),
+            SessionCommand::ThrottleBacklogs => self.pipeline.throttle.engage(Instant::now()),
             SessionCommand::CheckStream => self.checks.request(),
             // The caller may have stopped waiting.
             SessionCommand::ReadContext(reply) => drop(reply.send(self.read_context.clone())),

@@ -11,7 +11,7 @@ use super::Fleet;
 use crate::application::{self, EventGenerator, ExpectedEvents, OutboxProbe};
 use crate::bench::latency::PERCENTILES;
 use crate::bench::report::format_thousands;
-use crate::bench::{AGGREGATES, BenchContext, PAYLOAD_BYTES, millis};
+use crate::bench::{AGGREGATES, BenchContext, PAYLOAD_BYTES, millis, rate};
 use crate::checker::{DeliveryReport, percentile};
 use crate::nats_client::Client;
 use crate::workdir::sync_filesystem;
@@ -50,11 +50,21 @@ pub(super) fn measure(ctx: &BenchContext<'_>, files: usize) -> Result<Value, Lab
     wait::until("the backlog to start", TIMEOUT, || {
         ensure(writer.client.count("EVENTS")? > stored, || "nothing was published")
     })?;
-    let (probe, end) = (OutboxProbe::open(&backlog)?, Instant::now() + ctx.options.duration);
-    let beside = writer.run(|_| Ok(Instant::now() < end && !probe.is_drained_after(0)?))?;
+    let (probe, client) = (OutboxProbe::open(&backlog)?, Client::connect(&fleet.fixture.nats.url())?);
+    let (stored, started, mut backlog_rate) = (client.count("EVENTS")?, Instant::now(), 0.0);
+    let beside = writer.run(|committed| {
+        let should_continue = started.elapsed() < ctx.options.duration && !probe.is_drained_after(0)?;
+        if !should_continue {
+            let published = (client.count("EVENTS")? - stored) as usize;
+            backlog_rate = rate(published.saturating_sub(committed), started.elapsed());
+        }
+        Ok(should_continue)
+    })?;
     results["beside_backlog"] = report(ctx, &beside);
     let ratio = percentile(&beside, 0.99).div_duration_f64(percentile(&alone, 0.99));
     ctx.row("p99 / p99 alone", &format!("{ratio:.1}x"), "");
+    ctx.row("backlog", &format!("{} ev/s", format_thousands(backlog_rate)), "meanwhile");
+    results["backlog_per_second"] = backlog_rate.into();
     results["backlog_events"] = ctx.options.pending.into();
     results["p99_ratio"] = ratio.into();
     Ok(results)
@@ -100,7 +110,10 @@ impl<'a> Writer<'a> {
     }
 
     /// Commits until `should_continue` returns false for the number of commits so far. Returns the sorted latencies.
-    fn run(&mut self, should_continue: impl Fn(usize) -> Result<bool, LabError>) -> Result<Vec<Duration>, LabError> {
+    fn run(
+        &mut self,
+        mut should_continue: impl FnMut(usize) -> Result<bool, LabError>,
+    ) -> Result<Vec<Duration>, LabError> {
         let (expected, earlier, files) = (ExpectedEvents::default(), self.committed, self.files.len());
         while self.committed == earlier || should_continue(self.committed - earlier)? {
             wait::check_interrupted()?;

@@ -1,0 +1,83 @@
+//! Decides which senders may pass messages to the client, and slows backlogs down while a tenant's file is opened.
+//!
+//! At full speed, a backlog queues more at the server than it takes to open a file, and its processing occupies the
+//! cores and the disk that the opening needs.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use outboxd_core::limits::PUBLISH_WINDOW;
+
+/// How long [`Throttle::engage`] lasts.
+const THROTTLE_TIME: Duration = Duration::from_millis(50);
+
+/// While throttled, at most this many messages are in flight, and at most as many are sent per interval.
+const BURST: u64 = 64;
+const INTERVAL: Duration = Duration::from_millis(5);
+
+/// Which senders may send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    All,
+    /// The window is full. Only those with few messages in flight may send.
+    FewInFlight,
+    /// Backlogs are throttled. Only those with few messages in all may send.
+    FewInTotal,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Throttle {
+    until: Option<Instant>,
+    /// The end of the current interval, and the number of messages that had been sent at its start.
+    interval: Option<(Instant, u64)>,
+}
+
+impl Throttle {
+    pub(super) fn engage(&mut self, now: Instant) {
+        self.until = Some(now + THROTTLE_TIME);
+    }
+
+    /// Returns who may send, given the total number of messages sent and the number in flight.
+    pub(super) fn admit(&mut self, sent: u64, in_flight: u64, now: Instant) -> Admission {
+        if self.until.is_none_or(|until| until <= now) {
+            *self = Self::default();
+            return if in_flight < PUBLISH_WINDOW as u64 { Admission::All } else { Admission::FewInFlight };
+        }
+        let current = self.interval.filter(|(end, _)| now < *end);
+        let (_, sent_before) = *self.interval.insert(current.unwrap_or((now + INTERVAL, sent)));
+        if in_flight.max(sent - sent_before) < BURST { Admission::All } else { Admission::FewInTotal }
+    }
+
+    /// Returns when [`admit`](Self::admit) may change its answer although no ack has arrived.
+    pub(super) fn next_change(&self) -> Option<Instant> {
+        self.interval.map(|(end, _)| end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_window_applies_without_throttling() {
+        let (mut throttle, now, window) = (Throttle::default(), Instant::now(), PUBLISH_WINDOW as u64);
+        assert_eq!(throttle.admit(window - 1, window - 1, now), Admission::All);
+        assert_eq!(throttle.admit(window, window, now), Admission::FewInFlight);
+        assert_eq!(throttle.next_change(), None);
+    }
+
+    #[test]
+    fn throttled_backlog_gets_one_burst_per_interval_until_the_throttle_ends() {
+        let (mut throttle, start) = (Throttle::default(), Instant::now());
+        throttle.engage(start);
+        assert_eq!(throttle.admit(500, 0, start), Admission::All);
+        assert_eq!(throttle.admit(500 + BURST, 0, start), Admission::FewInTotal, "although all are acked");
+        assert_eq!(throttle.next_change(), Some(start + INTERVAL));
+        assert_eq!(throttle.admit(500 + BURST, BURST, start + INTERVAL), Admission::FewInTotal, "none is acked");
+        assert_eq!(throttle.admit(500 + BURST, 0, start + INTERVAL), Admission::All);
+
+        assert_eq!(throttle.admit(5_000, BURST, start + THROTTLE_TIME), Admission::All);
+        assert_eq!(throttle.next_change(), None);
+    }
+}
