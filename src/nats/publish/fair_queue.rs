@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::throttle::Admission;
 use crate::ports::CompletionSink;
+use outboxd_core::limits::TENANT_BACKLOG;
 
 /// How many messages a sender may have in flight although the window is full. A sender whose acks are lost can thus
 /// fill the window without stopping the others.
@@ -20,6 +21,8 @@ struct Lane<T> {
     sink: CompletionSink,
     queued: VecDeque<T>,
     in_flight: usize,
+    /// The number of turns since the sender was last idle. Only a backlog has many.
+    turns: usize,
 }
 
 impl<T> FairQueue<T> {
@@ -29,7 +32,7 @@ impl<T> FairQueue<T> {
 
     fn lane(&mut self, sink: &CompletionSink) -> &mut Lane<T> {
         let index = self.lanes.iter().rposition(|lane| Arc::ptr_eq(&lane.sink, sink)).unwrap_or_else(|| {
-            self.lanes.push_back(Lane { sink: sink.clone(), queued: VecDeque::new(), in_flight: 0 });
+            self.lanes.push_back(Lane { sink: sink.clone(), queued: VecDeque::new(), in_flight: 0, turns: 0 });
             self.lanes.len() - 1
         });
         &mut self.lanes[index]
@@ -51,9 +54,10 @@ impl<T> FairQueue<T> {
             _ if lane.queued.is_empty() => false,
             Admission::All => true,
             Admission::FewInFlight => lane.in_flight < RESERVED_PER_SENDER,
-            Admission::FewInTotal => lane.in_flight + lane.queued.len() <= RESERVED_PER_SENDER,
+            Admission::NoBacklogs => lane.in_flight < RESERVED_PER_SENDER && lane.turns < TENANT_BACKLOG,
         };
         let index = self.lanes.iter().position(may_send)?;
+        self.lanes[index].turns += 1;
         self.lanes.rotate_left(index + 1);
         self.lanes.back_mut().map(|lane| &mut lane.queued)
     }
@@ -101,11 +105,14 @@ mod tests {
     }
 
     #[test]
-    fn throttle_stops_a_long_queue_even_with_nothing_in_flight() {
+    fn throttle_stops_only_senders_that_have_been_busy_for_long() {
         let [busy, quiet]: [CompletionSink; 2] = [Arc::new(drop), Arc::new(drop)];
         let mut queue = FairQueue::new();
-        queue.of(&busy).extend(100..200);
-        queue.of(&quiet).extend([1, 2]);
-        assert_eq!(drain(&mut queue, Admission::FewInTotal), [1, 2]);
+        let backlog = TENANT_BACKLOG as u32;
+        queue.of(&busy).extend(0..backlog + 1);
+        assert_eq!(drain(&mut queue, Admission::NoBacklogs), Vec::from_iter(0..backlog));
+        queue.of(&quiet).extend(1_000..1_100);
+        assert_eq!(drain(&mut queue, Admission::NoBacklogs), Vec::from_iter(1_000..1_100));
+        assert_eq!(drain(&mut queue, Admission::All), [backlog]);
     }
 }

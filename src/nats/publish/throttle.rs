@@ -22,14 +22,14 @@ pub(super) enum Admission {
     All,
     /// The window is full. Only those with few messages in flight may send.
     FewInFlight,
-    /// Backlogs are throttled. Only those with few messages in all may send.
-    FewInTotal,
+    /// The same, but no sender that has a backlog.
+    NoBacklogs,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     until: Option<Instant>,
-    /// The end of the current interval, and the number of messages that had been sent at its start.
+    /// The end of the current interval, and the total number of sent messages at which its allowance is used up.
     interval: Option<(Instant, u64)>,
 }
 
@@ -44,9 +44,12 @@ impl Throttle {
             *self = Self::default();
             return if in_flight < PUBLISH_WINDOW as u64 { Admission::All } else { Admission::FewInFlight };
         }
-        let current = self.interval.filter(|(end, _)| now < *end);
-        let (_, sent_before) = *self.interval.insert(current.unwrap_or((now + INTERVAL, sent)));
-        if in_flight.max(sent - sent_before) < BURST { Admission::All } else { Admission::FewInTotal }
+        let (end, limit) = self.interval.get_or_insert((now, sent));
+        if *end <= now {
+            // An atomic batch can overshoot the limit, and then uses up the next intervals too.
+            (*end, *limit) = (now + INTERVAL, sent.min(*limit) + BURST);
+        }
+        if sent < *limit && in_flight < BURST { Admission::All } else { Admission::NoBacklogs }
     }
 
     /// Returns when [`admit`](Self::admit) may change its answer although no ack has arrived.
@@ -72,12 +75,21 @@ mod tests {
         let (mut throttle, start) = (Throttle::default(), Instant::now());
         throttle.engage(start);
         assert_eq!(throttle.admit(500, 0, start), Admission::All);
-        assert_eq!(throttle.admit(500 + BURST, 0, start), Admission::FewInTotal, "although all are acked");
+        assert_eq!(throttle.admit(500 + BURST, 0, start), Admission::NoBacklogs, "although all are acked");
         assert_eq!(throttle.next_change(), Some(start + INTERVAL));
-        assert_eq!(throttle.admit(500 + BURST, BURST, start + INTERVAL), Admission::FewInTotal, "none is acked");
+        assert_eq!(throttle.admit(500 + BURST, BURST, start + INTERVAL), Admission::NoBacklogs, "none is acked");
         assert_eq!(throttle.admit(500 + BURST, 0, start + INTERVAL), Admission::All);
 
         assert_eq!(throttle.admit(5_000, BURST, start + THROTTLE_TIME), Admission::All);
         assert_eq!(throttle.next_change(), None);
+    }
+
+    #[test]
+    fn large_batch_uses_up_several_intervals() {
+        let (mut throttle, start) = (Throttle::default(), Instant::now());
+        throttle.engage(start);
+        assert_eq!(throttle.admit(0, 0, start), Admission::All);
+        let later = [1, 2, 3].map(|intervals| throttle.admit(3 * BURST, 0, start + INTERVAL * intervals));
+        assert_eq!(later, [Admission::NoBacklogs, Admission::NoBacklogs, Admission::All]);
     }
 }
