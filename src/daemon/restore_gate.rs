@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use rusqlite::Connection;
 use tokio::sync::watch;
 
-use super::gated_connection::GatedConnection;
+use super::reported_connection::ReportedConnection;
 use crate::config::Config;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
@@ -60,7 +60,7 @@ pub(super) struct TenantLink {
 /// The [`Broker`] given to the relay. It hides a working connection until the comparison is complete.
 pub(super) struct RestoreGate {
     broker: Arc<JetStream>,
-    connection: GatedConnection,
+    connection: ReportedConnection,
     subjects: Option<TenantSubjects>,
     link: TenantLink,
     /// The first epoch needs no comparison.
@@ -78,7 +78,7 @@ impl RestoreGate {
         let marker = link.marker.clone();
         let is_trusted = config.tenant.is_some()
             && context.store.read(move |conn| marker.take(conn)).await.is_ok_and(|is_same| is_same);
-        let (connection, subjects) = (GatedConnection::new(context.clock.clone()), TenantSubjects::new(config));
+        let (connection, subjects) = (ReportedConnection::new(context.clock.clone()), TenantSubjects::new(config));
         Self { broker, connection, subjects, link, is_trusted }
     }
 

@@ -1,7 +1,7 @@
 //! Decides which senders may pass messages to the client, and slows backlogs down while a tenant's file is opened.
 //!
-//! At full speed, a backlog queues more at the server than it takes to open a file, and its processing occupies the
-//! cores and the disk that the opening needs.
+//! At full speed, a backlog occupies the cores and the disk that the opening needs, and the file's first message would
+//! wait at the server behind a full window.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(super) enum Admission {
     All,
     /// The window is full. Only those with few messages in flight may send.
     FewInFlight,
-    /// The same, but no sender that has a backlog.
+    /// The throttle applies. Only those with few messages in flight and without a backlog may send.
     NoBacklogs,
 }
 

@@ -1,7 +1,7 @@
-//! The connection state that a relay sees behind a [`RestoreGate`](super::restore_gate::RestoreGate).
+//! The connection state that is reported to a relay, which may lag behind the broker's during a restore check.
 //!
-//! The relay's supervisor announces takeovers, and the gate's task forwards the broker's state. They run concurrently,
-//! so each change happens under the lock of the reported state.
+//! The relay's supervisor announces takeovers, and another task forwards the broker's state. They run concurrently, so
+//! each change happens under the lock of the reported state.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use crate::ports::{Clock, ConnectionState};
 use outboxd_core::outbox::lease::Epoch;
 
 /// A connection state that is `Up` only in an epoch in which the database has been compared with the stream.
-pub(super) struct GatedConnection {
+pub(super) struct ReportedConnection {
     reported: watch::Sender<ConnectionState>,
     /// The epoch in which this daemon became the leader, or 0.
     epoch: watch::Sender<Epoch>,
     clock: Arc<dyn Clock>,
 }
 
-impl GatedConnection {
+impl ReportedConnection {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         let state = ConnectionState::Down { since: clock.now(), reason: "not connected yet".into() };
         Self { reported: watch::Sender::new(state), epoch: watch::Sender::new(0), clock }
@@ -89,13 +89,13 @@ mod tests {
         ConnectionState::Up { generation: 1, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
     }
 
-    fn is_up(connection: &GatedConnection) -> bool {
+    fn is_up(connection: &ReportedConnection) -> bool {
         connection.states().borrow().capabilities().is_some()
     }
 
     #[test]
     fn connection_is_withheld_until_the_current_epoch_is_compared() {
-        let connection = GatedConnection::new(Arc::new(SystemClock));
+        let connection = ReportedConnection::new(Arc::new(SystemClock));
         connection.forward(up(), 0);
         assert!(is_up(&connection), "a standby reports the actual state");
         connection.take_over(7);
@@ -106,13 +106,13 @@ mod tests {
         assert!(is_up(&connection));
     }
 
-    /// Forwards `Up` for epoch 7 from another thread as soon as it is woken, like a gate that needs no comparison.
-    struct InstantGate {
-        connection: Arc<GatedConnection>,
+    /// Forwards `Up` for epoch 7 from another thread as soon as it is woken, as for a file that needs no comparison.
+    struct InstantForwarder {
+        connection: Arc<ReportedConnection>,
         thread: Mutex<Option<JoinHandle<()>>>,
     }
 
-    impl Wake for InstantGate {
+    impl Wake for InstantForwarder {
         fn wake(self: Arc<Self>) {
             let (connection, (done, finished)) = (self.connection.clone(), mpsc::channel());
             *self.thread.lock().unwrap() = Some(std::thread::spawn(move || {
@@ -126,14 +126,14 @@ mod tests {
 
     #[test]
     fn state_forwarded_during_a_takeover_is_not_lost() {
-        let connection = Arc::new(GatedConnection::new(Arc::new(SystemClock)));
-        let gate = Arc::new(InstantGate { connection: connection.clone(), thread: Mutex::default() });
-        let (mut epochs, waker) = (connection.epochs(), Waker::from(gate.clone()));
+        let connection = Arc::new(ReportedConnection::new(Arc::new(SystemClock)));
+        let forwarder = Arc::new(InstantForwarder { connection: connection.clone(), thread: Mutex::default() });
+        let (mut epochs, waker) = (connection.epochs(), Waker::from(forwarder.clone()));
         let mut changed = pin!(epochs.changed());
         assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
 
         connection.take_over(7);
-        gate.thread.lock().unwrap().take().expect("the takeover wakes the gate").join().unwrap();
+        forwarder.thread.lock().unwrap().take().expect("the takeover wakes the forwarder").join().unwrap();
         assert!(is_up(&connection));
     }
 }
