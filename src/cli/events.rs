@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::cli::args::{EventSelector, ListOptions};
+use self::args::{EventSelector, ListOptions};
 use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit, context, event_data};
 use crate::control::protocol;
@@ -16,6 +16,8 @@ use outboxd_core::maintenance::statistics::{self, EventFilter, EventSummary};
 use outboxd_core::maintenance::{browse, direct};
 use outboxd_core::outbox::audit as audit_log;
 use outboxd_core::webhook::store;
+
+pub(super) mod args;
 
 impl ListOptions {
     /// Converts the options to a database filter.

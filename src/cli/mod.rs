@@ -43,9 +43,10 @@ use std::path::PathBuf;
 
 use clap::{Parser, ValueHint};
 
-use args::{AssetCommand, Command, ConfigCommand, DbCommand, EventsCommand};
+use args::{AssetCommand, Command, ConfigCommand, DbCommand};
 use context::Context;
 pub use error::{CliError, Exit};
+use events::args::EventsCommand;
 use tenants::selection::Presence;
 use tenants::{FileUse, Scope};
 

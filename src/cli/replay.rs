@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use crate::cli::args::ReplayOptions;
 use crate::cli::context::{self, Context};
+use crate::cli::events::args::ReplayOptions;
 use crate::cli::render;
 use crate::cli::{CliError, Exit, control, time_arg, verify};
 use crate::control::protocol::Request;

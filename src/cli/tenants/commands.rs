@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::findings::TenantFindings;
 use super::{FileUse, TenantSet, groups};
-use crate::cli::args::ListOptions;
 use crate::cli::context::{self, Context};
+use crate::cli::events::args::ListOptions;
 use crate::cli::render::{self, Listing, cell};
 use crate::cli::{CliError, Exit, control, db, events};
 use crate::control::operate;
