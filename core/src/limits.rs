@@ -11,9 +11,12 @@ pub const PUBLISH_WINDOW: usize = 1_024;
 pub const WEBHOOK_READ: usize = 256;
 pub const WEBHOOK_READ_BYTES: usize = 2 * 1_024 * 1_024;
 
-/// A webhook stops reading when it has this many events, or request bodies of this size, in memory.
+/// A webhook stops reading when it has this many events in memory, or request bodies of this size in flight.
 pub const WEBHOOK_WINDOW: usize = 4_096;
 pub const WEBHOOK_BYTES: usize = 16 * 1_024 * 1_024;
+
+/// A webhook stops reading into one of its four queues when that has request bodies of this size.
+pub const WEBHOOK_QUEUE_BYTES: usize = 4 * 1_024 * 1_024;
 
 /// A webhook stops reading when it is this many events ahead of its position. This bounds the size of a write.
 pub const WEBHOOK_READ_AHEAD: usize = 768;

@@ -1,7 +1,8 @@
 //! Enforces `max_rate` for a publisher or a webhook.
 //!
 //! Sending a message advances the time at which the next one may be sent by the message's cost. An idle sender
-//! accumulates up to 100 ms of credit, which compensates for late timers.
+//! accumulates up to 100 ms of credit, which compensates for late timers. A webhook gets much less, because the rate
+//! limiters of HTTP servers often allow no burst at all.
 
 use std::collections::VecDeque;
 
@@ -9,6 +10,9 @@ use crate::event::Millis;
 
 /// The maximum credit that can accumulate, which is also the largest burst.
 pub(crate) const BURST_WINDOW: Millis = 100;
+
+/// The same for a sender that must not burst. It just covers the resolution of timers.
+const TIMER_SLACK: Millis = 4;
 
 /// A limit per second. Zero means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +45,16 @@ impl RateLimiter {
 
     /// Accounts for messages that are sent now.
     pub(crate) fn consume(&mut self, events: usize, bytes: usize, rate: MaxRate, now: Millis) {
+        self.consume_since(now - BURST_WINDOW, events, bytes, rate);
+    }
+
+    /// Accounts for one message that is sent now, and lets no burst follow a pause.
+    pub(crate) fn consume_evenly(&mut self, bytes: usize, rate: MaxRate, now: Millis) {
+        self.consume_since(now - TIMER_SLACK, 1, bytes, rate);
+    }
+
+    /// Accounts for messages. Credit from before `earliest` has expired.
+    fn consume_since(&mut self, earliest: Millis, events: usize, bytes: usize, rate: MaxRate) {
         if rate.is_unlimited() {
             return;
         }
@@ -49,7 +63,7 @@ impl RateLimiter {
             _ => (amount as u64 * 1_000_000).div_ceil(per_second),
         };
         let cost = micros_for(events, rate.events).max(micros_for(bytes, rate.bytes));
-        self.next_send_micros = self.next_send_micros.max((now - BURST_WINDOW) * 1_000).saturating_add_unsigned(cost);
+        self.next_send_micros = self.next_send_micros.max(earliest * 1_000).saturating_add_unsigned(cost);
     }
 }
 

@@ -57,6 +57,7 @@ impl Webhook {
             body: expression(&self.body),
             format: self.format,
             concurrency: self.concurrency,
+            timeout: self.timeout,
             retry_schedule: self.retry_schedule.clone(),
             block_on_failure: self.on_failed == OnFailed::Hold,
             max_rate: rate_limiter::MaxRate { events: self.max_rate.events.into(), bytes: self.max_rate.bytes },

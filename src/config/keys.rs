@@ -533,7 +533,8 @@ keys! {
             "Request body. \"envelope\" sends payload_json unchanged, and \"cloudevents\" wraps it in a structured \
              CloudEvent.";
         concurrency: usize, Count { min: 1, max: 256 }, "16", Hot,
-            "Maximum number of requests in flight. Each aggregate has at most one.";
+            "Maximum number of requests in flight. Each aggregate has at most one, and fewer are sent while the \
+             endpoint is overloaded.";
         timeout: Duration, POSITIVE_DURATION, "\"15s\"", Hot,
             "How long to wait for the response to a request.";
         retry_schedule: Vec<Duration>, DurationList { max_len: 100 },

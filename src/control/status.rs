@@ -203,7 +203,7 @@ impl Status {
             started_at: Some(time::rfc3339(process.started_at)),
             uptime_seconds: age(process.started_at),
             nats: NatsStatus { connecting: startup::is_connecting(live, now), ..live.nats() },
-            webhooks: WebhookStatus::list(&stats.counts, database),
+            webhooks: WebhookStatus::list(&stats.counts, database, now),
             config: process.config.clone(),
             http: process.http.clone(),
             admin: process.admin.clone(),
@@ -256,7 +256,7 @@ impl Status {
     ) -> Self {
         let mut status = Self {
             nats: NatsStatus { enabled: is_nats_enabled && !stats.counts.is_summarizing, ..NatsStatus::default() },
-            webhooks: WebhookStatus::list(&stats.counts, &LiveDatabaseStatus { webhook_urls, ..Default::default() }),
+            webhooks: WebhookStatus::list(&stats.counts, &LiveDatabaseStatus { webhook_urls, ..Default::default() }, 0),
             state: DaemonState::Stopped,
             doing: "no daemon is running; statistics are read from the database".into(),
             http: ListenerStatus { listen: http_listen.into(), problem: String::new() },

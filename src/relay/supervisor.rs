@@ -195,6 +195,7 @@ impl SupervisorState {
             }
             LeaderEffect::BecomeStandby { lost_epoch } => {
                 self.lock = None;
+                self.webhooks.stop(&self.args.context);
                 status.update(|status| status.relay_role = RelayRole::Standby);
                 match lost_epoch {
                     None => routine!(tenant, "another daemon is the leader for this database; standing by"),
@@ -256,7 +257,7 @@ impl SupervisorState {
             LeaderEffect::Webhooks(command) => self.webhooks.perform(command, &self.args, &self.myself).await?,
             LeaderEffect::StopPublishers => {
                 self.is_leader = false;
-                self.webhooks.stop(&self.args.context);
+                self.webhooks.suspend();
                 self.publishers.drain(..).flatten().for_each(|publisher| publisher.stop(Some("dismissed".into())));
                 // A tenant's parked aggregates are still reported after its file is closed.
                 if tenant.is_none() {

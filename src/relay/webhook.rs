@@ -20,12 +20,14 @@ use crate::ports::WebhookEndpoint;
 use crate::relay::{RelayArgs, RelayMsg};
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::outbox::lease::{Epoch, Fenced};
+use outboxd_core::outbox::lease::Fenced;
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::webhook::read::{ReadJob, ReadOutput};
 use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::state_machine::{WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
+use outboxd_core::webhook::state_machine::{
+    Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookReport, WebhookStateMachine,
+};
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 
 mod actors;
@@ -50,7 +52,6 @@ enum WebhookMsg {
 /// The dependencies of a webhook.
 struct WebhookArgs {
     machine: WebhookStateMachine,
-    epoch: Epoch,
     shared: RelayArgs,
     supervisor: ActorRef<RelayMsg>,
     /// Shared by the successive actors of one webhook. See [`WebhookState::turn`].
@@ -93,9 +94,10 @@ impl Actor for Webhook {
 
     async fn pre_start(&self, myself: ActorRef<WebhookMsg>, mut args: WebhookArgs) -> ActorResult<WebhookState> {
         let mut started_at = Instant::now();
-        if let Some((origin, memory)) = args.endpoint().and_then(|endpoint| endpoint.share()?.recall()) {
-            started_at = origin;
-            args.machine.recall(memory);
+        if let Some(share) = args.endpoint().as_ref().and_then(|endpoint| endpoint.share()) {
+            let (origin, memory) = share.recall().unzip();
+            started_at = origin.unwrap_or(started_at);
+            args.machine.serve_tenant(memory);
         }
         myself.cast(WebhookMsg::Input(WebhookInput::Tick))?;
         Ok(WebhookState {
@@ -144,7 +146,9 @@ impl WebhookState {
         }
         match &input {
             WebhookInput::Tick => self.timer = None,
-            WebhookInput::Reconfigure(settings) => self.builder = request_builder(settings, &self.args.shared),
+            WebhookInput::Reconfigure(settings) | WebhookInput::Reassign(Assignment { settings, .. }) => {
+                self.builder = request_builder(settings, &self.args.shared);
+            }
             _ => {}
         }
         let env = WebhookEnv {
@@ -174,7 +178,14 @@ impl WebhookState {
             }
             WebhookEffect::Post(seq, request) => self.post(seq, (*request).clone(), env.now),
             WebhookEffect::WakeAt(at) => self.wake_at(at, env.monotonic),
-            WebhookEffect::Report(report) => reporter::report(context, name, report, env.now),
+            WebhookEffect::Report(report) => {
+                if matches!(report, WebhookReport::Resumed)
+                    && let Some(share) = self.args.endpoint().as_ref().and_then(|endpoint| endpoint.share())
+                {
+                    share.resume();
+                }
+                reporter::report(context, name, report, env.now);
+            }
             WebhookEffect::Drained => {
                 if let Some(share) = self.args.endpoint().as_ref().and_then(|endpoint| endpoint.share())
                     && let Some(memory) = self.args.machine.take_memory()
@@ -184,9 +195,9 @@ impl WebhookState {
                 self.drain_replies.drain(..).for_each(|reply| drop(reply.send(())));
                 self.myself.stop(Some("drained".into()));
             }
-            WebhookEffect::Fenced => {
+            WebhookEffect::Fenced(epoch) => {
                 self.waiting = None;
-                let _ = self.args.supervisor.cast(RelayMsg::Input(LeaderInput::Fenced(self.args.epoch)));
+                let _ = self.args.supervisor.cast(RelayMsg::Input(LeaderInput::Fenced(epoch)));
             }
         }
     }

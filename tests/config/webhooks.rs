@@ -72,6 +72,7 @@ fn each_table_has_its_own_values() {
         body: Some("json_object('text', 'Order ' || :aggregate_id || ' paid')".into()),
         format: BodyFormat::CloudEvents,
         concurrency: 256,
+        timeout: billing.timeout,
         retry_schedule: vec![Duration::ZERO, Duration::from_secs(60)],
         block_on_failure: false,
         max_rate: MaxRate { events: 5, bytes: 1_024 },

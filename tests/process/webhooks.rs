@@ -7,6 +7,7 @@ mod failures;
 mod lifecycle;
 mod maintenance;
 mod operations;
+mod stalls;
 mod status;
 mod test_command;
 

@@ -34,7 +34,7 @@ use crate::publisher::settings::{Partitioning, RelaySettings};
 use crate::publisher::state_machine::{PublisherInput, PublisherStateMachine};
 use crate::sqlite::error::{Result, StoreError};
 use crate::webhook::settings::WebhookSettings;
-use crate::webhook::state_machine::{Notice, WebhookStateMachine};
+use crate::webhook::state_machine::{Assignment, Notice};
 
 mod webhooks;
 
@@ -94,7 +94,7 @@ pub enum LeaderEffect {
     /// Reload the configuration. Reply with [`LeaderInput::Tick`], whether or not that succeeds.
     ReloadConfig,
     /// Another daemon is the leader. `lost_epoch` is set if it took over from this one, which must then release the
-    /// lock file.
+    /// lock file and stop its webhooks.
     BecomeStandby { lost_epoch: Option<Epoch> },
     /// This daemon is the leader, and its publishers are about to start.
     ///
@@ -112,7 +112,7 @@ pub enum LeaderEffect {
     SendToPublisher(usize, PublisherInput),
     /// Do something with the webhooks.
     Webhooks(WebhookCommand),
-    /// Stop all publishers and webhooks, because their state is no longer valid.
+    /// Stop all publishers and suspend all webhooks, because their epoch has ended.
     StopPublishers,
     /// Report that a publisher crashed. `crashes` is the count within [`limits::RESTART_WINDOW`].
     ReportCrash { publisher: usize, reason: String, crashes: usize },
@@ -127,8 +127,9 @@ pub enum LeaderEffect {
 /// An operation on the actors of the webhooks.
 #[derive(Debug)]
 pub enum WebhookCommand {
-    /// Start a webhook, once an earlier actor with its name has no request or write in progress.
-    Start { epoch: Epoch, machine: Box<WebhookStateMachine> },
+    /// Reassign the webhook if it is suspended. Otherwise start it, once an earlier actor with its name has no request
+    /// or write in progress.
+    Start(Assignment),
     /// Pass new settings to the webhook with that name.
     Reconfigure(Arc<WebhookSettings>),
     /// Drain the webhook with this name and stop it, because it is no longer configured.
@@ -573,7 +574,7 @@ mod tests {
                     LeaderEffect::GiveUp(_) => "give up".into(),
                     LeaderEffect::RecordDestination(settings) => format!("note {}", settings.template),
                     LeaderEffect::Webhooks(command) => match command {
-                        WebhookCommand::Start { machine, .. } => format!("start {}", machine.settings().name),
+                        WebhookCommand::Start(assignment) => format!("start {}", assignment.settings.name),
                         WebhookCommand::Reconfigure(settings) => format!("reconfigure {}", settings.name),
                         WebhookCommand::Retire(name) => format!("retire {name}"),
                         WebhookCommand::ReportCrash { crashes, .. } => format!("crash {crashes}"),

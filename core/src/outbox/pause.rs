@@ -16,6 +16,7 @@ use crate::schema::{meta_number, meta_set, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
+use crate::webhook::resumes;
 
 /// Keys in `outboxd_meta`.
 const UNTIL_KEY: &str = "paused_until_ms";
@@ -59,9 +60,10 @@ pub fn begin(tx: &Transaction<'_>, actor: &str, now: Millis, duration: Option<Mi
     Ok(Pause { until, duration })
 }
 
-/// Resumes publishing. Returns false if it was not paused.
+/// Resumes publishing, and ends the delays that webhook endpoints have asked for. Returns false if it was not paused.
 pub fn resume(tx: &Transaction<'_>, actor: &str) -> Result<bool> {
     let removed = remove(tx)?;
+    resumes::record_all(tx)?;
     if removed {
         audit::write(tx, actor, "resume", "relay", "")?;
     }

@@ -9,7 +9,7 @@ use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::outbox::pause;
 use crate::sqlite::error::Result;
-use crate::webhook::store;
+use crate::webhook::{resumes, store};
 
 /// Identifies a webhook, the leader that delivers to it, and the outbox that the leader has read from.
 #[derive(Clone, Debug)]
@@ -25,6 +25,8 @@ pub struct Control {
     pub position: Seq,
     /// Grows when an operator changes the deliveries or a pause.
     pub revision: i64,
+    /// Changes when an operator resumes the webhook, whether or not it was paused.
+    pub resumes: i64,
     /// The end of the webhook's own pause, or [`Millis::MAX`] while all publishing is paused.
     pub paused_until: Option<Millis>,
     /// Whether the leader has recorded that the pause has taken effect.
@@ -51,6 +53,7 @@ impl Fence {
         Ok(Some(Control {
             position: stored.position,
             revision: stored.revision,
+            resumes: resumes::count(conn, &self.webhook)?,
             paused_until,
             is_idle: stored.is_idle,
         }))

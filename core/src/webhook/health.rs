@@ -1,192 +1,421 @@
-//! Tracks whether a webhook's endpoint takes events, and paces the probes while it does not.
+//! Tracks whether a webhook's endpoint takes events, and decides which kind of event may be sent when.
 //!
-//! A 500 or a timeout can be the fault of the endpoint or of one event. The endpoint is therefore only in doubt until a
-//! second new event fails without a success in between. In doubt, events that have failed before are sent one at a
-//! time with backoff, and new events are sent as usual. In an outage, that applies to all events.
+//! | Result | Whose fault | Effect |
+//! |---|---|---|
+//! | Not sent, or 429 or 503 with `Retry-After` | the endpoint's | All requests wait, and probes back off. |
+//! | 400, 413, 422 | the event's | None. |
+//! | Any other failure | either | A second one without a success in between starts an outage. |
 //!
-//! New events have a backoff of their own, which grows only when a new event fails. An event that fails forever thus
-//! does not delay the others. All times are monotonic.
+//! In an outage, requests are sent one at a time as *probes*. Those of untried events keep a steady pace, because any
+//! of them may be one that the endpoint accepts. Only events that have already failed back off further.
+//!
+//! If the oldest untried events keep failing, a *search* begins, in which the newest ones take every other turn. It
+//! lasts until one of the oldest succeeds. All times are monotonic.
 
 use std::time::Duration;
 
 use crate::event::Millis;
+use crate::webhook::settings::WebhookSettings;
+use crate::webhook::throttle::{Throttle, Ticket};
+use crate::webhook::types::{Lane, PostResult, ResultClass};
 
-const MIN_PROBE_DELAY: Millis = 200;
-const MAX_PROBE_DELAY: Millis = 60_000;
-pub(super) const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
+/// The delay before the first probe. It doubles with each one that fails, so a short run of bad events costs little.
+const FIRST_DELAY: Millis = 4;
 
-/// The number of new events that must fail in a row for an outage.
+/// The number of probes of untried events before it starts to double, if the endpoint has ever taken an event.
+const QUICK_PROBES: u32 = 16;
+
+/// The delay between probes of untried events.
+const PACE: Millis = 200;
+
+/// The same after a 429 or 503, or after [`LONG_OUTAGE`] failures in a row.
+pub(super) const SLOW_PACE: Millis = 1_000;
+const LONG_OUTAGE: u32 = 1_000;
+
+pub(super) const MAX_BACKOFF: Millis = 60_000;
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
+
+/// The number of untried events that must fail in a row for an outage.
 const OUTAGE_THRESHOLD: u32 = 2;
 
-/// How a request was sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Attempt {
-    /// The event has not failed before.
-    pub(super) is_first: bool,
-    pub(super) is_probe: bool,
+/// How long failures must last before they are reported or start a search.
+const PATIENCE: Millis = 1_000;
+
+/// Returns the delay that a `Retry-After` header asks for, within its limit.
+pub(super) fn limited(retry_after: Duration) -> Millis {
+    retry_after.min(MAX_RETRY_AFTER).as_millis() as Millis
 }
 
-/// The health of an endpoint. It is not stored, so a new leader starts optimistically.
-#[derive(Debug, Default)]
-pub(super) struct EndpointHealth {
-    streak: Option<FailureStreak>,
-    /// The end of the delay that `Retry-After` asked for.
-    retry_after: Millis,
-    is_probing: bool,
+/// What waits to be sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Demand {
+    /// Whether each [`Lane`] has an event.
+    pub(super) lanes: [bool; 3],
+    /// The longest delay between two probes of events that have failed.
+    pub(super) max_retry_delay: Millis,
 }
 
-/// A series of failures without a success.
-#[derive(Debug, Default)]
-struct FailureStreak {
-    /// The endpoint itself said that it is unavailable, or could not be reached.
-    is_certain: bool,
-    failed_new_events: u32,
-    new_events: ProbeTimer,
-    failed_events: ProbeTimer,
-}
-
-impl FailureStreak {
-    fn is_outage(&self) -> bool {
-        self.is_certain || self.failed_new_events >= OUTAGE_THRESHOLD
+impl Demand {
+    fn has_untried(&self) -> bool {
+        self.lanes[Lane::Oldest as usize] || self.lanes[Lane::Newest as usize]
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct ProbeTimer {
-    pub(super) failed_probes: u32,
-    pub(super) next_at: Millis,
+/// How a request was sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Attempt {
+    pub(super) lane: Lane,
+    pub(super) sent_at: Millis,
+    is_probe: bool,
+    /// A retry that no untried event was waiting for. It does not hold up those that come later, even if it hangs.
+    is_background: bool,
+    /// The endpoint was down, so only this request can show that it is back.
+    tests_connection: bool,
+    ticket: Ticket,
 }
 
-impl ProbeTimer {
-    /// Schedules the next probe. Up to a quarter of the delay is random, so that many daemons do not probe in step.
-    pub(super) fn restart(&mut self, now: Millis, random: f64) {
-        let delay = (MIN_PROBE_DELAY << self.failed_probes.min(16)).min(MAX_PROBE_DELAY);
-        self.next_at = now + (delay - (delay as f64 * random / 4.0) as Millis).max(MIN_PROBE_DELAY);
+/// The health of an endpoint. It is not stored, so a new leader starts optimistically.
+#[derive(Debug)]
+pub(super) struct EndpointHealth {
+    streak: Option<Streak>,
+    /// The failures in a row among the oldest untried events.
+    oldest_failures: Option<Failures>,
+    is_searching: bool,
+    has_responded: bool,
+    /// The end of the delay that `Retry-After` asked for.
+    retry_after: Millis,
+    /// The lanes, least recently used first.
+    turns: [Lane; 3],
+    in_flight: InFlight,
+    throttle: Throttle,
+}
+
+/// A series of failures.
+#[derive(Clone, Copy, Debug)]
+struct Failures {
+    count: u32,
+    /// When the first one was sent.
+    since: Millis,
+}
+
+impl Failures {
+    fn starting_with(attempt: Attempt) -> Self {
+        Self { count: 0, since: attempt.sent_at }
+    }
+
+    /// Adds a failure, and returns whether the series is more than a passing one.
+    fn add(&mut self, now: Millis) -> bool {
+        self.count = self.count.saturating_add(1);
+        self.count >= OUTAGE_THRESHOLD && now - self.since >= PATIENCE
+    }
+}
+
+/// The failures since the endpoint last accepted or rejected an event.
+#[derive(Debug)]
+struct Streak {
+    failures: Failures,
+    untried_failures: u32,
+    /// The endpoint is known to be at fault, or several untried events have failed.
+    is_outage: bool,
+    is_reported: bool,
+    /// The last untried event got a 429 or 503.
+    is_throttled: bool,
+    untried: Backoff,
+    retries: Backoff,
+    /// Set while the endpoint is unreachable or has asked for a break, with the longest delay between its probes.
+    down: Option<(Backoff, Millis)>,
+}
+
+/// A delay that doubles with each failed probe. Only probes make it grow, so concurrent failures count as one.
+#[derive(Clone, Copy, Debug, Default)]
+struct Backoff {
+    doublings: u32,
+    /// `None` allows a probe at once.
+    failed_at: Option<Millis>,
+    /// The fraction by which the delay is shortened.
+    jitter: f64,
+}
+
+impl Backoff {
+    fn restart(&mut self, grows: bool, now: Millis) {
+        (self.doublings, self.failed_at) = (self.doublings.saturating_add(grows.into()), Some(now));
+    }
+
+    fn ends_at(&self, first: Millis, max: Millis) -> Millis {
+        let delay = (first << self.doublings.min(16)).min(max);
+        self.failed_at.map_or(0, |at| at + (delay - (delay as f64 * self.jitter) as Millis).max(first))
+    }
+}
+
+/// The numbers of requests in flight.
+#[derive(Debug, Default)]
+struct InFlight {
+    total: usize,
+    retries: usize,
+    probes: usize,
+    /// The probes and the other requests that are not in the background.
+    foreground_probes: usize,
+    foreground_others: usize,
+}
+
+impl InFlight {
+    fn counters_of(&mut self, attempt: Attempt) -> impl Iterator<Item = &mut usize> {
+        let counters = [
+            (&mut self.total, true),
+            (&mut self.retries, attempt.lane == Lane::Retry),
+            (&mut self.probes, attempt.is_probe),
+            (&mut self.foreground_probes, attempt.is_probe && !attempt.is_background),
+            (&mut self.foreground_others, !attempt.is_probe && !attempt.is_background),
+        ];
+        counters.into_iter().filter_map(|(counter, applies)| applies.then_some(counter))
+    }
+}
+
+impl Default for EndpointHealth {
+    fn default() -> Self {
+        Self {
+            streak: None,
+            oldest_failures: None,
+            is_searching: false,
+            has_responded: false,
+            retry_after: 0,
+            turns: [Lane::Newest, Lane::Oldest, Lane::Retry],
+            in_flight: InFlight::default(),
+            throttle: Throttle::default(),
+        }
     }
 }
 
 impl EndpointHealth {
-    /// Returns the earliest time at which an event may be sent, or `None` if it must wait for the probe in flight.
-    pub(super) fn allowed_at(&self, is_first: bool) -> Option<Millis> {
-        match &self.streak {
-            Some(streak) if !is_first || streak.is_outage() => {
-                let timer = if is_first { &streak.new_events } else { &streak.failed_events };
-                (!self.is_probing).then_some(timer.next_at.max(self.retry_after))
+    /// Returns the lane whose turn is next, and when. Returns `None` if all must wait for a request in flight.
+    pub(super) fn next(&self, demand: Demand, settings: &WebhookSettings, now: Millis) -> Option<(Lane, Millis)> {
+        if self.in_flight.total >= settings.concurrency {
+            return None;
+        }
+        let earliest = now.max(self.retry_after).max(self.throttle.allowed_at(now));
+        let waiting = self.turns.into_iter().filter(|lane| demand.lanes[*lane as usize]);
+        waiting
+            .filter_map(|lane| Some((lane, self.allowed_at(lane, demand, settings)?.max(earliest))))
+            .min_by_key(|(_, at)| *at)
+    }
+
+    fn allowed_at(&self, lane: Lane, demand: Demand, settings: &WebhookSettings) -> Option<Millis> {
+        let (in_flight, streak) = (&self.in_flight, self.streak.as_ref());
+        if self.is_down() {
+            return self.available_at();
+        }
+        let limit = self.limit(settings);
+        match (lane, self.is_probing(lane)) {
+            (Lane::Retry, true) => {
+                let at = streak.map_or(0, |streak| streak.retries.ends_at(FIRST_DELAY, demand.max_retry_delay));
+                (in_flight.probes == 0).then_some(at)
             }
-            _ => Some(self.retry_after),
+            // A quarter is kept for untried events, in case the retries hang.
+            (Lane::Retry, false) => {
+                let share = (limit - limit.div_ceil(4)).max(1);
+                (in_flight.total - in_flight.probes < limit && in_flight.retries < share).then_some(0)
+            }
+            (_, true) => (in_flight.foreground_probes == 0).then(|| streak.map_or(0, Streak::next_untried_probe)),
+            (_, false) => (in_flight.foreground_others < limit).then_some(0),
         }
     }
 
-    /// Registers a request that [`allowed_at`](Self::allowed_at) permits.
-    pub(super) fn start(&mut self, is_first: bool) -> Attempt {
-        let is_probe = self.streak.as_ref().is_some_and(|streak| !is_first || streak.is_outage());
-        self.is_probing |= is_probe;
-        Attempt { is_first, is_probe }
+    fn is_probing(&self, lane: Lane) -> bool {
+        match lane {
+            Lane::Oldest => self.is_outage() || self.is_searching,
+            Lane::Newest => self.is_outage(),
+            Lane::Retry => self.streak.is_some(),
+        }
     }
 
-    /// Registers the end of a request. Call this before the method that describes its result.
-    pub(super) fn finish(&mut self, attempt: Attempt) {
-        self.is_probing &= !attempt.is_probe;
+    /// Returns when an endpoint that is down may be probed, or `None` while a probe is in flight.
+    pub(super) fn available_at(&self) -> Option<Millis> {
+        match self.streak.as_ref().and_then(|streak| streak.down) {
+            Some((backoff, max)) => {
+                (self.in_flight.probes == 0).then(|| backoff.ends_at(PACE, max).max(self.retry_after))
+            }
+            None => Some(self.retry_after),
+        }
     }
 
-    pub(super) fn is_healthy(&self) -> bool {
-        self.streak.is_none()
+    /// Returns the number of requests that the endpoint is believed to handle at once.
+    pub(super) fn limit(&self, settings: &WebhookSettings) -> usize {
+        self.throttle.limit(settings)
     }
 
+    /// Registers a request with a body of this size, which [`next`](Self::next) has allowed.
+    pub(super) fn start(
+        &mut self,
+        lane: Lane,
+        demand: Demand,
+        bytes: usize,
+        settings: &WebhookSettings,
+        now: Millis,
+    ) -> Attempt {
+        self.turns.sort_by_key(|other| *other == lane);
+        let attempt = Attempt {
+            lane,
+            sent_at: now,
+            is_probe: self.is_probing(lane),
+            is_background: !demand.has_untried(),
+            tests_connection: self.is_down(),
+            ticket: self.throttle.start(bytes, self.in_flight.total, settings, now),
+        };
+        self.in_flight.counters_of(attempt).for_each(|counter| *counter += 1);
+        attempt
+    }
+
+    /// Registers the end of a request, whether or not it was sent.
+    pub(super) fn release(&mut self, attempt: Attempt) {
+        self.in_flight.counters_of(attempt).for_each(|counter| *counter -= 1);
+    }
+
+    /// Learns from the result of a request that has been [released](Self::release). Returns whether it counts as an
+    /// attempt of its event.
+    ///
+    /// `others_succeed` means that the event has failed before, and that another one has succeeded since. `random` must
+    /// be uniform in `[0, 1)`.
+    pub(super) fn record(
+        &mut self,
+        attempt: Attempt,
+        result: &PostResult,
+        others_succeed: bool,
+        settings: &WebhookSettings,
+        now: Millis,
+        random: f64,
+    ) -> bool {
+        let (class, elapsed) = (result.class(), now - attempt.sent_at);
+        let ticket = attempt.ticket.with_others_in_flight(self.in_flight.total);
+        let is_overload = self.throttle.record(ticket, attempt.lane, result, elapsed, settings);
+        match class {
+            ResultClass::Delivered | ResultClass::Rejected => self.on_response(attempt),
+            ResultClass::Gone => {}
+            ResultClass::Ambiguous if others_succeed && !is_overload && !self.is_outage() => return true,
+            ResultClass::Ambiguous | ResultClass::Outage => self.on_failure(attempt, result, now, random),
+        }
+        class == ResultClass::Rejected
+    }
+
+    /// The endpoint accepted or rejected an event. A request from before it went down does not show that it is back.
+    fn on_response(&mut self, attempt: Attempt) {
+        if self.is_down() && !attempt.tests_connection {
+            return;
+        }
+        self.has_responded = true;
+        if self.streak.take().is_some_and(|streak| streak.is_outage && streak.is_reported) {
+            self.throttle.restart();
+        }
+        if attempt.lane == Lane::Oldest {
+            self.end_search();
+        }
+    }
+
+    fn on_failure(&mut self, attempt: Attempt, result: &PostResult, now: Millis, random: f64) {
+        let streak = self.streak.get_or_insert_with(|| Streak::starting_with(attempt, now));
+        streak.is_reported |= streak.failures.add(now);
+        if let Some(delay) = result.endpoint_delay() {
+            // An endpoint that names its own delay is alive, and needs no long backoff on top of it.
+            let max = if matches!(result, PostResult::NotSent(_)) { MAX_BACKOFF } else { SLOW_PACE };
+            // The jitter keeps many daemons from probing in step.
+            let mut backoff = Backoff { jitter: random / 4.0, ..streak.down.unwrap_or_default().0 };
+            backoff.restart(attempt.tests_connection, now);
+            (streak.down, streak.is_outage, streak.is_reported) = (Some((backoff, max)), true, true);
+            self.retry_after = self.retry_after.max(now + limited(delay));
+            return self.end_search();
+        }
+        streak.down.take_if(|_| attempt.tests_connection);
+        if attempt.lane == Lane::Retry {
+            return streak.retries.restart(attempt.is_probe, now);
+        }
+        streak.untried_failures = streak.untried_failures.saturating_add(1);
+        streak.is_outage |= streak.untried_failures >= OUTAGE_THRESHOLD;
+        streak.is_throttled = result.class() == ResultClass::Outage;
+        let is_quick = self.has_responded && streak.untried_failures <= QUICK_PROBES;
+        streak.untried.restart(attempt.is_probe && !is_quick, now);
+        if attempt.lane == Lane::Oldest && streak.down.is_none() {
+            self.is_searching |= self.oldest_failures.get_or_insert(Failures::starting_with(attempt)).add(now);
+        }
+    }
+
+    fn end_search(&mut self) {
+        (self.oldest_failures, self.is_searching) = (None, false);
+    }
+
+    /// Returns whether the newest untried events take turns with the oldest.
+    pub(super) fn is_searching(&self) -> bool {
+        self.is_searching
+    }
+
+    /// Returns whether even untried events are sent only as probes.
     pub(super) fn is_outage(&self) -> bool {
-        self.streak.as_ref().is_some_and(FailureStreak::is_outage)
+        self.streak.as_ref().is_some_and(|streak| streak.is_outage)
     }
 
-    /// Returns whether the failures are worth reporting, which a single failure is not.
+    /// Returns whether the endpoint is unreachable or has asked for a break.
+    pub(super) fn is_down(&self) -> bool {
+        self.streak.as_ref().is_some_and(|streak| streak.down.is_some())
+    }
+
+    /// Returns since when requests have been failing, if that is worth reporting, which brief failures are not.
+    pub(super) fn failing_since(&self) -> Option<Millis> {
+        self.streak.as_ref().filter(|streak| streak.is_reported).map(|streak| streak.failures.since)
+    }
+
     pub(super) fn is_failing(&self) -> bool {
-        self.streak.as_ref().is_some_and(|streak| streak.is_outage() || streak.failed_events.failed_probes > 0)
+        self.failing_since().is_some()
     }
 
-    /// The endpoint accepted or refused an event. A response that may be older than a 429 or 503 does not override it.
-    pub(super) fn responded(&mut self, attempt: Attempt) {
-        self.streak.take_if(|streak| attempt.is_probe || !streak.is_certain);
+    /// Returns the end of the delay that `Retry-After` asked for, unless it has passed.
+    pub(super) fn retry_after(&self, now: Millis) -> Option<Millis> {
+        (self.retry_after > now).then_some(self.retry_after)
     }
 
-    /// The endpoint is unreachable or has asked for a break.
-    pub(super) fn unavailable(&mut self, attempt: Attempt, retry_after: Option<Duration>, now: Millis, random: f64) {
-        let delay = retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
-        self.retry_after = self.retry_after.max(now + delay.as_millis() as Millis);
-        self.failed(attempt, now, random);
-        self.streak.get_or_insert_default().is_certain = true;
-    }
-
-    /// A request failed, and the event is not known to be the cause. Only probes make the backoff grow, so concurrent
-    /// failures count as one.
-    pub(super) fn failed(&mut self, attempt: Attempt, now: Millis, random: f64) {
-        let streak = self.streak.get_or_insert_default();
-        streak.failed_new_events = streak.failed_new_events.saturating_add(attempt.is_first.into());
-        for (timer, grows) in [(&mut streak.new_events, attempt.is_first), (&mut streak.failed_events, true)] {
-            timer.failed_probes = timer.failed_probes.saturating_add((attempt.is_probe && grows).into());
-            timer.restart(now, random);
-        }
+    /// Forgets the failures, because no event is left that could show whether they continue. Returns whether there
+    /// were any.
+    pub(super) fn forget_failures(&mut self) -> bool {
+        self.end_search();
+        self.streak.take().is_some()
     }
 
     /// Allows a probe at once, because an operator may have fixed the cause.
     pub(super) fn probe_now(&mut self) {
         if let Some(streak) = &mut self.streak {
-            (streak.new_events.next_at, streak.failed_events.next_at) = (0, 0);
+            (streak.untried.failed_at, streak.retries) = (None, Backoff::default());
+            streak.down.iter_mut().for_each(|(backoff, _)| backoff.failed_at = None);
         }
     }
 
-    /// Like [`probe_now`](Self::probe_now), for an endpoint that may be a different one.
-    pub(super) fn reconfigured(&mut self) {
+    /// Like [`probe_now`](Self::probe_now), and also ends the delay that `Retry-After` asked for.
+    pub(super) fn resume(&mut self) {
         self.retry_after = 0;
         self.probe_now();
+    }
+
+    /// Forgets how much the endpoint can take, because the settings have changed.
+    pub(super) fn reset_throttle(&mut self) {
+        self.throttle = Throttle::default();
+    }
+}
+
+impl Streak {
+    fn starting_with(attempt: Attempt, now: Millis) -> Self {
+        Self {
+            failures: Failures::starting_with(attempt),
+            untried_failures: 0,
+            is_outage: false,
+            is_reported: false,
+            is_throttled: false,
+            untried: Backoff::default(),
+            retries: Backoff { failed_at: Some(now), ..Backoff::default() },
+            down: None,
+        }
+    }
+
+    fn next_untried_probe(&self) -> Millis {
+        let pace = if self.is_throttled || self.untried_failures >= LONG_OUTAGE { SLOW_PACE } else { PACE };
+        self.untried.ends_at(if self.is_reported { pace } else { FIRST_DELAY }, pace)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Sends an event as soon as it is allowed and lets it fail. Returns how long it had to wait.
-    fn fail(health: &mut EndpointHealth, now: &mut Millis, is_first: bool) -> Millis {
-        let wait = (health.allowed_at(is_first).unwrap() - *now).max(0);
-        *now += wait;
-        let attempt = health.start(is_first);
-        health.finish(attempt);
-        health.failed(attempt, *now, 0.0);
-        wait
-    }
-
-    #[test]
-    fn probes_back_off_from_200_ms_to_a_minute() {
-        let (mut health, mut now) = (EndpointHealth::default(), 0);
-        let waits: Vec<Millis> = (0..13).map(|_| fail(&mut health, &mut now, true)).collect();
-        assert_eq!(waits, [0, 0, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 60_000, 60_000]);
-        let probe = health.start(true);
-        assert_eq!((health.allowed_at(true), health.allowed_at(false)), (None, None), "one probe at a time");
-        health.finish(probe);
-        health.responded(probe);
-        assert!(health.is_healthy());
-    }
-
-    #[test]
-    fn one_failing_event_does_not_delay_new_ones() {
-        let (mut health, mut now) = (EndpointHealth::default(), 0);
-        fail(&mut health, &mut now, true);
-        assert!(!health.is_failing());
-        assert_eq!((0..20).map(|_| fail(&mut health, &mut now, false)).last(), Some(MAX_PROBE_DELAY));
-        health.start(false);
-        assert!(health.is_failing() && !health.is_outage());
-        assert_eq!(health.allowed_at(true), Some(0), "not even while its request hangs");
-    }
-
-    #[test]
-    fn earlier_success_does_not_end_a_requested_break() {
-        let mut health = EndpointHealth::default();
-        let (accepted, throttled) = (health.start(true), health.start(true));
-        health.unavailable(throttled, Some(Duration::from_secs(7)), 1_000, 0.0);
-        health.responded(accepted);
-        assert!(health.is_outage());
-        health.probe_now();
-        assert_eq!(health.allowed_at(true), Some(8_000));
-        health.unavailable(throttled, Some(Duration::MAX), 1_000, 0.0);
-        assert_eq!(health.allowed_at(true), Some(3_601_000));
-    }
-}
+mod tests;

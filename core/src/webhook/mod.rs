@@ -4,9 +4,9 @@
 //! passed without finishing them have a row in `outboxd_webhook_deliveries`. A healthy webhook therefore costs the
 //! application's INSERT nothing, and the daemon one small write per batch.
 //!
-//! [`state_machine`] makes the decisions, with the events in `window` and the endpoint's state in `health`. [`read`] and
-//! [`write`](mod@write) are the jobs that it asks for, and [`request`] turns an event into a request. [`sharing`]
-//! coordinates the state machines of tenants that post to one endpoint.
+//! [`state_machine`] makes the decisions, with the events in `window` and the endpoint's state in `health` and
+//! `throttle`. [`read`] and [`write`](mod@write) are the jobs that it asks for, and [`request`] turns an event into a
+//! request. [`sharing`] coordinates the state machines of tenants that post to one endpoint.
 //!
 //! # Invariants
 //!
@@ -18,6 +18,8 @@
 //!   starts.
 //! - W5: No event is sent before its scheduled time, or before its commit is on disk.
 //! - W6: Without a stream, `outbox_events.status` summarizes the webhooks.
+//! - W7: While the endpoint responds, an untried event that is first in its aggregate waits only for probes of the
+//!   untried aggregates between it and the nearer end of the backlog, and for as many from the other end.
 
 pub mod deliveries;
 pub mod event_state;
@@ -28,12 +30,14 @@ pub mod operations;
 pub mod read;
 pub mod removal;
 pub mod request;
+pub mod resumes;
 pub mod settings;
 pub mod sharing;
 pub mod state_machine;
 pub mod store;
 pub mod summary;
 pub mod sweep;
+mod throttle;
 pub mod types;
 mod window;
 pub mod write;

@@ -13,7 +13,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::fence::{Control, Fence};
 use crate::webhook::sweep::{self, SweepCursor};
-use crate::webhook::types::Prepared;
+use crate::webhook::types::{Lane, Prepared};
 
 const STEP: &str = "read events for a webhook";
 
@@ -24,10 +24,51 @@ pub struct ReadJob {
     pub now: Millis,
     /// Read the events after this `seq`, or after the position if that is higher.
     pub new_after: Option<Seq>,
-    /// Read the due deliveries, except those of these aggregates.
-    pub due_except: Option<HashSet<AggregateKey>>,
+    /// Read these due deliveries, except those of the aggregates in `except`.
+    pub due: Vec<DueRead>,
+    pub except: HashSet<AggregateKey>,
+    /// Look for scheduled events that have become due since this time. Otherwise they are found among the retries.
+    pub scheduled_after: Option<Millis>,
     /// Continue the sweep from here.
     pub sweep: Option<SweepCursor>,
+}
+
+/// A request for the due deliveries of one lane.
+#[derive(Clone, Copy, Debug)]
+pub struct DueRead {
+    pub lane: Lane,
+    pub limit: usize,
+    /// Events up to this `seq` are left out.
+    pub after: Seq,
+}
+
+/// The earliest system time at which each [`Lane`] may have a due delivery that has not been read.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DueTimes(pub [Option<Millis>; 3]);
+
+impl DueTimes {
+    pub const NOW: Self = Self([Some(0); 3]);
+
+    /// Returns the times of all deliveries of a webhook. The untried ones have a `due_at` of 0.
+    pub(super) fn read(conn: &Connection, webhook: &str) -> Result<Self> {
+        const SQL: &str = "SELECT
+            (SELECT 0 FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due WHERE webhook = ?1 AND due_at = 0),
+            (SELECT min(due_at) FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
+                WHERE webhook = ?1 AND due_at > 0)";
+        let (untried, timed) = conn.fetch_one(SQL, [webhook], |row| row.try_into()).step(STEP)?;
+        Ok(Self([untried, untried, timed]))
+    }
+
+    pub(super) fn of(&mut self, lane: Lane) -> &mut Option<Millis> {
+        &mut self.0[lane as usize]
+    }
+
+    /// Keeps the earlier time of each lane.
+    pub(super) fn merge(&mut self, other: Self) {
+        for (at, other) in self.0.iter_mut().zip(other.0) {
+            *at = at.iter().copied().chain(other).min();
+        }
+    }
 }
 
 /// The result of a [`ReadJob`]. `E` is the event as it is stored, or the request that was prepared for it.
@@ -40,8 +81,7 @@ pub struct ReadOutput<E = Prepared> {
     pub has_more_new: bool,
     /// Heads of queues whose time has come.
     pub due: Vec<ReadEvent<E>>,
-    /// When the next delivery that was not read is due.
-    pub next_due: Option<Millis>,
+    pub next_due: DueTimes,
     /// Events whose deliveries or status a write must bring up to date.
     pub outdated: Vec<Seq>,
     /// Where the sweep continues, or `None` if it has finished.
@@ -57,9 +97,17 @@ pub struct ReadEvent<E = Prepared> {
     pub created: Option<Millis>,
     pub eligibility: Eligibility,
     pub attempts: u32,
-    /// The time of its last failure, whether or not that was counted.
-    pub failed_at: Option<Millis>,
+    pub failure: Option<LastFailure>,
+    pub lane: Lane,
     pub content: E,
+}
+
+/// The last failure of an event, whether or not it was counted.
+#[derive(Clone, Copy, Debug)]
+pub struct LastFailure {
+    pub at: Millis,
+    /// How long the event had to wait after it.
+    pub wait: Millis,
 }
 
 /// Whether the database allows an event to be sent.
@@ -87,18 +135,19 @@ impl ReadOutput<Box<PendingEvent>> {
     ) -> ReadOutput {
         let mut convert = |events: Vec<ReadEvent<Box<PendingEvent>>>| {
             let mut prepared = Vec::with_capacity(events.len());
-            for ReadEvent { seq, key, event_id, created, eligibility, attempts, failed_at, content } in events {
+            for ReadEvent { seq, key, event_id, created, eligibility, attempts, failure, lane, content } in events {
                 if !prepared.is_empty() && !has_time() {
                     return (prepared, true);
                 }
                 let content = if eligibility == Eligibility::Discarded { Prepared::Skip } else { prepare(&content) };
-                prepared.push(ReadEvent { seq, key, event_id, created, eligibility, attempts, failed_at, content });
+                prepared.push(ReadEvent { seq, key, event_id, created, eligibility, attempts, failure, lane, content });
             }
             (prepared, false)
         };
         let ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep } = self;
         let ((due, has_due_left), (new, has_new_left)) = (convert(due), convert(new));
-        let (has_more_new, next_due) = (has_more_new || has_new_left, if has_due_left { Some(0) } else { next_due });
+        let has_more_new = has_more_new || has_new_left;
+        let next_due = if has_due_left { DueTimes::NOW } else { next_due };
         ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep }
     }
 }
@@ -106,7 +155,17 @@ impl ReadOutput<Box<PendingEvent>> {
 impl ReadEvent<Box<PendingEvent>> {
     fn new(event: Box<PendingEvent>, eligibility: Eligibility) -> Self {
         let (seq, key, event_id, created) = (event.seq, event.key.clone(), event.event_id.clone(), event.created);
-        Self { seq, key, event_id, created, eligibility, attempts: 0, failed_at: None, content: event }
+        Self {
+            seq,
+            key,
+            event_id,
+            created,
+            eligibility,
+            attempts: 0,
+            failure: None,
+            lane: Lane::Oldest,
+            content: event,
+        }
     }
 }
 
@@ -119,15 +178,18 @@ impl ReadJob {
                 new: Vec::new(),
                 has_more_new: false,
                 due: Vec::new(),
-                next_due: None,
+                next_due: DueTimes::default(),
                 outdated: Vec::new(),
                 sweep: None,
             };
             if let Some(after) = self.new_after {
                 self.read_new(conn, after.max(control.position), &mut output)?;
             }
-            if let Some(except) = &self.due_except {
-                self.read_due(conn, except, &mut output)?;
+            for due in &self.due {
+                self.read_due(conn, *due, &mut output)?;
+            }
+            if let Some(after) = self.scheduled_after {
+                self.find_scheduled(conn, after, &mut output.outdated)?;
             }
             if let Some(cursor) = self.sweep {
                 output.sweep = sweep::scan(conn, &self.fence.webhook, cursor, self.now, &mut output.outdated)?;
@@ -161,42 +223,50 @@ impl ReadJob {
         Ok(())
     }
 
-    fn read_due(
-        &self,
-        conn: &Connection,
-        except: &HashSet<AggregateKey>,
-        output: &mut ReadOutput<Box<PendingEvent>>,
-    ) -> Result<()> {
-        const SQL: &str = "SELECT seq, aggregate_type, aggregate_id, due_at, state = 'pending', attempts, last_error_at
-            FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
-            WHERE webhook = ?1 AND due_at IS NOT NULL ORDER BY due_at, seq";
-        let webhook = &*self.fence.webhook;
-        let mut statement = conn.prepare_cached(SQL).step(STEP)?;
-        let mut found = statement.query([webhook]).step(STEP)?;
-        let mut bytes = 0;
+    fn read_due(&self, conn: &Connection, due: DueRead, output: &mut ReadOutput<Box<PendingEvent>>) -> Result<()> {
+        const SELECT: &str =
+            "SELECT seq, aggregate_type, aggregate_id, due_at, state = 'pending', attempts, last_error_at
+            FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due WHERE webhook = ?1 AND seq > ?2";
+        let (webhook, lane) = (&*self.fence.webhook, due.lane);
+        let order = match lane {
+            Lane::Oldest => "due_at = 0 ORDER BY seq",
+            Lane::Newest => "due_at = 0 ORDER BY seq DESC",
+            Lane::Retry => "due_at > 0 ORDER BY due_at, seq",
+        };
+        let mut statement = conn.prepare_cached(&format!("{SELECT} AND {order}")).step(STEP)?;
+        let mut found = statement.query((webhook, due.after)).step(STEP)?;
+        let (mut count, mut bytes) = (0, 0);
         while let Some(row) = found.next().step(STEP)? {
             let (seq, key) = (row.get(0).step(STEP)?, rows::key(row, 1).step(STEP)?);
             let (due_at, is_pending): (Millis, bool) = (row.get(3).step(STEP)?, row.get(4).step(STEP)?);
-            let is_full =
-                output.due.len() + output.outdated.len() >= limits::WEBHOOK_READ || bytes >= limits::WEBHOOK_READ_BYTES;
-            if due_at > self.now || is_full {
-                output.next_due = Some(due_at);
+            if due_at > self.now || count >= due.limit || bytes >= limits::WEBHOOK_READ_BYTES {
+                *output.next_due.of(lane) = Some(due_at);
                 break;
             }
-            if is_pending && except.contains(&key) {
+            if is_pending && self.except.contains(&key) {
                 continue;
             }
+            count += 1;
             // An operator may have queued an earlier event in front of this one.
             let is_head = is_pending && deliveries::head(conn, Queue { webhook, key: &key })? == Some(seq);
             match if is_head { rows::read_event(conn, seq)? } else { None } {
                 Some(event) if !is_scheduled(conn, &event, self.now)? => {
                     bytes += event.approx_size();
-                    let (attempts, failed_at) = (row.get(5).step(STEP)?, row.get(6).step(STEP)?);
-                    output.due.push(ReadEvent { attempts, failed_at, ..ReadEvent::new(event, Eligibility::Ready) });
+                    let (attempts, failed_at): (u32, Option<Millis>) = (row.get(5).step(STEP)?, row.get(6).step(STEP)?);
+                    let failure = failed_at.map(|at| LastFailure { at, wait: due_at.saturating_sub(at) });
+                    output.due.push(ReadEvent { attempts, failure, lane, ..ReadEvent::new(event, Eligibility::Ready) });
                 }
                 _ => output.outdated.push(seq),
             }
         }
+        Ok(())
+    }
+
+    fn find_scheduled(&self, conn: &Connection, after: Millis, outdated: &mut Vec<Seq>) -> Result<()> {
+        const SQL: &str = "SELECT seq FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
+            WHERE webhook = ?1 AND due_at > ?2 AND due_at <= ?3 AND state = 'scheduled' LIMIT ?4";
+        let params = (&*self.fence.webhook, after, self.now, limits::WEBHOOK_READ as i64);
+        outdated.extend(conn.fetch_all(SQL, params, |row| row.get::<_, Seq>(0)).step(STEP)?);
         Ok(())
     }
 }

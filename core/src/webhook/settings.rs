@@ -18,6 +18,8 @@ pub struct WebhookSettings {
     pub format: BodyFormat,
     /// The maximum number of requests in flight, at least 1.
     pub concurrency: usize,
+    /// How long the HTTP client waits for a response.
+    pub timeout: Duration,
     /// The waits between attempts. An event fails when its attempts exceed the length of this list.
     pub retry_schedule: Vec<Duration>,
     /// Whether a failed event blocks its successors.
@@ -35,6 +37,7 @@ impl WebhookSettings {
             body: None,
             format: BodyFormat::Envelope,
             concurrency: 1,
+            timeout: Duration::from_secs(15),
             retry_schedule: Vec::new(),
             block_on_failure: true,
             max_rate: MaxRate::default(),

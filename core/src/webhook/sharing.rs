@@ -1,25 +1,22 @@
 //! Decides whose request goes next when the webhooks of many tenants post to one endpoint.
 //!
-//! `concurrency`, `max_rate` and `Retry-After` hold for all tenants together, and tenants take turns. A circuit breaker
-//! opens if the endpoint cannot be reached or several tenants fail in a row. Requests then wait, and are let through
-//! one at a time as probes.
+//! `concurrency`, `max_rate` and `Retry-After` hold for all tenants together, and tenants take turns. The endpoint's
+//! `health` is judged as for one database, with tenants in the place of aggregates. A tenant's requests are retries
+//! once it has an outage of its own, so tenants that the endpoint always refuses cannot keep the others out.
 //!
-//! Each tenant's state machine still backs off on its own failures. Its retries do not count as failures in a row and
-//! have a probe timer of their own, so that tenants that the endpoint always refuses cannot keep the others out. All
-//! times are monotonic.
+//! Each tenant's state machine still backs off on its own failures. All times are monotonic.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use foldhash::HashMap;
 
 use crate::event::Millis;
-use crate::rate_limiter::{MaxRate, RateLimiter};
-use crate::webhook::health::{MAX_RETRY_AFTER, ProbeTimer};
-use crate::webhook::types::{PostResult, ResultClass};
+use crate::webhook::health::{Attempt, Demand, EndpointHealth, SLOW_PACE};
+use crate::webhook::settings::WebhookSettings;
+use crate::webhook::types::{Lane, PostResult, ResultClass};
 
-/// The number of tenants that must fail without a success in between to open the breaker.
+/// The number of tenants that must fail without a success in between for an outage of the whole endpoint.
 const OUTAGE_TENANTS: usize = 3;
 
 /// A request that asks for its turn.
@@ -35,52 +32,41 @@ pub struct TurnRequest {
 /// The permission to send one request. It must be passed to [`SharedEndpoint::finish`].
 #[derive(Debug)]
 pub struct Turn {
-    request: TurnRequest,
-    is_probe: bool,
+    tenant: Arc<str>,
+    attempt: Attempt,
 }
 
 /// The state of an endpoint that tenants share. Each waiting request has a `W`, with which the caller answers it.
 #[derive(Debug)]
 pub struct SharedEndpoint<W> {
-    concurrency: usize,
-    max_rate: MaxRate,
-    rate_limiter: RateLimiter,
+    settings: WebhookSettings,
+    health: EndpointHealth,
     /// In the order of their turns. Each open tenant has at most `concurrency`.
     waiting: VecDeque<(TurnRequest, W)>,
     /// The number of requests in flight, for each tenant that has any.
     in_flight: HashMap<Arc<str>, usize>,
-    /// The end of the delay that `Retry-After` asked for.
-    retry_after: Millis,
-    /// The tenants that have failed since the last success.
+    /// The first tenants that have started to fail since the last success.
     failed: Vec<Arc<str>>,
-    /// Present while the breaker is open: the timers of first attempts and of retries.
-    outage: Option<[ProbeTimer; 2]>,
-    /// Whether a probe of each kind is in flight.
-    is_probing: [bool; 2],
 }
 
 impl<W> SharedEndpoint<W> {
-    pub fn new(concurrency: usize, max_rate: MaxRate) -> Self {
-        Self {
-            concurrency,
-            max_rate,
-            rate_limiter: RateLimiter::default(),
-            waiting: VecDeque::new(),
-            in_flight: HashMap::default(),
-            retry_after: 0,
-            failed: Vec::new(),
-            outage: None,
-            is_probing: [false; 2],
-        }
+    pub fn new(settings: WebhookSettings) -> Self {
+        let health = EndpointHealth::default();
+        Self { settings, health, waiting: VecDeque::new(), in_flight: HashMap::default(), failed: Vec::new() }
     }
 
-    /// Applies new limits, and allows a probe at once, because an operator may have fixed the cause of an outage.
-    pub fn reconfigure(&mut self, concurrency: usize, max_rate: MaxRate) {
-        if max_rate != self.max_rate {
-            self.rate_limiter = RateLimiter::default();
+    /// Applies new limits, and resumes, because an operator may have fixed the cause of an outage.
+    pub fn reconfigure(&mut self, settings: WebhookSettings) {
+        if settings != self.settings {
+            self.settings = settings;
+            self.health.reset_throttle();
         }
-        (self.concurrency, self.max_rate, self.retry_after) = (concurrency, max_rate, 0);
-        self.outage.iter_mut().flatten().for_each(|timer| timer.next_at = 0);
+        self.resume();
+    }
+
+    /// Ends the delay that `Retry-After` asked for, and allows a probe at once.
+    pub fn resume(&mut self) {
+        self.health.resume();
     }
 
     pub fn enqueue(&mut self, request: TurnRequest, waiter: W) {
@@ -94,82 +80,70 @@ impl<W> SharedEndpoint<W> {
 
     /// Returns the next request that may be sent now.
     pub fn next_turn(&mut self, now: Millis) -> Option<(Turn, W)> {
-        let total: usize = self.in_flight.values().sum();
-        if total >= self.concurrency || self.rate_limiter.blocked_until(now).is_some() {
-            return None;
-        }
-        // A quarter is kept for tenants without a request in flight, in case those of another tenant hang.
-        let is_reserved = total >= self.concurrency - self.concurrency / 4;
-        let index = self.waiting.iter().position(|(request, _)| {
-            self.allowed_at(request.is_retry).is_some_and(|at| at <= now)
-                && !(is_reserved && self.in_flight.contains_key(&request.tenant))
-        })?;
-        let (request, waiter) = self.waiting.remove(index)?;
+        let demand = self.demand();
+        let (lane, _) = self.health.next(demand, &self.settings, now).filter(|(_, at)| *at <= now)?;
+        let (request, waiter) = self.waiting.remove(self.next_of(lane)?)?;
         self.waiting.make_contiguous().sort_by_key(|(other, _)| other.tenant == request.tenant);
-        self.rate_limiter.consume(1, request.bytes, self.max_rate, now);
         *self.in_flight.entry(request.tenant.clone()).or_default() += 1;
-        let is_probe = self.outage.is_some();
-        self.is_probing[usize::from(request.is_retry)] |= is_probe;
-        Some((Turn { request, is_probe }, waiter))
+        let attempt = self.health.start(lane, demand, request.bytes, &self.settings, now);
+        Some((Turn { tenant: request.tenant, attempt }, waiter))
     }
 
-    /// Returns when the breaker lets a request through, or `None` if it must wait for the probe in flight.
-    fn allowed_at(&self, is_retry: bool) -> Option<Millis> {
-        let kind = usize::from(is_retry);
-        match &self.outage {
-            Some(timers) => (!self.is_probing[kind]).then_some(timers[kind].next_at.max(self.retry_after)),
-            None => Some(self.retry_after),
+    /// The tenants' own backoffs already space out their retries.
+    fn demand(&self) -> Demand {
+        Demand { lanes: Lane::ALL.map(|lane| self.next_of(lane).is_some()), max_retry_delay: SLOW_PACE }
+    }
+
+    /// Returns the index of the next request of a lane.
+    fn next_of(&self, lane: Lane) -> Option<usize> {
+        // A quarter is kept for tenants without a request in flight, in case those of another tenant hang.
+        let limit = self.health.limit(&self.settings);
+        let reserve = limit.div_ceil(4).min(self.settings.concurrency / 4);
+        let is_reserved = self.in_flight.values().sum::<usize>() >= limit - reserve;
+        let is_eligible = |(request, _): &(TurnRequest, W)| {
+            request.is_retry == (lane == Lane::Retry) && !(is_reserved && self.in_flight.contains_key(&request.tenant))
+        };
+        match lane {
+            Lane::Oldest | Lane::Retry => self.waiting.iter().position(is_eligible),
+            Lane::Newest if self.health.is_searching() => self.waiting.iter().rposition(is_eligible),
+            Lane::Newest => None,
         }
     }
 
     /// Ends a turn. `result` is `None` if it was not used. `random` must be uniform in `[0, 1)`.
-    pub fn finish(&mut self, turn: Turn, result: Option<&PostResult>, now: Millis, random: f64) {
-        let Turn { request: TurnRequest { tenant, is_retry, .. }, is_probe } = turn;
+    pub fn finish(&mut self, Turn { tenant, attempt }: Turn, result: Option<&PostResult>, now: Millis, random: f64) {
         self.in_flight.entry(tenant.clone()).and_modify(|count| *count -= 1);
         self.in_flight.retain(|_, count| *count > 0);
-        self.is_probing[usize::from(is_retry)] &= !is_probe;
+        self.health.release(attempt);
         let Some(result) = result else { return };
+        self.health.record(attempt, result, false, &self.settings, now, random);
         if !matches!(result.class(), ResultClass::Outage | ResultClass::Ambiguous) {
             self.failed.clear();
-            self.outage.take_if(|_| self.retry_after <= now);
-            return;
-        }
-        let delay = match result {
-            PostResult::NotSent(_) => Some(Duration::ZERO),
-            PostResult::Response { retry_after, .. } if result.class() == ResultClass::Outage => *retry_after,
-            PostResult::Response { .. } | PostResult::NoResponse(_) => None,
-        };
-        let concerns_everybody = delay.is_some();
-        let delay = delay.unwrap_or_default().min(MAX_RETRY_AFTER);
-        self.retry_after = self.retry_after.max(now + delay.as_millis() as Millis);
-        if !is_retry && !self.failed.contains(&tenant) && self.failed.len() < OUTAGE_TENANTS {
+        } else if attempt.lane != Lane::Retry && !self.failed.contains(&tenant) && self.failed.len() < OUTAGE_TENANTS {
             self.failed.push(tenant);
         }
-        // Only probes make the backoff grow, so concurrent failures count as one.
-        let opens = self.outage.is_none() && (concerns_everybody || self.failed.len() >= OUTAGE_TENANTS);
-        if opens || (is_probe && self.outage.is_some()) {
-            let skipped = usize::from(is_probe && is_retry && !concerns_everybody);
-            for timer in &mut self.outage.get_or_insert_default()[skipped..] {
-                timer.failed_probes = timer.failed_probes.saturating_add((!opens).into());
-                timer.restart(now, random);
-            }
-        }
     }
 
-    /// Returns whether the breaker is open.
+    /// Returns whether the endpoint takes no events from anybody.
     pub fn is_outage(&self) -> bool {
-        self.outage.is_some()
+        self.health.is_down() || self.health.is_failing() && self.failed.len() >= OUTAGE_TENANTS
     }
 
-    /// Returns whether it is worth opening a tenant's file for this endpoint.
+    /// Returns the end of the delay that `Retry-After` asked for, unless it has passed.
+    pub fn retry_after(&self, now: Millis) -> Option<Millis> {
+        self.health.retry_after(now)
+    }
+
+    /// Returns whether it is worth opening a tenant's file for this endpoint. It is as long as the endpoint responds,
+    /// because it may accept that tenant's events.
     pub fn is_available(&self, now: Millis) -> bool {
-        self.allowed_at(false).is_some_and(|at| at <= now)
+        self.health.available_at().is_some_and(|at| at <= now)
     }
 
     /// Returns the next time at which [`Self::next_turn`] or [`Self::is_available`] may have another answer.
     pub fn next_change(&self, now: Millis) -> Option<Millis> {
-        let rate = self.rate_limiter.blocked_until(now).filter(|_| !self.waiting.is_empty());
-        [self.allowed_at(false), self.allowed_at(true), rate].into_iter().flatten().filter(|at| *at > now).min()
+        let next_turn = self.health.next(self.demand(), &self.settings, now).map(|(_, at)| at);
+        [next_turn, self.health.available_at()].into_iter().flatten().filter(|at| *at > now).min()
     }
 }
 

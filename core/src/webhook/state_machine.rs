@@ -14,19 +14,21 @@ use crate::event::{AggregateKey, Millis, Seq};
 use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{Epoch, Fenced};
-use crate::rate_limiter::RateLimiter;
 use crate::sqlite::error::{Result, StoreError};
 use crate::webhook::fence::{Control, Fence};
 use crate::webhook::health::EndpointHealth;
-use crate::webhook::read::{ReadJob, ReadOutput};
+use crate::webhook::read::{DueTimes, ReadJob, ReadOutput};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::{PostResult, ResultClass, WebhookRequest};
 use crate::webhook::window::Window;
 use crate::webhook::write::{WriteJob, WriteOutput};
 
+mod handover;
 mod reading;
 mod sending;
 mod writing;
+
+pub(super) use handover::Fingerprint;
 
 /// How long a read or write confirms that the webhook may send.
 pub const CONFIRMATION: Millis = 1_000;
@@ -36,6 +38,26 @@ const RETRY_DELAY: Millis = limits::PROBE_INTERVAL.as_millis() as Millis;
 
 /// The longest wait for a time on the system clock, which may jump.
 const MAX_SYSTEM_WAIT: Millis = 10_000;
+
+/// The task of delivering to one webhook during one epoch.
+#[derive(Clone, Debug)]
+pub struct Assignment {
+    pub settings: Arc<WebhookSettings>,
+    pub epoch: Epoch,
+    pub generation: OutboxGeneration,
+    /// A predecessor may still be running, so nothing starts until its confirmation has expired.
+    pub may_overlap: bool,
+}
+
+impl Assignment {
+    fn fence(&self) -> Fence {
+        Fence { webhook: self.settings.name.as_str().into(), epoch: self.epoch, generation: self.generation }
+    }
+
+    fn start_delay(&self) -> Millis {
+        if self.may_overlap { CONFIRMATION } else { 0 }
+    }
+}
 
 /// An event or command for a webhook.
 #[derive(Debug)]
@@ -55,6 +77,10 @@ pub enum WebhookInput {
     Withdrawn(Seq),
     /// Applies new settings, to reads that start from now on.
     Reconfigure(Arc<WebhookSettings>),
+    /// The epoch has ended. Nothing is read, written or sent until [`WebhookInput::Reassign`].
+    Suspend,
+    /// Continues in a new epoch of the same daemon.
+    Reassign(Assignment),
     /// Finishes the requests in flight and records their results.
     Drain,
 }
@@ -75,7 +101,8 @@ impl WebhookInput {
     /// them after this input.
     pub fn withdraws_requests(&self) -> bool {
         match self {
-            Self::Drain | Self::Reconfigure(_) | Self::Notice(Notice::Operator | Notice::Modified(_)) => true,
+            Self::Drain | Self::Suspend | Self::Reassign(_) => true,
+            Self::Reconfigure(_) | Self::Notice(Notice::Operator | Notice::Modified(_)) => true,
             Self::Posted(_, result) => !matches!(result.class(), ResultClass::Delivered | ResultClass::Rejected),
             Self::Tick | Self::Notice(Notice::NewEvents) | Self::Read(_) | Self::Written(_) => false,
             Self::Started(_) | Self::Withdrawn(_) => false,
@@ -89,7 +116,7 @@ impl WebhookInput {
 pub struct EndpointMemory {
     health: EndpointHealth,
     last_success: Option<Millis>,
-    revision: Option<i64>,
+    control: Option<Control>,
 }
 
 /// An operation for the caller to perform.
@@ -106,8 +133,8 @@ pub enum WebhookEffect {
     Report(WebhookReport),
     /// The drain has finished.
     Drained,
-    /// This daemon's epoch or outbox generation has ended. The machine does nothing more.
-    Fenced,
+    /// This daemon's epoch or outbox generation has ended. The machine is suspended.
+    Fenced(Epoch),
 }
 
 /// Something to log, count or show in the status.
@@ -124,9 +151,19 @@ pub enum WebhookReport {
         event_id: String,
         reason: String,
     },
-    /// The endpoint takes no events, most recently for this reason.
-    Failing(String),
+    /// The endpoint has taken no events since this system time, most recently for this reason.
+    Failing {
+        since: Millis,
+        reason: String,
+        is_new: bool,
+    },
     Recovered,
+    /// Failures no longer count, because no event is left to send.
+    NothingOwed,
+    /// The endpoint has asked for no requests until this system time.
+    RetryAfter(Millis),
+    /// An operator has ended such a delay, if there was one.
+    Resumed,
     /// The endpoint has asked for no more events.
     Gone(String),
     /// The summary status of this many events became `published`.
@@ -157,6 +194,10 @@ impl Step<'_> {
         self.effects.push(WebhookEffect::Report(report));
     }
 
+    fn system_time(&self, monotonic: Millis) -> Millis {
+        self.now + (monotonic - self.monotonic)
+    }
+
     /// Returns whether a monotonic time has come, and otherwise arranges for a tick at that time.
     fn has_reached(&mut self, at: Millis) -> bool {
         if at > self.monotonic {
@@ -176,11 +217,13 @@ enum Phase {
     /// Nothing has happened yet, and nothing will for this long.
     Created(Millis),
     Running,
+    /// Between two epochs.
+    Suspended,
     Draining,
     Stopped,
 }
 
-/// The decisions of one webhook during one epoch.
+/// The decisions of one webhook for as long as this daemon is the leader.
 #[derive(Debug)]
 pub struct WebhookStateMachine {
     settings: Arc<WebhookSettings>,
@@ -188,8 +231,11 @@ pub struct WebhookStateMachine {
     phase: Phase,
     /// `None` until the first read.
     control: Option<Control>,
-    /// The revision at which a predecessor was drained.
-    recalled_revision: Option<i64>,
+    /// The last stored state that was seen in an earlier epoch.
+    recalled: Option<Control>,
+    /// The epoch that starts when the jobs of the last one have ended.
+    next_assignment: Option<Assignment>,
+    inherited: handover::InheritedResults,
     /// Until when sending is confirmed.
     confirmed_until: Millis,
     /// The system clock minus the monotonic one at the last step.
@@ -201,15 +247,15 @@ pub struct WebhookStateMachine {
 }
 
 impl WebhookStateMachine {
-    /// Creates the machine. If it `may_overlap` with a predecessor that is still running, it starts only when that one's
-    /// confirmation has expired.
-    pub fn new(settings: Arc<WebhookSettings>, epoch: Epoch, generation: OutboxGeneration, may_overlap: bool) -> Self {
+    pub fn new(assignment: Assignment) -> Self {
         Self {
-            fence: Fence { webhook: settings.name.as_str().into(), epoch, generation },
-            settings,
-            phase: Phase::Created(if may_overlap { CONFIRMATION } else { 0 }),
+            fence: assignment.fence(),
+            phase: Phase::Created(assignment.start_delay()),
+            settings: assignment.settings,
             control: None,
-            recalled_revision: None,
+            recalled: None,
+            next_assignment: None,
+            inherited: handover::InheritedResults::default(),
             confirmed_until: 0,
             clock_offset: None,
             window: Window::default(),
@@ -225,14 +271,18 @@ impl WebhookStateMachine {
 
     /// Takes what the machine has learned. Call this after [`WebhookEffect::Drained`].
     pub fn take_memory(&mut self) -> Option<EndpointMemory> {
-        let revision = self.control.map(|control| control.revision).or(self.recalled_revision);
+        let control = self.control.or(self.recalled);
         let (health, last_success) = (std::mem::take(&mut self.sender.health), self.sender.last_success);
-        self.sender.in_flight.is_empty().then_some(EndpointMemory { health, last_success, revision })
+        self.sender.in_flight.is_empty().then_some(EndpointMemory { health, last_success, control })
     }
 
-    /// Continues where a predecessor with the same monotonic clock has stopped. Call this before the first step.
-    pub fn recall(&mut self, EndpointMemory { health, last_success, revision }: EndpointMemory) {
-        (self.sender.health, self.sender.last_success, self.recalled_revision) = (health, last_success, revision);
+    /// Makes this the machine of a tenant. It continues with the `memory` of a predecessor that had the same monotonic
+    /// clock, if there was one. Call this before the first step.
+    pub fn serve_tenant(&mut self, memory: Option<EndpointMemory>) {
+        self.sender.is_tenant = true;
+        if let Some(EndpointMemory { health, last_success, control }) = memory {
+            (self.sender.health, self.sender.last_success, self.recalled) = (health, last_success, control);
+        }
     }
 
     /// Returns the number of events in memory.
@@ -254,7 +304,10 @@ impl WebhookStateMachine {
         }
         self.follow_clock(clocks);
         match input {
-            WebhookInput::Drain if self.phase == Phase::Stopped => step.effects.push(WebhookEffect::Drained),
+            WebhookInput::Drain if matches!(self.phase, Phase::Stopped | Phase::Suspended) => {
+                self.phase = Phase::Stopped;
+                step.effects.push(WebhookEffect::Drained);
+            }
             _ if self.phase == Phase::Stopped => {}
             WebhookInput::Drain => self.phase = Phase::Draining,
             WebhookInput::Tick => {}
@@ -264,11 +317,18 @@ impl WebhookStateMachine {
             WebhookInput::Posted(seq, result) => self.on_posted(seq, result, step),
             WebhookInput::Started(seq) => self.on_started(seq, step),
             WebhookInput::Withdrawn(seq) => self.on_withdrawn(seq),
-            WebhookInput::Reconfigure(settings) => self.reconfigure(settings),
+            WebhookInput::Reconfigure(settings) => self.reconfigure(settings, step),
+            WebhookInput::Suspend => self.suspend(step),
+            WebhookInput::Reassign(assignment) => self.reassign(assignment, step),
         }
-        if self.phase == Phase::Stopped {
+        if self.phase == Phase::Suspended {
+            self.restart_if_assigned(step);
+        }
+        if matches!(self.phase, Phase::Stopped | Phase::Suspended) {
             return;
         }
+        self.trim_window();
+        self.forget_failures_if_idle(step);
         let is_paused = self.is_paused(step);
         let needs_confirmation = self.phase == Phase::Running && !is_paused && self.send(step);
         self.start_write(is_paused, step);
@@ -294,6 +354,7 @@ impl WebhookStateMachine {
         if self.clock_offset.replace(offset).is_some_and(|before| offset < before - TOLERANCE) {
             self.reader.request_sweep();
             self.reader.ignore_outstanding();
+            self.reader.expect_scheduled(clocks.now);
             self.sender.last_success = None;
         }
     }
@@ -310,14 +371,16 @@ impl WebhookStateMachine {
         }
     }
 
-    fn reconfigure(&mut self, settings: Arc<WebhookSettings>) {
+    fn reconfigure(&mut self, settings: Arc<WebhookSettings>, step: &mut Step<'_>) {
         if settings != self.settings {
             self.settings = settings;
             self.requeue(|_| true);
             self.reader.ignore_outstanding();
-            self.sender.rate_limiter = RateLimiter::default();
+            self.sender.health.reset_throttle();
         }
-        self.sender.health.reconfigured();
+        // The URL may have changed.
+        self.sender.health.resume();
+        step.report(WebhookReport::Resumed);
         self.withdraw_confirmation();
     }
 
@@ -328,20 +391,20 @@ impl WebhookStateMachine {
     }
 
     /// Follows the stored state that a job has seen. The job confirms sending until `confirms_until`.
-    fn on_control(&mut self, control: Control, confirms_until: Millis) {
+    fn on_control(&mut self, control: Control, confirms_until: Millis, step: &mut Step<'_>) {
         match self.control {
             None => {
                 self.window = Window::starting_at(control.position);
-                if self.recalled_revision != Some(control.revision) {
-                    self.sender.health.probe_now();
+                if let Some(recalled) = self.recalled.filter(|recalled| recalled.revision != control.revision) {
+                    self.on_operator_change(recalled, control, step);
                 }
             }
             // A read and a write overlapped, and the other one was later.
             Some(known) if control.revision < known.revision => return,
             Some(known) if control.revision > known.revision => {
                 self.requeue(|_| true);
-                self.sender.health.probe_now();
-                self.reader.expect_due(Some(0));
+                self.on_operator_change(known, control, step);
+                self.reader.expect_due(DueTimes::NOW);
                 self.reader.request_sweep();
             }
             Some(_) => {}
@@ -350,8 +413,13 @@ impl WebhookStateMachine {
         self.confirmed_until = self.confirmed_until.max(confirms_until);
     }
 
-    fn on_fenced(&mut self, step: &mut Step<'_>) {
-        let was_draining = std::mem::replace(&mut self.phase, Phase::Stopped) == Phase::Draining;
-        step.effects.push(if was_draining { WebhookEffect::Drained } else { WebhookEffect::Fenced });
+    fn on_operator_change(&mut self, before: Control, after: Control, step: &mut Step<'_>) {
+        // The operator may have asked for these events to be sent again.
+        self.inherited.clear();
+        self.sender.health.probe_now();
+        if before.resumes != after.resumes {
+            self.sender.health.resume();
+            step.report(WebhookReport::Resumed);
+        }
     }
 }

@@ -24,6 +24,21 @@ pub enum Prepared {
     Invalid(String),
 }
 
+/// The kinds of events that take turns at an endpoint. Each has its own queue, so that none can starve another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Untried events, from the start of the backlog.
+    Oldest,
+    /// Untried events, from its end. Used only while the oldest ones keep failing.
+    Newest,
+    /// Events whose wait after a failure is over.
+    Retry,
+}
+
+impl Lane {
+    pub const ALL: [Self; 3] = [Self::Oldest, Self::Newest, Self::Retry];
+}
+
 /// The result of one request. Its text never contains a secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PostResult {
@@ -45,7 +60,7 @@ pub enum PostResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResultClass {
     Delivered,
-    /// The endpoint takes no events at the moment. No attempt is counted.
+    /// The endpoint is unreachable, or cannot take the event at the moment. No attempt is counted.
     Outage,
     /// The endpoint refuses this event. The attempt is counted.
     Rejected,
@@ -63,6 +78,23 @@ impl PostResult {
             PostResult::Response { status: 400 | 413 | 422, .. } => ResultClass::Rejected,
             PostResult::Response { status: 410, .. } => ResultClass::Gone,
             PostResult::Response { .. } | PostResult::NoResponse(_) => ResultClass::Ambiguous,
+        }
+    }
+
+    /// Returns for how long all requests must wait, if the result concerns the endpoint and not just the event.
+    pub(super) fn endpoint_delay(&self) -> Option<Duration> {
+        match self {
+            PostResult::NotSent(_) => Some(Duration::ZERO),
+            PostResult::Response { status: 429 | 503, retry_after, .. } => *retry_after,
+            PostResult::Response { .. } | PostResult::NoResponse(_) => None,
+        }
+    }
+
+    /// Returns for how long this event alone must wait at least.
+    pub(super) fn event_delay(&self) -> Option<Duration> {
+        match self {
+            PostResult::Response { retry_after, .. } if self.class() != ResultClass::Outage => *retry_after,
+            _ => None,
         }
     }
 

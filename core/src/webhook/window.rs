@@ -10,7 +10,9 @@ use std::sync::Arc;
 use foldhash::{HashMap, HashSet};
 
 use crate::event::{AggregateKey, Millis, Seq};
-use crate::webhook::types::WebhookRequest;
+use crate::webhook::read::LastFailure;
+use crate::webhook::state_machine::Fingerprint;
+use crate::webhook::types::{Lane, WebhookRequest};
 use crate::webhook::write::{DeliveryResult, Outcome, Unfinished, WriteJob};
 
 /// An active event.
@@ -21,19 +23,41 @@ pub(super) struct Delivery {
     pub(super) event_id: String,
     pub(super) created: Option<Millis>,
     pub(super) attempts: u32,
-    /// The time of the last failure that was recorded in its row.
-    pub(super) failed_at: Option<Millis>,
-    /// No request for it has failed.
-    pub(super) is_first: bool,
+    pub(super) failure: Option<LastFailure>,
+    pub(super) fingerprint: Fingerprint,
     pub(super) origin: Origin,
     pub(super) request: Arc<WebhookRequest>,
 }
 
-/// Where an event was read from. Each origin has its own queue, so that neither can starve the other.
+/// Where an event was read from. Each origin has its own queue, so that none can starve another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    Outbox = 0,
-    DeliveryRow = 1,
+    /// Above the position. These events share [`Lane::Oldest`] with its rows.
+    Outbox,
+    Row(Lane),
+}
+
+impl Origin {
+    fn index(self) -> usize {
+        match self {
+            Self::Outbox => 0,
+            Self::Row(lane) => 1 + lane as usize,
+        }
+    }
+}
+
+/// Events that are ready to be sent.
+#[derive(Debug, Default)]
+struct ReadyQueue {
+    events: VecDeque<Delivery>,
+    /// The size of their bodies.
+    bytes: usize,
+}
+
+impl ReadyQueue {
+    fn remove(&mut self, index: usize) -> Option<Delivery> {
+        self.events.remove(index).inspect(|delivery| self.bytes -= delivery.request.body.len())
+    }
 }
 
 #[derive(Debug, Default)]
@@ -44,17 +68,17 @@ pub(super) struct Window {
     cursor: Seq,
     /// The events between the two that have no result.
     unrecorded: BTreeMap<Seq, Unfinished>,
-    ready: [VecDeque<Delivery>; 2],
-    /// The index of the queue in `ready` whose turn it is.
-    turn: usize,
+    /// Indexed by origin.
+    ready: [ReadyQueue; 4],
+    /// Whether the rows of [`Lane::Oldest`] go before the outbox next time.
+    prefers_rows: bool,
     /// The results that no write has taken yet.
     results: Vec<DeliveryResult>,
-    active: HashSet<AggregateKey>,
+    /// The aggregates that have an active event, with the fingerprint of its request if it has one.
+    active: HashMap<AggregateKey, Option<Fingerprint>>,
     /// The deferred events whose rows are not committed yet, and their number per aggregate.
     deferred: HashSet<Seq>,
     deferred_keys: HashMap<AggregateKey, usize>,
-    /// The size of the bodies that are ready or in flight.
-    bytes: usize,
 }
 
 impl Window {
@@ -71,12 +95,22 @@ impl Window {
         usize::try_from(self.cursor - self.position).unwrap_or(usize::MAX)
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    /// Returns the size of the bodies that are ready.
+    pub(super) fn bytes(&self, origin: Origin) -> usize {
+        self.ready[origin.index()].bytes
     }
 
-    pub(super) fn active(&self) -> &HashSet<AggregateKey> {
-        &self.active
+    pub(super) fn is_active(&self, key: &AggregateKey) -> bool {
+        self.active.contains_key(key)
+    }
+
+    pub(super) fn active(&self) -> HashSet<AggregateKey> {
+        self.active.keys().cloned().collect()
+    }
+
+    /// Returns the fingerprint of an aggregate's active event.
+    pub(super) fn fingerprint(&self, key: &AggregateKey) -> Option<Fingerprint> {
+        self.active.get(key).copied().flatten()
     }
 
     /// Returns the number of events in memory.
@@ -85,11 +119,21 @@ impl Window {
     }
 
     pub(super) fn ready(&self, origin: Origin) -> usize {
-        self.ready[origin as usize].len()
+        self.ready[origin.index()].events.len()
     }
 
-    pub(super) fn all_ready(&self) -> impl Iterator<Item = &Delivery> {
-        self.ready.iter().flatten()
+    pub(super) fn has_ready(&self, lane: Lane) -> bool {
+        self.ready(Origin::Row(lane)) > 0 || lane == Lane::Oldest && self.ready(Origin::Outbox) > 0
+    }
+
+    /// Returns the number of ready events that have not been tried.
+    pub(super) fn untried(&self) -> usize {
+        self.ready(Origin::Outbox) + self.ready(Origin::Row(Lane::Oldest)) + self.ready(Origin::Row(Lane::Newest))
+    }
+
+    /// Returns the next event of [`Lane::Newest`].
+    pub(super) fn newest(&self) -> Option<Seq> {
+        self.ready[Origin::Row(Lane::Newest).index()].events.front().map(|delivery| delivery.seq)
     }
 
     pub(super) fn results(&self) -> &[DeliveryResult] {
@@ -112,7 +156,7 @@ impl Window {
 
     /// Returns whether an event of this aggregate is in memory. The database may not show it yet.
     pub(super) fn holds(&self, key: &AggregateKey) -> bool {
-        self.active.contains(key) || self.deferred_keys.contains_key(key)
+        self.is_active(key) || self.deferred_keys.contains_key(key)
     }
 
     pub(super) fn defer(&mut self, event: Unfinished) {
@@ -122,31 +166,40 @@ impl Window {
     }
 
     /// Makes an event the active one of its aggregate. [`push`](Self::push) or [`finish`](Self::finish) must follow.
-    pub(super) fn activate(&mut self, seq: Seq, key: &AggregateKey) {
-        self.active.insert(key.clone());
+    pub(super) fn activate(&mut self, seq: Seq, key: &AggregateKey, fingerprint: Option<Fingerprint>) {
+        self.active.insert(key.clone(), fingerprint);
         if !self.has_row(seq) {
             self.unrecorded.insert(seq, Unfinished { seq, key: key.clone(), is_scheduled: false });
         }
     }
 
-    /// Adds an active event to the back of its queue.
+    /// Adds an active event to the back of its queue, or to its place among the newest.
     pub(super) fn push(&mut self, delivery: Delivery) {
-        self.bytes += delivery.request.body.len();
-        self.ready[delivery.origin as usize].push_back(delivery);
+        let queue = &mut self.ready[delivery.origin.index()];
+        let index = match delivery.origin {
+            Origin::Row(Lane::Newest) => queue.events.partition_point(|other| other.seq > delivery.seq),
+            _ => queue.events.len(),
+        };
+        queue.bytes += delivery.request.body.len();
+        queue.events.insert(index, delivery);
     }
 
-    /// Takes the next ready event that `is_allowed`. It counts as in memory until [`release_body`](Self::release_body).
-    pub(super) fn pop(&mut self, is_allowed: impl Fn(&Delivery) -> bool) -> Option<Delivery> {
-        self.turn ^= 1;
-        [self.turn, self.turn ^ 1].into_iter().find_map(|queue| {
-            let index = self.ready[queue].iter().position(&is_allowed)?;
-            self.ready[queue].remove(index)
-        })
+    /// Takes the next ready event of a lane.
+    pub(super) fn pop(&mut self, lane: Lane) -> Option<Delivery> {
+        let rows = Origin::Row(lane);
+        if lane != Lane::Oldest {
+            return self.ready[rows.index()].remove(0);
+        }
+        self.prefers_rows = !self.prefers_rows;
+        let origins = if self.prefers_rows { [rows, Origin::Outbox] } else { [Origin::Outbox, rows] };
+        origins.into_iter().find_map(|origin| self.ready[origin.index()].remove(0))
     }
 
-    /// Stops counting the body of an event that was popped.
-    pub(super) fn release_body(&mut self, delivery: &Delivery) {
-        self.bytes -= delivery.request.body.len();
+    /// Hands the events beyond the first `keep` of a queue back to the database.
+    pub(super) fn trim(&mut self, origin: Origin, keep: usize) {
+        while let Some(delivery) = self.ready[origin.index()].remove(keep) {
+            self.finish(delivery.seq, delivery.key, Outcome::Requeued);
+        }
     }
 
     /// Sets the result of an active event. Its aggregate stays blocked until the result is committed.
@@ -157,8 +210,7 @@ impl Window {
 
     /// Hands ready events back to the database, because they may have changed there.
     pub(super) fn requeue(&mut self, is_affected: impl Fn(&AggregateKey) -> bool) {
-        for delivery in std::mem::take(&mut self.ready).into_iter().flatten() {
-            self.release_body(&delivery);
+        for delivery in std::mem::take(&mut self.ready).into_iter().flat_map(|queue| queue.events) {
             if is_affected(&delivery.key) {
                 self.finish(delivery.seq, delivery.key, Outcome::Requeued);
             } else {

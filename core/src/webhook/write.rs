@@ -15,6 +15,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::fence::{Control, Fence};
+use crate::webhook::read::DueTimes;
 use crate::webhook::{store, summary, sweep};
 
 const STEP: &str = "record the deliveries of a webhook";
@@ -70,8 +71,7 @@ pub enum Outcome {
 #[derive(Clone, Debug)]
 pub struct WriteOutput {
     pub control: Control,
-    /// The earliest time at which any delivery is due.
-    pub next_due: Option<Millis>,
+    pub next_due: DueTimes,
     /// The number of events whose summary status became `published`.
     pub published: usize,
     /// Set if a trigger or constraint of the application rejected a summary status. The deliveries were recorded all
@@ -81,8 +81,6 @@ pub struct WriteOutput {
 
 impl WriteJob {
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Fenced<WriteOutput>> {
-        const NEXT_DUE: &str = "SELECT min(due_at) FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
-            WHERE webhook = ?1 AND due_at IS NOT NULL";
         let webhook = &*self.fence.webhook;
         self.fence.run(tx, |control| {
             if !store::advance(tx, webhook, self.from, self.to)? {
@@ -98,7 +96,7 @@ impl WriteJob {
             }
             let mut output = WriteOutput {
                 control: self.fence.control(tx)?.unwrap_or(control),
-                next_due: tx.fetch_one(NEXT_DUE, [webhook], |row| row.get(0)).step(STEP)?,
+                next_due: DueTimes::read(tx, webhook)?,
                 published: 0,
                 rejected: None,
             };

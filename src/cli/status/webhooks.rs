@@ -36,6 +36,9 @@ pub(super) fn details(webhook: &WebhookStatus) -> Vec<String> {
     ]);
     let blocked = count(backlog.held_aggregates, "aggregate");
     let mut lines = vec![format!("{pending}; {} failed; {blocked} blocked", backlog.failed)];
+    if let Some(until) = &webhook.retry_after {
+        lines.push(format!("Retry-After: no requests until {until}"));
+    }
     if let Some(at) = &webhook.last_response_at {
         lines.push(format!("last response at {at}: {}", webhook.last_response));
     }

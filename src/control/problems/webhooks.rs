@@ -35,8 +35,11 @@ fn interruption(webhook: &WebhookStatus) -> Option<StatusProblem> {
         ),
         (WebhookState::Outage, _) => {
             let since = webhook.outage_since.as_ref().map_or(String::new(), |since| format!("Since {since}. "));
+            let delay = webhook.retry_after.as_ref().map_or(String::new(), |until| {
+                format!("With Retry-After it has asked for no requests until {until}. To send earlier, {resume}. ")
+            });
             let advice = format!(
-                "{since}Events are kept and will be delivered in order. To check the endpoint, run \
+                "{since}{delay}Events are kept and will be delivered in order. To check the endpoint, run \
                  `outboxd webhook test {name}`."
             );
             return Some(failure(format!("Webhook {name} is unavailable"), last_error, advice));

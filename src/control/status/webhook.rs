@@ -20,10 +20,12 @@ pub struct WebhookStatus {
     /// The latest reason why an event was not delivered. Empty if there is none.
     pub last_error: String,
     pub last_error_at: Option<String>,
-    /// The result of the last request. Only the leader knows this and `outage_since`.
+    /// The result of the last request. Only the leader knows this, `outage_since` and `retry_after`.
     pub last_response: String,
     pub last_response_at: Option<String>,
     pub outage_since: Option<String>,
+    /// Until when the endpoint has asked for no requests.
+    pub retry_after: Option<String>,
     /// The end of this webhook's own pause.
     pub paused_until: Option<PauseEnd>,
     /// The response that caused the pause. Empty if an operator did.
@@ -32,16 +34,16 @@ pub struct WebhookStatus {
 
 impl WebhookStatus {
     /// Returns the webhooks of the database by name, together with configured ones that no leader has recorded yet.
-    pub(super) fn list(counts: &Counts, live: &LiveDatabaseStatus) -> Vec<Self> {
+    pub(super) fn list(counts: &Counts, live: &LiveDatabaseStatus, now: Millis) -> Vec<Self> {
         let is_new = |name: &&String| counts.webhooks.iter().all(|webhook| webhook.name != **name);
         let empty = |name: &String| WebhookCounts { name: name.clone(), is_configured: true, ..Default::default() };
         let all = counts.webhooks.iter().cloned().chain(live.webhook_urls.keys().filter(is_new).map(empty));
-        let mut webhooks: Vec<Self> = all.map(|webhook| Self::new(webhook, counts, live)).collect();
+        let mut webhooks: Vec<Self> = all.map(|webhook| Self::new(webhook, counts, live, now)).collect();
         webhooks.sort_by(|a, b| a.name.cmp(&b.name));
         webhooks
     }
 
-    fn new(webhook: WebhookCounts, counts: &Counts, live: &LiveDatabaseStatus) -> Self {
+    fn new(webhook: WebhookCounts, counts: &Counts, live: &LiveDatabaseStatus, now: Millis) -> Self {
         let state = WebhookState::new(&webhook, counts, live);
         let requests = live.webhooks.get(&webhook.name).cloned().unwrap_or_default();
         let outage_since = requests.outage.as_ref().map(|(since, _)| time::rfc3339(*since));
@@ -58,6 +60,7 @@ impl WebhookStatus {
             last_response,
             last_response_at,
             outage_since,
+            retry_after: requests.retry_after.filter(|until| *until > now).map(time::rfc3339),
             paused_until: webhook.paused_until.map(PauseEnd::new),
             pause_reason: webhook.pause_reason.unwrap_or_default(),
         }
@@ -83,7 +86,7 @@ mod tests {
         for (at, expected) in [(10, "stored"), (30, "live")] {
             let requests = LiveWebhookStatus { last_error: Some((at, "live".into())), ..Default::default() };
             live.webhooks.insert("crm".into(), requests);
-            let [billing, crm] = WebhookStatus::list(&counts, &live).try_into().unwrap();
+            let [billing, crm] = WebhookStatus::list(&counts, &live, 0).try_into().unwrap();
             assert_eq!((billing.url.as_str(), billing.state), ("https://example.com", WebhookState::Stopped));
             assert_eq!((crm.last_error.as_str(), crm.state), (expected, WebhookState::Removed));
         }

@@ -182,6 +182,10 @@ impl EndpointShare for TenantEndpoint {
         })
     }
 
+    fn resume(&self) {
+        let _ = self.dispatcher.send(Message::Resume(self.webhook.clone()));
+    }
+
     fn remember(&self, origin: Instant, memory: EndpointMemory) {
         let mut webhooks = lock(&self.memory.webhooks);
         webhooks.retain(|other| other.name != self.webhook);

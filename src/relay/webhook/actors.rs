@@ -13,11 +13,12 @@ use crate::relay::{RelayArgs, RelayMsg};
 use crate::telemetry::routine;
 use outboxd_core::leader::election::WebhookCommand;
 use outboxd_core::schema::migration_tools;
-use outboxd_core::webhook::state_machine::WebhookInput;
+use outboxd_core::webhook::state_machine::{WebhookInput, WebhookStateMachine};
 
 /// The webhook actors of one relay.
 #[derive(Default)]
 pub(in crate::relay) struct WebhookActors {
+    /// Includes suspended actors.
     running: BTreeMap<String, ActorRef<WebhookMsg>>,
     /// Actors of webhooks that are no longer configured, which may still be draining.
     retired: Vec<ActorRef<WebhookMsg>>,
@@ -34,19 +35,22 @@ impl WebhookActors {
     ) -> ActorResult {
         let (context, tenant) = (&args.context, args.context.shared_status.tenant());
         match command {
-            WebhookCommand::Start { epoch, machine } => {
-                let name = machine.settings().name.clone();
+            WebhookCommand::Start(assignment) => {
+                let name = assignment.settings.name.clone();
+                if let Some(suspended) = self.running.get(&name) {
+                    let _ = suspended.cast(WebhookMsg::SetBarrier(args.settings.barrier));
+                    let _ = suspended.cast(WebhookMsg::Input(WebhookInput::Reassign(assignment)));
+                    return Ok(());
+                }
                 self.turns.retain(|_, turn| turn.strong_count() > 0);
                 let turn = self.turns.get(&name).and_then(Weak::upgrade).unwrap_or_default();
                 self.turns.insert(name.clone(), Arc::downgrade(&turn));
-                context.shared_status.update(|status| status.webhooks.entry(name.clone()).or_default().outage = None);
-                let args = WebhookArgs {
-                    machine: *machine,
-                    epoch,
-                    shared: args.clone(),
-                    supervisor: supervisor.clone(),
-                    turn,
-                };
+                context.shared_status.update(|status| {
+                    let live = status.webhooks.entry(name.clone()).or_default();
+                    (live.outage, live.retry_after) = (None, None);
+                });
+                let machine = WebhookStateMachine::new(assignment);
+                let args = WebhookArgs { machine, shared: args.clone(), supervisor: supervisor.clone(), turn };
                 self.running.insert(name, Webhook::spawn_linked(None, Webhook, args, supervisor.get_cell()).await?.0);
             }
             WebhookCommand::Reconfigure(settings) => {
@@ -100,6 +104,13 @@ impl WebhookActors {
     pub(in crate::relay) fn drain(&self) -> impl Future<Output = ()> + use<> {
         let actors: Vec<_> = self.running.values().chain(&self.retired).cloned().collect();
         async move { drop(join_all(actors.iter().map(|actor| actor.call(WebhookMsg::Drain, None))).await) }
+    }
+
+    /// Suspends the actors until the next epoch, in which they record the results of their requests in flight.
+    pub(in crate::relay) fn suspend(&self) {
+        for actor in self.running.values().chain(&self.retired) {
+            let _ = actor.cast(WebhookMsg::Input(WebhookInput::Suspend));
+        }
     }
 
     /// Stops all actors without recording their results.

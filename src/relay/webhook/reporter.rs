@@ -15,7 +15,8 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
     match report {
         WebhookReport::Completed { result, elapsed, created } => {
             let (class, text) = (result.class(), sanitize_reason(&result.describe()));
-            if class != ResultClass::Outage {
+            // A tenant whose requests all fail must not keep the files of others from being opened.
+            if !matches!(class, ResultClass::Outage | ResultClass::Ambiguous) {
                 context.shared_status.record_progress();
             }
             // A webhook that was removed from the configuration has no status, and must not get its metrics back.
@@ -39,12 +40,12 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                 metrics.webhook_failed(webhook);
             }
         }
-        WebhookReport::Failing(reason) => {
-            let is_new = update(context, webhook, |status| {
-                let since = status.outage.as_ref().map_or(now, |(since, _)| *since);
-                status.outage.replace((since, reason.clone())).is_none()
+        WebhookReport::Failing { since, reason, is_new } => {
+            let is_configured = update(context, webhook, |status| {
+                let since = status.outage.as_ref().map_or(since, |(since, _)| *since);
+                status.outage = Some((since, reason.clone()));
             });
-            if is_new == Some(true) {
+            if is_new && is_configured.is_some() {
                 tracing::warn!(
                     tenant,
                     webhook,
@@ -56,6 +57,21 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
         WebhookReport::Recovered => {
             update(context, webhook, |status| status.outage = None);
             tracing::info!(tenant, webhook, "the webhook takes events again");
+        }
+        WebhookReport::NothingOwed => {
+            if update(context, webhook, |status| status.outage.take()).flatten().is_some() {
+                tracing::info!(
+                    tenant,
+                    webhook,
+                    "no events wait for the webhook, so it no longer counts as unavailable"
+                );
+            }
+        }
+        WebhookReport::RetryAfter(until) => {
+            update(context, webhook, |status| status.retry_after = Some(until));
+        }
+        WebhookReport::Resumed => {
+            update(context, webhook, |status| status.retry_after = None);
         }
         WebhookReport::Gone(reason) => tracing::warn!(
             tenant,

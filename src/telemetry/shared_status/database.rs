@@ -85,6 +85,8 @@ pub struct ConsumerStatus {
 pub struct LiveWebhookStatus {
     /// Since when and why the endpoint takes no events.
     pub outage: Option<(Millis, String)>,
+    /// The end of the last delay that the endpoint asked for with `Retry-After`, which may have passed.
+    pub retry_after: Option<Millis>,
     /// When the last request ended, and its result, such as `HTTP 204`.
     pub last_response: Option<(Millis, String)>,
     /// The same for the last request that did not deliver its event.

@@ -8,8 +8,8 @@ use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Request, Response};
 use outboxd_lab::tenants::{FLAT, Tenants};
 
-use crate::support::eventually;
 use crate::support::webhooks::{Site, TIMEOUT, assert_received, await_webhook};
+use crate::support::{await_status, eventually};
 
 const WEBHOOK: &str = "billing";
 
@@ -174,4 +174,43 @@ fn backoff_and_attempts_of_an_event_outlast_the_closing_of_its_file() {
             other => Err(format!("{other:?}")),
         }
     });
+}
+
+#[test]
+fn many_refused_tenants_do_not_stop_the_others() {
+    let mut scenario = Scenario::new();
+    let is_refused = |request: &Request| request.header("outboxd-tenant").starts_with('t');
+    scenario.receiver.respond(move |request| Response::status(if is_refused(request) { 403 } else { 204 }));
+    scenario.start_with(30, 1);
+    scenario.receiver.wait_for_requests(10, TIMEOUT).expect("requests");
+    for name in ["first", "second"] {
+        scenario.add(name, 10);
+        scenario.await_requests_of(name, 10);
+    }
+    (0..30).for_each(|n| drop(scenario.await_requests_of(&format!("t{n}"), 1)));
+}
+
+#[test]
+fn resume_ends_retry_after_for_all_tenants() {
+    let mut scenario = Scenario::new();
+    scenario.receiver.always(Response::status(429).header("Retry-After", "1800"));
+    scenario.start_with(1, 1);
+    await_webhook(&scenario.node, WEBHOOK, "the delay", |webhook| webhook["retry_after"].is_string());
+    scenario.receiver.always(Response::ok());
+    scenario.add("later", 1);
+    scenario.node.cli(&["resume", "--webhook", WEBHOOK]).expect("command runs").ok().expect("resumed");
+    scenario.assert_received();
+}
+
+#[test]
+fn refused_tenant_is_closed_between_retries_and_its_outage_ends_with_a_discard() {
+    let mut scenario = Scenario::new();
+    scenario.receiver.always(Response::status(403));
+    scenario.start_with(1, 1);
+    let event = scenario.await_requests_of("t0", 5)[0].event_id().to_owned();
+    await_webhook(&scenario.node, WEBHOOK, "an outage", |webhook| webhook["state"] == "outage");
+    await_status(&scenario.node, "the file to be closed", TIMEOUT, |status| status["tenants"]["active"] == 0);
+    let discard = ["events", "discard", "--tenant", "t0", "--webhook", WEBHOOK, "--reason", "refused", &event];
+    scenario.node.cli(&discard).expect("command runs").ok().expect("discarded");
+    await_webhook(&scenario.node, WEBHOOK, "the end of the outage", |webhook| webhook["state"] == "active");
 }

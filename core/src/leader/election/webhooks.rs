@@ -8,7 +8,7 @@ use crate::leader::jobs::LeaderJob;
 use crate::leader::store::RegisteredWebhooks;
 use crate::limits;
 use crate::webhook::settings::WebhookSettings;
-use crate::webhook::state_machine::{Notice, WebhookStateMachine};
+use crate::webhook::state_machine::{Assignment, Notice};
 
 impl LeaderElection {
     /// Starts the webhooks that are not running, or registers again if a reload has overtaken the registration.
@@ -40,8 +40,8 @@ impl LeaderElection {
         }
         leader.webhooks.push(settings.name.clone());
         let (epoch, may_overlap) = (leader.epoch, leader.may_overlap || has_crashed);
-        let machine = Box::new(WebhookStateMachine::new(settings, epoch, leader.outbox_generation, may_overlap));
-        self.push(LeaderEffect::Webhooks(WebhookCommand::Start { epoch, machine }));
+        let assignment = Assignment { settings, epoch, generation: leader.outbox_generation, may_overlap };
+        self.push(LeaderEffect::Webhooks(WebhookCommand::Start(assignment)));
     }
 
     /// Applies the current settings to the running webhooks, and registers them if they differ from the `previous` ones.

@@ -1,9 +1,16 @@
+use std::time::Duration;
+
 use super::*;
+use crate::rate_limiter::MaxRate;
 
 type Endpoint = SharedEndpoint<&'static str>;
 
+fn settings(concurrency: usize) -> WebhookSettings {
+    WebhookSettings { concurrency, ..WebhookSettings::new("crm") }
+}
+
 fn endpoint(concurrency: usize) -> Endpoint {
-    SharedEndpoint::new(concurrency, MaxRate::default())
+    SharedEndpoint::new(settings(concurrency))
 }
 
 fn ask(endpoint: &mut Endpoint, tenant: &'static str, is_retry: bool, count: usize) {
@@ -21,11 +28,21 @@ fn status(status: u16) -> PostResult {
     PostResult::Response { status, retry_after: None, detail: String::new() }
 }
 
-/// Sends one request at `now`, which must be allowed.
-fn post(endpoint: &mut Endpoint, tenant: &'static str, is_retry: bool, result: &PostResult, now: Millis) {
+/// Advances `now` to the next turn, and returns it.
+fn await_turn(endpoint: &mut Endpoint, now: &mut Millis) -> (Turn, &'static str) {
+    loop {
+        match endpoint.next_turn(*now) {
+            Some(turn) => return turn,
+            None => *now = endpoint.next_change(*now).expect("a turn will come"),
+        }
+    }
+}
+
+/// Sends one request as soon as it is allowed.
+fn post(endpoint: &mut Endpoint, tenant: &'static str, is_retry: bool, result: &PostResult, now: &mut Millis) {
     ask(endpoint, tenant, is_retry, 1);
-    let (turn, _) = endpoint.next_turn(now).expect("the request is allowed");
-    endpoint.finish(turn, Some(result), now, 0.0);
+    let (turn, _) = await_turn(endpoint, now);
+    endpoint.finish(turn, Some(result), *now, 0.0);
 }
 
 #[test]
@@ -50,7 +67,8 @@ fn hanging_requests_of_one_tenant_leave_room_for_others() {
 
 #[test]
 fn rate_holds_for_all_tenants_together() {
-    let mut endpoint = SharedEndpoint::new(16, MaxRate { events: 2, bytes: 0 });
+    let mut endpoint =
+        SharedEndpoint::new(WebhookSettings { max_rate: MaxRate { events: 2, bytes: 0 }, ..settings(16) });
     ask(&mut endpoint, "a", false, 2);
     ask(&mut endpoint, "b", false, 1);
     let (mut now, mut sent) = (Some(1_000), Vec::new());
@@ -58,13 +76,13 @@ fn rate_holds_for_all_tenants_together() {
         sent.extend(grant(&mut endpoint, at).1.into_iter().map(|tenant| (at, tenant)));
         now = endpoint.next_change(at);
     }
-    assert_eq!(sent, [(1_000, "a"), (1_401, "b"), (1_901, "a")]);
+    assert_eq!(sent, [(1_000, "a"), (1_497, "b"), (1_997, "a")]);
 }
 
 #[test]
 fn unreachable_endpoint_gets_one_probe_at_a_time_with_backoff() {
     let (mut endpoint, refused) = (endpoint(16), PostResult::NotSent("connection refused".into()));
-    post(&mut endpoint, "a", false, &refused, 0);
+    post(&mut endpoint, "a", false, &refused, &mut 0);
     ask(&mut endpoint, "b", false, 10);
     let mut now = 0;
     for (expected, result) in [(200, &refused), (600, &refused), (1_400, &status(204))] {
@@ -75,35 +93,52 @@ fn unreachable_endpoint_gets_one_probe_at_a_time_with_backoff() {
         assert!(!endpoint.is_available(now));
         endpoint.finish(probe, Some(result), now, 0.0);
     }
-    assert_eq!((endpoint.is_outage(), grant(&mut endpoint, now).1.len()), (false, 7));
+    assert!(!endpoint.is_outage());
+    for expected in [1, 2, 3] {
+        let (turns, _) = grant(&mut endpoint, now);
+        assert_eq!(turns.len(), expected, "the concurrency starts low and grows");
+        turns.into_iter().for_each(|turn| endpoint.finish(turn, Some(&status(204)), now, 0.0));
+    }
 }
 
 #[test]
-fn only_failures_of_several_tenants_in_a_row_open_the_breaker() {
+fn only_lasting_failures_of_several_tenants_in_a_row_are_an_outage() {
     for code in [429, 500, 503] {
-        let mut endpoint = endpoint(16);
+        let (mut endpoint, now) = (endpoint(16), &mut 0);
         for (tenant, code) in [("a", code), ("a", code), ("b", code), ("c", 204), ("d", code), ("e", code)] {
-            post(&mut endpoint, tenant, false, &status(code), 0);
+            post(&mut endpoint, tenant, false, &status(code), now);
         }
-        post(&mut endpoint, "a", true, &status(code), 0);
+        *now += 1_000;
+        post(&mut endpoint, "a", true, &status(code), now);
         assert!(!endpoint.is_outage());
-        post(&mut endpoint, "f", false, &status(code), 0);
-        assert!(endpoint.is_outage());
+        post(&mut endpoint, "f", false, &status(code), now);
+        assert!(endpoint.is_outage() && endpoint.is_available(*now), "files are still opened");
     }
 }
 
 #[test]
 fn tenants_that_always_fail_do_not_delay_the_others() {
-    let (mut endpoint, mut now) = (endpoint(16), 0);
+    let (mut endpoint, now) = (endpoint(16), &mut 0);
     ["a", "b", "c"].into_iter().for_each(|tenant| post(&mut endpoint, tenant, false, &status(500), now));
-    for _ in 0..12 {
-        now = endpoint.next_change(now).unwrap();
-        post(&mut endpoint, "a", true, &status(500), now);
-    }
+    (0..12).for_each(|_| post(&mut endpoint, "a", true, &status(500), now));
     ask(&mut endpoint, "b", true, 1);
-    assert_eq!(grant(&mut endpoint, now + 60_000).1, ["b"], "this probe hangs");
+    assert_eq!(await_turn(&mut endpoint, now).1, "b", "this probe hangs");
+    let asked_at = *now;
     post(&mut endpoint, "healthy", false, &status(204), now);
-    assert!(!endpoint.is_outage());
+    assert!(!endpoint.is_outage() && *now == asked_at);
+}
+
+#[test]
+fn tenant_behind_hundreds_that_are_refused_waits_for_about_a_second() {
+    let (mut endpoint, now) = (endpoint(1), &mut 0);
+    for number in 0..300 {
+        endpoint.enqueue(TurnRequest { tenant: number.to_string().into(), bytes: 10, is_retry: false }, "refused");
+    }
+    ask(&mut endpoint, "healthy", false, 1);
+    while let (turn, "refused") = await_turn(&mut endpoint, now) {
+        endpoint.finish(turn, Some(&status(403)), *now, 0.0);
+    }
+    assert!(*now < 1_500, "{now}");
 }
 
 #[test]
@@ -112,11 +147,11 @@ fn retry_after_holds_for_everybody_until_a_reload() {
     ask(&mut endpoint, "b", false, 1);
     let (earlier, _) = endpoint.next_turn(0).unwrap();
     let retry_after = Some(Duration::from_secs(7));
-    post(&mut endpoint, "a", false, &PostResult::Response { status: 429, retry_after, detail: String::new() }, 0);
+    post(&mut endpoint, "a", false, &PostResult::Response { status: 429, retry_after, detail: String::new() }, &mut 0);
     endpoint.finish(earlier, Some(&status(204)), 5, 0.0);
     ask(&mut endpoint, "b", false, 1);
     assert!(endpoint.is_outage() && endpoint.next_turn(6_999).is_none());
     assert_eq!(endpoint.next_change(5), Some(7_000));
-    endpoint.reconfigure(16, MaxRate::default());
+    endpoint.reconfigure(settings(16));
     assert!(endpoint.next_turn(10).is_some());
 }

@@ -1,22 +1,29 @@
 //! Decides when to read, and takes the events of a read into the window.
+//!
+//! During a search for events that the endpoint accepts, the position moves to the end of the outbox, and every event
+//! that it passes gets a delivery row. Both ends of the backlog are then at the ends of an index.
 
 use std::sync::Arc;
 
 use foldhash::HashSet;
 
+use super::handover::Fingerprint;
 use super::{CONFIRMATION, Phase, RETRY_DELAY, Step, WebhookEffect, WebhookReport, WebhookStateMachine};
 use crate::event::{AggregateKey, Millis};
 use crate::limits;
 use crate::outbox::lease::Fenced;
 use crate::sqlite::error::Result;
-use crate::webhook::read::{Eligibility, ReadEvent, ReadJob, ReadOutput};
+use crate::webhook::read::{DueRead, DueTimes, Eligibility, ReadEvent, ReadJob, ReadOutput};
 use crate::webhook::sweep::SweepCursor;
-use crate::webhook::types::Prepared;
+use crate::webhook::types::{Lane, Prepared};
 use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::{Outcome, Unfinished};
 
 /// More events are read when fewer than this are ready, or fewer than the concurrency if that is higher.
 const LOW_WATER: usize = 128;
+
+/// The time between two looks for scheduled events while retries are ahead of them.
+const SCHEDULE_POLL: Millis = 1_000;
 
 /// The pause between the pages of a sweep, which keeps a large one in the background.
 const SWEEP_PAUSE: Millis = 20;
@@ -31,8 +38,11 @@ pub(super) struct Reader {
     pub(super) has_new: bool,
     /// The stored state must be read even if there is nothing to send.
     pub(super) needs_control: bool,
-    /// The earliest system time at which a delivery may be due.
-    next_due: Option<Millis>,
+    next_due: DueTimes,
+    /// The scheduled events that were due at this system time have been found.
+    scheduled_until: Millis,
+    /// The monotonic time of the next look for them.
+    next_schedule_poll: Millis,
     /// Where the sweep in progress continues.
     sweep: Option<SweepCursor>,
     /// Another sweep must follow it.
@@ -48,6 +58,8 @@ pub(super) struct Reader {
 #[derive(Debug, Default)]
 struct OutstandingRead {
     is_sweeping: bool,
+    /// The system time up to which it looks for scheduled events.
+    scheduled_until: Option<Millis>,
     /// Its events may be outdated, so they are read again.
     is_ignored: bool,
     /// Aggregates that were modified after it started.
@@ -59,7 +71,9 @@ impl Default for Reader {
         Self {
             has_new: true,
             needs_control: true,
-            next_due: Some(0),
+            next_due: DueTimes::NOW,
+            scheduled_until: 0,
+            next_schedule_poll: 0,
             sweep: None,
             needs_sweep: true,
             last_sweep_page: -SWEEP_PAUSE,
@@ -79,8 +93,19 @@ impl Reader {
         self.needs_sweep = true;
     }
 
-    pub(super) fn expect_due(&mut self, at: Option<Millis>) {
-        self.next_due = self.next_due.into_iter().chain(at).min();
+    pub(super) fn expect_due(&mut self, times: DueTimes) {
+        self.next_due.merge(times);
+    }
+
+    /// Notes that a row may have been added for an event that is scheduled after this system time.
+    pub(super) fn expect_scheduled(&mut self, after: Millis) {
+        self.scheduled_until = self.scheduled_until.min(after);
+    }
+
+    /// Returns whether the database is known to have nothing to send up to this system time.
+    pub(super) fn has_nothing_until(&self, until: Millis) -> bool {
+        let is_later = |lane: Lane| self.next_due.0[lane as usize].is_none_or(|at| at > until);
+        !self.is_reading() && !self.has_new && is_later(Lane::Oldest) && is_later(Lane::Retry)
     }
 
     pub(super) fn ignore_outstanding(&mut self) {
@@ -99,6 +124,12 @@ impl Reader {
         }
     }
 
+    /// Returns from when on to look for scheduled events, if it is time for that and anything is due.
+    fn next_schedule_poll(&mut self, step: &mut Step<'_>) -> Option<Millis> {
+        let is_due = self.next_due.of(Lane::Retry).is_some_and(|at| step.has_reached_system(at));
+        (is_due && step.has_reached(self.next_schedule_poll)).then_some(self.scheduled_until)
+    }
+
     /// Returns the cursor of the next page of the sweep, if it is time for one.
     fn next_sweep_page(&mut self, step: &mut Step<'_>) -> Option<SweepCursor> {
         let is_wanted = self.sweep.is_some() || self.needs_sweep;
@@ -113,16 +144,65 @@ impl Reader {
 impl WebhookStateMachine {
     /// Returns whether the window should get more events of this origin.
     pub(super) fn is_low(&self, origin: Origin) -> bool {
-        self.window.ready(origin) < LOW_WATER.max(self.settings.concurrency)
-            && self.window.bytes() < limits::WEBHOOK_BYTES
+        let (ready, is_searching) = (self.window.ready(origin), self.sender.health.is_searching());
+        let has_few = match origin {
+            Origin::Row(Lane::Oldest) if is_searching => ready == 0,
+            // Newer events replace those that are ready.
+            Origin::Row(Lane::Newest) => is_searching,
+            Origin::Row(Lane::Retry) => ready < LOW_WATER,
+            Origin::Row(Lane::Oldest) | Origin::Outbox => ready < LOW_WATER.max(self.settings.concurrency),
+        };
+        has_few && self.window.bytes(origin) < limits::WEBHOOK_QUEUE_BYTES && self.sender.bytes < limits::WEBHOOK_BYTES
+    }
+
+    /// Returns how many events of this origin may be ready. A search holds few, so that either end can reach the rest.
+    fn capacity(&self, origin: Origin) -> usize {
+        let health = &self.sender.health;
+        match (origin, health.is_searching()) {
+            (Origin::Outbox, true) | (Origin::Row(Lane::Newest), false) => 0,
+            (Origin::Row(Lane::Newest), true) if !health.is_outage() => self.settings.concurrency,
+            (Origin::Row(Lane::Oldest | Lane::Newest), true) => 1,
+            _ => usize::MAX,
+        }
+    }
+
+    pub(super) fn trim_window(&mut self) {
+        for origin in [Origin::Outbox, Origin::Row(Lane::Oldest), Origin::Row(Lane::Newest)] {
+            self.window.trim(origin, self.capacity(origin));
+        }
+    }
+
+    /// Adds the lanes that need events and may have some to a job. They share the limit of a read.
+    fn ask_for_due(&mut self, job: &mut ReadJob, step: &mut Step<'_>) {
+        for lane in Lane::ALL {
+            let is_low = self.is_low(Origin::Row(lane));
+            if self.reader.next_due.of(lane).take_if(|at| is_low && step.has_reached_system(*at)).is_some() {
+                let after = self.window.newest().filter(|_| lane == Lane::Newest).unwrap_or(0);
+                job.due.push(DueRead { lane, limit: self.capacity(Origin::Row(lane)), after });
+            }
+        }
+        if let Some(share) = limits::WEBHOOK_READ.checked_div(job.due.len()) {
+            job.due.iter_mut().for_each(|due| due.limit = due.limit.min(share));
+            job.except = self.window.active();
+        }
+        if !self.is_low(Origin::Row(Lane::Retry)) && !self.sender.health.is_down() {
+            job.scheduled_after = self.reader.next_schedule_poll(step);
+        }
     }
 
     pub(super) fn start_read(&mut self, is_paused: bool, needs_confirmation: bool, step: &mut Step<'_>) {
         if self.reader.is_reading() || !step.has_reached(self.reader.not_before) {
             return;
         }
-        let mut job =
-            ReadJob { fence: self.fence.clone(), now: step.now, new_after: None, due_except: None, sweep: None };
+        let mut job = ReadJob {
+            fence: self.fence.clone(),
+            now: step.now,
+            new_after: None,
+            due: Vec::new(),
+            except: HashSet::default(),
+            scheduled_after: None,
+            sweep: None,
+        };
         // A confirmation reads nothing else. On a slow disk it could expire during the sync that events require.
         if !needs_confirmation {
             // Results accumulate while the database cannot be written.
@@ -133,18 +213,18 @@ impl WebhookStateMachine {
             }
             // Outdated rows would be found again until they are repaired.
             if !self.writer.is_repairing() {
-                let wants_due = has_room && self.is_low(Origin::DeliveryRow);
-                if self.reader.next_due.take_if(|at| wants_due && step.has_reached_system(*at)).is_some() {
-                    job.due_except = Some(self.window.active().clone());
+                if has_room {
+                    self.ask_for_due(&mut job, step);
                 }
                 job.sweep = self.reader.next_sweep_page(step);
             }
-            if job.new_after.is_none() && job.due_except.is_none() && job.sweep.is_none() && !self.reader.needs_control
-            {
+            let wants_events = job.new_after.is_some() || !job.due.is_empty() || job.scheduled_after.is_some();
+            if !wants_events && job.sweep.is_none() && !self.reader.needs_control {
                 return;
             }
         }
-        self.reader.outstanding = Some(OutstandingRead { is_sweeping: job.sweep.is_some(), ..Default::default() });
+        let (is_sweeping, scheduled_until) = (job.sweep.is_some(), job.scheduled_after.map(|_| job.now));
+        self.reader.outstanding = Some(OutstandingRead { is_sweeping, scheduled_until, ..Default::default() });
         (self.reader.needs_control, self.reader.confirms_until) = (false, step.monotonic + CONFIRMATION);
         step.effects.push(WebhookEffect::Read(job));
     }
@@ -152,12 +232,12 @@ impl WebhookStateMachine {
     pub(super) fn on_read(&mut self, result: Result<Fenced<ReadOutput>>, step: &mut Step<'_>) {
         let Some(read) = self.reader.outstanding.take() else { return };
         match result {
-            Ok(Fenced::Lost) => return self.on_fenced(step),
+            Ok(Fenced::Lost) => self.on_fenced(step),
             Ok(Fenced::Applied(output)) if !read.is_ignored && self.phase == Phase::Running => {
                 self.take_in(output, &read, step);
             }
             unused => {
-                (self.reader.has_new, self.reader.needs_control, self.reader.next_due) = (true, true, Some(0));
+                (self.reader.has_new, self.reader.needs_control, self.reader.next_due) = (true, true, DueTimes::NOW);
                 if let Err(error) = unused {
                     self.reader.not_before = step.monotonic + RETRY_DELAY;
                     step.report(WebhookReport::DatabaseError("cannot read events for a webhook; retrying", error));
@@ -167,26 +247,33 @@ impl WebhookStateMachine {
         self.apply_committed_write(step);
     }
 
-    fn take_in(&mut self, output: ReadOutput, read: &OutstandingRead, step: &mut Step<'_>) {
+    fn take_in(&mut self, mut output: ReadOutput, read: &OutstandingRead, step: &mut Step<'_>) {
         self.fence.generation = output.generation;
-        self.on_control(output.control, self.reader.confirms_until);
+        self.on_control(output.control, self.reader.confirms_until, step);
         self.reader.has_new |= output.has_more_new;
+        // The newest events are read again after each write, and their own results cause one.
+        output.next_due.of(Lane::Newest).take_if(|_| output.due.iter().any(|event| event.lane == Lane::Newest));
         self.reader.expect_due(output.next_due);
         if read.is_sweeping {
             (self.reader.sweep, self.reader.last_sweep_page) = (output.sweep, step.monotonic);
         }
+        if let Some(until) = read.scheduled_until.filter(|_| output.outdated.is_empty()) {
+            (self.reader.scheduled_until, self.reader.next_schedule_poll) = (until, step.monotonic + SCHEDULE_POLL);
+        }
         self.writer.outdated.extend(output.outdated);
         for event in output.due {
-            if !self.window.active().contains(&event.key) {
-                self.activate(event, Origin::DeliveryRow, read, step);
+            if !self.window.is_active(&event.key) {
+                let origin = Origin::Row(event.lane);
+                self.activate(event, origin, read, step);
             }
         }
+        let has_capacity = self.capacity(Origin::Outbox) > 0;
         for event in output.new {
             self.window.pass(event.seq);
             let is_scheduled = event.eligibility == Eligibility::Scheduled;
             match event.content {
                 Prepared::Skip => {}
-                _ if event.eligibility == Eligibility::Ready && !self.window.holds(&event.key) => {
+                _ if has_capacity && event.eligibility == Eligibility::Ready && !self.window.holds(&event.key) => {
                     self.activate(event, Origin::Outbox, read, step);
                 }
                 _ => self.window.defer(Unfinished { seq: event.seq, key: event.key, is_scheduled }),
@@ -195,18 +282,20 @@ impl WebhookStateMachine {
     }
 
     fn activate(&mut self, event: ReadEvent, origin: Origin, read: &OutstandingRead, step: &mut Step<'_>) {
-        let ReadEvent { seq, key, event_id, created, attempts, failed_at, content, .. } = event;
-        self.window.activate(seq, &key);
+        let ReadEvent { seq, key, event_id, created, attempts, failure, content, .. } = event;
         let outcome = match content {
             _ if read.modified.contains(&key) => Outcome::Requeued,
             Prepared::Skip => Outcome::Finished,
             Prepared::Invalid(reason) => self.fail(seq, event_id, attempts.saturating_add(1), &reason, step),
             Prepared::Send(request) => {
-                let (is_first, request) = (failed_at.is_none(), Arc::new(request));
-                let delivery = Delivery { seq, key, event_id, created, attempts, failed_at, is_first, origin, request };
-                return self.window.push(delivery);
+                let (fingerprint, request) = (Fingerprint::new(seq, created, &request), Arc::new(request));
+                self.window.activate(seq, &key, Some(fingerprint));
+                let delivery =
+                    Delivery { seq, key, event_id, created, attempts, failure, fingerprint, origin, request };
+                return self.adopt_or_queue(delivery);
             }
         };
+        self.window.activate(seq, &key, None);
         self.window.finish(seq, key, outcome);
     }
 }

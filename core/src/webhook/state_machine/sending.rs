@@ -2,13 +2,13 @@
 
 use foldhash::HashMap;
 
+use super::handover::Ownership;
 use super::{Step, WebhookEffect, WebhookReport, WebhookStateMachine};
 use crate::event::{AggregateKey, Millis, Seq};
-use crate::rate_limiter::RateLimiter;
 use crate::text::sanitize_reason;
-use crate::webhook::health::{Attempt, EndpointHealth};
-use crate::webhook::types::{PostResult, ResultClass};
-use crate::webhook::window::Delivery;
+use crate::webhook::health::{self, Attempt, Demand, EndpointHealth, MAX_BACKOFF, SLOW_PACE};
+use crate::webhook::types::{Lane, PostResult, ResultClass};
+use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::Outcome;
 
 /// The least delay before an event is sent again after a failure that did not count.
@@ -17,48 +17,74 @@ const UNCOUNTED_RETRY_DELAY: Millis = 200;
 #[derive(Debug, Default)]
 pub(super) struct Sender {
     pub(super) in_flight: HashMap<Seq, InFlight>,
+    /// The size of their bodies.
+    pub(super) bytes: usize,
+    /// Whether any of them may be from an earlier epoch.
+    pub(super) has_inherited: bool,
     pub(super) health: EndpointHealth,
-    pub(super) rate_limiter: RateLimiter,
     /// The latest system time at which a request was sent that went on to succeed.
     pub(super) last_success: Option<Millis>,
+    /// The database is a tenant's, and is closed while it has nothing due.
+    pub(super) is_tenant: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct InFlight {
-    delivery: Delivery,
+    pub(super) delivery: Delivery,
     attempt: Attempt,
-    /// On the monotonic clock.
-    sent_at: Millis,
     /// The event may have changed in the database, so it must be read again before another request.
-    is_outdated: bool,
+    pub(super) is_outdated: bool,
+    pub(super) ownership: Ownership,
+}
+
+impl Sender {
+    fn must_wait_for_predecessor(&self) -> bool {
+        self.has_inherited && self.in_flight.values().any(|request| request.ownership == Ownership::Superseded)
+    }
+
+    fn end_request(&mut self, seq: Seq) -> Option<InFlight> {
+        let request = self.in_flight.remove(&seq)?;
+        self.health.release(request.attempt);
+        self.bytes -= request.delivery.request.body.len();
+        self.has_inherited =
+            self.has_inherited && self.in_flight.values().any(|other| other.ownership != Ownership::Own);
+        Some(request)
+    }
 }
 
 impl WebhookStateMachine {
     /// Sends as many events as are allowed. Returns true if only a confirmation is missing to send more.
     pub(super) fn send(&mut self, step: &mut Step<'_>) -> bool {
-        let Self { sender, window, settings, .. } = self;
-        while sender.in_flight.len() < settings.concurrency {
-            // New events go first in an outage, because they can show that the others are at fault.
-            let mut is_allowed = |is_first: bool| {
-                window.all_ready().any(|delivery| sender.health.is_healthy() || delivery.is_first == is_first)
-                    && sender.health.allowed_at(is_first).is_some_and(|at| step.has_reached(at))
-            };
-            let Some(is_first) = [true, false].into_iter().find(|is_first| is_allowed(*is_first)) else { break };
-            if sender.rate_limiter.blocked_until(step.monotonic).is_some_and(|at| !step.has_reached(at)) {
-                break;
-            }
+        while !self.sender.must_wait_for_predecessor() {
+            let demand = self.demand();
+            let Self { sender, window, settings, .. } = self;
+            let next = sender.health.next(demand, settings, step.monotonic);
+            let Some((lane, _)) = next.filter(|(_, at)| step.has_reached(*at)) else { break };
             if step.monotonic >= self.confirmed_until {
                 return true;
             }
-            let next = window.pop(|delivery| sender.health.is_healthy() || delivery.is_first == is_first);
-            let Some(delivery) = next else { break };
-            sender.rate_limiter.consume(1, delivery.request.body.len(), settings.max_rate, step.monotonic);
+            let Some(delivery) = window.pop(lane) else { break };
+            let bytes = delivery.request.body.len();
+            let attempt = sender.health.start(lane, demand, bytes, settings, step.monotonic);
             step.effects.push(WebhookEffect::Post(delivery.seq, delivery.request.clone()));
-            let attempt = sender.health.start(delivery.is_first);
-            let request = InFlight { delivery, attempt, sent_at: step.monotonic, is_outdated: false };
+            sender.bytes += bytes;
+            let request = InFlight { delivery, attempt, is_outdated: false, ownership: Ownership::Own };
             sender.in_flight.insert(request.delivery.seq, request);
         }
         false
+    }
+
+    fn demand(&self) -> Demand {
+        let lanes = Lane::ALL.map(|lane| self.window.has_ready(lane));
+        let max_retry_delay = match self.window.ready(Origin::Row(Lane::Retry)) {
+            // A tenant's events back off in their rows instead, so that its file can be closed.
+            _ if self.sender.is_tenant => SLOW_PACE,
+            // Untried events are the better probes.
+            _ if self.window.untried() > 0 => MAX_BACKOFF,
+            // Each gets a turn about once a minute, because it may have failed only during an outage.
+            waiting => (MAX_BACKOFF / waiting.max(1) as Millis).max(SLOW_PACE),
+        };
+        Demand { lanes, max_retry_delay }
     }
 
     /// Hands events back to the database, because they may have changed there. Those in flight follow if they fail.
@@ -71,106 +97,119 @@ impl WebhookStateMachine {
 
     /// Returns whether a request in flight follows a failure of its event, or is sent during an outage.
     pub fn is_retry(&self, seq: Seq) -> bool {
-        self.sender.health.is_outage() || self.sender.in_flight.get(&seq).is_some_and(|sent| !sent.attempt.is_first)
+        self.sender.health.is_outage()
+            || self.sender.in_flight.get(&seq).is_some_and(|request| request.attempt.lane == Lane::Retry)
     }
 
     pub(super) fn on_started(&mut self, seq: Seq, step: &Step<'_>) {
         if let Some(request) = self.sender.in_flight.get_mut(&seq) {
-            request.sent_at = step.monotonic;
+            request.attempt.sent_at = step.monotonic;
         }
     }
 
     pub(super) fn on_withdrawn(&mut self, seq: Seq) {
-        let Some(InFlight { delivery, attempt, is_outdated, .. }) = self.sender.in_flight.remove(&seq) else { return };
-        self.sender.health.finish(attempt);
-        self.window.release_body(&delivery);
-        if is_outdated {
-            self.window.finish(seq, delivery.key, Outcome::Requeued);
-        } else {
-            self.window.push(delivery);
+        if let Some(request) = self.sender.end_request(seq) {
+            self.settle(request, None);
         }
     }
 
     pub(super) fn on_posted(&mut self, seq: Seq, result: PostResult, step: &mut Step<'_>) {
-        let Some(InFlight { delivery, attempt, sent_at, is_outdated }) = self.sender.in_flight.remove(&seq) else {
-            return;
-        };
-        let (elapsed, created) = (step.monotonic - sent_at, delivery.created);
-        let was_failing = self.sender.health.is_failing();
-        self.sender.health.finish(attempt);
-        self.window.release_body(&delivery);
-        if result.class() == ResultClass::Delivered {
-            self.sender.last_success = self.sender.last_success.max(Some(step.now - elapsed));
-            self.sender.health.responded(attempt);
-            self.window.finish(seq, delivery.key, Outcome::Finished);
+        let Some(request) = self.sender.end_request(seq) else { return };
+        let (Sender { health, last_success, .. }, delivery) = (&mut self.sender, &request.delivery);
+        let (elapsed, created) = (step.monotonic - request.attempt.sent_at, delivery.created);
+        let was_failing = health.is_failing();
+        // A success proves that the endpoint works only if it was sent after the event's previous failure.
+        let others_succeed = delivery.failure.is_some_and(|failure| *last_success >= Some(failure.at));
+        let (now, random) = (step.monotonic, (step.random)());
+        let counts = health.record(request.attempt, &result, others_succeed, &self.settings, now, random);
+        let outcome = if result.class() == ResultClass::Delivered {
+            *last_success = (*last_success).max(Some(step.now - elapsed));
+            Some(Outcome::Finished)
         } else {
-            match self.on_failure(&delivery, attempt, &result, step) {
-                Some(outcome) => self.window.finish(seq, delivery.key, outcome),
-                None if is_outdated => self.window.finish(seq, delivery.key, Outcome::Requeued),
-                None => self.window.push(Delivery { is_first: false, ..delivery }),
+            self.on_failure(delivery, &result, counts, others_succeed, step)
+        };
+        self.settle(request, outcome);
+        match self.sender.health.failing_since() {
+            None if was_failing => step.report(WebhookReport::Recovered),
+            Some(since) if matches!(result.class(), ResultClass::Outage | ResultClass::Ambiguous) => {
+                let (since, reason) = (step.system_time(since), sanitize_reason(&result.describe()));
+                step.report(WebhookReport::Failing { since, reason, is_new: !was_failing });
             }
-        }
-        if was_failing && !self.sender.health.is_failing() {
-            step.report(WebhookReport::Recovered);
+            _ => {}
         }
         step.report(WebhookReport::Completed { result, elapsed, created });
     }
 
-    /// Returns what to record for a request that did not deliver its event, or `None` to keep the event in memory.
+    /// Passes on the outcome of a request that has ended. Without one, the event is sent again.
+    fn settle(&mut self, InFlight { delivery, is_outdated, ownership, .. }: InFlight, outcome: Option<Outcome>) {
+        match (ownership, outcome) {
+            (Ownership::Own, Some(outcome)) => self.window.finish(delivery.seq, delivery.key, outcome),
+            (Ownership::Own, None) if is_outdated => self.window.finish(delivery.seq, delivery.key, Outcome::Requeued),
+            (Ownership::Own, None) => self.window.push(delivery),
+            (Ownership::Inherited, Some(outcome)) => self.inherit(delivery.key, delivery.fingerprint, outcome),
+            (Ownership::Inherited, None) | (Ownership::Superseded, _) => {}
+        }
+    }
+
+    /// Returns what to record for a request that did not deliver its event, or `None` if it was never sent.
+    ///
+    /// A refused event leaves memory, so that any number of them cannot keep the others out.
     fn on_failure(
         &mut self,
         delivery: &Delivery,
-        attempt: Attempt,
         result: &PostResult,
+        counts: bool,
+        others_succeed: bool,
         step: &mut Step<'_>,
     ) -> Option<Outcome> {
-        let (health, reason) = (&mut self.sender.health, sanitize_reason(&result.describe()));
-        // A success proves that the endpoint works only if it was sent after the event's previous failure.
-        let others_succeed = delivery.failed_at.is_some_and(|failed_at| self.sender.last_success >= Some(failed_at));
-        let outcome = match result.class() {
-            ResultClass::Gone => {
-                self.writer.request_pause(reason, step);
-                return Some(Outcome::Requeued);
-            }
-            ResultClass::Rejected => {
-                health.responded(attempt);
-                return Some(self.count_attempt(delivery, reason, step));
-            }
-            ResultClass::Ambiguous if others_succeed && !health.is_outage() => {
-                return Some(self.count_attempt(delivery, reason, step));
-            }
-            // The event leaves memory, so that any number of failing events cannot keep the others out.
-            ResultClass::Ambiguous => {
-                health.failed(attempt, step.monotonic, (step.random)());
-                let (attempts, due_at) = (delivery.attempts, step.now + UNCOUNTED_RETRY_DELAY);
-                Some(Outcome::Retry { attempts, reason: reason.clone(), failed_at: step.now, due_at })
-            }
-            ResultClass::Outage | ResultClass::Delivered => {
-                let retry_after =
-                    if let PostResult::Response { retry_after, .. } = result { *retry_after } else { None };
-                health.unavailable(attempt, retry_after, step.monotonic, (step.random)());
-                None
-            }
-        };
-        if health.is_failing() {
-            step.report(WebhookReport::Failing(reason));
+        let (health, reason) = (&self.sender.health, sanitize_reason(&result.describe()));
+        if let Some(until) = result.endpoint_delay().and(health.retry_after(step.monotonic)) {
+            step.report(WebhookReport::RetryAfter(step.system_time(until)));
         }
-        outcome
+        if result.class() == ResultClass::Gone {
+            self.writer.request_pause(reason.clone(), step);
+        }
+        if matches!(result, PostResult::NotSent(_)) {
+            return None;
+        }
+        let (attempts, wait) = if counts {
+            let attempts = delivery.attempts.saturating_add(1);
+            let Some(wait) = self.settings.retry_schedule.get(delivery.attempts as usize) else {
+                return Some(self.fail(delivery.seq, delivery.event_id.clone(), attempts, &reason, step));
+            };
+            // Up to a tenth is added, so that retries spread out.
+            (attempts, (wait.as_millis() as f64 * (1.0 + (step.random)() / 10.0)) as Millis)
+        } else {
+            (delivery.attempts, self.uncounted_wait(delivery, others_succeed))
+        };
+        let wait = wait.max(result.event_delay().map_or(0, health::limited));
+        Some(Outcome::Retry { attempts, reason, failed_at: step.now, due_at: step.now.saturating_add(wait) })
     }
 
-    /// Counts a failure against the event. Up to a tenth is added to the wait, so that retries spread out.
-    fn count_attempt(&self, delivery: &Delivery, reason: String, step: &mut Step<'_>) -> Outcome {
-        let attempts = delivery.attempts.saturating_add(1);
-        let Some(wait) = self.settings.retry_schedule.get(delivery.attempts as usize) else {
-            return self.fail(delivery.seq, delivery.event_id.clone(), attempts, &reason, step);
-        };
-        let wait = (wait.as_millis() as f64 * (1.0 + (step.random)() / 10.0)) as Millis;
-        Outcome::Retry { attempts, reason, failed_at: step.now, due_at: step.now.saturating_add(wait) }
+    /// Returns the wait after a failure that does not count. It doubles while the event is singled out, and not during
+    /// an outage, after which the event should be sent at once.
+    fn uncounted_wait(&self, delivery: &Delivery, others_succeed: bool) -> Millis {
+        let factor = if others_succeed || self.sender.is_tenant { 2 } else { 1 };
+        let previous = delivery.failure.map_or(0, |failure| failure.wait);
+        previous.saturating_mul(factor).clamp(UNCOUNTED_RETRY_DELAY, MAX_BACKOFF)
     }
 
     pub(super) fn fail(&self, seq: Seq, event_id: String, attempts: u32, reason: &str, step: &mut Step<'_>) -> Outcome {
         let reason = sanitize_reason(reason);
         step.report(WebhookReport::EventFailed { seq, event_id, reason: reason.clone() });
         Outcome::Failed { attempts, reason, blocks: self.settings.block_on_failure }
+    }
+
+    /// Ends an outage when no event is left to probe with, for example after a discard.
+    pub(super) fn forget_failures_if_idle(&mut self, step: &mut Step<'_>) {
+        if self.window.len() > 0 || !self.sender.in_flight.is_empty() || self.writer.is_repairing() {
+            return;
+        }
+        if self.reader.has_nothing_until(step.now + MAX_BACKOFF) {
+            if self.sender.health.forget_failures() {
+                step.report(WebhookReport::NothingOwed);
+            }
+            self.inherited.clear();
+        }
     }
 }

@@ -8,8 +8,9 @@ use crate::event::{Millis, Seq};
 use crate::limits;
 use crate::outbox::lease::Fenced;
 use crate::sqlite::error::Result;
+use crate::webhook::read::DueTimes;
 use crate::webhook::window::Origin;
-use crate::webhook::write::{Outcome, WriteJob, WriteOutput};
+use crate::webhook::write::{DeliveryResult, Outcome, WriteJob, WriteOutput};
 
 /// How long results are collected.
 const RESULT_DELAY: Millis = 10;
@@ -35,6 +36,8 @@ enum WriteState {
     Running,
     /// It failed, and is repeated at this monotonic time.
     RetryAt(Millis),
+    /// It came too late for its epoch.
+    Fenced,
     /// It is applied to the window when no read is outstanding. That read's snapshot may lack the new rows, so the
     /// aggregates must stay blocked in memory until its events are taken in.
     Committed(WriteOutput),
@@ -43,6 +46,18 @@ enum WriteState {
 impl Writer {
     fn job(&self) -> Option<&WriteJob> {
         self.outstanding.as_ref().map(|(job, _)| &**job)
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        matches!(self.outstanding, Some((_, WriteState::Running)))
+    }
+
+    /// Starts afresh in a new epoch, and returns the results of the write that has failed, if any.
+    pub(super) fn restart(&mut self) -> Vec<DeliveryResult> {
+        let failed = self.job().cloned();
+        let pause = self.pause.take().or_else(|| failed.as_ref()?.pause.clone());
+        *self = Self { pause, ..Self::default() };
+        failed.map(|job| job.results).unwrap_or_default()
     }
 
     pub(super) fn is_pausing(&self) -> bool {
@@ -87,8 +102,7 @@ impl WebhookStateMachine {
             Some(_) => return,
             None => {}
         }
-        let is_starving =
-            self.window.ready(Origin::Outbox) + self.window.ready(Origin::DeliveryRow) < self.settings.concurrency;
+        let is_starving = self.window.untried() < self.settings.concurrency || self.sender.health.is_searching();
         let is_read_blocked = self.window.read_ahead() >= limits::WEBHOOK_READ_AHEAD && self.is_low(Origin::Outbox);
         let Self { writer, window, .. } = self;
         let is_late = writer.deadline.is_some_and(|at| step.has_reached(at));
@@ -119,7 +133,10 @@ impl WebhookStateMachine {
     pub(super) fn on_written(&mut self, result: Result<Fenced<WriteOutput>>, step: &mut Step<'_>) {
         let Some((_, state)) = &mut self.writer.outstanding else { return };
         match result {
-            Ok(Fenced::Lost) => self.on_fenced(step),
+            Ok(Fenced::Lost) => {
+                *state = WriteState::Fenced;
+                self.on_fenced(step);
+            }
             Ok(Fenced::Applied(output)) => {
                 *state = WriteState::Committed(output);
                 self.apply_committed_write(step);
@@ -136,12 +153,13 @@ impl WebhookStateMachine {
             |(_, state): &mut (_, WriteState)| matches!(state, WriteState::Committed(_)) && !self.reader.is_reading();
         let Some((job, WriteState::Committed(output))) = self.writer.outstanding.take_if(is_due) else { return };
         self.window.committed(&job);
-        self.on_control(output.control, self.writer.confirms_until);
+        self.on_control(output.control, self.writer.confirms_until, step);
         // After a notice, this state may be older than one that a read has returned for the same revision.
         self.reader.needs_control |= self.writer.confirms_until == 0;
         // An operator may have queued events after this write, which reads skipped while their aggregates were active.
         let is_overtaken = self.control.is_some_and(|known| known.revision > output.control.revision);
-        self.reader.expect_due(if is_overtaken { Some(0) } else { output.next_due });
+        self.reader.expect_due(if is_overtaken { DueTimes::NOW } else { output.next_due });
+        self.reader.expect_scheduled(job.now);
         // If the clock was set back, the sweep for that may have run before these retries were written.
         let is_ahead = |outcome: &Outcome| matches!(outcome, Outcome::Retry { failed_at, .. } if *failed_at > step.now);
         if job.results.iter().any(|result| is_ahead(&result.outcome)) {

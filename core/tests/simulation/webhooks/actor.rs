@@ -8,7 +8,9 @@ use outboxd_core::outbox::lease::{Epoch, Fenced};
 use outboxd_core::webhook::read::ReadJob;
 use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::state_machine::{WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
+use outboxd_core::webhook::state_machine::{
+    Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookReport, WebhookStateMachine,
+};
 use outboxd_core::webhook::types::WebhookRequest;
 use outboxd_core::webhook::write::WriteJob;
 
@@ -23,13 +25,15 @@ use super::receiver::TIMEOUT;
 use super::simulator::{DaemonEvent, SimEvent, Simulator, Stage};
 use super::trace;
 
-/// The actor of one webhook in one daemon. A restarted webhook is a new actor.
+/// The actor of one webhook in one daemon. It lasts until it crashes or the daemon stops leading.
 pub(crate) struct Actor {
     pub(crate) daemon: usize,
     pub(crate) webhook: usize,
     pub(crate) epoch: Epoch,
     /// The webhook is no longer configured, and the actor is draining.
     pub(crate) is_retired: bool,
+    /// It has reported an outage, and not its end.
+    pub(crate) is_failing: bool,
     state: ActorState,
     machine: WebhookStateMachine,
     preparer: Arc<Preparer>,
@@ -88,15 +92,21 @@ impl Simulator {
         actor.tasks > 0 && self.daemons[actor.daemon].is_alive
     }
 
-    pub(crate) fn start_actor(&mut self, daemon: usize, epoch: Epoch, machine: WebhookStateMachine) {
-        let settings = machine.settings().clone();
+    pub(crate) fn start_actor(&mut self, daemon: usize, assignment: Assignment) {
+        let (settings, epoch) = (assignment.settings.clone(), assignment.epoch);
+        let is_suspended =
+            |id: &usize| self.actors[*id].is_configured() && self.actors[*id].settings().name == settings.name;
+        if let Some(actor) = self.actors_of(daemon).into_iter().find(is_suspended) {
+            return self.send_message(actor, WebhookInput::Reassign(assignment));
+        }
         self.actors.push(Actor {
             daemon,
             webhook: WEBHOOKS.iter().position(|name| *name == settings.name).expect("a known webhook"),
             epoch,
             is_retired: false,
             state: ActorState::Waiting(self.first_inputs(&settings)),
-            machine,
+            is_failing: false,
+            machine: WebhookStateMachine::new(assignment),
             preparer: self.preparer(settings),
             tasks: 0,
             alarm: None,
@@ -124,6 +134,10 @@ impl Simulator {
             self.actors[next].state = ActorState::Running;
             inputs.into_iter().for_each(|input| self.deliver(next, input));
         }
+    }
+
+    pub(crate) fn suspend_actors(&mut self, daemon: usize) {
+        self.actors_of(daemon).into_iter().for_each(|actor| self.send_message(actor, WebhookInput::Suspend));
     }
 
     pub(crate) fn stop_actors(&mut self, daemon: usize) {
@@ -183,10 +197,17 @@ impl Simulator {
         }
         let label = trace::label(id, &self.actors[id]);
         self.log(|| format!("{label} < {}", trace::format_input(&input)));
-        if let WebhookInput::Reconfigure(settings) = &input {
+        let mut is_reload = false;
+        if let WebhookInput::Reconfigure(settings) | WebhookInput::Reassign(Assignment { settings, .. }) = &input {
             let has_changed = **settings != *self.actors[id].settings();
-            self.actors[id].pacing.on_reload(has_changed);
+            is_reload = has_changed || matches!(input, WebhookInput::Reconfigure(_));
+            if is_reload {
+                self.actors[id].pacing.on_reload(has_changed);
+            }
             self.actors[id].preparer = self.preparer(settings.clone());
+        }
+        if let WebhookInput::Reassign(assignment) = &input {
+            (self.actors[id].epoch, self.actors[id].repeats_write) = (assignment.epoch, false);
         }
         let checked = self.actors[id].pacing.on_input(&input, self.now, matches!(self.stage, Stage::Idle(_)));
         self.oracle.report(checked);
@@ -196,6 +217,9 @@ impl Simulator {
         machine.step(input, env, &mut || self.rng.next_f64(), &mut effects);
         self.oracle.check_memory(machine.events_in_memory());
         for effect in effects {
+            if matches!(effect, WebhookEffect::Report(WebhookReport::Resumed)) && !is_reload {
+                self.actors[id].pacing.on_resumed(self.oracle.resume_commands);
+            }
             if !matches!(effect, WebhookEffect::WakeAt(_) | WebhookEffect::Report(_)) {
                 self.log(|| format!("{label} > {}", trace::format_effect(&effect)));
             }
@@ -204,7 +228,7 @@ impl Simulator {
     }
 
     fn perform(&mut self, actor: usize, effect: WebhookEffect) {
-        let Actor { daemon, epoch, clock_lag, .. } = self.actors[actor];
+        let Actor { daemon, clock_lag, .. } = self.actors[actor];
         if let WebhookEffect::Read(_) | WebhookEffect::Write(_) | WebhookEffect::Post(..) = effect {
             self.actors[actor].tasks += 1;
         }
@@ -227,13 +251,19 @@ impl Simulator {
                     self.schedule(at - self.now, SimEvent::Daemon(daemon, DaemonEvent::Alarm { actor }));
                 }
             }
+            WebhookEffect::Report(WebhookReport::Failing { .. }) => self.actors[actor].is_failing = true,
+            WebhookEffect::Report(WebhookReport::Recovered) => self.actors[actor].is_failing = false,
+            WebhookEffect::Report(WebhookReport::NothingOwed) => {
+                self.actors[actor].is_failing = false;
+                self.actors[actor].pacing.end_outage();
+            }
             WebhookEffect::Report(_) => {}
             WebhookEffect::Drained => {
                 self.actors[actor].state = ActorState::Stopped;
                 self.exit_if_drained(daemon);
                 self.pass_turn(actor);
             }
-            WebhookEffect::Fenced => self.send_to_leader(daemon, 0, LeaderInput::Fenced(epoch)),
+            WebhookEffect::Fenced(epoch) => self.send_to_leader(daemon, 0, LeaderInput::Fenced(epoch)),
         }
     }
 
@@ -271,7 +301,7 @@ impl Simulator {
     }
 
     pub(crate) fn run_write(&mut self, actor: usize, job: &WriteJob) {
-        let Actor { daemon, webhook, epoch, .. } = self.actors[actor];
+        let Actor { daemon, webhook, .. } = self.actors[actor];
         let changes = self.database.conn().total_changes();
         let mut result = if self.now < self.faults.writes_fail_until { disk_full() } else { self.write_results(job) };
         if let Err(error) = &result
@@ -280,7 +310,7 @@ impl Simulator {
             self.oracle.violate(Invariant::Delivered, format!("a write fails by itself: {error:?}"));
         }
         if self.database.conn().total_changes() != changes {
-            if epoch != self.oracle.epoch {
+            if job.fence.epoch != self.oracle.epoch {
                 self.oracle.violate(Invariant::Fenced, "a write of an earlier epoch changed the database".into());
             }
             // The oracle cannot take back that an event was queued again.
@@ -304,9 +334,9 @@ impl Simulator {
 
     fn post(&mut self, actor: usize, seq: Seq, request: &WebhookRequest) {
         let Actor { webhook, epoch, pacing, preparer, .. } = &mut self.actors[actor];
-        let webhook = *webhook;
+        let (webhook, is_retry) = (*webhook, self.oracle.was_refused(*webhook, seq));
         self.oracle.on_send(webhook, *epoch, seq, request);
-        let checked = pacing.on_send(seq, &preparer.settings, self.oracle.pause_commands, self.now);
+        let checked = pacing.on_send(seq, is_retry, &preparer.settings, self.oracle.pause_commands, self.now);
         self.oracle.report(checked);
         let exchange = self.receivers[webhook].handle(self.oracle.poison(webhook, seq), self.now, &mut self.rng);
         self.fault_point(FaultPoint::Request, actor, Some(seq));

@@ -94,6 +94,10 @@ impl Simulator {
         is_changed
     }
 
+    pub(crate) fn change_schema(&mut self) {
+        self.transact(|tx, _| Ok(tx.execute_batch("CREATE TABLE migration (id); DROP TABLE migration")?));
+    }
+
     pub(crate) fn cancel(&mut self, seq: Seq) {
         const SQL: &str = "DELETE FROM outbox_events WHERE seq = ?1 AND status <> 'published'";
         if self.transact(|tx, _| execute(tx, SQL, [seq])) > 0 {
@@ -174,6 +178,7 @@ impl Simulator {
     pub(crate) fn resume(&mut self, webhook: usize) {
         self.log(|| format!("resumed {}", WEBHOOKS[webhook]));
         self.oracle.before_pause_command();
+        self.oracle.resume_commands += 1;
         self.transact(|tx, now| {
             pause::resume(tx, OPERATOR).and(operations::resume(tx, OPERATOR, WEBHOOKS[webhook], now))
         });

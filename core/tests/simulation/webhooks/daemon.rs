@@ -206,9 +206,10 @@ impl Simulator {
             LeaderEffect::BecomeStandby { .. } => {
                 self.log(|| format!("daemon {daemon} is on standby"));
                 self.daemons[daemon].has_lock = false;
+                self.stop_actors(daemon);
             }
             LeaderEffect::Webhooks(command) => self.perform_command(daemon, command),
-            LeaderEffect::StopPublishers => self.stop_actors(daemon),
+            LeaderEffect::StopPublishers => self.suspend_actors(daemon),
             LeaderEffect::GiveUp(_) => self.exit(daemon),
             LeaderEffect::BecomeLeader { .. }
             | LeaderEffect::StartPublisher { .. }
@@ -220,8 +221,8 @@ impl Simulator {
     }
 
     fn perform_command(&mut self, daemon: usize, command: WebhookCommand) {
-        if let WebhookCommand::Start { epoch, machine } = command {
-            return self.start_actor(daemon, epoch, *machine);
+        if let WebhookCommand::Start(assignment) = command {
+            return self.start_actor(daemon, assignment);
         }
         for actor in self.actors_of(daemon) {
             let name = &self.actors[actor].settings().name;

@@ -177,9 +177,7 @@ impl Simulator {
                 self.follow_clock();
             }
 
-            Fault::ChangeSchema => {
-                self.transact(|tx, _| Ok(tx.execute_batch("CREATE TABLE migration (id); DROP TABLE migration")?));
-            }
+            Fault::ChangeSchema => self.change_schema(),
             Fault::SlowRead => self.faults.next_read_delay = duration,
             Fault::SlowWrite => self.faults.next_write_delay = duration,
             Fault::FailReads => self.faults.reads_fail_until = self.faults.last_until(self.now + duration),

@@ -14,7 +14,7 @@ use outboxd_core::webhook::fence::Control;
 use outboxd_core::webhook::read::{Eligibility, ReadJob, ReadOutput};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{Notice, WebhookEffect, WebhookInput};
-use outboxd_core::webhook::types::PostResult;
+use outboxd_core::webhook::types::{Lane, PostResult};
 use outboxd_core::webhook::write::{Outcome, WriteJob, WriteOutput};
 
 use super::oracle::Invariant;
@@ -61,6 +61,8 @@ bugs! {
     RetriesAtOnce => Backoff,
     /// A refused connection is taken for a problem of one event.
     OverlooksOutage => OneProbe,
+    /// An event that got a 500 or a 502 is sent again at once.
+    HammersEndpoint => Pace,
     IgnoresRetryAfter => RetryAfter,
     IgnoresConcurrency => Concurrency,
     IgnoresRateLimit => RateLimit,
@@ -70,6 +72,10 @@ bugs! {
     Spins => Quiet,
     /// A 500 for one event makes the whole webhook wait.
     BacksOffForPoison => Isolated,
+    /// Probes take only the oldest events.
+    NeverReadsNewest => Unstalled,
+    /// Among refused events, each failure makes the whole webhook wait.
+    BacksOffForRefusals => Unstalled,
     /// A webhook does not learn that an event was rescheduled or deleted.
     MissesModifications => Delivered,
 }
@@ -103,6 +109,16 @@ impl Simulator {
             // In an earlier stage, this bug would violate another invariant first.
             WebhookInput::Posted(..)
                 if bug == InjectedBug::BacksOffForPoison && !matches!(self.stage, Stage::Blocked(_)) => {}
+            WebhookInput::Posted(..)
+                if bug == InjectedBug::BacksOffForRefusals && !matches!(self.stage, Stage::Refusals(_)) => {}
+            // With concurrent requests, so would this one.
+            WebhookInput::Posted(seq, PostResult::Response { status: 500 | 502, .. })
+                if bug == InjectedBug::HammersEndpoint
+                    && matches!(self.stage, Stage::Refusals(_))
+                    && self.configuration.webhooks.iter().flatten().all(|settings| settings.concurrency == 1) =>
+            {
+                return WebhookInput::Withdrawn(*seq);
+            }
             WebhookInput::Posted(_, result) => corrupt_result(bug, result),
             WebhookInput::Written(Ok(Fenced::Applied(output))) => corrupt_control(bug, &mut output.control),
             WebhookInput::Read(Ok(Fenced::Applied(output))) => {
@@ -126,6 +142,10 @@ impl Simulator {
     pub(crate) fn corrupt_effect(&self, effect: WebhookEffect) -> WebhookEffect {
         match effect {
             WebhookEffect::WakeAt(_) if self.bug == Some(InjectedBug::Spins) => WebhookEffect::WakeAt(0),
+            WebhookEffect::Read(mut job) if self.bug == Some(InjectedBug::NeverReadsNewest) => {
+                job.due.retain(|due| due.lane != Lane::Newest);
+                WebhookEffect::Read(job)
+            }
             effect => effect,
         }
     }
@@ -190,9 +210,10 @@ fn corrupt_result(bug: InjectedBug, result: &mut PostResult) {
         (InjectedBug::TreatsRefusalAsRejection, PostResult::NotSent(_)) => response(422, None),
         (InjectedBug::OverlooksOutage, PostResult::NotSent(_)) => response(500, None),
         (InjectedBug::IgnoresRetryAfter, PostResult::Response { status, .. }) => response(*status, None),
-        (InjectedBug::BacksOffForPoison, PostResult::Response { status: 500, .. }) => {
-            response(503, Some(Duration::from_secs(10)))
-        }
+        (
+            InjectedBug::BacksOffForPoison | InjectedBug::BacksOffForRefusals,
+            PostResult::Response { status: 500, .. },
+        ) => response(503, Some(Duration::from_secs(10))),
         _ => return,
     };
 }

@@ -14,6 +14,7 @@
 //! | `commands` | what the application and operators do to the database |
 //! | `oracle` | the expected state and the invariant checks |
 //! | `pacing` | the checks of when and how much one actor sends |
+//! | `refusals` | backlogs with runs of refused events, and the bound on the time that the others wait |
 //! | `injected_bugs` | deliberate bugs that the simulation must detect |
 //! | `regressions` | scripted runs for the bugs that the simulation has found |
 //! | `trace` | formatting of the trace |
@@ -27,6 +28,7 @@ mod oracle;
 mod pacing;
 mod plan;
 mod receiver;
+mod refusals;
 #[cfg(test)]
 mod regressions;
 mod simulator;

@@ -1,6 +1,6 @@
 //! The oracle: tracks what each webhook is owed, independently of the state machine, and checks the invariants.
 //!
-//! It keeps a copy of the webhook tables, and judges every change of them and every request. W1 to W6 are the
+//! It keeps a copy of the webhook tables, and judges every change of them and every request. W1 to W7 are the
 //! invariants of [`outboxd_core::webhook`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,8 +51,10 @@ pub(crate) enum Invariant {
     Paused,
     /// A counted attempt is followed by its wait.
     Backoff,
-    /// In an outage, one request is sent at a time.
+    /// In an outage, one request is sent at a time. Only an untried event may go beside a retry.
     OneProbe,
+    /// In an outage, few requests are sent per second.
+    Pace,
     RetryAfter,
     Concurrency,
     RateLimit,
@@ -62,6 +64,8 @@ pub(crate) enum Invariant {
     Quiet,
     /// A blocked aggregate does not delay the others.
     Isolated,
+    /// W7: An event that the endpoint accepts does not wait long for events that it refuses.
+    Unstalled,
     /// Once the faults end, pauses take effect and everything that is owed is delivered.
     Delivered,
 }
@@ -168,6 +172,7 @@ pub(crate) struct Oracle {
     pub(crate) leader: usize,
     /// How often operators have paused or resumed anything.
     pub(crate) pause_commands: u32,
+    pub(crate) resume_commands: u32,
     /// The endpoints no longer fail the poison events.
     pub(crate) is_cured: bool,
     /// When a position last moved or an event last changed its state.
@@ -228,6 +233,15 @@ impl Oracle {
 
     pub(crate) fn is_finished(&self, webhook: usize, seq: Seq) -> bool {
         self.event(seq).deliveries[webhook].is_finished
+    }
+
+    pub(crate) fn was_sent(&self, webhook: usize, seq: Seq) -> bool {
+        self.event(seq).deliveries[webhook].was_sent
+    }
+
+    /// Returns whether a request for the event has failed.
+    pub(crate) fn was_refused(&self, webhook: usize, seq: Seq) -> bool {
+        self.event(seq).deliveries[webhook].successes_at_failure.is_some()
     }
 
     pub(crate) fn is_durable(&self, seq: Seq) -> bool {
@@ -373,8 +387,9 @@ impl Oracle {
             }
             PostResult::Response { status: 400 | 413 | 422, .. } => true,
             PostResult::Response { status: 410 | 429 | 503, .. } | PostResult::NotSent(_) => {
+                let is_first = delivery.successes_at_failure.is_none();
                 delivery.successes_at_failure.get_or_insert(delivery.successes_at_send);
-                return false;
+                return is_first;
             }
             PostResult::Response { .. } | PostResult::NoResponse(_) => {
                 delivery.successes_at_failure.is_some_and(|before| *successes > before)

@@ -5,14 +5,19 @@ use std::collections::BTreeMap;
 
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::state_machine::WebhookInput;
+use outboxd_core::webhook::state_machine::{Notice, WebhookInput};
 use outboxd_core::webhook::types::PostResult;
 
 use super::super::daemon::millis;
 use super::oracle::{Checked, Invariant, ensure};
 
 /// The credit that an idle rate limiter accumulates.
-const BURST_WINDOW: Millis = 100;
+const BURST_WINDOW: Millis = 4;
+
+/// The requests that an outage may cost at its start and after each command, and the time for each further one.
+const FIRST_PROBES: Millis = 40;
+const PROBES_PER_COMMAND: Millis = 10;
+const PROBE_INTERVAL: Millis = 160;
 
 /// What an actor has sent and been told.
 #[derive(Debug, Default)]
@@ -24,7 +29,11 @@ pub(crate) struct Pacing {
     next_allowed: Millis,
     /// The number of events that have failed for the first time since the endpoint last accepted or rejected one.
     new_failures: u32,
-    is_in_outage: bool,
+    outage: Option<Outage>,
+    /// The endpoint is unreachable or has asked for a break.
+    is_down: bool,
+    /// The number of `resume` commands that it has followed.
+    resumes: u32,
     /// Set by a 410, to the number of pause commands before its request.
     gone_after: Option<u32>,
     /// The last time that the actor had a reason to work, and its steps since.
@@ -35,9 +44,17 @@ pub(crate) struct Pacing {
 }
 
 #[derive(Debug)]
+struct Outage {
+    since: Millis,
+    /// The number of requests that may still be sent, apart from those that the time allows.
+    allowance: Millis,
+}
+
+#[derive(Debug)]
 struct Request {
     /// It was sent during the current outage.
     is_probe: bool,
+    is_retry: bool,
     pause_commands: u32,
 }
 
@@ -54,12 +71,19 @@ impl Pacing {
     pub(crate) fn on_send(
         &mut self,
         seq: Seq,
+        is_retry: bool,
         settings: &WebhookSettings,
         pause_commands: u32,
         now: Millis,
     ) -> Checked {
-        let has_probe = self.in_flight.values().any(|request| request.is_probe);
-        let repeated = self.in_flight.insert(seq, Request { is_probe: self.is_in_outage, pause_commands });
+        let has_probe = self.in_flight.values().any(|request| request.is_probe && (self.is_down || !request.is_retry));
+        let probes = self.in_flight.values().filter(|request| request.is_probe).count();
+        let request = Request { is_probe: self.outage.is_some(), is_retry, pause_commands };
+        let repeated = self.in_flight.insert(seq, request);
+        let is_hammering = self.outage.as_mut().is_some_and(|outage| {
+            outage.allowance -= 1;
+            outage.allowance + (now - outage.since) / PROBE_INTERVAL < 0
+        });
         let (count, early) = (self.in_flight.len(), self.next_allowed - now);
         if let Some(cost) = 1_000_u64.checked_div(settings.max_rate.events) {
             self.next_allowed = self.next_allowed.max(now - BURST_WINDOW) + cost.cast_signed();
@@ -70,28 +94,38 @@ impl Pacing {
         ensure(now >= self.retry_after, Invariant::RetryAfter, || {
             format!("{seq} is sent before {}", self.retry_after)
         })?;
-        ensure(!has_probe, Invariant::OneProbe, || format!("{seq} is sent while a probe is in flight"))?;
+        ensure(!has_probe && probes < 2, Invariant::OneProbe, || format!("{seq} is sent while a probe is in flight"))?;
+        ensure(!is_hammering, Invariant::Pace, || format!("{seq} is one probe too many"))?;
         ensure(self.gone_after != Some(pause_commands), Invariant::Paused, || format!("{seq} is sent after a 410"))
     }
 
     /// Follows the table of responses in the manual, without relying on [`PostResult::class`].
     pub(crate) fn on_result(&mut self, seq: Seq, result: &PostResult, is_first_failure: bool, now: Millis) {
         let Some(request) = self.in_flight.remove(&seq) else { return };
+        self.is_down = false;
         match result {
-            PostResult::Response { status: 200..=299 | 400 | 413 | 422, .. } => {
-                (self.is_in_outage, self.new_failures) = (false, 0);
-                self.in_flight.values_mut().for_each(|request| request.is_probe = false);
-            }
+            PostResult::Response { status: 200..=299 | 400 | 413 | 422, .. } => self.end_outage(),
             PostResult::Response { status: 410, .. } => self.gone_after = Some(request.pause_commands),
-            PostResult::Response { status: 429 | 503, retry_after, .. } => {
-                self.retry_after = self.retry_after.max(now + retry_after.map_or(0, millis));
-                self.is_in_outage = true;
+            PostResult::Response { status: 429 | 503, retry_after: Some(wait), .. } => {
+                (self.retry_after, self.is_down) = (self.retry_after.max(now + millis(*wait)), true);
             }
-            PostResult::NotSent(_) => self.is_in_outage = true,
-            PostResult::Response { .. } | PostResult::NoResponse(_) => {
-                self.new_failures += u32::from(is_first_failure);
-                self.is_in_outage |= self.new_failures >= 2;
-            }
+            PostResult::NotSent(_) => self.is_down = true,
+            PostResult::Response { .. } | PostResult::NoResponse(_) => self.new_failures += u32::from(is_first_failure),
+        }
+        if self.is_down || self.new_failures >= 2 {
+            self.outage.get_or_insert(Outage { since: now, allowance: FIRST_PROBES });
+        }
+    }
+
+    pub(crate) fn end_outage(&mut self) {
+        (self.outage, self.is_down, self.new_failures) = (None, false, 0);
+        self.in_flight.values_mut().for_each(|request| request.is_probe = false);
+    }
+
+    /// The actor says that it has been resumed, which needs one of the operators' `commands`.
+    pub(crate) fn on_resumed(&mut self, commands: u32) {
+        if self.resumes < commands {
+            (self.resumes, self.retry_after) = (self.resumes + 1, 0);
         }
     }
 
@@ -109,6 +143,9 @@ impl Pacing {
 
     /// Checks that the actor takes few steps that neither have an outside cause nor change the database.
     pub(crate) fn on_input(&mut self, input: &WebhookInput, now: Millis, is_all_idle: bool) -> Checked {
+        if let WebhookInput::Notice(Notice::Operator) | WebhookInput::Reconfigure(_) = input {
+            self.outage.iter_mut().for_each(|outage| outage.allowance += PROBES_PER_COMMAND);
+        }
         match input {
             WebhookInput::Tick => self.idle_steps += 1,
             WebhookInput::Read(Ok(_)) | WebhookInput::Written(Ok(_)) => {

@@ -12,7 +12,8 @@ use outboxd_core::webhook::settings::WebhookSettings;
 
 use super::super::rng::Rng;
 use super::faults::Fault;
-use super::receiver::Misbehavior;
+use super::receiver::{Misbehavior, TIMEOUT};
+use super::refusals::Refusals;
 
 /// The names of the webhooks. Everywhere else, a webhook is an index into this list.
 pub(crate) const WEBHOOKS: [&str; 3] = ["a", "b", "c"];
@@ -83,7 +84,8 @@ impl PlannedEvent {
     }
 
     fn random(aggregate: usize, rarity: i64, rng: &mut Rng) -> Self {
-        let poisons = [Misbehavior::Responds(422), Misbehavior::Responds(500), Misbehavior::Hangs];
+        let ambiguous = Misbehavior::Responds(rng.pick(&[500, 500, 403, 503]));
+        let poisons = [Misbehavior::Responds(422), ambiguous, Misbehavior::Hangs];
         let event_type = rng.pick(&[EventType::Order, EventType::Order, EventType::Invoice]);
         Self {
             aggregate,
@@ -125,6 +127,8 @@ pub(crate) struct SeedPlan {
     pub(crate) latencies: [Millis; 3],
     /// The steps and their times. Commits come first.
     pub(crate) steps: Vec<(Millis, Step)>,
+    /// What is committed after the faults.
+    pub(crate) refusals: Refusals,
 }
 
 impl SeedPlan {
@@ -160,6 +164,7 @@ impl SeedPlan {
             },
             latencies: [(); 3].map(|()| rng.pick(&[2, 2, 40, 600])),
             steps,
+            refusals: if rng.one_in(4) { Refusals::random(rng) } else { Refusals::default() },
         }
     }
 }
@@ -191,6 +196,7 @@ pub(crate) fn random_settings(webhook: usize, rng: &mut Rng) -> Arc<WebhookSetti
         filter: rng.one_in(6).then(|| ":aggregate_version % 4 <> 0".into()),
         body: rng.one_in(6).then(|| "nullif(:event_type, 'order.broken')".into()),
         concurrency: rng.pick(&[1, 2, 4, 16]),
+        timeout: Duration::from_millis(TIMEOUT.unsigned_abs()),
         retry_schedule: waits[..rng.between(0, 3) as usize].to_vec(),
         block_on_failure: !rng.one_in(4),
         max_rate: MaxRate { events: rng.pick(&[0, 0, 0, 0, 5, 50]), bytes: 0 },

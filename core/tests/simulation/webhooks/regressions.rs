@@ -7,7 +7,8 @@ use outboxd_core::event::Millis;
 use outboxd_core::webhook::settings::WebhookSettings;
 
 use super::plan::{Configuration, EventType, HOUR, PlannedEvent, SeedPlan, WEBHOOKS};
-use super::receiver::Misbehavior;
+use super::receiver::{Misbehavior, TIMEOUT};
+use super::refusals::Refusals;
 use super::simulator::{SimEvent, Simulator};
 
 const EVENT: PlannedEvent = PlannedEvent::plain(1);
@@ -15,14 +16,15 @@ const SCHEDULED: PlannedEvent = PlannedEvent { delay: Some(HOUR), ..EVENT };
 const REJECTED: PlannedEvent = PlannedEvent { poison: Some((0, Misbehavior::Responds(422))), ..EVENT };
 
 fn settings(webhook: usize) -> WebhookSettings {
-    WebhookSettings { event_types: vec!["order.*".into()], ..WebhookSettings::new(WEBHOOKS[webhook]) }
+    let timeout = Duration::from_millis(TIMEOUT.unsigned_abs());
+    WebhookSettings { event_types: vec!["order.*".into()], timeout, ..WebhookSettings::new(WEBHOOKS[webhook]) }
 }
 
 /// Starts a relay without a stream. Its stage of faults lasts for a minute.
 fn start(settings: impl IntoIterator<Item = WebhookSettings>) -> Simulator {
     let mut settings = settings.into_iter().map(Arc::new);
     let configuration = Configuration { webhooks: [(); 3].map(|()| settings.next()), has_stream: false, lease: 30_000 };
-    let plan = SeedPlan { configuration, latencies: [2; 3], steps: Vec::new() };
+    let plan = SeedPlan { configuration, latencies: [2; 3], steps: Vec::new(), refusals: Refusals::default() };
     let mut world = Simulator::new(plan, &1.into(), None, true);
     world.faults.last_until(60_000);
     world.run_for(1_000);
@@ -43,6 +45,10 @@ impl Simulator {
         let is_traced = |world: &Self| world.trace.iter().flatten().skip(start).any(|line| line.contains(text));
         self.run_until(is_traced);
         assert!(is_traced(self), "never traced: {text}");
+    }
+
+    fn count_traced(&self, text: &str) -> usize {
+        self.trace.iter().flatten().filter(|line| line.contains(text)).count()
     }
 
     fn assert_invariants_hold(mut self) {
@@ -134,5 +140,94 @@ fn scheduled_event_is_not_sent_by_a_read_from_before_the_clock_was_set_back() {
     world.run_until_traced("> read");
     world.clock_offset -= 2 * HOUR;
     world.commit(&[PlannedEvent { aggregate: 2, ..SCHEDULED }]);
+    world.assert_invariants_hold();
+}
+
+/// Returns events of different aggregates, which the first endpoint fails in this way, if any.
+fn aggregates(numbers: std::ops::Range<usize>, refusal: Option<Misbehavior>) -> Vec<PlannedEvent> {
+    numbers.map(|number| PlannedEvent { poison: refusal.map(|how| (0, how)), ..PlannedEvent::plain(number) }).collect()
+}
+
+#[test]
+fn events_behind_or_between_long_runs_of_refused_ones_are_sent_in_time() {
+    for refusal in [Misbehavior::Responds(500), Misbehavior::Responds(503), Misbehavior::Hangs].map(Some) {
+        let mut world = start([WebhookSettings { concurrency: 16, ..settings(0) }]);
+        world.refusals = Refusals::new([(0, 800, refusal), (0, 3, None), (0, 5, refusal), (20_000, 1, None)]);
+        world.assert_invariants_hold();
+    }
+}
+
+#[test]
+fn scheduled_event_does_not_wait_behind_retries() {
+    let mut world = start([settings(0)]);
+    world.faults.last_until(600_000);
+    world.commit(&[PlannedEvent { delay: Some(400_000), ..EVENT }]);
+    world.commit(&aggregates(2..600, Some(Misbehavior::Responds(500))));
+    world.run_for(402_000);
+    assert!(world.oracle.is_finished(0, 1));
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn event_that_failed_in_an_outage_does_not_wait_a_minute_for_each_refused_one() {
+    let mut world = start([settings(0)]);
+    world.receivers[0].outage = Some((Misbehavior::Responds(502), world.faults.last_until(300_000)));
+    world.faults.last_until(400_000);
+    world.commit(&aggregates(2..40, Some(Misbehavior::Responds(500))));
+    world.commit(&[EVENT]);
+    world.run_for(365_000);
+    assert!(world.oracle.is_finished(0, 39));
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn schema_changes_repeat_no_request() {
+    let mut world = start([WebhookSettings { concurrency: 4, ..settings(0) }]);
+    world.receivers[0].latency = 2_500;
+    (0..3).for_each(|_| world.commit(&aggregates(1..5, None)));
+    for _ in 0..30 {
+        world.run_for(400);
+        world.change_schema();
+    }
+    assert!(world.oracle.seqs().all(|seq| world.oracle.is_finished(0, seq)));
+    assert_eq!(world.count_traced("> post"), 12);
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn retry_after_outlasts_a_schema_change_and_a_discard_but_not_a_resume() {
+    let mut world = start([settings(0)]);
+    world.receivers[0].next.push(Misbehavior::AsksToWait(429, HOUR));
+    world.commit(&aggregates(1..4, None));
+    world.run_for(1_000);
+    world.change_schema();
+    world.discard(Some(0), &[3]);
+    world.run_for(5_000);
+    assert_eq!(world.count_traced("> post"), 1);
+    world.resume(0);
+    world.run_for(1_000);
+    assert!(world.oracle.is_finished(0, 1) && world.oracle.is_finished(0, 2));
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn retry_after_with_another_status_delays_only_its_event() {
+    let mut world = start([settings(0)]);
+    world.receivers[0].next.push(Misbehavior::AsksToWait(500, 30_000));
+    world.commit(&aggregates(1..3, None));
+    world.run_for(29_000);
+    assert!(!world.oracle.is_finished(0, 1) && world.oracle.is_finished(0, 2));
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn outage_ends_when_its_only_event_is_discarded() {
+    let mut world = start([settings(0)]);
+    world.commit(&aggregates(1..2, Some(Misbehavior::Responds(500))));
+    world.run_for(5_000);
+    assert!(world.actors[0].is_failing);
+    world.discard(Some(0), &[1]);
+    world.run_for(1_000);
+    assert!(!world.actors[0].is_failing);
     world.assert_invariants_hold();
 }

@@ -25,6 +25,7 @@ use super::injected_bugs::InjectedBug;
 use super::oracle::{Invariant, Oracle};
 use super::plan::{Configuration, FaultPoint, PlannedEvent, PlannedFault, SeedPlan, Step};
 use super::receiver::{Receiver, TIMEOUT};
+use super::refusals::Refusals;
 
 /// A scheduled event.
 pub(crate) enum SimEvent {
@@ -78,7 +79,8 @@ pub(crate) enum DaemonEvent {
     },
 }
 
-/// The stages of a run. Each but the first must make progress within [`PROGRESS_TIMEOUT`].
+/// The stages of a run. Each must make progress within [`PROGRESS_TIMEOUT`], except the first and that of refusals,
+/// which has its own limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The steps of the plan run, and their faults end.
@@ -91,6 +93,8 @@ pub(crate) enum Stage {
     Blocked(Millis),
     /// Another new event, which was committed at this time, is delivered without delay.
     Isolation(Millis),
+    /// From this time on, runs of refused events are committed, and the events among them are sent in time.
+    Refusals(Millis),
     /// An operator fixes the endpoints and retries or discards what has failed, until nothing is left.
     Cleanup,
     /// Nothing happens until this time.
@@ -119,6 +123,7 @@ pub(crate) struct Simulator {
     pub(crate) receivers: [Receiver; 3],
     pub(crate) oracle: Oracle,
     pub(crate) faults: FaultState,
+    pub(crate) refusals: Refusals,
     pub(crate) bug: Option<InjectedBug>,
     pub(crate) stage: Stage,
     /// The number of power failures to come. Syncing copies the database, so it is skipped if there are none.
@@ -134,7 +139,7 @@ pub(crate) struct Simulator {
 
 impl Simulator {
     pub(crate) fn new(plan: SeedPlan, scenario: &Scenario, bug: Option<InjectedBug>, traced: bool) -> Self {
-        let SeedPlan { configuration, latencies, steps } = plan;
+        let SeedPlan { configuration, latencies, steps, refusals } = plan;
         let mut world = Self {
             rng: Rng::new(!scenario.seed),
             now: 0,
@@ -147,6 +152,7 @@ impl Simulator {
             receivers: latencies.map(|latency| Receiver { latency, ..Receiver::default() }),
             oracle: Oracle::default(),
             faults: FaultState::default(),
+            refusals,
             bug,
             stage: Stage::Faults,
             power_failures: 0,
@@ -264,7 +270,7 @@ impl Simulator {
             (self.stage, self.oracle.last_progress) = (next, self.now);
             return self.schedule(100, SimEvent::CheckStage);
         }
-        if self.stage != Stage::Faults && waited > PROGRESS_TIMEOUT {
+        if !matches!(self.stage, Stage::Faults | Stage::Refusals(_)) && waited > PROGRESS_TIMEOUT {
             let detail =
                 format!("no progress in the stage {:?}: {}", self.stage, self.unfinished_work().unwrap_or_default());
             self.oracle.violate(Invariant::Delivered, detail);
@@ -289,9 +295,20 @@ impl Simulator {
             Stage::Isolation(since) => {
                 let limit = |concurrency, hanging| 1_500 + if hanging >= concurrency { 2 * TIMEOUT } else { 0 };
                 let is_sent = self.oracle.check_isolation(&self.configuration, self.now - since, limit);
-                is_sent.then_some(Stage::Cleanup)
+                is_sent.then(|| {
+                    self.commit_refusals();
+                    Stage::Refusals(self.now)
+                })
             }
+            Stage::Refusals(since) => self.check_refusals(self.now - since).then_some(Stage::Cleanup),
             Stage::Idle(_) => {
+                if self
+                    .actors
+                    .iter()
+                    .any(|actor| actor.is_failing && actor.is_configured() && actor.epoch == self.oracle.epoch)
+                {
+                    self.oracle.violate(Invariant::Quiet, "an outage is reported although nothing is owed".into());
+                }
                 self.oracle.check_final(self.database.conn());
                 Some(Stage::Finished)
             }
@@ -314,7 +331,7 @@ impl Simulator {
         }
         self.oracle.refresh_all(self.database.conn());
         Some(match self.stage {
-            Stage::Recovery if self.oracle.has_blocked_events() => {
+            Stage::Recovery if self.oracle.has_blocked_events() || !self.refusals.is_empty() => {
                 self.commit_new_aggregate();
                 Stage::Confirmation
             }

@@ -61,6 +61,7 @@ pub(crate) fn format_input(input: &WebhookInput) -> String {
         }
         WebhookInput::Posted(seq, result) => format!("result of {seq}: {result:?}"),
         WebhookInput::Reconfigure(_) => "reconfigure".into(),
+        WebhookInput::Reassign(_) => "reassign".into(),
         other => format!("{other:?}"),
     }
 }
@@ -68,7 +69,8 @@ pub(crate) fn format_input(input: &WebhookInput) -> String {
 pub(crate) fn format_effect(effect: &WebhookEffect) -> String {
     match effect {
         WebhookEffect::Read(job) => {
-            format!("read: after {:?}, due {}, sweep {:?}", job.new_after, job.due_except.is_some(), job.sweep)
+            let due = list(&job.due, |due| format!("{:?}", due.lane));
+            format!("read: after {:?}, due {due}, sweep {:?}", job.new_after, job.sweep)
         }
         WebhookEffect::Write(job) => format!(
             "write: position {} to {}, rows {}, results {}, outdated {:?}, pause {:?}, idle {:?}",

@@ -23,6 +23,8 @@ type Mailbox = mpsc::UnboundedSender<Message>;
 
 pub(super) enum Message {
     Configure(Vec<WebhookSettings>),
+    /// Ends the delay that the endpoint of this webhook has asked for.
+    Resume(Arc<str>),
     /// Asks for a turn. Dropping the receiver of `reply` withdraws the request.
     Ask {
         webhook: Arc<str>,
@@ -107,7 +109,13 @@ impl Dispatcher {
 
     fn handle(&mut self, message: Message) {
         match message {
-            Message::Configure(webhooks) => self.configure(&webhooks),
+            Message::Configure(webhooks) => self.configure(webhooks),
+            Message::Resume(webhook) => {
+                if let Some(endpoint) = self.endpoints.get_mut(&webhook) {
+                    endpoint.resume();
+                    self.record_retry_after(&webhook, None);
+                }
+            }
             Message::Ask { webhook, request, reply, dispatcher } => {
                 if let Some(endpoint) = self.endpoints.get_mut(&webhook) {
                     endpoint.enqueue(request, (reply, dispatcher));
@@ -117,28 +125,33 @@ impl Dispatcher {
                 let now = self.monotonic();
                 let Some(endpoint) = self.endpoints.get_mut(&webhook) else { return };
                 endpoint.finish(turn, result.as_ref(), now, rand::random());
-                let is_outage = endpoint.is_outage();
+                let (is_outage, retry_after) = (endpoint.is_outage(), endpoint.retry_after(now));
                 if let Some(result) = result {
+                    self.record_retry_after(&webhook, retry_after.map(|until| self.clock.now() + until - now));
                     self.record(&webhook, &result, is_outage);
                 }
             }
         }
     }
 
-    fn configure(&mut self, webhooks: &[WebhookSettings]) {
+    fn configure(&mut self, webhooks: Vec<WebhookSettings>) {
         let mut previous = std::mem::take(&mut self.endpoints);
-        for WebhookSettings { name, concurrency, max_rate, .. } in webhooks {
-            let kept = previous.remove(name.as_str());
-            let mut endpoint = kept.unwrap_or_else(|| SharedEndpoint::new(*concurrency, *max_rate));
-            endpoint.reconfigure(*concurrency, *max_rate);
-            self.endpoints.insert(name.as_str().into(), endpoint);
+        for settings in webhooks {
+            let name = Arc::from(settings.name.as_str());
+            let mut endpoint = previous.remove(&name).unwrap_or_else(|| SharedEndpoint::new(settings.clone()));
+            endpoint.reconfigure(settings);
+            self.endpoints.insert(name, endpoint);
         }
         self.status.update(|status| {
             status.webhooks.retain(|name, _| self.endpoints.contains_key(name.as_str()));
-            for webhook in webhooks {
-                status.webhooks.entry(webhook.name.clone()).or_default();
+            for name in self.endpoints.keys() {
+                status.webhooks.entry(name.to_string()).or_default().retry_after = None;
             }
         });
+    }
+
+    fn record_retry_after(&self, webhook: &str, until: Option<Millis>) {
+        self.status.update(|status| status.webhooks.get_mut(webhook).map(|live| live.retry_after = until));
     }
 
     /// Updates the status with a result, and logs the start and the end of an outage.

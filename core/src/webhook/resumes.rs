@@ -1,0 +1,35 @@
+//! Tells the leader about `resume` commands, which end the delay that an endpoint has asked for with `Retry-After`.
+//!
+//! Only the leader knows that delay, and the other commands that change a webhook's revision must leave it alone. Each
+//! webhook therefore has a counter in `outboxd_meta`.
+
+use rusqlite::{Connection, Transaction};
+
+use crate::schema::webhooks::bump_revision;
+use crate::schema::{meta_number, meta_set};
+use crate::sqlite::error::{Result, Step};
+use crate::webhook::store;
+
+fn key(webhook: &str) -> String {
+    format!("webhook_resumes:{webhook}")
+}
+
+pub(super) fn count(conn: &Connection, webhook: &str) -> Result<i64> {
+    Ok(meta_number(conn, &key(webhook))?.unwrap_or(0))
+}
+
+/// Records a `resume` of one webhook.
+pub fn record(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
+    meta_set(tx, &key(webhook), count(tx, webhook)?.wrapping_add(1))?;
+    bump_revision(tx, Some(webhook))
+}
+
+/// Records a `resume` of all webhooks.
+pub fn record_all(tx: &Transaction<'_>) -> Result<()> {
+    store::list(tx)?.iter().try_for_each(|webhook| record(tx, &webhook.name))
+}
+
+/// Deletes the counter of a webhook that is being removed.
+pub fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
+    tx.execute("DELETE FROM outboxd_meta WHERE key = ?1", [key(webhook)]).map(drop).step("remove a webhook")
+}

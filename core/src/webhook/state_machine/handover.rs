@@ -1,0 +1,122 @@
+//! Carries a webhook's work from one epoch into the next one of the same daemon.
+//!
+//! A schema change ends the epoch, because it looks like a restore. The webhook then reads everything again, but keeps
+//! what it knows about the endpoint, its requests in flight, and the results that it could not record. Such a request or
+//! result is *inherited*. It is used only if the first event that is read for its aggregate is the very same one, so
+//! after a restore an aggregate's events are still repeated in order.
+
+use std::hash::BuildHasher;
+
+use foldhash::HashMap;
+
+use super::{Assignment, Phase, Step, WebhookEffect, WebhookStateMachine, reading};
+use crate::event::{AggregateKey, Millis, Seq};
+use crate::limits;
+use crate::webhook::types::WebhookRequest;
+use crate::webhook::window::Delivery;
+use crate::webhook::write::Outcome;
+
+/// Identifies the request for an event, even if the outbox has been reset and has reused the `seq` and the ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::webhook) struct Fingerprint(u64);
+
+impl Fingerprint {
+    pub(super) fn new(seq: Seq, created: Option<Millis>, request: &WebhookRequest) -> Self {
+        Self(foldhash::quality::FixedState::default().hash_one((seq, created, &request.id, &request.body)))
+    }
+}
+
+/// The inherited results, by aggregate.
+pub(super) type InheritedResults = HashMap<AggregateKey, (Fingerprint, Outcome)>;
+
+/// The relation of a request in flight to the window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ownership {
+    /// Its event is active in the window.
+    Own,
+    /// It is from an earlier epoch, and its event has not been read again.
+    Inherited,
+    /// Another event has taken its `seq` or its place in the aggregate. Nothing is sent until it has ended.
+    Superseded,
+}
+
+impl WebhookStateMachine {
+    /// Stops all reads, writes and requests until the next [`Assignment`].
+    pub(super) fn suspend(&mut self, step: &mut Step<'_>) {
+        self.next_assignment = None;
+        if self.phase == Phase::Draining {
+            self.phase = Phase::Stopped;
+            step.effects.push(WebhookEffect::Drained);
+        } else {
+            self.phase = Phase::Suspended;
+        }
+    }
+
+    pub(super) fn on_fenced(&mut self, step: &mut Step<'_>) {
+        if self.phase == Phase::Running {
+            step.effects.push(WebhookEffect::Fenced(self.fence.epoch));
+        }
+        if self.phase != Phase::Suspended {
+            self.suspend(step);
+        }
+    }
+
+    pub(super) fn reassign(&mut self, assignment: Assignment, step: &mut Step<'_>) {
+        if assignment.settings != self.settings {
+            self.reconfigure(assignment.settings.clone(), step);
+        }
+        (self.phase, self.next_assignment) = (Phase::Suspended, Some(assignment));
+    }
+
+    /// Starts the next epoch once the jobs of the last one have ended.
+    pub(super) fn restart_if_assigned(&mut self, step: &Step<'_>) {
+        let is_settled = !self.reader.is_reading() && !self.writer.is_writing();
+        let Some(assignment) = self.next_assignment.take_if(|_| is_settled) else { return };
+        let window = std::mem::take(&mut self.window);
+        if self.inherited.len() > limits::WEBHOOK_WINDOW {
+            self.inherited.clear();
+        }
+        for result in self.writer.restart().iter().chain(window.results()) {
+            if let Some(fingerprint) = window.fingerprint(&result.key) {
+                self.inherit(result.key.clone(), fingerprint, result.outcome.clone());
+            }
+        }
+        for request in self.sender.in_flight.values_mut().filter(|request| request.ownership == Ownership::Own) {
+            request.ownership = Ownership::Inherited;
+        }
+        self.sender.has_inherited = !self.sender.in_flight.is_empty();
+        self.reader = reading::Reader::default();
+        self.reader.not_before = step.monotonic + assignment.start_delay();
+        self.fence = assignment.fence();
+        self.recalled = self.control.take().or(self.recalled);
+        (self.phase, self.confirmed_until) = (Phase::Running, 0);
+    }
+
+    pub(super) fn inherit(&mut self, key: AggregateKey, fingerprint: Fingerprint, outcome: Outcome) {
+        if outcome != Outcome::Requeued {
+            self.inherited.insert(key, (fingerprint, outcome));
+        }
+    }
+
+    /// Gives an event that has just become active its inherited result or request. Otherwise it is queued for sending.
+    pub(super) fn adopt_or_queue(&mut self, delivery: Delivery) {
+        if !self.inherited.is_empty()
+            && let Some((fingerprint, outcome)) = self.inherited.remove(&delivery.key)
+            && fingerprint == delivery.fingerprint
+        {
+            return self.window.finish(delivery.seq, delivery.key, outcome);
+        }
+        if self.sender.has_inherited {
+            for request in self.sender.in_flight.values_mut() {
+                if request.ownership == Ownership::Inherited && request.delivery.fingerprint == delivery.fingerprint {
+                    (request.ownership, request.is_outdated, request.delivery) = (Ownership::Own, false, delivery);
+                    return;
+                }
+                if request.delivery.seq == delivery.seq || request.delivery.key == delivery.key {
+                    request.ownership = Ownership::Superseded;
+                }
+            }
+        }
+        self.window.push(delivery);
+    }
+}
