@@ -76,7 +76,7 @@ impl WebhookStateMachine {
         if self.inherited.len() > limits::WEBHOOK_WINDOW {
             self.inherited.clear();
         }
-        for result in self.writer.restart().iter().chain(window.results()) {
+        for result in self.writer.restart(self.control).iter().chain(window.results()) {
             if let Some(fingerprint) = window.fingerprint(&result.key) {
                 self.inherit(result.key.clone(), fingerprint, result.outcome.clone());
             }

@@ -22,8 +22,8 @@ use crate::webhook::write::{Outcome, Unfinished};
 /// More events are read when fewer than this are ready, or fewer than the concurrency if that is higher.
 const LOW_WATER: usize = 128;
 
-/// The time between two looks for scheduled events while retries are ahead of them.
-const SCHEDULE_POLL: Millis = 1_000;
+/// The time between two looks for further retries and for scheduled events, while retries are already waiting.
+const RETRY_POLL: Millis = 1_000;
 
 /// The pause between the pages of a sweep, which keeps a large one in the background.
 const SWEEP_PAUSE: Millis = 20;
@@ -41,8 +41,8 @@ pub(super) struct Reader {
     next_due: DueTimes,
     /// The scheduled events that were due at this system time have been found.
     scheduled_until: Millis,
-    /// The monotonic time of the next look for them.
-    next_schedule_poll: Millis,
+    /// See [`RETRY_POLL`].
+    next_retry_poll: Millis,
     /// Where the sweep in progress continues.
     sweep: Option<SweepCursor>,
     /// Another sweep must follow it.
@@ -73,7 +73,7 @@ impl Default for Reader {
             needs_control: true,
             next_due: DueTimes::NOW,
             scheduled_until: 0,
-            next_schedule_poll: 0,
+            next_retry_poll: 0,
             sweep: None,
             needs_sweep: true,
             last_sweep_page: -SWEEP_PAUSE,
@@ -124,10 +124,9 @@ impl Reader {
         }
     }
 
-    /// Returns from when on to look for scheduled events, if it is time for that and anything is due.
-    fn next_schedule_poll(&mut self, step: &mut Step<'_>) -> Option<Millis> {
-        let is_due = self.next_due.of(Lane::Retry).is_some_and(|at| step.has_reached_system(at));
-        (is_due && step.has_reached(self.next_schedule_poll)).then_some(self.scheduled_until)
+    fn is_time_to_poll_retries(&mut self, step: &mut Step<'_>) -> bool {
+        self.next_due.of(Lane::Retry).is_some_and(|at| step.has_reached_system(at))
+            && step.has_reached(self.next_retry_poll)
     }
 
     /// Returns the cursor of the next page of the sweep, if it is time for one.
@@ -174,8 +173,15 @@ impl WebhookStateMachine {
 
     /// Adds the lanes that need events and may have some to a job. They share the limit of a read.
     fn ask_for_due(&mut self, job: &mut ReadJob, step: &mut Step<'_>) {
+        let retries = Origin::Row(Lane::Retry);
+        let wants_retries = !self.window.has_ready(Lane::Retry) || self.reader.is_time_to_poll_retries(step);
+        if wants_retries && self.window.has_ready(Lane::Retry) {
+            self.reader.next_retry_poll = step.monotonic + RETRY_POLL;
+            let is_hidden = !self.is_low(retries) && !self.sender.health.is_down();
+            job.scheduled_after = is_hidden.then_some(self.reader.scheduled_until);
+        }
         for lane in Lane::ALL {
-            let is_low = self.is_low(Origin::Row(lane));
+            let is_low = self.is_low(Origin::Row(lane)) && (lane != Lane::Retry || wants_retries);
             if self.reader.next_due.of(lane).take_if(|at| is_low && step.has_reached_system(*at)).is_some() {
                 let after = self.window.newest().filter(|_| lane == Lane::Newest).unwrap_or(0);
                 job.due.push(DueRead { lane, limit: self.capacity(Origin::Row(lane)), after });
@@ -184,9 +190,6 @@ impl WebhookStateMachine {
         if let Some(share) = limits::WEBHOOK_READ.checked_div(job.due.len()) {
             job.due.iter_mut().for_each(|due| due.limit = due.limit.min(share));
             job.except = self.window.active();
-        }
-        if !self.is_low(Origin::Row(Lane::Retry)) && !self.sender.health.is_down() {
-            job.scheduled_after = self.reader.next_schedule_poll(step);
         }
     }
 
@@ -257,8 +260,10 @@ impl WebhookStateMachine {
         if read.is_sweeping {
             (self.reader.sweep, self.reader.last_sweep_page) = (output.sweep, step.monotonic);
         }
-        if let Some(until) = read.scheduled_until.filter(|_| output.outdated.is_empty()) {
-            (self.reader.scheduled_until, self.reader.next_schedule_poll) = (until, step.monotonic + SCHEDULE_POLL);
+        match read.scheduled_until {
+            Some(until) if output.outdated.is_empty() => self.reader.scheduled_until = until,
+            Some(_) => self.reader.next_retry_poll = 0,
+            None => {}
         }
         self.writer.outdated.extend(output.outdated);
         for event in output.due {

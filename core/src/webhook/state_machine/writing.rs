@@ -8,6 +8,7 @@ use crate::event::{Millis, Seq};
 use crate::limits;
 use crate::outbox::lease::Fenced;
 use crate::sqlite::error::Result;
+use crate::webhook::fence::Control;
 use crate::webhook::read::DueTimes;
 use crate::webhook::window::Origin;
 use crate::webhook::write::{DeliveryResult, Outcome, WriteJob, WriteOutput};
@@ -27,6 +28,8 @@ pub(super) struct Writer {
     /// The monotonic time by which the next write starts.
     deadline: Option<Millis>,
     outstanding: Option<(Arc<WriteJob>, WriteState)>,
+    /// The revision when it was first submitted.
+    revision: i64,
     /// Until when the outstanding write will confirm sending.
     pub(super) confirms_until: Millis,
 }
@@ -52,12 +55,14 @@ impl Writer {
         matches!(self.outstanding, Some((_, WriteState::Running)))
     }
 
-    /// Starts afresh in a new epoch, and returns the results of the write that has failed, if any.
-    pub(super) fn restart(&mut self) -> Vec<DeliveryResult> {
-        let failed = self.job().cloned();
+    /// Starts afresh in a new epoch, and returns the results of the write that has failed, if any. It may have committed
+    /// all the same, so they are void if an operator has acted since, and may have queued their events again.
+    pub(super) fn restart(&mut self, control: Option<Control>) -> Vec<DeliveryResult> {
+        let (failed, revision) = (self.job().cloned(), self.revision);
         let pause = self.pause.take().or_else(|| failed.as_ref()?.pause.clone());
         *self = Self { pause, ..Self::default() };
-        failed.map(|job| job.results).unwrap_or_default()
+        let is_valid = control.is_some_and(|control| control.revision == revision);
+        failed.filter(|_| is_valid).map(|job| job.results).unwrap_or_default()
     }
 
     pub(super) fn is_pausing(&self) -> bool {
@@ -126,7 +131,7 @@ impl WebhookStateMachine {
             idle_revision: is_idle.then_some(control.revision),
         };
         window.fill(&mut job, flush);
-        writer.deadline = None;
+        (writer.deadline, writer.revision) = (None, control.revision);
         writer.submit(Arc::new(job), step);
     }
 

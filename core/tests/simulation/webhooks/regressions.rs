@@ -231,3 +231,26 @@ fn outage_ends_when_its_only_event_is_discarded() {
     assert!(!world.actors[0].is_failing);
     world.assert_invariants_hold();
 }
+
+#[test]
+fn replay_is_sent_after_a_write_that_committed_but_reported_an_error() {
+    let mut world = start([settings(0)]);
+    world.faults.hides_next_commit = true;
+    world.commit(&[EVENT]);
+    world.run_until_traced("written: error");
+    world.faults.next_write_delay = 100;
+    world.run_for(300);
+    world.replay(Some(0), &[1]);
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn retries_that_cannot_be_sent_are_not_read_one_by_one() {
+    let mut world = start([WebhookSettings { concurrency: 16, ..settings(0) }]);
+    world.receivers[0].latency = 100;
+    world.commit(&[EVENT]);
+    let refused = aggregates(2..400, Some(Misbehavior::Responds(503)));
+    let mixed = refused.into_iter().zip(aggregates(400..800, None)).flat_map(<[PlannedEvent; 2]>::from);
+    world.commit(&mixed.collect::<Vec<_>>());
+    world.assert_invariants_hold();
+}
