@@ -20,6 +20,10 @@ pub(crate) const SUMMARY_KEY: &str = "webhooks_only";
 /// The key in `outboxd_meta` which records that the tables were created, so that their loss is noticed.
 const CREATED_KEY: &str = "webhook_tables";
 
+/// Followed by a name, the key in `outboxd_meta` that is present while a webhook is starting: the pending events up to
+/// its value have yet to be queued.
+pub(crate) const START_KEY: &str = "webhook_start:";
+
 /// One row for each webhook that is configured, or was and has not been removed.
 pub const WEBHOOKS: SchemaObject = table(
     "CREATE TABLE outboxd_webhooks (
@@ -104,22 +108,50 @@ pub(crate) fn exist_unless_dropped(conn: &Connection) -> Result<bool> {
     Ok(true)
 }
 
-/// Moves every webhook back to the oldest pending event, after a dropped table was recreated. Returns a message for the
-/// operator.
+/// Makes every webhook start again with the pending events, after a dropped table was recreated. Returns a message for
+/// the operator.
 ///
 /// Without a stream, the status of the events is all that is left of the deliveries, so failed events are tried again.
 pub(super) fn restart(tx: &Transaction<'_>) -> Result<String> {
     const RETRY: &str = "UPDATE outbox_events SET status = 'pending', stream = NULL, attempt_count = 0,
         last_error = NULL, holds = 1 WHERE status = 'failed' AND stream = ?1";
-    const OLDEST: &str = "SELECT min(seq) FROM outbox_events WHERE status = 'pending'";
+    const START: &str = "REPLACE INTO outboxd_meta (key, value) SELECT ?1 || name, position FROM outboxd_webhooks";
     const STEP: &str = "restart the webhooks";
     tx.execute(RETRY, [SUMMARY_MARKER]).step(STEP)?;
-    if let Some(oldest) = tx.fetch_one(OLDEST, [], |row| row.get::<_, Option<i64>>(0)).step(STEP)? {
-        rewind(tx, oldest - 1)?;
+    if let Some(position) = start_position(tx)? {
+        rewind(tx, position)?;
+        tx.execute(START, [START_KEY]).step(STEP)?;
     }
-    Ok("the progress of the webhooks was lost, so they restart at the oldest pending event; if the relay has a \
-        stream, send earlier events that a webhook has missed with `outboxd events replay --webhook NAME`"
+    Ok("the progress of the webhooks was lost, so they restart with the pending events; if the relay has a stream, \
+        send published events that a webhook has missed with `outboxd events replay --webhook NAME`"
         .into())
+}
+
+/// Returns a `seq` after which all events are pending, and as many as possible. Returns `None` if none is pending.
+///
+/// The table is read only where the index of pending events has a gap, so a large backlog costs little.
+pub(crate) fn start_position(conn: &Connection) -> Result<Option<i64>> {
+    const OLDEST: &str = "SELECT min(seq) FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'";
+    const SKIP: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
+        WHERE status = 'pending' AND seq <= ?1 ORDER BY seq DESC LIMIT 1 OFFSET ?2";
+    const NOT_PENDING: &str =
+        "SELECT seq FROM outbox_events WHERE seq BETWEEN ?1 AND ?2 AND status <> 'pending' ORDER BY seq DESC LIMIT 1";
+    const STRIDE: i64 = 256;
+    const STEP: &str = "find the pending events";
+    let oldest: Option<i64> = conn.fetch_one(OLDEST, [], |row| row.get(0)).step(STEP)?;
+    let Some(oldest) = oldest else { return Ok(None) };
+    let mut last = i64::MAX;
+    while last >= oldest {
+        let skipped_to: Option<i64> = conn.fetch_optional(SKIP, [last, STRIDE], |row| row.get(0)).step(STEP)?;
+        let first = skipped_to.unwrap_or(oldest);
+        if skipped_to != Some(last - STRIDE)
+            && let Some(seq) = conn.fetch_optional(NOT_PENDING, [first, last], |row| row.get(0)).step(STEP)?
+        {
+            return Ok(Some(seq));
+        }
+        last = first - 1;
+    }
+    Ok(Some(last))
 }
 
 /// Makes every webhook read the events after `position` again.

@@ -52,6 +52,26 @@ pub fn insert(tx: &Transaction<'_>, queue: Queue<'_>, seq: Seq, scheduled_at: Op
     tx.execute_cached(SQL, (queue.webhook, seq, &*queue.key.kind, &*queue.key.id, scheduled_at)).map(drop).step(STEP)
 }
 
+/// Gives an event a fresh delivery at its place in its queue, which may be in front of the head.
+pub(super) fn requeue(tx: &Transaction<'_>, queue: Queue<'_>, seq: Seq, scheduled_at: Option<Millis>) -> Result<()> {
+    const DEMOTE: &str = "UPDATE outboxd_webhook_deliveries SET due_at = NULL WHERE webhook = ?1 AND seq = ?2";
+    if scheduled_at.is_none()
+        && let Some(head) = head(tx, queue)?.filter(|head| *head > seq)
+    {
+        tx.execute_cached(DEMOTE, (queue.webhook, head)).step(STEP)?;
+    }
+    delete(tx, queue.webhook, seq)?;
+    insert(tx, queue, seq, scheduled_at)?;
+    promote(tx, queue)
+}
+
+/// Makes a delivery that waits for a retry due now. It keeps its attempts and its last error.
+pub(super) fn end_backoff(tx: &Transaction<'_>, webhook: &str, seq: Seq) -> Result<()> {
+    const SQL: &str = "UPDATE outboxd_webhook_deliveries SET due_at = 0
+        WHERE webhook = ?1 AND seq = ?2 AND state = 'pending' AND due_at IS NOT NULL";
+    tx.execute_cached(SQL, (webhook, seq)).map(drop).step(STEP)
+}
+
 /// Resets a delivery to pending, or to scheduled if `scheduled_at` is set, with no attempts.
 pub fn reset(tx: &Transaction<'_>, webhook: &str, seq: Seq, scheduled_at: Option<Millis>) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_webhook_deliveries SET state = iif(?3 IS NULL, 'pending', 'scheduled'),

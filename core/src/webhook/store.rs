@@ -1,12 +1,14 @@
 //! The rows of `outboxd_webhooks`: registration, positions and pauses.
 
+mod start;
+
 use std::sync::Arc;
 
 use rusqlite::{Connection, Row, Transaction};
 
 use crate::event::{Millis, Seq};
 use crate::outbox::generation::highest_seq;
-use crate::schema::webhooks::{self, SUMMARY_KEY, SUMMARY_MARKER};
+use crate::schema::webhooks::{self, START_KEY, SUMMARY_KEY, SUMMARY_MARKER};
 use crate::schema::{meta_get, meta_set};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -30,10 +32,12 @@ pub struct StoredWebhook {
     pub revision: i64,
     /// Whether the leader has seen this revision, is paused and has no request in flight.
     pub is_idle: bool,
+    /// Whether [`register`] has yet to queue some of the events that were pending when it was added. It must not send.
+    pub is_starting: bool,
 }
 
 const COLUMNS: &str = "name, position, event_types, configured, paused_until, pause_reason, revision,
-    idle_revision IS revision";
+    idle_revision IS revision, EXISTS (SELECT 1 FROM outboxd_meta WHERE key = ?1 || name)";
 
 fn read_webhook(row: &Row<'_>) -> rusqlite::Result<StoredWebhook> {
     Ok(StoredWebhook {
@@ -45,6 +49,7 @@ fn read_webhook(row: &Row<'_>) -> rusqlite::Result<StoredWebhook> {
         pause_reason: row.get(5)?,
         revision: row.get(6)?,
         is_idle: row.get(7)?,
+        is_starting: row.get(8)?,
     })
 }
 
@@ -53,14 +58,14 @@ pub fn list(conn: &Connection) -> Result<Vec<StoredWebhook>> {
     if !webhooks::exist(conn)? {
         return Ok(Vec::new());
     }
-    conn.fetch_all(&format!("SELECT {COLUMNS} FROM outboxd_webhooks ORDER BY name"), [], read_webhook)
+    conn.fetch_all(&format!("SELECT {COLUMNS} FROM outboxd_webhooks ORDER BY name"), [START_KEY], read_webhook)
         .step("read the webhooks")
 }
 
 /// Returns one webhook. The tables must exist.
 pub fn get(conn: &Connection, name: &str) -> Result<Option<StoredWebhook>> {
-    conn.fetch_optional(&format!("SELECT {COLUMNS} FROM outboxd_webhooks WHERE name = ?1"), [name], read_webhook)
-        .step("read a webhook")
+    let sql = format!("SELECT {COLUMNS} FROM outboxd_webhooks WHERE name = ?2");
+    conn.fetch_optional(&sql, [START_KEY, name], read_webhook).step("read a webhook")
 }
 
 /// Returns whether the last leader had no stream, so that `outbox_events.status` summarizes the webhooks.
@@ -70,12 +75,10 @@ pub fn is_summarizing(conn: &Connection) -> Result<bool> {
 
 /// Records the leader's webhooks, and returns whether a table had to be created.
 ///
-/// A new webhook starts at the oldest pending event. One that is no longer configured keeps its position and rows.
+/// A new webhook is owed the pending events and all later ones. The call must be repeated in another transaction while
+/// one [is starting](StoredWebhook::is_starting). A webhook that is no longer configured keeps its position and rows.
 pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_stream: bool) -> Result<bool> {
-    const UPSERT: &str = "INSERT INTO outboxd_webhooks (name, position, position_event_id, event_types)
-        VALUES (?1, ?2, (SELECT event_id FROM outbox_events WHERE seq = ?2), ?3)
-        ON CONFLICT (name) DO UPDATE SET event_types = excluded.event_types, configured = 1";
-    const OLDEST: &str = "SELECT min(seq) FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'";
+    const UPDATE: &str = "UPDATE outboxd_webhooks SET event_types = ?2, configured = 1 WHERE name = ?1";
     const STEP: &str = "register the webhooks";
     if configured.is_empty() && !webhooks::exist(tx)? {
         return Ok(false);
@@ -83,14 +86,23 @@ pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_s
     let has_new_table = webhooks::create(tx)?;
     set_summarizing(tx, !has_stream)?;
     rewind_after_reset(tx)?;
-    let oldest: Option<Seq> = tx.fetch_one(OLDEST, [], |row| row.get(0)).step(STEP)?;
-    let start = oldest.map_or_else(|| highest_seq(tx), |seq| Ok(seq - 1))?;
     tx.execute("UPDATE outboxd_webhooks SET configured = 0, idle_revision = NULL", []).step(STEP)?;
     for webhook in configured {
         let event_types = serde_json::Value::from(webhook.event_types.clone()).to_string();
-        tx.execute_cached(UPSERT, (&webhook.name, start, event_types)).step(STEP)?;
+        if tx.execute_cached(UPDATE, (&webhook.name, &event_types)).step(STEP)? == 0 {
+            start::insert(tx, &webhook.name, &event_types)?;
+        }
+    }
+    for webhook in list(tx)?.iter().filter(|webhook| webhook.is_configured && webhook.is_starting) {
+        start::step(tx, webhook)?;
     }
     Ok(has_new_table)
+}
+
+/// Deletes the row of a webhook that has no deliveries left.
+pub(super) fn delete(tx: &Transaction<'_>, name: &str) -> Result<()> {
+    tx.execute("DELETE FROM outboxd_webhooks WHERE name = ?1", [name]).step("remove the webhook")?;
+    start::end(tx, name)
 }
 
 /// Records whether the status summarizes the webhooks. When a stream is added, events that have only failed at a

@@ -296,12 +296,25 @@ fn dropped_tables_stop_retention_until_init_recreates_them() {
         }
 
         let restored = maintenance::init(&db.path, "", false).unwrap().restored;
-        assert!(restored.iter().any(|line| line.contains("restart at the oldest pending event")), "{restored:?}");
+        assert!(restored.iter().any(|line| line.contains("restart with the pending events")), "{restored:?}");
         db.register(&["billing"], false).unwrap();
-        assert_eq!((db.positions(), db.deliveries()), ("billing 1".into(), String::new()), "{dropped:?}");
+        let due = db.list("SELECT seq FROM outboxd_webhook_deliveries WHERE state = 'pending' AND due_at = 0");
+        assert_eq!((db.positions(), due), ("billing 4".into(), "2,3".into()), "4 is not sent again: {dropped:?}");
         assert_eq!(db.problems(), []);
-        assert_eq!(db.prune(), "2,3,4");
+        assert_eq!(db.prune(), "2,3");
     }
+}
+
+#[test]
+fn restart_keeps_the_published_events_that_a_webhook_has_not_reached() {
+    let db = TestDb::with_stream(&["billing"]);
+    db.emit("abcd");
+    db.advance("billing", 2, &[1]);
+    db.run("UPDATE outbox_events SET status = 'published' WHERE seq > 1; DROP TABLE outboxd_webhook_deliveries");
+    maintenance::init(&db.path, "", false).unwrap();
+    db.register(&["billing"], true).unwrap();
+    assert_eq!(db.positions(), "billing 2");
+    assert_eq!(db.list("SELECT seq FROM outboxd_webhook_deliveries"), "1");
 }
 
 #[test]
