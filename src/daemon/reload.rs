@@ -14,12 +14,14 @@ use crate::daemon::database::Database;
 use crate::daemon::inboxes;
 use crate::daemon::settings::http_settings;
 use crate::daemon::start::configure_ingest;
+use crate::daemon::webhooks::WebhookRemoval;
 use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::maintenance::statistics::WebhookCounts;
 use outboxd_core::sqlite::error::chain;
 
 /// The reason given for rejecting a reload during shutdown.
@@ -34,6 +36,11 @@ pub(super) trait Reconfigurable {
 
     /// Puts the configuration into effect.
     async fn apply(&self, config: &Config, prepared: Self::Prepared, plan: &ReloadPlan, services: &Services);
+
+    /// Returns the backlogs of the webhooks, if they can be read in one place.
+    async fn webhook_counts(&self, _now: Millis) -> Option<Vec<WebhookCounts>> {
+        None
+    }
 }
 
 impl Reconfigurable for Database {
@@ -52,6 +59,10 @@ impl Reconfigurable for Database {
         self.reconfigure_actors(config).await;
         configure_ingest(&services.database.ingest, config, &self.source);
     }
+
+    async fn webhook_counts(&self, now: Millis) -> Option<Vec<WebhookCounts>> {
+        self.store.read(move |conn| WebhookCounts::read_all(conn, now)).await.ok()
+    }
 }
 
 impl<D: Reconfigurable> Daemon<D> {
@@ -60,11 +71,16 @@ impl<D: Reconfigurable> Daemon<D> {
         self.heartbeat.beat();
         self.notifier.reloading();
         let mut plan = ReloadPlan::default();
-        let (result, message) = match self.try_reload(&mut plan).await {
+        let previous = webhook_names(&self.loaded.config);
+        let (result, mut message) = match self.try_reload(&mut plan).await {
             Ok(()) if plan.is_empty() => (ReloadOutcome::Unchanged, "nothing changed".into()),
             Ok(()) => (ReloadOutcome::Ok, format!("{} changed", count(plan.changed.len() as u64, "key"))),
             Err(why) => (ReloadOutcome::Rejected, why),
         };
+        for warning in self.describe_removed_webhooks(&previous).await {
+            tracing::warn!("{warning}");
+            message += &format!("\nwarning: {warning}");
+        }
         let reloaded = ReloadResult {
             result,
             generation: self.generation,
@@ -76,6 +92,27 @@ impl<D: Reconfigurable> Daemon<D> {
         // Send the full status line: the next periodic update may be a second away, and another reload may come first.
         self.notifier.ready(&self.services.shared_status().snapshot().summary());
         reloaded
+    }
+
+    /// Says what each of the `previous` webhooks that is no longer configured leaves behind.
+    async fn describe_removed_webhooks(&self, previous: &[String]) -> Vec<String> {
+        let (config, current) = (&self.loaded.config, webhook_names(&self.loaded.config));
+        let removed: Vec<&String> = previous.iter().filter(|name| !current.contains(name)).collect();
+        if removed.is_empty() {
+            return Vec::new();
+        }
+        let counts = self.database.webhook_counts(self.services.clock.now()).await.unwrap_or_default();
+        let describe = |name: &String| {
+            let removal = WebhookRemoval {
+                name,
+                backlog: counts.iter().find(|counts| counts.name == *name).map(|counts| counts.backlog),
+                may_be_renamed: current.iter().any(|name| !previous.contains(name)),
+                has_stream: config.nats.enabled,
+                has_tenants: config.tenant_pattern().is_some(),
+            };
+            removal.to_string()
+        };
+        removed.into_iter().map(describe).collect()
     }
 
     /// Attempts the reload. `plan` receives the differences even if they are rejected.
@@ -130,6 +167,10 @@ impl<D: Reconfigurable> Daemon<D> {
         let _ = self.http_settings.send(http_settings(config));
         self.loaded = new;
     }
+}
+
+fn webhook_names(config: &Config) -> Vec<String> {
+    config.webhooks.iter().map(|webhook| webhook.name.clone()).collect()
 }
 
 /// Rejects a reload because the daemon is stopping, and reports the rejection.

@@ -1,8 +1,10 @@
-//! Builds the HTTP clients of the configured webhooks, at startup and on reload.
+//! Builds the HTTP clients of the configured webhooks, at startup and on reload, and explains what a change of
+//! the webhooks leaves behind.
 //!
 //! The clients belong to the process rather than to the open database, so they outlive `outboxd maintenance`.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -13,6 +15,7 @@ use crate::database::pool::Store;
 use crate::http_client::{ClientOptions, HttpClient};
 use crate::ports::{WebhookEndpoint, WebhookEndpoints};
 use crate::telemetry::shared_status::SharedDatabaseStatus;
+use outboxd_core::maintenance::statistics::WebhookBacklog;
 use outboxd_core::outbox::private_stream;
 use outboxd_core::outbox::stream_history::published_stream;
 use outboxd_core::sqlite::error::StoreError;
@@ -81,6 +84,40 @@ impl WebhookClients {
         let urls = clients.iter().map(|(name, client)| (name.clone(), client.origin())).collect();
         self.status.update(|status| status.webhook_urls = urls);
         self.clients = clients;
+    }
+}
+
+/// A webhook that a reload has taken out of the configuration. It is displayed as a warning with what to do.
+pub(super) struct WebhookRemoval<'a> {
+    pub(super) name: &'a str,
+    /// `None` if it is not known.
+    pub(super) backlog: Option<WebhookBacklog>,
+    /// Whether the same reload has added a webhook.
+    pub(super) may_be_renamed: bool,
+    pub(super) has_stream: bool,
+    pub(super) has_tenants: bool,
+}
+
+impl fmt::Display for WebhookRemoval<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.name;
+        let command =
+            format!("`outboxd webhook remove {name}{}`", if self.has_tenants { " --tenant NAME" } else { "" });
+        write!(f, "webhook {name} is no longer configured")?;
+        match self.backlog {
+            Some(WebhookBacklog { pending: 0, failed: 0, .. }) => {
+                return write!(f, "; retention keeps all new events for it until you run {command}");
+            }
+            Some(WebhookBacklog { pending, failed, .. }) => {
+                write!(f, ", and its backlog of {pending} pending and {failed} failed events is not sent")?;
+            }
+            None => write!(f, ", and any backlog that it has is not sent")?,
+        }
+        if self.may_be_renamed {
+            let missed = if self.has_stream { "events that the stream has published" } else { "the failed events" };
+            write!(f, "; a renamed webhook is a new one, and does not get {missed}")?;
+        }
+        write!(f, "; configure it again as {name} to continue, or give up its events with {command}")
     }
 }
 
