@@ -39,6 +39,10 @@ pub struct RemovalStep {
     /// Whether the caller has read a configuration that lacks the webhook. The database knows only the configuration
     /// of the last leader, which is outdated if the file was edited after that leader stopped.
     pub is_unconfigured: bool,
+    /// Whether that configuration has no other destination. Without this, the removal of the last webhook leaves the
+    /// events that it has not read pending, for a stream or a webhook that has not started yet.
+    #[serde(default)]
+    pub is_last_destination: bool,
 }
 
 /// Returns the webhook if it may be removed. For `is_unconfigured`, see [`RemovalStep`].
@@ -48,12 +52,24 @@ pub struct RemovalStep {
 pub fn find_removable(conn: &Connection, name: &str, is_unconfigured: bool) -> Result<StoredWebhook> {
     let webhook = find_webhook(conn, name)?;
     if webhook.is_configured && (!is_unconfigured || lock_file::has_leader(conn)) {
-        return Err(StoreError::Refused(format!(
-            "webhook {name} is still configured; delete its [[webhook]] section, run `outboxd reload` or restart the \
-             daemon, and try again"
-        )));
+        let remedy = remedy_if_configured(is_only_destination(conn)?);
+        return Err(StoreError::Refused(format!("webhook {name} is still configured; {remedy}")));
     }
     Ok(webhook)
+}
+
+/// Returns whether the last leader had one webhook and no stream.
+pub fn is_only_destination(conn: &Connection) -> Result<bool> {
+    Ok(store::is_summarizing(conn)? && store::list(conn)?.iter().filter(|webhook| webhook.is_configured).count() == 1)
+}
+
+/// Says how to remove a webhook that is configured. A daemon cannot reload into a configuration without a destination.
+pub fn remedy_if_configured(is_only_destination: bool) -> &'static str {
+    if is_only_destination {
+        "it is the only destination, so stop the daemon, delete the [[webhook]] section if there is one, and try again"
+    } else {
+        "delete its [[webhook]] section, run `outboxd reload` or restart the daemon, and try again"
+    }
 }
 
 /// Counts the events that removing a webhook gives up. This scans its backlog, so call it on a read connection.
@@ -92,10 +108,13 @@ pub fn remove_step(tx: &Transaction<'_>, actor: &str, name: &str, step: RemovalS
         )?;
     }
     let is_summarizing = store::is_summarizing(tx)?;
-    if !delete_deliveries(tx, &webhook, is_summarizing, now)? || is_summarizing && !catch_up(tx, &webhook, now)? {
+    if !delete_deliveries(tx, &webhook, is_summarizing, now)? {
         return Ok(false);
     }
-    tx.execute("DELETE FROM outboxd_webhooks WHERE name = ?1", [name]).step(STEP)?;
+    if is_summarizing && !catch_up(tx, &webhook, step.is_last_destination, now)? {
+        return Ok(false);
+    }
+    store::delete(tx, name)?;
     Ok(true)
 }
 
@@ -113,13 +132,14 @@ fn delete_deliveries(tx: &Transaction<'_>, webhook: &StoredWebhook, is_summarizi
     Ok(seqs.len() < ROWS_PER_STEP as usize)
 }
 
-/// Moves the position towards that of the slowest other webhook, and updates the status of the events that were
-/// pending only because of this one. Returns whether it has arrived.
-fn catch_up(tx: &Transaction<'_>, webhook: &StoredWebhook, now: Millis) -> Result<bool> {
+/// Moves the position towards that of the slowest other webhook, or the end of the outbox for the last destination, and
+/// updates the status of the events that were pending only because of this one. Returns whether it has arrived.
+fn catch_up(tx: &Transaction<'_>, webhook: &StoredWebhook, is_last_destination: bool, now: Millis) -> Result<bool> {
     const SQL: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
-        WHERE status = 'pending' AND seq > ?2 AND seq <= (SELECT min(position) FROM outboxd_webhooks WHERE name <> ?1)
+        WHERE status = 'pending' AND seq > ?2
+            AND seq <= (SELECT coalesce(min(position), ?4) FROM outboxd_webhooks WHERE name <> ?1)
         ORDER BY seq LIMIT ?3";
-    let values = (&webhook.name, webhook.position, ROWS_PER_STEP);
+    let values = (&webhook.name, webhook.position, ROWS_PER_STEP, is_last_destination.then_some(Seq::MAX));
     let seqs: Vec<Seq> = tx.fetch_all(SQL, values, |row| row.get(0)).step(STEP)?;
     if let Some(last) = seqs.last() {
         store::advance(tx, &webhook.name, webhook.position, *last)?;

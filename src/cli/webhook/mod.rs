@@ -30,12 +30,11 @@ pub(super) enum WebhookCommand {
 }
 
 pub(super) fn dispatch(load: &LoadOptions, command: WebhookCommand) -> Result<Exit, CliError> {
-    let available = || Context::load_lenient(load).and_then(maintenance::reject_during_maintenance);
     match command {
         WebhookCommand::List { json } => {
             list::list(&Context::load_any(load).and_then(maintenance::reject_during_maintenance)?, json.json)
         }
         WebhookCommand::Test(args) => test::test(&Context::load_any(load)?.valid()?, &args),
-        WebhookCommand::Remove { name, change } => remove::remove(&available()?, load, &name, change),
+        WebhookCommand::Remove { name, change } => remove::remove(load, &name, change),
     }
 }
