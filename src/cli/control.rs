@@ -3,6 +3,8 @@
 //! A change goes through the daemon if one is running, and is otherwise applied directly to the database. A tenant's
 //! file is always changed directly, and its daemon notices that like any other write.
 
+mod bulk;
+
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
@@ -11,14 +13,14 @@ use serde_json::Value;
 
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
-use crate::cli::progress::Progress;
-use crate::cli::render::{self, Listing, cell, escape_control};
+use crate::cli::render::{self, cell, escape_control};
 use crate::config::KeyChange;
 use crate::control::protocol::{Reply, Request, WebhookAction};
 use crate::control::{ReloadOutcome, ReloadResult, operate};
 use crate::http::{self, Role};
 use crate::limits;
-use crate::telemetry::humanize::count_with;
+pub(super) use bulk::{BulkChange, after_rows};
+pub use bulk::{bulk, print_results};
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::upgrade;
@@ -63,7 +65,11 @@ impl<'a> Session<'a> {
             request,
             Request::CaptureAdd { .. }
                 | Request::CaptureBackfill { .. }
-                | Request::Webhook { action: WebhookAction::Remove(_), .. }
+                | Request::EventsDiscard { is_backlog: true, .. }
+                | Request::Webhook {
+                    action: WebhookAction::Remove(_) | WebhookAction::Discard { is_backlog: true, .. },
+                    ..
+                }
         );
         if !is_series {
             return context::into_result(apply_directly(self.context, conn, request, limits::PAUSE_WAIT)?);
@@ -138,72 +144,6 @@ fn await_pause(conn: &Connection, request: &Request, timeout: Duration) -> Resul
     Ok(true)
 }
 
-/// The number of rows per request. Each request is one transaction, which must not noticeably block the application.
-const ROWS_PER_REQUEST: usize = 250;
-
-/// The number of rows printed as text. JSON output has all rows.
-const MAX_PRINTED_ROWS: usize = 50;
-
-/// Applies a change to many rows in chunks and prints the result for each row.
-///
-/// Exits with 0 if all rows were changed, 3 if some were, and 1 if none were.
-pub fn bulk<I: Clone>(
-    context: &Context,
-    action: &str,
-    ids: Vec<I>,
-    request: impl Fn(Vec<I>) -> Request,
-    json: bool,
-) -> Result<Exit, CliError> {
-    // A dead letter's handler can take seconds, so each retry gets its own request to stay within the timeout.
-    let size = if matches!(request(Vec::new()), Request::InboxRetry { .. }) { 1 } else { ROWS_PER_REQUEST };
-    let progress = (ids.len() > ROWS_PER_REQUEST).then(|| Progress::bar(action, ids.len() as u64, "rows"));
-    let mut rows: Vec<Value> = Vec::new();
-    for chunk in ids.chunks(size) {
-        let (_, result) = change(context, &request(chunk.to_vec())).map_err(|error| after_rows(error, rows.len()))?;
-        rows.extend(result.as_array().into_iter().flatten().cloned());
-        if let Some(progress) = &progress {
-            progress.advance(chunk.len() as u64);
-        }
-    }
-    drop(progress);
-    print_results(rows, json)
-}
-
-/// Adds to an error how many rows were processed before it.
-pub(super) fn after_rows(error: CliError, done: usize) -> CliError {
-    match done {
-        0 => error,
-        done => {
-            let done = count_with(done as u64, "row was", "rows were");
-            CliError { message: format!("{} (the first {done} processed)", error.message), ..error }
-        }
-    }
-}
-
-/// Prints the per-row results of a bulk change and returns the corresponding exit code.
-pub fn print_results(rows: Vec<Value>, json: bool) -> Result<Exit, CliError> {
-    let shown = if json { rows.len() } else { MAX_PRINTED_ROWS.min(rows.len()) };
-    let written = render::list(&Listing::from_rows(&["id", "state", "detail"], &rows[..shown]), json);
-    if !json && !rows.is_empty() {
-        render::stderr(&tally(&rows));
-    }
-    render::with_exit(written, Exit::from_code(operate::reply(Value::Array(rows)).exit))
-}
-
-/// Counts the rows by state, such as `3 pending, 1 left`.
-fn tally(rows: &[Value]) -> String {
-    let mut counts: Vec<(String, usize)> = Vec::new();
-    for row in rows {
-        let state = cell(&row["state"]);
-        match counts.iter_mut().find(|(known, _)| *known == state) {
-            Some((_, count)) => *count += 1,
-            None => counts.push((state, 1)),
-        }
-    }
-    let counts: Vec<String> = counts.into_iter().map(|(state, count)| format!("{count} {state}")).collect();
-    counts.join(", ")
-}
-
 /// Runs `pause`. Exits with 3 if a relay has not confirmed the pause yet.
 pub fn pause(context: &Context, period: Option<Duration>, webhook: Option<&str>) -> Result<Exit, CliError> {
     let (exit, result) = change(context, &pause_request(period, webhook))?;
@@ -241,7 +181,7 @@ pub fn resume(context: &Context, webhook: Option<&str>) -> Result<Exit, CliError
     let (_, result) = change(context, &Request::Resume.narrowed(webhook))?;
     let mut text = match webhook {
         _ if result["was_paused"] == true => "resumed\n".to_owned(),
-        Some(name) => format!("webhook {} was not paused\n", escape_control(name)),
+        Some(name) => format!("webhook {} was not paused; any wait for its endpoint has ended\n", escape_control(name)),
         None => "publishing was not paused\n".to_owned(),
     };
     for name in result["paused_webhooks"].as_array().into_iter().flatten().map(cell) {
@@ -350,12 +290,6 @@ mod tests {
         let text = format_reload(&reloaded);
         assert_eq!(text.lines().count(), 3, "{text}");
         assert!(text.starts_with("reload rejected, generation 3 remains active\n"), "{text}");
-    }
-
-    #[test]
-    fn tally_counts_states_in_order_of_first_appearance() {
-        let rows: Vec<Value> = ["pending", "left", "pending"].iter().map(|s| serde_json::json!({"state": s})).collect();
-        assert_eq!(tally(&rows), "2 pending, 1 left");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use self::args::{EventSelector, ListOptions};
+use self::args::ListOptions;
 use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit, context, event_data};
 use crate::control::protocol;
@@ -15,9 +15,9 @@ use outboxd_core::event::{Millis, Seq};
 use outboxd_core::maintenance::statistics::{self, EventFilter, EventSummary};
 use outboxd_core::maintenance::{browse, direct};
 use outboxd_core::outbox::audit as audit_log;
-use outboxd_core::webhook::store;
 
 pub(super) mod args;
+pub(super) mod change;
 
 impl ListOptions {
     /// Converts the options to a database filter.
@@ -90,61 +90,7 @@ pub(super) fn mention_limit(listed: usize, limit: u32) {
 
 /// Returns the matching events in the order of `events list`.
 pub(super) fn find(path: &Path, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>, CliError> {
-    Ok(direct::read(path, |conn| statistics::list(conn, filter, limit))?)
-}
-
-/// Returns the given IDs, or the IDs of the failed events that match the filter, oldest first.
-///
-/// Without a stream, an event that has failed at one webhook is pending for as long as another is owed it.
-/// `is_retry` selects those too. A discard must not, because it would delete them for the other webhook as well.
-pub(super) fn select(path: &Path, which: &EventSelector, is_retry: bool, now: Millis) -> Result<Vec<String>, CliError> {
-    let EventSelector { ids, aggregate, event_type, older_than, all: _, webhook } = which.clone();
-    if !ids.is_empty() {
-        return Ok(ids);
-    }
-    let status = Some("failed".to_owned());
-    let filter = ListOptions { status, aggregate, event_type, older_than, limit: u32::MAX, webhook }.filter(now)?;
-    let conn = direct::open(path)?;
-    let mut found = statistics::list(&conn, &filter, u32::MAX)?;
-    let others = if filter.webhook.is_none() { store::list(&conn)? } else { Vec::new() };
-    let includes_others = is_retry && store::is_summarizing(&conn)?;
-    let mut hints = Vec::new();
-    for name in others.into_iter().map(|webhook| webhook.name) {
-        let narrowed = EventFilter { webhook: Some(name.clone()), ..filter.clone() };
-        let failed = statistics::list(&conn, &narrowed, u32::MAX)?;
-        if includes_others {
-            found.extend(failed);
-        } else if failed.iter().any(|event| found.binary_search_by_key(&event.seq, |found| found.seq).is_err()) {
-            hints
-                .push(format!("events that have failed only at webhook {name} are not selected; use --webhook {name}"));
-        }
-    }
-    if found.is_empty() {
-        render::stderr("no failed events match");
-    }
-    hints.iter().for_each(|hint| render::stderr(hint));
-    found.sort_by_key(|event| event.seq);
-    found.dedup_by_key(|event| event.seq);
-    Ok(found.into_iter().map(|event| event.event_id).collect())
-}
-
-/// Returns the default reason for a discard without `--reason`. For a failed event, the audit log keeps its error as
-/// the reason.
-///
-/// # Errors
-/// A usage error unless `which` names failed events by ID.
-pub(super) fn default_reason(path: &Path, which: &EventSelector, now: Millis) -> Result<String, CliError> {
-    let conn = direct::open(path)?;
-    let mut all_failed = !which.ids.is_empty();
-    for id in &which.ids {
-        let event = browse::details_at(&conn, id, which.webhook.as_deref(), now)?;
-        all_failed &= event.is_some_and(|(event, _)| event.line.status == "failed");
-    }
-    if !all_failed {
-        let message = "a reason is required, except for failed events given by ID";
-        return Err(CliError::usage(message).fix("add --reason 'why they are discarded'"));
-    }
-    Ok("failed, and discarded by an operator".into())
+    Ok(direct::read(path, |conn| statistics::list_with_all_errors(conn, filter, limit))?)
 }
 
 /// The table of `events list` has only the most useful columns.
@@ -255,12 +201,13 @@ pub fn audit(path: &Path, limit: u32, json: bool) -> Result<Exit, CliError> {
         return render::json(&json!(changes));
     }
     for change in &mut changes {
+        change.target = truncate(&change.target);
         change.detail = truncate(&change.detail);
     }
     render::list(&Listing::from_rows(&["id", "at", "actor", "verb", "target", "detail"], &changes), false)
 }
 
-/// Truncates an audit detail, which can contain the whole payload of a discarded event.
+/// Truncates a field of an audit entry, which can contain hundreds of IDs or the whole payload of a discarded event.
 fn truncate(text: &str) -> String {
     const MAX_CHARS: usize = 200;
     match text.char_indices().nth(MAX_CHARS) {

@@ -238,8 +238,9 @@ The daemon prunes continuously. Use this command for a database without a runnin
   outboxd events retry --all
   outboxd events retry --all --webhook billing
 
-The failed event is published first, followed in order by the later events of its aggregate.
-Without --webhook, the command acts on the stream or, if there is none, on every webhook.
+A failed event starts again with no attempts counted. One that was refused and waits for its next
+attempt is due now. The later events of its aggregate follow in order. A scheduled event keeps its
+time. If there is a stream, an event that has failed at a webhook needs --webhook.
 
 ## events replay
   outboxd events replay --from 2026-12-01 --to '2026-12-01 08:30' --dry-run
@@ -257,7 +258,10 @@ receives the events under the same webhook-id, including any from before it was 
   outboxd events discard evt-01K6W3P8Y7 --reason 'created by a faulty import'
   outboxd events discard --type asset.scrapped --older-than 30d --reason 'no longer consumed'
   outboxd events discard evt-01K6W3P8Y7 --webhook billing
+  outboxd events discard --pending --older-than 7d --reason 'the disk is full'
 
+Selectors match failed events, whose payloads are kept in the audit log. With --pending they match
+pending events, of which only the IDs are kept, so that their space is freed.
 A discarded event is never published. Events that are in flight are skipped, as are events that may
 already be in the stream unless you pass --even-if-stored.
 With --webhook, only that webhook gives up the event. Without it, the event is deleted for the
@@ -280,8 +284,9 @@ response, and with 78 if a file is unusable.
   outboxd webhook remove billing --dry-run       Count the events that would be given up
   outboxd webhook remove billing
 
-Delete the webhook from the configuration and reload first. Until it is removed, retention keeps the
-events that it has not received. If the command is interrupted, run it again.
+Delete the webhook from the configuration and reload first, or stop the daemon if it is the only
+destination. Until it is removed, retention keeps the events that it has not received. If the
+command is interrupted, run it again.
 
 ## inbox list
   outboxd inbox list                             List dead letters, and waiting events by reason

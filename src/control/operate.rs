@@ -19,6 +19,7 @@ use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::messages;
 use outboxd_core::outbox::replay::{self, ReplaySettings};
 use outboxd_core::outbox::{audit, operations, pause};
+use outboxd_core::schema::webhooks::bump_revision;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_core::webhook::{operations as webhook_operations, store};
 
@@ -100,7 +101,11 @@ pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
             let length = for_ms.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
             Ok(json!({"paused_until": PauseEnd::new(pause::begin(tx, actor, now, length)?.until)}))
         }
-        Request::Resume => webhooks::mention_pauses(tx, json!({"was_paused": pause::resume(tx, actor)?}), now),
+        Request::Resume => {
+            // This ends any wait for an endpoint, even if publishing was not paused.
+            bump_revision(tx, None)?;
+            webhooks::mention_pauses(tx, json!({"was_paused": pause::resume(tx, actor)?}), now)
+        }
         Request::Webhook { name, action } => webhooks::execute(tx, name, action, actor, now),
         // Without a stream, these commands act on every webhook concerned.
         Request::EventsRetry { ids, dry_run } if store::is_summarizing(tx)? => {
@@ -110,12 +115,18 @@ pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
             webhooks::replay(tx, actor, None, ids, *dry_run, now)
         }
         Request::EventsRetry { ids, dry_run } => {
-            let changed = if *dry_run { operations::would_retry(tx, ids)? } else { operations::retry(tx, actor, ids)? };
+            let changed = if *dry_run {
+                webhook_operations::would_retry_with_stream(tx, ids)?
+            } else {
+                webhook_operations::retry_with_stream(tx, actor, ids, now)?
+            };
             webhooks::mention_failures(tx, row_results(changed, "pending", *dry_run)).map(Value::from)
         }
-        Request::EventsDiscard { ids, reason, even_if_stored, dry_run } => {
+        Request::EventsDiscard { ids, reason, even_if_stored, is_backlog, dry_run } => {
             let changed = if *dry_run {
                 webhook_operations::would_discard_everywhere(tx, ids, *even_if_stored)?
+            } else if *is_backlog {
+                webhook_operations::discard_backlog(tx, actor, None, ids, reason, *even_if_stored, now)?
             } else {
                 webhook_operations::discard_everywhere(tx, actor, ids, reason, *even_if_stored)?
             };
@@ -196,16 +207,25 @@ pub fn dry_run_dead_letters(conn: &Connection, ids: &[i64], state: &str) -> Resu
     Ok(row_results(operations::select_dead_letters(conn, ids)?, state, true))
 }
 
-/// Wraps a result in a reply. The exit code is 0 if all rows succeeded, 3 if some did and 1 if none did.
+/// Wraps a result in a reply with the [`exit_code`] of its rows.
 pub fn reply(result: Value) -> Reply {
-    let is_left = |row: &&Value| matches!(row["state"].as_str(), Some("left" | "dead" | "skipped"));
     let rows = result.as_array().map(Vec::as_slice).unwrap_or_default();
-    let exit = match rows.iter().filter(is_left).count() {
-        0 => 0,
-        left if left == rows.len() => 1,
-        _ => 3,
-    };
+    let exit = exit_code(rows.len(), rows.iter().filter(|row| is_unchanged(row)).count());
     Reply::with_exit(exit, result)
+}
+
+/// Returns whether the result for a row says that the change was not made.
+pub fn is_unchanged(row: &Value) -> bool {
+    matches!(row["state"].as_str(), Some("left" | "dead" | "skipped"))
+}
+
+/// Returns 0 if all rows were changed, 3 if some were and 1 if none was.
+pub fn exit_code(rows: usize, unchanged: usize) -> u8 {
+    match unchanged {
+        0 => 0,
+        _ if unchanged == rows => 1,
+        _ => 3,
+    }
 }
 
 /// Converts a store error to the error that the CLI reports.

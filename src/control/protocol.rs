@@ -82,6 +82,9 @@ pub enum Request {
         /// Discard the event even if the stream may already have stored it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         even_if_stored: bool,
+        /// Keep only the IDs in the audit log, so that the space of the events is freed.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_backlog: bool,
         dry_run: bool,
     },
     EventsReplay {
@@ -154,6 +157,8 @@ pub enum WebhookAction {
     Discard {
         ids: Vec<String>,
         reason: String,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_backlog: bool,
         dry_run: bool,
     },
     Replay {
@@ -181,7 +186,9 @@ impl Request {
         let Some(webhook) = webhook else { return self };
         let action = match self {
             Request::EventsRetry { ids, dry_run } => WebhookAction::Retry { ids, dry_run },
-            Request::EventsDiscard { ids, reason, dry_run, .. } => WebhookAction::Discard { ids, reason, dry_run },
+            Request::EventsDiscard { ids, reason, is_backlog, dry_run, .. } => {
+                WebhookAction::Discard { ids, reason, is_backlog, dry_run }
+            }
             Request::EventsReplay { ids, dry_run, .. } => WebhookAction::Replay { ids, dry_run },
             Request::Pause { for_ms } => WebhookAction::Pause { for_ms },
             Request::Resume => WebhookAction::Resume {},
@@ -290,6 +297,7 @@ mod tests {
                 ids: vec!["a\nb".into()],
                 reason: "why".into(),
                 even_if_stored: false,
+                is_backlog: false,
                 dry_run: true,
             },
         };

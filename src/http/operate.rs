@@ -66,6 +66,7 @@ impl OperateCommand {
                 ids: validate_ids(ids)?,
                 reason: validate_reason(reason)?,
                 even_if_stored: false,
+                is_backlog: false,
                 dry_run: false,
             }
             .narrowed(webhook.as_deref()),
@@ -166,7 +167,7 @@ async fn remove_webhook(app: &AppState, name: &str, actor: &AuditActor) -> Resul
         removal::count_unfinished(conn, &webhook)
     };
     let unfinished = ingest.read_for_monitoring(count).await.map_err(to_problem)?;
-    let mut step = RemovalStep { given_up: Some(unfinished), is_unconfigured: false };
+    let mut step = RemovalStep { given_up: Some(unfinished), ..RemovalStep::default() };
     loop {
         let started = Instant::now();
         let job = app.services.job(&WebhookAction::Remove(step).at(name), &actor.0, Millis::MAX);

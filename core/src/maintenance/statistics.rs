@@ -359,10 +359,13 @@ pub fn available_bytes(conn: &Connection, path: &Path) -> Result<Option<u64>> {
     Ok(disk_free_bytes.map(|disk| disk + free * page + wal_bytes))
 }
 
+/// As the status of an [`EventFilter`], selects the pending events that have been refused and wait for a retry.
+pub const RETRYING: &str = "retrying";
+
 /// Selects the events to list. An event must match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
-    /// `pending`, `published` or `failed`.
+    /// `pending`, `published`, `failed`, or [`RETRYING`].
     pub status: Option<String>,
     /// Type and id.
     pub aggregate: Option<(String, String)>,
@@ -378,9 +381,19 @@ pub struct EventFilter {
 }
 
 impl EventFilter {
+    /// Returns whether the events are listed in queue order.
+    fn is_oldest_first(&self) -> bool {
+        matches!(self.status.as_deref(), Some("pending" | "failed" | RETRYING))
+    }
+
     fn matches(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
-        for (expected, column) in [(&self.event_type, EVENT_TYPE), (&self.status, STATUS)] {
-            if expected.is_some() && expected.as_deref() != row.get_ref(column)?.as_str().ok() {
+        let status = match self.status.as_deref() {
+            Some(RETRYING) if row.get_ref(LAST_ERROR)? == ValueRef::Null => return Ok(false),
+            Some(RETRYING) => Some("pending"),
+            status => status,
+        };
+        for (expected, column) in [(self.event_type.as_deref(), EVENT_TYPE), (status, STATUS)] {
+            if expected.is_some() && expected != row.get_ref(column)?.as_str().ok() {
                 return Ok(false);
             }
         }
@@ -425,6 +438,15 @@ pub fn list(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<E
     search(conn, filter, limit, || false).map(|(lines, _)| lines)
 }
 
+/// Like [`list`], but `last_error` has the errors of all destinations, unless the filter names a webhook.
+pub fn list_with_all_errors(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>> {
+    let mut lines = list(conn, filter, limit)?;
+    if filter.webhook.is_none() {
+        webhook_search::add_errors(conn, &mut lines)?;
+    }
+    Ok(lines)
+}
+
 /// Like [`list`], but stops early when `should_stop` returns true. The cursor is `None` if there are no more events.
 ///
 /// Types and times are not indexed, and times need not grow with `seq`, so a search may have to scan every event.
@@ -444,7 +466,7 @@ pub(crate) fn search(
     let mut from = String::from(match status {
         // The literal lets SQLite use the partial index.
         Some("failed") => "outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'",
-        Some("pending") if filter.aggregate.is_none() => {
+        Some("pending" | RETRYING) if filter.aggregate.is_none() => {
             "outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'"
         }
         _ => "outbox_events WHERE 1",
@@ -456,9 +478,7 @@ pub(crate) fn search(
         from += " AND aggregate_type = ? AND aggregate_id = ?";
         values.extend([kind as &dyn ToSql, id as &dyn ToSql]);
     }
-    // Pending and failed events are listed in queue order.
-    let is_oldest_first = matches!(status, Some("pending" | "failed"));
-    let (resume, order) = if is_oldest_first { (" AND seq > ?", "ASC") } else { (" AND seq < ?", "DESC") };
+    let (resume, order) = if filter.is_oldest_first() { (" AND seq > ?", "ASC") } else { (" AND seq < ?", "DESC") };
     if let Some(after) = &filter.after {
         from += resume;
         values.push(after);
@@ -498,6 +518,7 @@ const SUMMARY_COLUMNS: &str =
 const EVENT_TYPE: usize = 5;
 const STATUS: usize = 6;
 const CREATED_AT: usize = 8;
+const LAST_ERROR: usize = 13;
 
 fn read_summary(row: &Row<'_>) -> rusqlite::Result<EventSummary> {
     Ok(EventSummary {
@@ -514,7 +535,7 @@ fn read_summary(row: &Row<'_>) -> rusqlite::Result<EventSummary> {
         published_at: optional_text(row, 10)?,
         stream: optional_text(row, 11)?,
         stream_seq: integer(row, 12)?,
-        last_error: optional_text(row, 13)?,
+        last_error: optional_text(row, LAST_ERROR)?,
     })
 }
 

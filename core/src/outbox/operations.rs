@@ -56,6 +56,23 @@ pub fn would_retry(conn: &Connection, ids: &[String]) -> Result<OperationResult>
     })
 }
 
+/// Makes pending events that the stream has rejected due immediately. They keep their attempts and their error.
+pub(crate) fn end_backoff(tx: &Transaction<'_>, actor: &str, ids: &[String]) -> Result<OperationResult> {
+    const SQL: &str = "UPDATE outbox_events SET available_at = created_at WHERE event_id = ?1";
+    let changed = would_end_backoff(tx, ids)?;
+    for id in &changed.done {
+        StoredText::event_id(tx, id).and_then(|id| tx.execute_cached(SQL, [id])).step("make events due")?;
+    }
+    write_audit(tx, actor, "events retry", &changed)?;
+    Ok(changed)
+}
+
+/// Returns what [`end_backoff`] would do. Until the first attempt, `available_at` is the application's schedule.
+pub(crate) fn would_end_backoff(conn: &Connection, ids: &[String]) -> Result<OperationResult> {
+    const SQL: &str = "SELECT status = 'pending' AND attempt_count > 0 FROM outbox_events WHERE event_id = ?1";
+    partition_events(conn, ids, SQL, |row| Ok((!row.get::<_, bool>(0)?).then_some("it does not wait for a retry")))
+}
+
 /// Splits events into those that can be changed and those that cannot. `sql` selects an event by its ID, and
 /// `skip_reason` returns why that row cannot be changed, if so.
 pub(crate) fn partition_events<Reason: Into<String>>(
@@ -112,9 +129,16 @@ pub(crate) fn delete_events(tx: &Transaction<'_>, actor: &str, ids: &[String], r
     require_reason(reason)?;
     for id in ids {
         let (seq, detail) = row_as_json(tx, id, reason).step(STEP)?;
-        tx.execute("DELETE FROM outbox_events WHERE seq = ?1", [seq]).step(STEP)?;
-        tx.execute("DELETE FROM outboxd_suspects WHERE seq = ?1", [seq]).step(STEP)?;
+        delete_event(tx, seq)?;
         audit::write(tx, actor, "events discard", id, &detail)?;
+    }
+    Ok(())
+}
+
+/// Deletes an event that may be discarded. The caller writes the audit entry.
+pub(crate) fn delete_event(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
+    for sql in ["DELETE FROM outbox_events WHERE seq = ?1", "DELETE FROM outboxd_suspects WHERE seq = ?1"] {
+        tx.execute_cached(sql, [seq]).step("discard events")?;
     }
     Ok(())
 }

@@ -44,6 +44,11 @@ impl EventState {
         matches!(self, Self::Unread | Self::Pending(_) | Self::Scheduled(_) | Self::Failed(_))
     }
 
+    /// Returns whether a request for the event has failed, and it is the next of its aggregate to be sent again.
+    pub fn is_retrying(&self) -> bool {
+        matches!(self, Self::Pending(row) if row.last_error.is_some() && row.due_at.is_some())
+    }
+
     /// Returns the state in the terms of `outbox_events.status`, with `discarded` and `skipped` added.
     pub fn status(&self) -> &'static str {
         match self {

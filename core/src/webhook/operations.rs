@@ -7,11 +7,15 @@
 //!
 //! - A change commits together with its audit entry, the summary status and a new revision of the webhook.
 //! - An event that is queued again takes its old place in its aggregate, and only the head of a queue is due.
-//! - The audit entry of a discard contains the payload, because retention may remove the event afterwards.
+//! - The audit entry of a discard contains the payload, because retention may remove the event afterwards. The
+//!   exception is [`discard_backlog`], whose purpose is to free space.
 //! - An event that cannot be changed is reported with the reason, and does not affect the others.
 
+mod backlog;
 mod discards;
 mod selection;
+
+use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
 use serde_json::{Value, json};
@@ -26,6 +30,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::event_state::EventState;
 use crate::webhook::{store, summary};
+pub use backlog::discard_backlog;
 pub(crate) use discards::RecentDiscards;
 pub use selection::find_webhook;
 use selection::{SelectedEvent, Selection};
@@ -35,7 +40,7 @@ fn audit_verb(command: &str, webhook: Option<&str>) -> String {
     webhook.map_or_else(|| format!("events {command}"), |name| format!("events {command} --webhook {name}"))
 }
 
-/// Resets failed deliveries to pending, with no attempts counted.
+/// Resets failed deliveries to pending, with no attempts counted, and makes those that wait for a retry due now.
 pub fn retry(
     tx: &Transaction<'_>,
     actor: &str,
@@ -69,11 +74,40 @@ fn select_retry(conn: &Connection, webhook: Option<&str>, ids: &[String]) -> Res
     let replaces_stream = webhook.is_none() && store::is_summarizing(conn)?;
     Selection::read(conn, &selection::webhooks(conn, webhook)?, ids, |event| {
         if replaces_stream && has_failed_elsewhere(event) {
-            event.states.retain(|(_, state)| matches!(state, EventState::Failed(_) | EventState::Done));
+            event.states.retain(|(_, state)| can_be_retried(state) || *state == EventState::Done);
             return Ok(());
         }
-        event.keep(|state| matches!(state, EventState::Failed(_))).map_err(|why| format!("it has not failed: {why}"))
+        event.keep(can_be_retried).map_err(|why| format!("it has not failed: {why}"))
     })
+}
+
+fn can_be_retried(state: &EventState) -> bool {
+    matches!(state, EventState::Failed(_)) || state.is_retrying()
+}
+
+/// Retries the events that have failed in the stream, and makes those due now that wait for a retry there or at any
+/// webhook. A failure at a webhook is left to [`retry`], because it may concern only that webhook.
+pub fn retry_with_stream(tx: &Transaction<'_>, actor: &str, ids: &[String], now: Millis) -> Result<OperationResult> {
+    let in_stream = stream::end_backoff(tx, actor, ids)?;
+    let at_webhooks = enqueue_all(tx, actor, &audit_verb("retry", None), select_retrying(tx, ids)?, now)?;
+    Ok(combine(stream::retry(tx, actor, ids)?, [in_stream, at_webhooks]))
+}
+
+/// Returns what [`retry_with_stream`] would do.
+pub fn would_retry_with_stream(conn: &Connection, ids: &[String]) -> Result<OperationResult> {
+    let retrying = [stream::would_end_backoff(conn, ids)?, select_retrying(conn, ids)?.into_result()];
+    Ok(combine(stream::would_retry(conn, ids)?, retrying))
+}
+
+fn select_retrying(conn: &Connection, ids: &[String]) -> Result<Selection> {
+    Selection::read(conn, &store::list(conn)?, ids, |event| event.keep(EventState::is_retrying))
+}
+
+/// Counts the events that `result` has skipped as changed if another operation has changed them.
+fn combine(mut result: OperationResult, others: [OperationResult; 2]) -> OperationResult {
+    let changed: HashSet<String> = others.into_iter().flat_map(|other| other.done).collect();
+    result.done.extend(result.left.extract_if(.., |(id, _)| changed.contains(id)).map(|(id, _)| id));
+    result
 }
 
 /// Queues events that a webhook is done with, including those from before its start.
@@ -120,8 +154,13 @@ fn enqueue_all(
     now: Millis,
 ) -> Result<OperationResult> {
     for event in &selection.events {
-        for (webhook, _) in &event.states {
-            enqueue(tx, webhook, event, now)?;
+        for (webhook, state) in &event.states {
+            if state.is_retrying() {
+                deliveries::end_backoff(tx, webhook, event.seq)?;
+            } else {
+                let scheduled_at = event.scheduled_at.filter(|at| *at > now);
+                deliveries::requeue(tx, Queue { webhook, key: &event.key }, event.seq, scheduled_at)?;
+            }
         }
     }
     announce(tx, &selection, now)?;
@@ -131,21 +170,6 @@ fn enqueue_all(
         stream::write_audit(tx, actor, verb, &OperationResult { done: ids.to_vec(), left: Vec::new() })?;
     }
     Ok(changed)
-}
-
-/// Gives an event a fresh delivery at its place in its queue.
-fn enqueue(tx: &Transaction<'_>, webhook: &str, event: &SelectedEvent, now: Millis) -> Result<()> {
-    const DEMOTE: &str = "UPDATE outboxd_webhook_deliveries SET due_at = NULL WHERE webhook = ?1 AND seq = ?2";
-    let queue = Queue { webhook, key: &event.key };
-    let scheduled_at = event.scheduled_at.filter(|at| *at > now);
-    if scheduled_at.is_none()
-        && let Some(head) = deliveries::head(tx, queue)?.filter(|head| *head > event.seq)
-    {
-        tx.execute_cached(DEMOTE, (webhook, head)).step("queue an event")?;
-    }
-    deliveries::delete(tx, webhook, event.seq)?;
-    deliveries::insert(tx, queue, event.seq, scheduled_at)?;
-    deliveries::promote(tx, queue)
 }
 
 /// Updates the summary status of the changed events, and notifies the webhooks concerned.
@@ -174,23 +198,29 @@ pub fn discard(
     reason: &str,
     now: Millis,
 ) -> Result<OperationResult> {
-    const MARK: &str =
-        "INSERT INTO outboxd_webhook_deliveries (webhook, seq, aggregate_type, aggregate_id, state, blocks)
-        VALUES (?1, ?2, ?3, ?4, 'discarded', 0)";
     stream::require_reason(reason)?;
-    let position = find_webhook(tx, webhook)?.position;
     let selection = select_discard(tx, webhook, ids)?;
     for event in &selection.events {
         for (_, state) in &event.states {
             audit_discard(tx, actor, webhook, &event.id, state, reason)?;
         }
+    }
+    give_up(tx, webhook, &selection, now)?;
+    Ok(selection.into_result())
+}
+
+fn give_up(tx: &Transaction<'_>, webhook: &str, selection: &Selection, now: Millis) -> Result<()> {
+    const MARK: &str =
+        "INSERT INTO outboxd_webhook_deliveries (webhook, seq, aggregate_type, aggregate_id, state, blocks)
+        VALUES (?1, ?2, ?3, ?4, 'discarded', 0)";
+    let position = find_webhook(tx, webhook)?.position;
+    for event in &selection.events {
         dequeue(tx, webhook, event)?;
         if event.seq > position {
             tx.execute_cached(MARK, (webhook, event.seq, &*event.key.kind, &*event.key.id)).step("discard events")?;
         }
     }
-    announce(tx, &selection, now)?;
-    Ok(selection.into_result())
+    announce(tx, selection, now)
 }
 
 /// Returns what [`discard`] would do.
@@ -203,8 +233,10 @@ fn select_discard(conn: &Connection, webhook: &str, ids: &[String]) -> Result<Se
 }
 
 fn dequeue(tx: &Transaction<'_>, webhook: &str, event: &SelectedEvent) -> Result<()> {
-    deliveries::delete(tx, webhook, event.seq)?;
-    deliveries::promote(tx, Queue { webhook, key: &event.key })
+    if deliveries::delete(tx, webhook, event.seq)? {
+        deliveries::promote(tx, Queue { webhook, key: &event.key })?;
+    }
+    Ok(())
 }
 
 /// Records the event as a discard from the stream does, but with its status, attempts and error at the webhook.
@@ -243,13 +275,18 @@ pub fn discard_everywhere(
     let allowed = would_discard_everywhere(tx, ids, even_if_stored)?;
     let selection = Selection::read(tx, &store::list(tx)?, &allowed.done, |_| Ok(()))?;
     stream::delete_events(tx, actor, &allowed.done, reason)?;
+    dequeue_everywhere(tx, &selection)?;
+    Ok(allowed)
+}
+
+fn dequeue_everywhere(tx: &Transaction<'_>, selection: &Selection) -> Result<()> {
     for event in &selection.events {
         event.states.iter().try_for_each(|(webhook, _)| dequeue(tx, webhook, event))?;
     }
     if !selection.events.is_empty() {
         bump_revision(tx, None)?;
     }
-    Ok(allowed)
+    Ok(())
 }
 
 /// Returns what [`discard_everywhere`] would do. Without a stream, no event is in doubt.
@@ -293,9 +330,11 @@ pub fn pause(
 }
 
 /// Ends a webhook's own pause, whether an operator or the endpoint caused it. Returns false if it was not paused.
+/// In either case the webhook gets a new revision, which ends any wait for its endpoint.
 pub fn resume(tx: &Transaction<'_>, actor: &str, webhook: &str, now: Millis) -> Result<bool> {
     let stored = find_webhook(tx, webhook)?;
     if !is_paused(&stored, now) {
+        bump_revision(tx, Some(webhook))?;
         return Ok(false);
     }
     store::set_pause(tx, webhook, None, None)?;

@@ -27,11 +27,11 @@ pub fn publish_finished(tx: &Transaction<'_>, after: Seq, last: Seq, now: Millis
 /// Derives the status, `attempt_count` and `last_error` of one event from its deliveries. Returns whether it became
 /// published.
 pub fn update(tx: &Transaction<'_>, seq: Seq, now: Millis) -> Result<bool> {
-    // `last_error` comes from the row with the most attempts.
+    // `last_error` comes from the row that has the maximum. An error need not have cost an attempt.
     const DELIVERIES: &str =
         "SELECT total(iif(d.state IS NULL, w.position < ?1, d.state IN ('pending', 'scheduled'))) > 0,
             total(d.state = 'failed') > 0, total(d.state = 'failed' AND d.blocks) > 0,
-            max(d.attempts), w.name || ': ' || d.last_error
+            max(iif(d.last_error IS NULL, NULL, d.attempts)), w.name || ': ' || d.last_error
         FROM outboxd_webhooks w LEFT JOIN outboxd_webhook_deliveries d ON d.webhook = w.name AND d.seq = ?1";
     const PUBLISHED: &str = "UPDATE outbox_events
         SET status = 'published', published_at = ?2, stream = ?3, last_error = NULL, failing_since = NULL,

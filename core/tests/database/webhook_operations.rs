@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outboxd_core::event::{AggregateKey, Millis, Seq, time};
-use outboxd_core::maintenance::statistics::{self, EventFilter};
+use outboxd_core::maintenance::statistics::{self, EventFilter, RETRYING};
 use outboxd_core::maintenance::{self, browse};
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::outbox::{audit, reconcile};
@@ -96,6 +96,41 @@ impl TestDb {
         });
     }
 
+    /// Records a response to the head of a queue, after which it waits for ten hours.
+    fn refuse(&mut self, webhook: &str, seq: Seq, attempts: u32, response: &str) {
+        const SQL: &str = "UPDATE outboxd_webhook_deliveries
+            SET attempts = ?3, last_error = ?4, last_error_at = ?5, due_at = ?5 + 36000000
+            WHERE webhook = ?1 AND seq = ?2";
+        self.write(|tx| {
+            assert_eq!(tx.execute(SQL, (webhook, seq, attempts, response, NOW))?, 1);
+            if store::is_summarizing(tx)? { summary::update(tx, seq, NOW).map(drop) } else { Ok(()) }
+        });
+    }
+
+    /// Inserts events of aggregate `a`, whose version is their `seq`, and returns their IDs.
+    fn insert_many(&self, count: u32) -> Vec<String> {
+        let ids: Vec<String> = (1..=count).map(|version| format!("a{version}")).collect();
+        self.conn.execute_batch("BEGIN").unwrap();
+        ids.iter().for_each(|id| self.insert(id, "order.paid"));
+        self.conn.execute_batch("COMMIT").unwrap();
+        ids
+    }
+
+    fn run(&self, sql: &str) {
+        self.conn.execute_batch(sql).unwrap();
+    }
+
+    fn discard_backlog(&mut self, webhook: Option<&str>, events: &[String]) {
+        for chunk in events.chunks(250) {
+            let result = self.write(|tx| operations::discard_backlog(tx, "ann", webhook, chunk, "full", false, NOW));
+            assert_eq!(result.done, chunk);
+        }
+    }
+
+    fn stored(&self, webhook: &str) -> store::StoredWebhook {
+        store::get(&self.conn, webhook).unwrap().unwrap()
+    }
+
     fn try_write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
         let tx = self.conn.transaction().unwrap();
         let result = job(&tx)?;
@@ -142,7 +177,7 @@ impl TestDb {
     }
 
     fn revision(&self, webhook: &str) -> i64 {
-        store::get(&self.conn, webhook).unwrap().unwrap().revision
+        self.stored(webhook).revision
     }
 
     fn last_audit(&self) -> audit::AuditEntry {
@@ -305,6 +340,7 @@ fn pause_takes_effect_once_the_leader_is_idle() {
     assert_eq!(operations::paused(&db.conn, NOW).unwrap(), ["picky"]);
 
     assert!(!db.write(|tx| operations::resume(tx, "ann", "easy", NOW)));
+    assert_eq!(db.revision("easy"), 1, "the webhook stops waiting for its endpoint");
     assert!(db.write(|tx| operations::resume(tx, "ann", "picky", NOW)));
     assert!(operations::paused(&db.conn, NOW).unwrap().is_empty());
     let entry = db.last_audit();
@@ -315,7 +351,7 @@ fn pause_takes_effect_once_the_leader_is_idle() {
 fn configured_webhook_is_removed_only_if_its_leader_has_stopped() {
     let mut db = TestDb::with_failure(true);
     let mut remove = |is_unconfigured| {
-        let step = RemovalStep { given_up: None, is_unconfigured };
+        let step = RemovalStep { is_unconfigured, ..RemovalStep::default() };
         (db.try_write(|tx| removal::remove_step(tx, "ann", "picky", step, NOW)), db.path.clone())
     };
     let (refused, path) = remove(false);
@@ -341,7 +377,7 @@ fn removal_takes_several_transactions_and_corrects_the_summary() {
     let unfinished = removal::count_unfinished(&db.conn, "picky").unwrap();
     assert_eq!(unfinished, UnfinishedCounts { pending: 2_398, failed: 1 });
 
-    let mut step = RemovalStep { given_up: Some(unfinished), is_unconfigured: false };
+    let mut step = RemovalStep { given_up: Some(unfinished), ..RemovalStep::default() };
     let mut steps = 1;
     while !db.write(|tx| removal::remove_step(tx, "ann", "picky", step, NOW)) {
         let rows = db.rows("picky");
@@ -392,4 +428,167 @@ fn event_has_a_state_at_each_webhook() {
     assert_eq!(states("a1", None), "pending easy:published picky:failed");
     assert_eq!(states("a1", Some("picky")), "failed picky:failed");
     assert_eq!(states("c1", None), "pending easy:pending picky:skipped");
+}
+
+/// Lists the times, attempts and errors of the deliveries that have a time.
+const TIMED: &str = "SELECT group_concat(concat_ws(' ', webhook, seq, due_at, attempts, last_error), ', '
+    ORDER BY webhook, seq) FROM outboxd_webhook_deliveries WHERE due_at IS NOT NULL";
+
+#[test]
+fn retry_makes_a_refused_event_due_but_neither_its_successor_nor_a_scheduled_one() {
+    for webhook in [Some("picky"), None] {
+        let mut db = TestDb::new(false);
+        ["a1", "a2", "b1"].iter().for_each(|id| db.insert(id, "order.paid"));
+        db.advance("easy", 3, &[]);
+        let key = AggregateKey::new("order", "b");
+        db.write(|tx| deliveries::insert(tx, Queue { webhook: "picky", key: &key }, 3, Some(NOW + 5)));
+        db.advance("picky", 3, &[1, 2]);
+        db.refuse("picky", 1, 6, "HTTP 400");
+        assert_eq!(db.list("picky", with_status(RETRYING)), "a1:pending");
+        assert_eq!(db.retry(webhook, &["a1", "a2", "b1"]).done, ["a1"]);
+        assert_eq!(db.text(TIMED), format!("picky 1 0 6 HTTP 400, picky 3 {} 0", NOW + 5));
+        assert_eq!((db.revision("picky"), db.revision("easy"), db.last_audit().target), (1, 0, "a1".into()));
+    }
+}
+
+#[test]
+fn retry_with_a_stream_ends_every_backoff_but_no_schedule() {
+    let mut db = TestDb::with_failure(true);
+    ["c1", "d1", "e1"].iter().for_each(|id| db.insert(id, "order.paid"));
+    db.replay(Some("easy"), &["b1"]);
+    db.refuse("easy", 4, 0, "HTTP 503");
+    db.run(
+        "UPDATE outbox_events SET available_at = '2099-01-01 00:00:00' WHERE event_id IN ('c1', 'd1');
+         UPDATE outbox_events SET attempt_count = 2, last_error = 'rejected' WHERE event_id = 'c1';
+         UPDATE outbox_events SET status = 'failed', last_error = 'too large' WHERE event_id = 'e1'",
+    );
+    let retrying = statistics::list(&db.conn, &with_status(RETRYING), 9).unwrap();
+    assert_eq!(Vec::from_iter(retrying.iter().map(|line| &line.event_id)), ["c1"]);
+
+    let all = ids(&["a1", "b1", "c1", "d1", "e1"]);
+    let planned = operations::would_retry_with_stream(&db.conn, &all).unwrap();
+    assert_eq!(db.write(|tx| operations::retry_with_stream(tx, "ann", &all, NOW)), planned);
+    assert_eq!(planned.done, ["e1", "b1", "c1"]);
+    assert_eq!(db.text(TIMED), "easy 4 0 0 HTTP 503");
+    assert_eq!(db.text("SELECT group_concat(event_id) FROM outbox_events WHERE available_at > created_at"), "d1");
+    assert_eq!(db.text("SELECT attempt_count || last_error FROM outbox_events WHERE event_id = 'c1'"), "2rejected");
+}
+
+#[test]
+fn list_has_the_last_response_of_every_webhook() {
+    for has_stream in [false, true] {
+        let mut db = TestDb::new(has_stream);
+        db.insert("a1", "order.paid");
+        ["easy", "picky"].iter().for_each(|webhook| db.advance(webhook, 1, &[1]));
+        let error =
+            |db: &TestDb, filter| statistics::list_with_all_errors(&db.conn, &filter, 1).unwrap().remove(0).last_error;
+        assert_eq!(error(&db, EventFilter::default()), None);
+        db.refuse("picky", 1, 0, "HTTP 410");
+        let summary = db.text("SELECT last_error FROM outbox_events");
+        assert_eq!(summary, if has_stream { "" } else { "picky: HTTP 410" });
+        db.refuse("easy", 1, 0, "HTTP 429");
+        assert_eq!(error(&db, EventFilter::default()).unwrap(), "easy: HTTP 429; picky: HTTP 410");
+        let narrowed = EventFilter { webhook: Some("picky".into()), ..EventFilter::default() };
+        assert_eq!(error(&db, narrowed).unwrap(), "HTTP 410");
+        if has_stream {
+            db.run("UPDATE outbox_events SET status = 'failed', last_error = 'too large'");
+            assert_eq!(error(&db, EventFilter::default()).unwrap(), "too large; easy: HTTP 429; picky: HTTP 410");
+        }
+    }
+}
+
+#[test]
+fn discarded_backlog_frees_its_space_and_leaves_its_ids_in_the_audit_log() {
+    const USED_PAGES: &str = "SELECT page_count - freelist_count FROM pragma_page_count, pragma_freelist_count";
+    let mut db = TestDb::new(false);
+    let used_pages = |db: &TestDb| db.conn.query_row(USED_PAGES, [], |row| row.get::<_, i64>(0)).unwrap();
+    let empty = used_pages(&db);
+    let backlog = db.insert_many(5_000);
+    db.advance("picky", 1_000, &Vec::from_iter(1..=1_000));
+    let full = used_pages(&db);
+    db.discard_backlog(None, &backlog);
+    assert!(used_pages(&db) - empty < (full - empty) / 10, "{empty}, {full}, {}", used_pages(&db));
+    assert_eq!((db.statuses(), db.rows("picky")), (String::new(), String::new()));
+    assert_eq!(db.text("SELECT group_concat(id) FROM outboxd_touched"), "");
+    let entry = db.last_audit();
+    assert_eq!([entry.verb, entry.target], ["events discard --pending".into(), backlog[4_750..].join(" ")]);
+    assert_eq!(entry.detail, r#"{"events":250,"first_seq":4751,"last_seq":5000,"reason":"full"}"#);
+}
+
+#[test]
+fn backlog_at_a_webhook_is_passed_unless_a_leader_does_that() {
+    let mut db = TestDb::new(false);
+    for (id, event_type) in [("a1", "order.paid"), ("b1", "user.created"), ("a2", "order.paid"), ("a3", "order.paid")] {
+        db.insert(id, event_type);
+    }
+    db.advance("easy", 4, &[]);
+    let leader = LeaderLock::try_acquire(&db.path).unwrap().unwrap();
+    db.discard_backlog(Some("picky"), &ids(&["a1"]));
+    assert_eq!((db.stored("picky").position, db.rows("picky")), (0, "1:discarded".into()));
+    drop(leader);
+    db.discard_backlog(Some("picky"), &ids(&["a2"]));
+    assert_eq!((db.stored("picky").position, db.rows("picky")), (3, String::new()));
+    assert_eq!(db.statuses(), "published published published pending");
+    assert_eq!(db.list("picky", EventFilter::default()), "a3:pending a2:discarded a1:discarded");
+    db.replay(Some("picky"), &["a1"]);
+    db.write(|tx| deliveries::delete(tx, "picky", 1));
+    assert_eq!(db.list("picky", with_status("published")), "a1:published");
+}
+
+#[test]
+fn last_webhook_gives_up_its_unread_events_unless_another_destination_follows() {
+    for (is_last_destination, statuses) in [(true, "published published"), (false, "published pending")] {
+        let mut db = TestDb::new(false);
+        db.configure(&["easy"]);
+        assert!(db.write(|tx| removal::remove_step(tx, "ann", "picky", RemovalStep::default(), NOW)));
+        db.insert_many(2);
+        db.advance("easy", 1, &[1]);
+        let refused = removal::find_removable(&db.conn, "easy", false).unwrap_err();
+        assert!(refused.to_string().contains("stop the daemon"), "{refused}");
+        let step = RemovalStep { given_up: None, is_unconfigured: true, is_last_destination };
+        assert!(db.write(|tx| removal::remove_step(tx, "ann", "easy", step, NOW)));
+        assert_eq!(db.statuses(), statuses);
+    }
+}
+
+#[test]
+fn new_webhook_is_owed_the_pending_events_and_no_others() {
+    let mut db = TestDb::new(true);
+    ["a1", "b1", "c1", "c2", "a2", "b2", "d1"].iter().for_each(|id| db.insert(id, "order.paid"));
+    db.run(
+        "UPDATE outbox_events SET status = 'published' WHERE aggregate_id = 'b';
+         UPDATE outbox_events SET status = 'failed' WHERE event_id = 'c1'",
+    );
+    db.configure(&["new"]);
+    assert_eq!(db.list("new", with_status("pending")), "a1:pending c2:pending a2:pending d1:pending");
+    assert_eq!(db.rows("new"), "1:due 4:due 5:pending");
+    assert!(!db.stored("new").is_starting);
+}
+
+#[test]
+fn backlog_after_the_last_published_event_needs_no_rows() {
+    for published in [0, 1, 700, 743, 744, 999, 1_000] {
+        let mut db = TestDb::new(true);
+        db.insert_many(1_000);
+        db.run(&format!(
+            "DELETE FROM outbox_events WHERE seq IN (300, 800);
+             UPDATE outbox_events SET status = 'published' WHERE seq BETWEEN 2 AND {published}"
+        ));
+        db.configure(&["new"]);
+        let expected = if published < 2 { (0, "") } else { (published, "1:due") };
+        assert_eq!((db.stored("new").position, db.rows("new").as_str()), expected);
+    }
+}
+
+#[test]
+fn many_old_pending_events_are_queued_in_several_transactions() {
+    const COUNTS: &str = "SELECT count(*) || ' ' || group_concat(seq) FILTER (WHERE due_at IS NOT NULL)
+        FROM outboxd_webhook_deliveries WHERE webhook = 'new'";
+    let mut db = TestDb::new(true);
+    db.insert_many(2_400);
+    db.run("UPDATE outbox_events SET status = 'published' WHERE seq % 2 = 0");
+    for (counts, is_starting) in [("500 1401", true), ("1000 401", true), ("1200 1", false), ("1200 1", false)] {
+        db.configure(&["new"]);
+        assert_eq!((db.text(COUNTS).as_str(), db.stored("new").is_starting), (counts, is_starting));
+    }
 }

@@ -34,7 +34,7 @@ pub(in crate::cli) enum EventsCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Retry failed events and reset their attempt count
+    /// Retry failed events, and make events that wait for a retry due now
     Retry {
         #[command(flatten)]
         which: EventSelector,
@@ -43,19 +43,25 @@ pub(in crate::cli) enum EventsCommand {
     },
     /// Republish published events; they enter the stream after later events of their aggregate
     Replay(ReplayOptions),
-    /// Remove failed or pending events, keeping their payloads in the audit log
-    Discard {
-        #[command(flatten)]
-        which: EventSelector,
-        /// Reason for the audit log; optional for failed events given by ID
-        #[arg(long)]
-        reason: Option<String>,
-        /// Also discard events that are or may be in the stream, to free their ID or version
-        #[arg(long, conflicts_with = "webhook")]
-        even_if_stored: bool,
-        #[command(flatten)]
-        change: ChangeFlags,
-    },
+    /// Remove failed or pending events, and record them in the audit log
+    Discard(DiscardOptions),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(in crate::cli) struct DiscardOptions {
+    #[command(flatten)]
+    pub(in crate::cli) which: EventSelector,
+    /// Select pending events instead of failed ones, including scheduled ones; their payloads are not kept
+    #[arg(long, conflicts_with = "ids")]
+    pub(in crate::cli) pending: bool,
+    /// Reason for the audit log; optional for failed events given by ID
+    #[arg(long)]
+    pub(in crate::cli) reason: Option<String>,
+    /// Also discard events that are or may be in the stream, to free their ID or version
+    #[arg(long, conflicts_with = "webhook")]
+    pub(in crate::cli) even_if_stored: bool,
+    #[command(flatten)]
+    pub(in crate::cli) change: ChangeFlags,
 }
 
 /// The filters of `events list`.
@@ -102,22 +108,22 @@ pub(in crate::cli) struct ReplayOptions {
     pub(in crate::cli) change: ChangeFlags,
 }
 
-/// Selects events by ID, or failed events by a filter.
+/// Selects events by ID, or by a filter among those that the command is for.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(in crate::cli) struct EventSelector {
     /// Event IDs
     #[arg(required_unless_present_any = ["aggregate", "event_type", "older_than", "all"])]
     pub(in crate::cli) ids: Vec<String>,
-    /// Select the failed events of this aggregate
+    /// Select the events of this aggregate
     #[arg(long, value_name = "TYPE/ID", conflicts_with = "ids")]
     pub(in crate::cli) aggregate: Option<String>,
-    /// Select the failed events of this type
+    /// Select the events of this type
     #[arg(long = "type", value_name = "TYPE", conflicts_with = "ids")]
     pub(in crate::cli) event_type: Option<String>,
-    /// Select the failed events older than this, such as 1h
+    /// Select the events older than this, such as 1h
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "ids")]
     pub(in crate::cli) older_than: Option<Duration>,
-    /// Select all failed events
+    /// Select all events: failed and retrying ones for retry, failed or --pending ones for discard
     #[arg(long, conflicts_with = "ids")]
     pub(in crate::cli) all: bool,
     /// Act on this webhook only

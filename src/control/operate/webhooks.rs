@@ -22,9 +22,11 @@ pub(super) fn execute(
     match action {
         WebhookAction::Retry { ids, dry_run } => retry(tx, actor, Some(name), ids, *dry_run, now),
         WebhookAction::Replay { ids, dry_run } => replay(tx, actor, Some(name), ids, *dry_run, now),
-        WebhookAction::Discard { ids, reason, dry_run } => {
+        WebhookAction::Discard { ids, reason, is_backlog, dry_run } => {
             let changed = if *dry_run {
                 operations::would_discard(tx, name, ids)?
+            } else if *is_backlog {
+                operations::discard_backlog(tx, actor, Some(name), ids, reason, false, now)?
             } else {
                 operations::discard(tx, actor, name, ids, reason, now)?
             };

@@ -27,7 +27,7 @@ fn assert_reloads(node: &Node) {
 }
 
 /// Builds a command that has only the node's database, and no configuration file.
-fn bare_command(node: &Node, arguments: &[&str]) -> Command {
+pub(super) fn bare_command(node: &Node, arguments: &[&str]) -> Command {
     let directory = node.dir().join("empty");
     std::fs::create_dir_all(&directory).unwrap();
     let mut command = Command::new(executable());

@@ -1,5 +1,7 @@
 //! Operator commands at webhooks, through a running daemon and without one.
 
+use outboxd_lab::application;
+use outboxd_lab::tenants::{FLAT, Tenants};
 use serde_json::{Value, json};
 
 use super::*;
@@ -208,4 +210,196 @@ fn webhook_is_removed_while_the_daemon_is_stopped() {
     run(&node, "webhook remove picky", 0);
     assert_eq!(count_by_status(&node, "published"), 4);
     assert!(run(&node, "webhook remove picky", 1).contains("known webhooks: easy"));
+}
+
+fn sql(node: &Node, script: &str) {
+    application::open(&node.database()).expect("open the database").execute_batch(script).expect("run the script");
+}
+
+/// Inserts the events `PREFIX1` to `PREFIXcount`, each of its own aggregate, which are due after `delay`.
+fn insert_many(node: &Node, prefix: &str, count: u32, delay: &str) {
+    sql(
+        node,
+        &format!(
+            "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count})
+            INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
+                schema_version, payload_json, available_at)
+            SELECT '{prefix}' || n, 'asset', '{prefix}' || n, 1, 'asset.due', 1, '{{}}', datetime('now', '{delay}')
+            FROM numbers"
+        ),
+    );
+}
+
+/// Waits until `events list` shows a rejection by `picky` for this many events.
+fn await_rejections(node: &Node, count: usize) {
+    eventually("the rejections to be listed", TIMEOUT, || {
+        let listed = run(node, "events list", 0);
+        if listed.matches("picky: HTTP 400").count() == count { Ok(()) } else { Err(listed) }
+    });
+}
+
+/// Adds the webhook `picky`, which rejects every event and then waits for ten hours.
+fn add_rejecting_webhook(node: &mut Node) -> Receiver {
+    let picky = add_tls_webhook(node, "picky", &Authority::new());
+    node.set_webhook("picky", "retry_schedule", vec!["10h"]);
+    picky.always(Response::status(400));
+    picky
+}
+
+#[test]
+fn retry_sends_rejected_events_now_and_in_order_but_no_scheduled_one() {
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let picky = add_rejecting_webhook(&mut node);
+    insert_many(&node, "later", 1, "+1 day");
+    site.application(&node).commit(&events(&["a1", "a2", "b1", "b2", "c1", "d1", "e1"])).expect("commit");
+    node.set("http.listen", "127.0.0.1:0").start().expect("start");
+    await_rejections(&node, 5);
+    picky.always(Response::ok());
+    assert!(run(&node, "events retry later1 a2", 1).contains("it is pending at picky"));
+
+    assert_eq!(column(&run_json(&node, "events retry --aggregate asset/a"), "id"), ["a1"]);
+    run(&node, "events retry --webhook picky b1", 0);
+    picky.wait_for_accepted(4, TIMEOUT).expect("two aggregates");
+    await_rejections(&node, 3);
+
+    let mut http = node.http_with_key().expect("connect");
+    let listed: Value =
+        serde_json::from_str(&http.send("GET", "/v1/events?status=retrying", &[], b"").expect("get").body)
+            .expect("JSON");
+    assert_eq!(column(&listed["events"], "event_id"), ["c1", "d1", "e1"]);
+    let retry = json!({"verb": "events_retry", "webhook": "picky", "ids": ["c1"]}).to_string();
+    assert_eq!(http.post("/v1/operate", "application/json", &retry).expect("post").status, 200);
+    await_rejections(&node, 2);
+
+    node.stop(TIMEOUT).expect("stop");
+    assert_eq!(column(&run_json(&node, "events retry --all"), "id"), ["d1", "e1"]);
+    node.start().expect("start");
+    assert_received(&picky, &site.expected);
+    assert!(picky.requests().iter().all(|request| request.event_id() != "later1"));
+}
+
+#[test]
+fn with_a_stream_retry_ends_the_waits_there_and_at_the_webhooks() {
+    let world = World::new();
+    let mut node = world.node("shop");
+    let picky = add_rejecting_webhook(&mut node);
+    world.application(&node).commit(&events(&["a1", "b1", "b2"])).expect("commit");
+    // This is how the relay records a rejection.
+    sql(
+        &node,
+        "UPDATE outbox_events SET attempt_count = 1, last_error = 'rejected', failing_since = 1,
+            available_at = datetime('now', '+1 hour') WHERE event_id = 'b1'",
+    );
+    node.start().expect("start");
+    await_published(&node, 1, TIMEOUT);
+    await_rejections(&node, 2);
+    picky.always(Response::ok());
+    assert_eq!(column(&run_json(&node, "events retry --all"), "id"), ["a1", "b1"]);
+    assert_received(&picky, &world.expected);
+    await_published(&node, 3, TIMEOUT);
+    assert!(world.check_delivery().passed());
+}
+
+#[test]
+fn retry_at_a_webhook_covers_one_tenant_or_all() {
+    let site = Site::new();
+    let mut node = site.node("saas");
+    let picky = add_rejecting_webhook(&mut node);
+    let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
+    for name in ["acme", "bolt", "core"] {
+        tenants.create(name).expect("create");
+        let mut application = tenants.application(name, &site.expected).expect("open");
+        application.commit(&EventGenerator::new(name, 1).take(2)).expect("commit");
+    }
+    node.start().expect("start");
+    await_rejections(&node, 3);
+    picky.always(Response::ok());
+    run(&node, "events retry --tenant acme --all", 0);
+    await_rejections(&node, 2);
+    assert_eq!(column(&run_json(&node, "events retry --webhook picky --all"), "tenant"), ["bolt", "core"]);
+    assert_received(&picky, &site.expected);
+}
+
+#[test]
+fn pending_events_are_discarded_only_with_their_own_flag() {
+    let site = Site::new();
+    let (mut node, _easy, picky) = start_with_failure(&site);
+    run(&node, "pause", 0);
+    insert_many(&node, "old", 10_100, "-1 hour");
+    assert!(run(&node, "events discard --type asset.due --reason full", 0).contains("--pending"));
+    assert!(run(&node, "events discard --pending --all", 2).contains("--reason"));
+    assert!(run(&node, "events discard --pending --all --reason full --dry-run", 0).contains("10101 discarded"));
+
+    let discarded = run_json(&node, "events discard --pending --type asset.due --reason full");
+    assert_eq!(column(&discarded, "state"), ["discarded"; 10_100]);
+    assert_eq!((count_by_status(&node, "pending"), count_by_status(&node, "failed")), (1, 1));
+    assert!(!run(&node, "audit --json", 0).contains("payload_json"));
+
+    node.stop(TIMEOUT).expect("stop");
+    assert_eq!(column(&run_json(&node, "events discard --pending --all --webhook picky --reason full"), "id"), ["a3"]);
+    picky.always(Response::ok());
+    run(&node, "resume", 0);
+    run(&node, "events retry --all", 0);
+    node.start().expect("start");
+    await_published(&node, 4, TIMEOUT);
+    assert_eq!(picky.accepted_ids().iter().filter(|id| *id != "b1").collect::<Vec<_>>(), ["a1", "a2"]);
+}
+
+#[test]
+fn only_webhook_is_removed_once_its_daemon_has_stopped() {
+    for has_file in [true, false] {
+        let site = Site::new();
+        let mut node = site.node("shop");
+        let _picky = add_rejecting_webhook(&mut node);
+        node.start().expect("start");
+        assert!(run(&node, "webhook remove picky", 1).contains("stop the daemon"));
+        node.remove_webhook("picky").write_config().expect("write config");
+        assert!(run(&node, "webhook remove picky", 1).contains("stop the daemon"));
+        node.stop(TIMEOUT).expect("stop");
+        site.application(&node).commit(&events(&["a1", "a2"])).expect("commit");
+
+        let arguments = ["webhook", "remove", "picky"];
+        let mut command = if has_file { node.command(&arguments) } else { lifecycle::bare_command(&node, &arguments) };
+        let output = command.output().expect("run the command");
+        assert!(String::from_utf8_lossy(&output.stdout).contains("gave up 2 pending"), "{output:?}");
+        assert_eq!(count_by_status(&node, "published"), 2);
+    }
+}
+
+#[test]
+fn new_webhook_gets_the_old_pending_events_but_not_the_history_after_them() {
+    let site = Site::new();
+    let (mut node, easy, _picky) = start_with_failure(&site);
+    // More than one registration queues.
+    insert_many(&node, "later", 1_200, "+1 day");
+    site.application(&node).commit(&events(&["b2", "c1"])).expect("commit");
+    await_published(&node, 4, TIMEOUT);
+
+    let added = site.webhook(&mut node, "added");
+    run(&node, "reload", 0);
+    site.application(&node).commit(&events(&["b3"])).expect("commit");
+    await_webhook(&node, "added", "only scheduled events", |w| w["scheduled"] == 1_200 && w["pending"] == 1_200);
+    sql(&node, "UPDATE outbox_events SET available_at = created_at WHERE event_id = 'later1'");
+    added.wait_for_accepted(3, TIMEOUT).expect("the rescheduled event");
+    easy.wait_for_accepted(8, TIMEOUT).expect("the other webhook continues");
+    let mut received = added.accepted_ids();
+    received.sort();
+    assert_eq!(received, ["a3", "b3", "later1"]);
+}
+
+#[test]
+fn reload_says_what_a_removed_or_renamed_webhook_leaves_behind() {
+    let site = Site::new();
+    let (mut node, _easy, _picky) = start_with_failure(&site);
+    node.remove_webhook("picky");
+    let _renamed = site.webhook(&mut node, "fussy");
+    let output = run(&node, "reload", 0);
+    for part in ["1 pending and 1 failed events", "a renamed webhook is a new one", "`outboxd webhook remove picky`"] {
+        assert!(output.contains(part) && node.log().contains(part), "{part}: {output}{}", node.log());
+    }
+    node.remove_webhook("easy").write_config().expect("write config");
+    let output = run(&node, "reload", 0);
+    assert!(output.contains("`outboxd webhook remove easy`") && !output.contains("backlog"), "{output}");
+    assert!(!run(&node, "reload", 0).contains("warning"));
 }

@@ -43,7 +43,7 @@ pub(super) fn delivery(
     now: Millis,
 ) -> Result<WebhookDelivery> {
     let state = event_state::at(conn, webhook, line.seq, &line.event_type)?;
-    let state = RecentDiscards::read(conn, &webhook.name)?.apply(state, &line.event_id);
+    let state = RecentDiscards::read(conn, &webhook.name)?.apply(state, line.seq, &line.event_id);
     describe(conn, webhook, line, &state, now)
 }
 
@@ -84,15 +84,16 @@ fn describe(
     })
 }
 
-/// Returns the state of a pending event at the first webhook that is owed it.
+/// Returns the state of a pending event at the first webhook that has refused it, or else at the first that is owed it.
 pub(super) fn first_owed(
     conn: &Connection,
     webhooks: &[StoredWebhook],
     line: &EventSummary,
     now: Millis,
 ) -> Result<Option<WebhookDelivery>> {
-    let mut states = webhooks.iter().map(|webhook| listed(conn, webhook, line, now).map(|(_, delivery)| delivery));
-    states.find(|delivery| delivery.as_ref().map_or(true, |delivery| delivery.status == "pending")).transpose()
+    let states: Vec<_> = webhooks.iter().map(|webhook| listed(conn, webhook, line, now)).collect::<Result<_>>()?;
+    let owed = states.into_iter().map(|(_, delivery)| delivery).filter(|delivery| delivery.status == "pending");
+    Ok(owed.min_by_key(|delivery| delivery.last_error.is_none()))
 }
 
 /// Returns the head of the event's queue, if that is an earlier event.

@@ -3,13 +3,15 @@
 use rusqlite::Connection;
 use rusqlite::types::ToSql;
 
-use super::{CREATED_AT, EVENT_TYPE, EventFilter, EventSummary, SUMMARY_COLUMNS, SearchCursor, read_summary};
+use super::{CREATED_AT, EVENT_TYPE, EventFilter, EventSummary, RETRYING, SUMMARY_COLUMNS, SearchCursor, read_summary};
 use crate::event::Seq;
 use crate::outbox::rows::StoredText;
+use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState};
 use crate::webhook::operations::{RecentDiscards, find_webhook};
+use crate::webhook::store;
 
 const STEP: &str = "list the events of a webhook";
 
@@ -21,6 +23,8 @@ const FAILED: &str = "(SELECT seq AS queued FROM outboxd_webhook_deliveries INDE
 const QUEUED: &str =
     "(SELECT seq AS queued FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq > ?3 AND seq <= ?2)
     CROSS JOIN outbox_events ON seq = queued ORDER BY queued";
+const REFUSED: &str = "(SELECT seq AS queued FROM outboxd_webhook_deliveries
+    WHERE webhook = ?1 AND seq > ?3 AND last_error IS NOT NULL) CROSS JOIN outbox_events ON seq = queued ORDER BY queued";
 const UNREAD: &str = "outbox_events WHERE seq > max(?2, ?3) ORDER BY seq";
 const PASSED: &str = "outbox_events WHERE seq <= min(?2, ?3 - 1) ORDER BY seq DESC";
 const ALL: &str = "outbox_events WHERE seq < ?3 ORDER BY seq DESC";
@@ -37,6 +41,27 @@ impl EventSummary {
     }
 }
 
+/// Adds the last error at each webhook to that of the stream, as in `too large; crm: HTTP 410`.
+pub(super) fn add_errors(conn: &Connection, lines: &mut [EventSummary]) -> Result<()> {
+    let (webhooks, is_summarizing) = (store::list(conn)?, store::is_summarizing(conn)?);
+    for line in lines {
+        let mut errors = Vec::new();
+        for webhook in &webhooks {
+            let state = event_state::at(conn, webhook, line.seq, &line.event_type)?;
+            let error = state.row().and_then(|delivery| delivery.last_error.as_ref());
+            errors.extend(error.map(|error| format!("{}: {error}", webhook.name)));
+        }
+        if errors.is_empty() {
+            continue;
+        }
+        // A summary repeats one of these errors.
+        let is_summary = is_summarizing && line.status == "pending" || line.stream.as_deref() == Some(SUMMARY_MARKER);
+        let stream_error = line.last_error.take().filter(|_| !is_summary);
+        line.last_error = Some(Vec::from_iter(stream_error.into_iter().chain(errors)).join("; "));
+    }
+    Ok(())
+}
+
 /// Like [`super::search`], for one webhook. Events of other types than its `event_types` are left out.
 pub(super) fn search(
     conn: &Connection,
@@ -49,12 +74,13 @@ pub(super) fn search(
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
     let webhook = find_webhook(conn, name)?;
     let status = filter.status.as_deref();
-    let is_oldest_first = matches!(status, Some("pending" | "failed"));
+    let is_oldest_first = filter.is_oldest_first();
     let sources: &[&str] = match (status, &filter.aggregate) {
         (_, Some(_)) if is_oldest_first => &[AGGREGATE_OLDEST_FIRST],
         (_, Some(_)) => &[AGGREGATE_NEWEST_FIRST],
         (Some("failed"), None) => &[FAILED],
         (Some("pending"), None) => &[QUEUED, UNREAD],
+        (Some(RETRYING), None) => &[REFUSED],
         (Some(_), None) => &[PASSED],
         (None, None) => &[ALL],
     };
@@ -74,8 +100,10 @@ pub(super) fn search(
             let seq = row.get(0).step(STEP)?;
             if lines.len() < limit as usize && any_status.matches(row).step(STEP)? {
                 let state = event_state::at(conn, &webhook, seq, &text(row, EVENT_TYPE).step(STEP)?)?;
-                let state = discards.apply(state, &text(row, 1).step(STEP)?);
-                if state != EventState::Unmatched && status.is_none_or(|status| status == state.status()) {
+                let state = discards.apply(state, seq, &text(row, 1).step(STEP)?);
+                let has_status =
+                    |status| if status == RETRYING { state.is_retrying() } else { status == state.status() };
+                if state != EventState::Unmatched && status.is_none_or(has_status) {
                     let (mut line, delivery) = (read_summary(row).step(STEP)?, state.row());
                     let last_error = delivery.and_then(|delivery| delivery.last_error.clone());
                     line.narrow(state.status(), delivery.map_or(0, |delivery| delivery.attempts), last_error);
@@ -105,7 +133,7 @@ mod tests {
         let mut conn = Connection::open(&path).unwrap();
         let tx = conn.transaction().unwrap();
         webhooks::create(&tx).unwrap();
-        for source in [FAILED, QUEUED, UNREAD, PASSED, ALL, AGGREGATE_OLDEST_FIRST, AGGREGATE_NEWEST_FIRST] {
+        for source in [FAILED, QUEUED, REFUSED, UNREAD, PASSED, ALL, AGGREGATE_OLDEST_FIRST, AGGREGATE_NEWEST_FIRST] {
             let mut plan = tx.prepare(&format!("EXPLAIN QUERY PLAN SELECT {SUMMARY_COLUMNS} FROM {source}")).unwrap();
             let steps: Vec<String> = plan.raw_query().mapped(|row| row.get(3)).map(Result::unwrap).collect();
             assert!(

@@ -3,10 +3,12 @@
 //! Once a webhook's position has passed a discarded event, only the audit log records the discard.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 
 use rusqlite::Connection;
 
-use super::audit_verb;
+use super::{audit_verb, backlog};
+use crate::event::Seq;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::webhook::event_state::EventState;
@@ -19,39 +21,58 @@ const MAX_AUDIT_ROWS: u32 = 5_000;
 pub(crate) struct RecentDiscards {
     /// The ID of the last discard entry of each event.
     discards: HashMap<String, i64>,
-    /// The ID of each replay entry, and its event IDs with a space around each.
-    replays: Vec<(i64, String)>,
+    /// The discards of backlogs, each with the range of its events.
+    backlogs: Vec<(RangeInclusive<Seq>, ListEntry)>,
+    replays: Vec<ListEntry>,
+}
+
+/// An audit entry for several events.
+#[derive(Debug)]
+struct ListEntry {
+    id: i64,
+    /// The event IDs, with a space around each.
+    events: String,
+}
+
+impl ListEntry {
+    fn names(&self, event_id: &str) -> bool {
+        self.events.contains(&format!(" {event_id} "))
+    }
 }
 
 impl RecentDiscards {
     pub(crate) fn read(conn: &Connection, webhook: &str) -> Result<Self> {
-        const SQL: &str = "SELECT id, verb = ?2, target
-            FROM (SELECT id, verb, target FROM outboxd_audit ORDER BY id DESC LIMIT ?1)
-            WHERE verb IN (?2, ?3, ?4) ORDER BY id";
+        const SQL: &str = "SELECT id, verb = ?2, target, backlog ->> 'first_seq', backlog ->> 'last_seq'
+            FROM (SELECT id, verb, target, iif(verb = ?3, detail, NULL) AS backlog
+                FROM outboxd_audit ORDER BY id DESC LIMIT ?1)
+            WHERE verb IN (?2, ?3, ?4, ?5) ORDER BY id";
         let verb = |command| audit_verb(command, Some(webhook));
-        let values = (MAX_AUDIT_ROWS, verb("discard"), verb("replay"), audit_verb("replay", None));
-        let entries: Vec<(i64, bool, String)> =
-            conn.fetch_all(SQL, values, |row| row.try_into()).step("read the audit log")?;
+        let values =
+            (MAX_AUDIT_ROWS, verb("discard"), verb(backlog::COMMAND), verb("replay"), audit_verb("replay", None));
+        let entries = conn.fetch_all(SQL, values, |row| row.try_into()).step("read the audit log")?;
         let mut recent = Self::default();
-        for (entry, is_discard, target) in entries {
+        for (id, is_discard, target, first, last) in entries {
             if is_discard {
-                recent.discards.insert(target, entry);
-            } else {
-                recent.replays.push((entry, format!(" {target} ")));
+                recent.discards.insert(target, id);
+                continue;
+            }
+            let entry = ListEntry { id, events: format!(" {target} ") };
+            match (first, last) {
+                (Some(first), Some(last)) => recent.backlogs.push((first..=last, entry)),
+                _ => recent.replays.push(entry),
             }
         }
         Ok(recent)
     }
 
     /// Changes [`EventState::Done`] to [`EventState::Discarded`] if the event was discarded and not replayed since.
-    pub(crate) fn apply(&self, state: EventState, event_id: &str) -> EventState {
-        let is_in_effect = |discard: &i64| {
-            let word = format!(" {event_id} ");
-            !self.replays.iter().any(|(replay, ids)| replay > discard && ids.contains(&word))
-        };
-        match state {
-            EventState::Done if self.discards.get(event_id).is_some_and(is_in_effect) => EventState::Discarded,
-            state => state,
+    pub(crate) fn apply(&self, state: EventState, seq: Seq, event_id: &str) -> EventState {
+        if state != EventState::Done {
+            return state;
         }
+        let backlog = self.backlogs.iter().rfind(|(seqs, entry)| seqs.contains(&seq) && entry.names(event_id));
+        let discard = self.discards.get(event_id).copied().max(backlog.map(|(_, entry)| entry.id));
+        let is_in_effect = |discard| !self.replays.iter().any(|replay| replay.id > discard && replay.names(event_id));
+        if discard.is_some_and(is_in_effect) { EventState::Discarded } else { state }
     }
 }

@@ -99,6 +99,10 @@ impl Selection {
         Ok(selection)
     }
 
+    pub(super) fn seqs(&self) -> Vec<Seq> {
+        self.events.iter().map(|event| event.seq).collect()
+    }
+
     pub(super) fn into_result(self) -> OperationResult {
         OperationResult { done: self.events.into_iter().map(|event| event.id).collect(), left: self.left }
     }
