@@ -20,7 +20,7 @@ use outboxd_core::event::{Millis, Seq};
 use outboxd_core::inbox::messages;
 use outboxd_core::jetstream::subject::SubjectFields;
 use outboxd_core::maintenance::browse;
-use outboxd_core::maintenance::statistics::EventFilter;
+use outboxd_core::maintenance::statistics::{EventFilter, RETRYING};
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
 
@@ -61,6 +61,7 @@ enum StatusFilter {
     Pending,
     Published,
     Failed,
+    Retrying,
 }
 
 /// Pagination parameters.
@@ -102,6 +103,7 @@ impl EventsQuery {
             StatusFilter::Pending => "pending".to_owned(),
             StatusFilter::Published => "published".to_owned(),
             StatusFilter::Failed => "failed".to_owned(),
+            StatusFilter::Retrying => RETRYING.to_owned(),
         });
         let created_since = from.map(|text| parse_time("from", &text)).transpose()?;
         let created_before = to.map(|text| parse_upper_bound("to", &text)).transpose()?;
@@ -156,8 +158,9 @@ pub(super) async fn event_counts(
     params: Result<Query<EventsQuery>, QueryRejection>,
 ) -> RouteResult {
     let query = query_params(params)?;
-    if query.after.is_some() || query.limit.is_some() || query.preview.is_some() {
-        return Err(bad_request("after, limit and preview apply only to /v1/events"));
+    let is_retrying = matches!(query.status, Some(StatusFilter::Retrying));
+    if query.after.is_some() || query.limit.is_some() || query.preview.is_some() || is_retrying {
+        return Err(bad_request("after, limit, preview and status=retrying apply only to /v1/events"));
     }
     let filter = query.into_filter()?;
     let _permit = app.search_permit.acquire().await;

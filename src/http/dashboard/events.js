@@ -5,13 +5,21 @@ import { button, bytes, count, fact, fill, h, number, time, when, withTimes } fr
 import { actions, empty, heading, listing, ticked, ticks } from "./lists.js";
 import { deliveries, destinationChoice, destinations } from "./webhooks.js";
 
-/** What can be done with events of a state. */
+/** What can be done with events of a state. An act with a `status` is only for the events that this filter selects. */
 const ACTS = {
   failed: [
     { name: "Retry", verb: "events_retry", why: "The events become pending again, and their attempt counts are reset." },
     { name: "Discard", verb: "events_discard" },
   ],
-  pending: [{ name: "Discard", verb: "events_discard" }],
+  pending: [
+    {
+      name: "Retry",
+      verb: "events_retry",
+      status: "retrying",
+      why: "The events that were refused and wait for their next attempt are due now. Scheduled events keep their time.",
+    },
+    { name: "Discard", verb: "events_discard" },
+  ],
   published: [
     {
       name: "Replay",
@@ -52,7 +60,11 @@ export function events(root, { found, options, counts, daemon }, tools) {
   const webhook = options.get("webhook") || undefined;
   const acts = ACTS[status]?.map((one) => ({ ...one, webhook }));
   const tick = acts && ticks(rows, (row) => row.event_id, tools.redraw);
-  const all = () => tools.matches(`/v1/events?${query(options)}&`, (row) => row.event_id, (row) => row.seq);
+  const all = (act) => {
+    const wanted = query(options);
+    if (act.status) wanted.set("status", act.status);
+    return tools.matches(`/v1/events?${wanted}&`, (row) => row.event_id, (row) => row.seq);
+  };
   const byState = stateCounts(counts, asked(options), daemon);
   fill(root, [
     ["title", [status, webhook], () => title(status, webhook)],
@@ -229,7 +241,10 @@ function state(row, isAtWebhook) {
   if (row.status === "published") {
     return row.stream_seq == null ? "by another program" : `${row.stream} ${row.stream_seq}`;
   }
-  if (row.status === "pending") return ["waiting ", linked(row.waits_for, row.behind)];
+  if (row.status === "pending") {
+    const error = row.last_error && !row.waits_for.includes(row.last_error) && `. Last error: ${row.last_error}`;
+    return ["waiting ", linked(row.waits_for, row.behind), error];
+  }
   const behind = row.waiting > 0 && ` ${count(row.waiting, "event")} ${row.waiting === 1 ? "is" : "are"} blocked behind it.`;
   return [row.last_error, row.last_error && ".", behind && h("b", {}, behind)];
 }
@@ -251,7 +266,8 @@ export function whole({ event: of, timeline }, tools, webhook) {
       ? button(one.name, confirm, { class: "first" })
       : button(`${one.name}…`, confirm);
   };
-  const buttons = ({ name, status }) => (ACTS[status] ?? []).map((one) => act(one, name));
+  const buttons = ({ name, status, last_error: error }) =>
+    (ACTS[status] ?? []).filter((one) => one.status !== "retrying" || error).map((one) => act(one, name));
   const everywhere = `#/events?${new URLSearchParams({ event: of.event_id })}`;
   return [
     h("h2", { id: "whole" }, of.event_type, " ", badge(of.status)),
@@ -286,7 +302,7 @@ export function whole({ event: of, timeline }, tools, webhook) {
     ),
     h("h3", {}, "Payload"),
     carried(path, `Show ${bytes(of.payload_bytes)}`, tools),
-    h("div", { class: "actions" }, buttons({ name: webhook, status: of.status })),
+    h("div", { class: "actions" }, buttons({ ...of, name: webhook })),
   ];
 }
 

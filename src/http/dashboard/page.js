@@ -431,7 +431,7 @@ async function matches(path, id, place = id) {
     found.push(...page.map((row) => [place(row), id(row)]));
     const next = answer.events ? answer.next?.seq : page.length === MOST && id(page.at(-1));
     if (!next) {
-      say("");
+      say(found.length > 0 ? "" : "There is nothing to which this applies.");
       return found.sort(([one], [other]) => one - other).map(([, id]) => id);
     }
     after = `&after=${next}`;

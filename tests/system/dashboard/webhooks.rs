@@ -113,6 +113,35 @@ fn operator_pauses_discards_and_resumes_at_one_webhook() {
 }
 
 #[test]
+fn operator_sends_the_events_that_wait_for_a_retry() {
+    let mut fixture = Fixture::new();
+    fixture.node.set_webhook("crm", "retry_schedule", vec!["10h"]).write_config().expect("write config");
+    fixture.node.cli(&["reload"]).and_then(CommandOutput::ok).expect("reload");
+    let Fixture { browser, node, crm, site, .. } = &fixture;
+    crm.always(Response::status(400));
+    let events = [("evt-3", "pump", 1), ("evt-4", "pump", 2), ("evt-5", "pipe", 1)];
+    let events = events.map(|(id, asset, version)| NewEvent::asset(id, asset, version, "Part"));
+    site.application(node).commit(&events).expect("commit");
+    for id in ["evt-5", "evt-3"] {
+        fixture.open(&format!("events?webhook=crm&event={id}"));
+        browser.await_text(id);
+        browser.await_text("request to crm failed");
+    }
+    crm.always(Response::ok());
+    browser.click("Retry");
+    crm.wait_for_accepted(4, TIMEOUT).expect("the retry and its successor");
+
+    fixture.open("events?status=pending&webhook=crm");
+    browser.await_text("Last error: HTTP 400");
+    browser.click("Retry all…");
+    browser.await_text("Retry 1 event at webhook crm?");
+    browser.click("Retry 1 event");
+    crm.wait_for_accepted(5, TIMEOUT).expect("the last event");
+    assert_eq!(crm.accepted_ids()[2..], ["evt-3", "evt-4", "evt-5"]);
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
 fn views_of_webhooks_are_accessible_and_fit_a_phone() {
     let fixture = Fixture::new();
     let views = [("", "Last response"), ("failed?webhook=billing", "Outbox"), ("events?event=evt-1", "Timeline")];
