@@ -47,15 +47,18 @@ pub(in crate::cli) fn retry(context: &Context, which: &EventSelector, flags: Cha
 pub(in crate::cli) fn discard(context: &Context, options: &DiscardOptions) -> Result<Exit, CliError> {
     let DiscardOptions { ref which, pending: is_backlog, even_if_stored, change, .. } = *options;
     let reason = options.reason.clone().map_or_else(|| default_reason(context, which), Ok)?;
-    let request = |ids| {
-        Request::EventsDiscard { ids, reason: reason.clone(), even_if_stored, is_backlog, dry_run: change.dry_run }
-            .narrowed(which.webhook.as_deref())
+    let request = |ids| Request::EventsDiscard {
+        ids,
+        reason: reason.clone(),
+        even_if_stored,
+        is_backlog,
+        dry_run: change.dry_run,
     };
     if is_backlog {
         return discard_backlog(context, options, request);
     }
     let ids = if which.ids.is_empty() { select_for_discard(context, which)? } else { which.ids.clone() };
-    control::bulk(context, "discard", ids, request, change.json.json)
+    control::bulk(context, "discard", ids, |ids| request(ids).narrowed(which.webhook.as_deref()), change.json.json)
 }
 
 /// Selects the failed and the retrying events.
@@ -115,12 +118,17 @@ fn discard_backlog(
     request: impl Fn(Vec<String>) -> Request,
 ) -> Result<Exit, CliError> {
     let (filter, conn) = (options.which.filter("pending")?, direct::open(context.database())?);
+    let has_stream = !store::is_summarizing(&conn)?;
+    // The events of the only destination are deleted at once, because nothing else needs them.
+    let is_shared = has_stream || store::list(&conn)?.len() > 1;
+    let webhook = filter.webhook.as_deref().filter(|_| is_shared);
     let progress = Progress::spinner("discard");
     let mut change = BulkChange::new(context, Some(progress.clone()), options.change.json.json);
     let mut total = 0;
     let outcome = for_each_page(&conn, &filter, |events| {
         total += events.len();
-        change.apply(&Vec::from_iter(events.into_iter().map(|event| event.event_id)), &request)?;
+        let ids = Vec::from_iter(events.into_iter().map(|event| event.event_id));
+        change.apply(&ids, |ids| request(ids).narrowed(webhook))?;
         progress.set_message(format!("{total} events"));
         Ok(())
     });
@@ -128,27 +136,31 @@ fn discard_backlog(
     if total == 0 {
         render::stderr("no pending events match");
     }
-    if !options.change.dry_run {
-        mention_remaining_space(&conn, &filter, total > 0)?;
+    match webhook {
+        Some(name) if total > 0 => mention_retention(&conn, name)?,
+        None if has_stream && !options.change.dry_run => mention_other_backlogs(&conn, &filter)?,
+        _ => {}
     }
     Ok(exit)
 }
 
-/// Says what still takes space after a backlog was discarded.
-fn mention_remaining_space(conn: &Connection, pending: &EventFilter, has_discarded: bool) -> Result<(), CliError> {
+fn mention_retention(conn: &Connection, name: &str) -> Result<(), CliError> {
+    let is_paused = operations::paused(conn, context::now())?.iter().any(|paused| paused == name);
+    let condition = if is_paused { format!(", after `outboxd resume --webhook {name}`") } else { String::new() };
+    render::stderr(&format!(
+        "retention removes the events once the other destinations are done with them{condition}; without --webhook, \
+         pending events are deleted at once, for every destination"
+    ));
+    Ok(())
+}
+
+/// Names the webhooks that are owed events which are no longer pending in the stream.
+fn mention_other_backlogs(conn: &Connection, pending: &EventFilter) -> Result<(), CliError> {
     for filter in at_each_webhook(conn, pending)? {
         if !statistics::list(conn, &filter, 1)?.is_empty() {
             let name = filter.webhook.unwrap_or_default();
             render::stderr(&format!("webhook {name} has other pending events; use --webhook {name} to select them"));
         }
-    }
-    if let Some(name) = pending.webhook.as_ref().filter(|_| has_discarded) {
-        let is_paused = operations::paused(conn, context::now())?.contains(name);
-        let condition = if is_paused { format!(", after `outboxd resume --webhook {name}`") } else { String::new() };
-        render::stderr(&format!(
-            "the events stay in the outbox until retention.published has passed{condition}; without --webhook, \
-             pending events are deleted at once, for every destination"
-        ));
     }
     Ok(())
 }

@@ -347,6 +347,22 @@ fn pending_events_are_discarded_only_with_their_own_flag() {
 }
 
 #[test]
+fn backlog_of_the_only_destination_is_deleted_at_once() {
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let picky = add_rejecting_webhook(&mut node);
+    site.application(&node).commit(&events(&["a1", "a2", "b1"])).expect("commit");
+    node.start().expect("start");
+    await_rejections(&node, 2);
+    run(&node, "events discard --pending --all --webhook picky --reason full", 0);
+    assert_eq!(run_json(&node, "events list"), json!([]));
+    picky.always(Response::ok());
+    site.application(&node).commit(&events(&["a3"])).expect("commit");
+    await_published(&node, 1, TIMEOUT);
+    assert_eq!(picky.accepted_ids(), ["a3"]);
+}
+
+#[test]
 fn only_webhook_is_removed_once_its_daemon_has_stopped() {
     for has_file in [true, false] {
         let site = Site::new();
