@@ -6,6 +6,7 @@ use outboxd_lab::receiver::{Receiver, Response};
 
 use super::assert_accessible;
 use crate::browser::Browser;
+use crate::support::eventually;
 use crate::support::webhooks::{Site, TIMEOUT, await_webhook};
 
 /// A response body that would change the page if it were treated as markup.
@@ -122,11 +123,12 @@ fn operator_sends_the_events_that_wait_for_a_retry() {
     let events = [("evt-3", "pump", 1), ("evt-4", "pump", 2), ("evt-5", "pipe", 1)];
     let events = events.map(|(id, asset, version)| NewEvent::asset(id, asset, version, "Part"));
     site.application(node).commit(&events).expect("commit");
-    for id in ["evt-5", "evt-3"] {
-        fixture.open(&format!("events?webhook=crm&event={id}"));
-        browser.await_text(id);
-        browser.await_text("request to crm failed");
-    }
+    eventually("both rejections to be recorded", TIMEOUT, || {
+        let listed = node.cli(&["events", "list"]).and_then(CommandOutput::ok).expect("a list");
+        if listed.matches("crm: HTTP 400").count() == 2 { Ok(()) } else { Err(listed) }
+    });
+    fixture.open("events?webhook=crm&event=evt-3");
+    browser.await_text("request to crm failed");
     crm.always(Response::ok());
     browser.click("Retry");
     crm.wait_for_accepted(4, TIMEOUT).expect("the retry and its successor");
