@@ -51,7 +51,6 @@ use tenants::selection::Presence;
 use tenants::{FileUse, Scope};
 
 use crate::config::LoadOptions;
-use crate::control::protocol::Request;
 use crate::daemon;
 use outboxd_core::maintenance::migrate::MigrateOptions;
 
@@ -212,6 +211,10 @@ fn dispatch_events(context: Context, command: EventsCommand) -> Result<Exit, Cli
         (Scope::Tenants(all), EventsCommand::List { options, json }) => {
             return tenants::commands::list_events(&all, options, json.json);
         }
+        (Scope::Tenants(all), EventsCommand::Retry { which, change }) if which.is_for_all_tenants() => {
+            let retry = |context: &Context| events::change::retry(context, which, *change);
+            return all.repeat("retry", FileUse::Write, change.json.json, retry);
+        }
         (Scope::Tenants(all), _) => return Err(tenants::selection::tenant_required(all.pattern())),
     };
     let (context, path) = (&*context, context.database());
@@ -221,32 +224,8 @@ fn dispatch_events(context: Context, command: EventsCommand) -> Result<Exit, Cli
             events::show(path, &id, webhook.as_deref(), context::now(), json.json)
         }
         EventsCommand::Tail { data, json } => events::tail(path, data, json),
-        EventsCommand::Retry { which, change } => {
-            let request =
-                |ids| Request::EventsRetry { ids, dry_run: change.dry_run }.narrowed(which.webhook.as_deref());
-            control::bulk(
-                context,
-                "retry",
-                events::select(path, &which, true, context::now())?,
-                request,
-                change.json.json,
-            )
-        }
-        EventsCommand::Discard { which, reason, even_if_stored, change } => {
-            let dry_run = change.dry_run;
-            let reason = reason.map_or_else(|| events::default_reason(path, &which, context::now()), Ok)?;
-            let request = |ids| {
-                Request::EventsDiscard { ids, reason: reason.clone(), even_if_stored, dry_run }
-                    .narrowed(which.webhook.as_deref())
-            };
-            control::bulk(
-                context,
-                "discard",
-                events::select(path, &which, false, context::now())?,
-                request,
-                change.json.json,
-            )
-        }
+        EventsCommand::Retry { which, change } => events::change::retry(context, &which, change),
+        EventsCommand::Discard(options) => events::change::discard(context, &options),
         EventsCommand::Replay(options) => replay::replay(context, &options),
     }
 }

@@ -589,7 +589,7 @@ mod tests {
         fn write(&mut self, job: &LeaderJob) {
             let registered = |settings: &RelaySettings| RegisteredWebhooks {
                 settings: settings.webhooks.clone(),
-                has_new_tables: false,
+                ..RegisteredWebhooks::default()
             };
             let (text, reply) = match *job {
                 LeaderJob::StandbyHeartbeat => return self.step(LeaderInput::StandbyHeartbeatWritten),

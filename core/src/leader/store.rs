@@ -81,6 +81,8 @@ pub struct RegisteredWebhooks {
     pub settings: Vec<Arc<WebhookSettings>>,
     /// The webhook tables were created for them.
     pub has_new_tables: bool,
+    /// The names of those that need another registration before they may run.
+    pub starting: Vec<String>,
 }
 
 /// Returns the epoch that follows `known`.
@@ -141,7 +143,9 @@ fn record_claim(tx: &Transaction<'_>, claim: LeadershipClaim) -> Result<bool> {
 /// Records which webhooks are configured.
 pub fn register_webhooks(tx: &Transaction<'_>, settings: &RelaySettings) -> Result<RegisteredWebhooks> {
     let has_new_tables = webhook::store::register(tx, &settings.webhooks, settings.has_stream)?;
-    Ok(RegisteredWebhooks { settings: settings.webhooks.clone(), has_new_tables })
+    let stored = webhook::store::list(tx)?.into_iter();
+    let starting = stored.filter(|stored| stored.is_configured && stored.is_starting).map(|stored| stored.name);
+    Ok(RegisteredWebhooks { settings: settings.webhooks.clone(), has_new_tables, starting: starting.collect() })
 }
 
 /// Records the current stream and subject template. Returns every template under which events may have been published.

@@ -48,7 +48,9 @@ impl Fence {
     }
 
     pub(super) fn control(&self, conn: &Connection) -> Result<Option<Control>> {
-        let Some(stored) = store::get(conn, &self.webhook)? else { return Ok(None) };
+        // A running webhook is starting again if its deliveries were lost. The next takeover queues them.
+        let stored = store::get(conn, &self.webhook)?.filter(|stored| !stored.is_starting);
+        let Some(stored) = stored else { return Ok(None) };
         let paused_until = if pause::is_paused(conn)? { Some(Millis::MAX) } else { stored.paused_until };
         Ok(Some(Control {
             position: stored.position,

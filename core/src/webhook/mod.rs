@@ -10,7 +10,8 @@
 //!
 //! # Invariants
 //!
-//! - W1: Every matching event up to the position was delivered, was discarded, or has a delivery row.
+//! - W1: Every matching event up to the position was delivered, was discarded, or has a delivery row. A new
+//!   webhook is owed only the events that were pending, and sends nothing until those have their rows.
 //! - W2: An event is sent only after the delivery of its predecessor has been recorded, so a crash can repeat only the
 //!   last event of an aggregate.
 //! - W3: Attempts grow only through results that are specific to the event.
@@ -30,7 +31,7 @@ pub mod operations;
 pub mod read;
 pub mod removal;
 pub mod request;
-pub mod resumes;
+pub(crate) mod resumes;
 pub mod settings;
 pub mod sharing;
 pub mod state_machine;

@@ -19,17 +19,17 @@ pub(super) fn count(conn: &Connection, webhook: &str) -> Result<i64> {
 }
 
 /// Records a `resume` of one webhook.
-pub fn record(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
+pub(super) fn record(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
     meta_set(tx, &key(webhook), count(tx, webhook)?.wrapping_add(1))?;
     bump_revision(tx, Some(webhook))
 }
 
 /// Records a `resume` of all webhooks.
-pub fn record_all(tx: &Transaction<'_>) -> Result<()> {
+pub(crate) fn record_all(tx: &Transaction<'_>) -> Result<()> {
     store::list(tx)?.iter().try_for_each(|webhook| record(tx, &webhook.name))
 }
 
 /// Deletes the counter of a webhook that is being removed.
-pub fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
+pub(super) fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_meta WHERE key = ?1", [key(webhook)]).map(drop).step("remove a webhook")
 }

@@ -19,9 +19,13 @@ impl LeaderElection {
         if registered.settings != self.settings.webhooks {
             return self.register_webhooks();
         }
-        // A registration forgets that a running webhook has followed a pause.
-        self.notify_webhooks(|| Notice::Operator);
-        for settings in registered.settings {
+        if registered.starting.is_empty() {
+            // A registration forgets that a running webhook has followed a pause.
+            self.notify_webhooks(|| Notice::Operator);
+        } else {
+            self.register_webhooks();
+        }
+        for settings in registered.settings.into_iter().filter(|new| !registered.starting.contains(&new.name)) {
             self.start_webhook(settings, false);
         }
     }

@@ -63,7 +63,7 @@ impl Inspector<'_> {
                     state.has_backlog |= work.has_backlog && resumes_at <= now;
                     work.due_at.map(|at| at.max(resumes_at))
                 }
-                // It will start at the oldest pending event.
+                // It will start with the pending events.
                 None => generation::has_pending(conn)?.then_some(0),
             };
             add_task(state, Task::Deliver(name.into()), due_at, now);
@@ -108,6 +108,7 @@ impl WebhookChecks {
         let is_due = unread > 0
             || has_due_row
             || was_reset
+            || webhook.is_starting
             || webhook.position > state.last_seq
             || self.needs_sweep(conn, &webhook.name, now)?;
         let has_backlog = unread + if has_due_row { queued } else { 0 } > backlog;

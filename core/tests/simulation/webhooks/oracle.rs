@@ -10,7 +10,7 @@ use outboxd_core::limits;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::pause;
 use outboxd_core::schema::webhooks::SUMMARY_MARKER;
-use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::settings::{WebhookSettings, matches_event_type};
 use outboxd_core::webhook::state_machine::CONFIRMATION;
 use outboxd_core::webhook::store::{self, StoredWebhook};
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
@@ -475,7 +475,7 @@ impl Oracle {
     fn refresh_webhook(&mut self, conn: &Connection, webhook: usize) -> bool {
         let stored = store::get(conn, WEBHOOKS[webhook]).expect("the webhook");
         if let (None, Some(new)) = (self.stored(webhook), &stored) {
-            self.on_registration(conn, webhook, new.position);
+            self.on_registration(conn, webhook, new);
         }
         let has_changed =
             std::mem::replace(&mut self.webhooks[webhook].stored, stored).as_ref() != self.stored(webhook);
@@ -493,12 +493,19 @@ impl Oracle {
         }
     }
 
-    /// A new webhook starts at the oldest pending event. If it had been removed, it gets later events again.
-    fn on_registration(&mut self, conn: &Connection, webhook: usize, start: Seq) {
-        const SQL: &str = "SELECT coalesce(min(seq) - 1, ?1) FROM outbox_events WHERE status = 'pending'";
-        let mut statement = conn.prepare_cached(SQL).expect("the outbox");
-        let expected: Seq = statement.query_row([self.events.len() as Seq], |row| row.get(0)).expect("the outbox");
-        self.report(ensure(start == expected, Invariant::NoLoss, || format!("a new webhook starts at {start}")));
+    /// A new webhook is owed the pending events and no others. If it had been removed, it gets them again.
+    fn on_registration(&mut self, conn: &Connection, webhook: usize, new: &StoredWebhook) {
+        let start = new.position;
+        for seq in self.seqs() {
+            let Some((status, _)) = read_status(conn, seq) else { continue };
+            let has_row = read_row(conn, webhook, seq).is_some();
+            let is_unmatched = !matches_event_type(&new.event_types, self.event(seq).planned.event_type.name());
+            let is_right =
+                if status == "pending" { seq > start || has_row || is_unmatched } else { seq <= start && !has_row };
+            self.report(ensure(is_right, Invariant::NoLoss, || {
+                format!("a new webhook starts at {start}, and {seq} is {status}")
+            }));
+        }
         self.webhooks[webhook].start = start;
         self.webhooks[webhook].processed.clear();
         self.forget_statuses();
@@ -531,7 +538,9 @@ impl Oracle {
             }
         }
         let Delivery { is_accepted, was_skipped, discarded_at, allowed_attempts, .. } = *delivery;
-        let is_older = seq <= self.webhooks[webhook].start && delivery.requeued_at.is_none_or(|at| at == 0);
+        let is_older = seq <= self.webhooks[webhook].start
+            && before.row.is_none()
+            && delivery.requeued_at.is_none_or(|at| at == 0);
         let is_excused = is_accepted || was_skipped || discarded_at.is_some() || *is_deleted || is_older;
         let (attempts, name) = (row.map_or(0, |row| row.attempts), WEBHOOKS[webhook]);
         let is_counted = cause == Cause::Leader && attempts > before.row.map_or(0, |row| row.attempts);
