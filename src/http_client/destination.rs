@@ -11,6 +11,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 use percent_encoding::percent_decode_str;
 use reqwest::{Method, Proxy, Url};
 
+use super::connections::Connections;
 use super::failure::{Failure, Route};
 use super::files::Files;
 use super::redact::Redactor;
@@ -31,7 +32,7 @@ pub(super) struct Destination {
     pub(super) url: Url,
     headers: HeaderMap,
     signer: Option<Signer>,
-    client: reqwest::Client,
+    connections: Connections,
     timeout: Duration,
     route: Arc<Route>,
     responses: ResponseReader,
@@ -62,25 +63,30 @@ impl Destination {
             // Shorter than the timeout, to tell a request that was never sent from one that got no response.
             connect_timeout: (options.timeout * 3 / 4).min(MAX_CONNECT_TIMEOUT),
         });
-        let builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls::client_config(&files, uses_tls)?)
-            .dns_resolver(FilteringResolver)
-            .redirect(reqwest::redirect::Policy::none())
-            .retry(reqwest::retry::never())
-            .user_agent(concat!("outboxd/", env!("CARGO_PKG_VERSION")))
-            .tcp_nodelay(true)
-            .connect_timeout(route.connect_timeout)
-            .pool_idle_timeout(options.idle_timeout)
-            .pool_max_idle_per_host(options.concurrency)
-            .no_proxy();
-        let client = match proxy {
-            Some((_, proxy)) => builder.proxy(proxy).build(),
-            None => builder.build(),
-        };
-        let client =
-            client.map_err(|error| ClientError(format!("cannot create the client: {}", error.without_url())))?;
+        let (tls, proxy) = (tls::client_config(&files, uses_tls)?, proxy.map(|(_, proxy)| proxy));
+        let ClientOptions { idle_timeout, concurrency, .. } = *options;
+        let connect_timeout = route.connect_timeout;
+        let connections = Connections::new(move || {
+            let builder = reqwest::Client::builder()
+                .tls_backend_preconfigured(tls.clone())
+                .dns_resolver(FilteringResolver)
+                .redirect(reqwest::redirect::Policy::none())
+                .retry(reqwest::retry::never())
+                .user_agent(concat!("outboxd/", env!("CARGO_PKG_VERSION")))
+                .tcp_nodelay(true)
+                .connect_timeout(connect_timeout)
+                .pool_idle_timeout(idle_timeout)
+                .pool_max_idle_per_host(concurrency)
+                .no_proxy();
+            match &proxy {
+                Some(proxy) => builder.proxy(proxy.clone()),
+                None => builder,
+            }
+        });
+        let connections =
+            connections.map_err(|error| ClientError(format!("cannot create the client: {}", error.without_url())))?;
         let responses = ResponseReader::new(Arc::clone(&route), redactor, options.concurrency);
-        Ok(Self { files, url, headers, signer, client, timeout: options.timeout, route, responses })
+        Ok(Self { files, url, headers, signer, connections, timeout: options.timeout, route, responses })
     }
 
     pub(super) async fn send(
@@ -107,7 +113,7 @@ impl Destination {
         }
         let mut request = reqwest::Request::new(Method::POST, self.url.clone());
         (*request.headers_mut(), *request.body_mut()) = (headers, Some(body.into()));
-        match tokio::time::timeout(self.timeout, self.client.execute(request)).await {
+        match tokio::time::timeout(self.timeout, self.connections.execute(request, now)).await {
             Ok(Ok(response)) => self.responses.read(response, now).await,
             Ok(Err(error)) => Err(self.route.diagnose(&error.without_url())),
             Err(_) => Err(self.route.timed_out(self.timeout)),

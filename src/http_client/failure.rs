@@ -110,7 +110,7 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 }
 
 /// Returns the innermost cause of type `T`.
-fn find<T: Error + 'static>(error: &reqwest::Error) -> Option<&T> {
+pub(super) fn find<T: Error + 'static>(error: &reqwest::Error) -> Option<&T> {
     causes(error).filter_map(|cause| cause.downcast_ref()).last()
 }
 

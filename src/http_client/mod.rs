@@ -5,6 +5,7 @@
 //!
 //! No text that this module returns contains a secret, or the path, query or user info of a URL.
 
+mod connections;
 mod destination;
 mod failure;
 mod files;

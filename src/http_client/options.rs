@@ -54,7 +54,7 @@ impl From<&Webhook> for ClientOptions {
             proxy: Some(webhook.proxy.clone()).filter(|proxy| !proxy.is_empty()),
             timeout: webhook.timeout,
             concurrency: webhook.concurrency,
-            // Node.js, Uvicorn and Apache close a connection after 5 s, and a request sent at that moment would fail.
+            // Node.js, Uvicorn and Apache close a connection after 5 s, and a request sent at that moment is repeated.
             idle_timeout: Duration::from_secs(4),
         }
     }

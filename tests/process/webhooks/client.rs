@@ -1,6 +1,6 @@
 //! The HTTP client, against servers on the loopback interface.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -28,6 +28,11 @@ impl Fixture {
         Self { dir: tempfile::tempdir().unwrap(), runtime }
     }
 
+    /// With one thread, a connection is back in the pool before the next request starts.
+    fn on_one_thread() -> Self {
+        Self { runtime: tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap(), ..Self::new() }
+    }
+
     fn file(&self, name: &str, contents: impl AsRef<[u8]>) -> Option<PathBuf> {
         let (path, temporary) = (self.dir.path().join(name), self.dir.path().join("new"));
         std::fs::write(&temporary, contents).unwrap();
@@ -40,9 +45,13 @@ impl Fixture {
     }
 
     fn post(&self, client: &HttpClient) -> PostResult {
+        self.post_at(client, jiff::Timestamp::now().as_millisecond())
+    }
+
+    fn post_at(&self, client: &HttpClient, now: i64) -> PostResult {
         let headers = vec![("Content-Type", "application/json".into())];
         let request = WebhookRequest { id: "shop:e-1".into(), headers, body: "{}".into() };
-        let result = self.runtime.block_on(client.post(request, jiff::Timestamp::now().as_millisecond()));
+        let result = self.runtime.block_on(client.post(request, now));
         assert!(!result.describe().contains("hunter2"), "{result:?}");
         result
     }
@@ -158,6 +167,101 @@ fn connections_are_reused_after_responses_with_small_bodies() {
     }
     // A request may start just before the previous connection is back in the pool.
     assert!(receiver.connections() < 10, "{}", receiver.connections());
+}
+
+#[test]
+fn busy_connection_is_replaced_after_a_minute() {
+    let (fixture, receiver) = (Fixture::new(), Receiver::start().unwrap());
+    let client = HttpClient::new(options(&receiver.origin())).unwrap();
+    let connections_after = |seconds: std::ops::Range<i64>| {
+        seconds.for_each(|second| assert_delivered(fixture.post_at(&client, second * 1_000)));
+        receiver.connections()
+    };
+    assert!(connections_after(0..60) < 10);
+    for minute in 1..20 {
+        let before = receiver.connections();
+        assert!(connections_after(minute * 60..minute * 60 + 1) > before, "minute {minute}");
+    }
+}
+
+const NO_CONTENT: &str = "HTTP/1.1 204 No Content\r\n\r\n";
+
+/// Reads a request of [`Fixture::post`], and returns its head. It is empty if the client has closed the connection.
+fn read_request(stream: &TcpStream) -> String {
+    let mut reader = BufReader::new(stream);
+    let lines = reader.by_ref().lines().map_while(Result::ok);
+    let head = lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
+    let _ = reader.read_exact(&mut [0; 2]);
+    head
+}
+
+/// Starts a server that writes the next of `replies` for each request, and closes the connection unless that is a
+/// response. Returns a client for it, and the connection and head of each request.
+fn scripted_server(replies: &'static [&str]) -> (HttpClient, Arc<Mutex<Vec<(u16, String)>>>) {
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let requests = Arc::clone(&seen);
+    let address = tcp_server(move |mut stream| {
+        while let Some(head) = Some(read_request(&stream)).filter(|head| !head.is_empty()) {
+            let mut requests = requests.lock().unwrap();
+            let reply = replies[requests.len()];
+            requests.push((stream.peer_addr().unwrap().port(), head));
+            stream.write_all(reply.as_bytes()).unwrap();
+            if reply != NO_CONTENT {
+                return;
+            }
+        }
+    });
+    (HttpClient::new(options(&format!("http://{address}"))).unwrap(), seen)
+}
+
+#[test]
+fn request_is_repeated_once_on_a_new_connection_if_a_reused_one_closes() {
+    let fixture = Fixture::on_one_thread();
+    let (client, seen) = scripted_server(&[NO_CONTENT, "", NO_CONTENT, NO_CONTENT, "", ""]);
+    (0..3).for_each(|_| assert_delivered(fixture.post(&client)));
+    assert_no_response(fixture.post(&client), "closed without a response");
+    let (ports, heads): (Vec<_>, Vec<_>) = seen.lock().unwrap().iter().cloned().unzip();
+    let is_reused: Vec<bool> = ports.windows(2).map(|pair| pair[0] == pair[1]).collect();
+    assert_eq!(is_reused, [true, false, false, true, false]);
+    assert_eq!(heads[1], heads[2]);
+}
+
+#[test]
+fn request_is_not_repeated_after_a_new_connection_closes_or_a_response_is_invalid() {
+    let fixture = Fixture::on_one_thread();
+    let (client, seen) = scripted_server(&["", NO_CONTENT, "nonsense\r\n"]);
+    assert_no_response(fixture.post(&client), "closed without a response");
+    assert_delivered(fixture.post(&client));
+    assert_no_response(fixture.post(&client), "not valid HTTP");
+    assert_eq!(seen.lock().unwrap().len(), 3);
+}
+
+#[test]
+fn request_that_stops_the_server_is_not_reported_as_unsent() {
+    let (fixture, listener) = (Fixture::on_one_thread(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let client = HttpClient::new(options(&format!("http://{}", listener.local_addr().unwrap()))).unwrap();
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        drop(listener);
+        read_request(&stream);
+        stream.write_all(NO_CONTENT.as_bytes()).unwrap();
+        read_request(&stream);
+    });
+    assert_delivered(fixture.post(&client));
+    assert_no_response(fixture.post(&client), "closed without a response");
+}
+
+#[test]
+fn tls_connection_through_a_proxy_is_recognized_as_reused() {
+    let (fixture, ca) = (Fixture::on_one_thread(), Authority::new());
+    let receiver = Receiver::start_tls(ca.server(&["127.0.0.1"])).unwrap();
+    let proxy = Some(format!("http://me:hunter2@{}", tunnel_proxy(receiver.port()).0));
+    let client = HttpClient::new(ClientOptions { proxy, ..fixture.trusting(&receiver, &ca.pem()) }).unwrap();
+    let mut responses = [Response::close(), Response::ok(), Response::close(), Response::ok()].into_iter();
+    receiver.respond(move |_| responses.next().unwrap());
+    assert_no_response(fixture.post(&client), "closed without a response");
+    (0..2).for_each(|_| assert_delivered(fixture.post(&client)));
+    assert_eq!((receiver.requests().len(), receiver.connections()), (4, 3));
 }
 
 #[test]
