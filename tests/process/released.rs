@@ -2,10 +2,13 @@
 //! exists.
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
+//! [`deliveries`] and [`tenants`] have scenarios of their own, for the releases that have those features.
 
 mod captures;
+mod deliveries;
 mod interface;
 mod scenario;
+mod tenants;
 mod webhooks;
 
 use std::path::{Path, PathBuf};
@@ -19,11 +22,25 @@ use self::scenario::{json, publish, run, sql};
 use super::support::{World, eventually, executable, s};
 
 /// Each release with its schema version.
-const RELEASES: [(&str, i64); 2] = [("1b53c8f", 5), ("bc4fd0f", 1)];
+const RELEASES: [(&str, i64); 3] = [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6)];
+
+/// The releases without webhooks and tenants, and those with them.
+const EARLY_RELEASES: &[(&str, i64)] = RELEASES.split_at(2).0;
+const LATER_RELEASES: &[(&str, i64)] = RELEASES.split_at(2).1;
 
 /// The path of a release's fixture, without an extension.
 fn fixture(release: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release)
+}
+
+/// Returns the releases whose databases need an upgrade.
+fn older_schemas() -> impl Iterator<Item = (&'static str, i64)> {
+    RELEASES.into_iter().filter(|(_, version)| *version != ddl::VERSION)
+}
+
+/// Returns the fixtures of a scenario that only the later releases can run.
+fn recordings(part: &str) -> impl Iterator<Item = PathBuf> {
+    LATER_RELEASES.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))
 }
 
 /// Returns the rows of a query that has one text column.
@@ -125,6 +142,10 @@ fn daemon_continues_where_each_release_stopped() {
         let (world, mut node) = scenario::unpack(&fixture(release));
         assert_continues(&world, &mut node);
         let backup = node.dir().join(format!("app.db.schema-{version}.bak"));
+        if version == ddl::VERSION {
+            assert!(!backup.exists(), "{release} needs no upgrade");
+            continue;
+        }
         assert_eq!(schema_version(&backup), version);
         assert!(node.log().contains(&backup.display().to_string()), "{}", node.log());
     }
@@ -133,7 +154,7 @@ fn daemon_continues_where_each_release_stopped() {
 #[test]
 fn migration_keeps_every_row_and_column_and_is_idempotent() {
     const COLUMNS: &str = "SELECT t.name || '.' || c.name FROM sqlite_master t, pragma_table_info(t.name) c ORDER BY 1";
-    for (release, version) in RELEASES {
+    for (release, version) in older_schemas() {
         let (_world, node) = scenario::unpack(&fixture(release));
         sql(&node, "CREATE TABLE _prisma_migrations (id)");
         let backup = node.dir().join(format!("app.db.schema-{version}.bak"));
@@ -159,9 +180,19 @@ fn migration_keeps_every_row_and_column_and_is_idempotent() {
 }
 
 #[test]
+fn database_with_the_current_schema_version_needs_no_migration() {
+    for (release, _) in RELEASES.into_iter().filter(|(_, version)| *version == ddl::VERSION) {
+        let (_world, node) = scenario::unpack(&fixture(release));
+        let data = stored_data(&node);
+        assert!(run(&node, "db migrate").contains("nothing to do"), "{release}");
+        assert_eq!(stored_data(&node), data, "{release}");
+    }
+}
+
+#[test]
 fn failed_migration_changes_nothing() {
     const SCHEMA: &str = "SELECT coalesce(sql, name) FROM sqlite_master";
-    for (release, version) in RELEASES {
+    for (release, version) in older_schemas() {
         let (_world, node) = scenario::unpack(&fixture(release));
         sql(
             &node,
@@ -178,7 +209,7 @@ fn failed_migration_changes_nothing() {
 /// A container's entry point may run these before it starts the daemon.
 #[test]
 fn commands_work_before_the_daemon_has_upgraded_the_database() {
-    for (release, version) in RELEASES {
+    for (release, version) in older_schemas() {
         let (world, mut node) = scenario::unpack(&fixture(release));
         for command in ["db init", "db check", "db migrate --dry-run", "db uninstall", "events show blocked", "audit"] {
             run(&node, command);
@@ -229,14 +260,8 @@ fn every_released_name_still_exists() {
     let dir = Workdir::new("released").expect("a directory");
     let current = dir.path().join("current");
     scenario::record(&executable(), &current);
-    let read = |fixture: &Path| std::fs::read_to_string(fixture.with_extension("txt")).expect("recorded");
     for (release, _) in RELEASES {
-        let missing = interface::missing(&read(&fixture(release)), &read(&current));
-        assert!(
-            missing.is_empty(),
-            "these names from release {release} are missing, and programs rely on them:\n{}",
-            missing.join("\n")
-        );
+        interface::assert_kept(&fixture(release), &current);
         let (_world, node) = scenario::unpack(&fixture(release));
         std::fs::copy(node.dir().join("default.toml"), node.config()).expect("copied");
         run(&node, "config check");
@@ -247,9 +272,8 @@ fn every_released_name_still_exists() {
 #[test]
 fn recording_can_be_continued() {
     let dir = Workdir::new("released").expect("a directory");
-    let variable = |name| std::env::var_os(name).map(PathBuf::from);
-    let fixture = variable("OUTBOXD_RECORD_TO").unwrap_or_else(|| dir.path().join("current"));
-    scenario::record(&variable("OUTBOXD_RECORD_EXECUTABLE").unwrap_or_else(executable), &fixture);
+    let (executable, fixture) = scenario::recording_target(dir.path(), "");
+    scenario::record(&executable, &fixture);
     let (world, mut node) = scenario::unpack(&fixture);
     assert_continues(&world, &mut node);
 }

@@ -4,7 +4,7 @@
 use outboxd_lab::node::Node;
 
 use super::scenario::{self, json, run, sql};
-use super::{RELEASES, fixture, rows};
+use super::{fixture, older_schemas, rows};
 
 fn last_data(node: &Node) -> String {
     rows(&node.database(), "SELECT payload_json -> 'data' FROM outbox_events ORDER BY seq DESC LIMIT 1").remove(0)
@@ -12,7 +12,7 @@ fn last_data(node: &Node) -> String {
 
 #[test]
 fn column_renamed_before_the_upgrade_keeps_its_event_name_and_can_be_dropped() {
-    for (release, _) in RELEASES {
+    for (release, _) in older_schemas() {
         let (_world, node) = scenario::unpack(&fixture(release));
         sql(&node, "ALTER TABLE orders RENAME COLUMN state TO phase; ALTER TABLE orders ADD COLUMN note");
         run(&node, "db migrate");
@@ -28,7 +28,7 @@ fn column_renamed_before_the_upgrade_keeps_its_event_name_and_can_be_dropped() {
 
 #[test]
 fn lost_capture_record_is_recovered_from_the_triggers_of_each_release() {
-    for (release, _) in RELEASES {
+    for (release, _) in older_schemas() {
         let (_world, node) = scenario::unpack(&fixture(release));
         sql(&node, "DROP TABLE outboxd_captures");
         run(&node, "db migrate");

@@ -1,16 +1,28 @@
 //! Lists the public interface of an executable as lines of text, one per name.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use outboxd_lab::node::Node;
 use serde_json::Value;
 
 use super::scenario::{json, run};
 
-type Names = BTreeSet<String>;
+pub(super) type Names = BTreeSet<String>;
+
+/// Asserts that the `current` fixture has every name of the `released` one.
+pub(super) fn assert_kept(released: &Path, current: &Path) {
+    let read = |fixture: &Path| std::fs::read_to_string(fixture.with_extension("txt")).expect("recorded");
+    let missing = missing(&read(released), &read(current)).join("\n");
+    assert!(
+        missing.is_empty(),
+        "these names of {} are missing, and programs rely on them:\n{missing}",
+        released.display()
+    );
+}
 
 /// Returns the released lines that the current build lacks. A field that is null has no type to compare.
-pub(super) fn missing(released: &str, current: &str) -> Vec<String> {
+fn missing(released: &str, current: &str) -> Vec<String> {
     let current: BTreeSet<&str> = current.lines().collect();
     let is_present = |line: &str| match line.rsplit_once(": ") {
         Some((field, "null")) => {
@@ -36,8 +48,7 @@ pub(super) fn command_line_names(node: &Node) -> Names {
 /// Returns the metrics, the routes, and the JSON fields of commands and responses. Changes nothing that the scenario
 /// depends on.
 pub(super) fn daemon_names(node: &Node) -> Names {
-    let mut names = Names::new();
-    for command in [
+    let commands = [
         "status",
         "doctor",
         "verify",
@@ -56,7 +67,14 @@ pub(super) fn daemon_names(node: &Node) -> Names {
         "capture list",
         "capture add spare --dry-run",
         "capture remove orders --dry-run",
-    ] {
+    ];
+    output_names(node, &commands, &["status", "events", "events/too-large", "inbox", "audit", "log", "assets/valve"])
+}
+
+/// Returns the metrics, the routes, and the JSON fields of these commands and of these paths under `/v1/`.
+pub(super) fn output_names(node: &Node, commands: &[&str], paths: &[&str]) -> Names {
+    let mut names = Names::new();
+    for command in commands {
         collect_fields(&format!("json `{command}` "), &json(node, command), &mut names);
     }
 
@@ -66,7 +84,7 @@ pub(super) fn daemon_names(node: &Node) -> Names {
         assert_eq!(response.status, 200, "{path}: {}", response.body);
         response.body
     };
-    for path in ["status", "events", "events/too-large", "inbox", "audit", "log", "assets/valve"] {
+    for path in paths {
         let body = serde_json::from_str(&get(&format!("/v1/{path}"))).expect(path);
         collect_fields(&format!("json `GET /v1/{path}` "), &body, &mut names);
     }

@@ -2,7 +2,7 @@
 //!
 //! The scenario uses only what every release understands.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use outboxd_lab::application::{self, NewEvent};
@@ -10,7 +10,8 @@ use outboxd_lab::node::Node;
 use outboxd_lab::server::ServerOptions;
 use serde_json::{Value, json};
 
-use super::{await_rows, interface};
+use super::interface::{self, Names};
+use super::{await_rows, rows};
 use crate::support::{World, executable};
 
 const SERVER_CONFIG: &str = "max_payload: 64KB\n";
@@ -44,16 +45,29 @@ pub(super) fn publish(world: &World, id: &str, event_type: &str, asset: Option<(
     world.client().publish("events.remote", &headers, envelope.to_string().as_bytes()).expect("published");
 }
 
+/// Retention must be off, because the fixtures age.
+pub(super) fn disable_retention(node: &mut Node) {
+    for class in ["published", "processed", "inbox", "audit"] {
+        node.set(&format!("retention.{class}"), "0s");
+    }
+}
+
+/// Returns every value in these tables.
+pub(super) fn dump(database: &Path, tables: &[&str]) -> Vec<String> {
+    let dump_table = |table: &&str| {
+        let columns = rows(database, &format!("SELECT 'quote(' || name || ')' FROM pragma_table_info('{table}')"));
+        rows(database, &format!("SELECT json_array({}) FROM {table}", columns.join(", ")))
+    };
+    tables.iter().flat_map(dump_table).collect()
+}
+
 fn node(world: &World, executable: &Path) -> Node {
     let mut node = Node::new(executable, world.path(), "shop", &world.nats.url()).expect("a node");
     node.set("http.listen", "127.0.0.1:0")
         .set("log.format", "text")
         .set("inbox.max_deliver", 1)
         .set("inbox.ack_wait", "2s");
-    // Retention is off, because the fixtures age.
-    for class in ["published", "processed", "inbox", "audit"] {
-        node.set(&format!("retention.{class}"), "0s");
-    }
+    disable_retention(&mut node);
     node.add_handler("remote.*", "sql", "INSERT INTO effects VALUES (:event_id)");
     node.add_handler("late.*", "sql", "INSERT INTO late VALUES (:event_id)");
     node.add_handler("asset.*", "assets", "");
@@ -71,7 +85,28 @@ fn tar(arguments: &[&str], archive: &Path, directory: &Path) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Writes `FIXTURE.tar.gz` and `FIXTURE.txt`.
+/// Returns the executable to record and the path of its fixture: this build and a file in `dir`, unless `regenerate`
+/// names others. `part` is empty for the main scenario.
+pub(super) fn recording_target(dir: &Path, part: &str) -> (PathBuf, PathBuf) {
+    let variable = |name| std::env::var_os(name).map(PathBuf::from);
+    let mut fixture = variable("OUTBOXD_RECORD_TO").unwrap_or_else(|| dir.join("current")).into_os_string();
+    if !part.is_empty() {
+        fixture.push(format!("-{part}"));
+    }
+    (variable("OUTBOXD_RECORD_EXECUTABLE").unwrap_or_else(executable), fixture.into())
+}
+
+/// Writes the `members` of `directory` to `FIXTURE.tar.gz`, and the names to `FIXTURE.txt`.
+pub(super) fn save(fixture: &Path, names: &Names, directory: &Path, members: &[&str]) {
+    let lines: String = names.iter().map(|name| format!("{name}\n")).collect();
+    std::fs::write(fixture.with_extension("txt"), lines).expect("written");
+    tar(&[&["-c", "--owner=0", "--group=0"], members].concat(), &fixture.with_extension("tar.gz"), directory);
+}
+
+pub(super) fn extract(fixture: &Path, directory: &Path) {
+    tar(&["-x", "--no-same-owner"], &fixture.with_extension("tar.gz"), directory);
+}
+
 pub(super) fn record(executable: &Path, fixture: &Path) {
     let mut world = World::with_server_config(SERVER_CONFIG);
     let mut node = node(&world, executable);
@@ -134,17 +169,14 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     world.nats.stop().expect("stopped");
 
     std::fs::write(node.dir().join("default.toml"), run(&node, "config default")).expect("written");
-    let lines: String = names.iter().map(|name| format!("{name}\n")).collect();
-    std::fs::write(fixture.with_extension("txt"), lines).expect("written");
-    let members = ["-c", "--owner=0", "--group=0", "shop/app.db", "shop/default.toml", "nats/store"];
-    tar(&members, &fixture.with_extension("tar.gz"), world.path());
+    save(fixture, &names, world.path(), &["shop/app.db", "shop/default.toml", "nats/store"]);
 }
 
 /// Unpacks a fixture. The server runs on its store, and the node, which uses this build's executable, is not started.
 pub(super) fn unpack(fixture: &Path) -> (World, Node) {
     let world =
         World::with_setup(ServerOptions { extra: SERVER_CONFIG.into(), ..ServerOptions::default() }, |server_dir| {
-            tar(&["-x", "--no-same-owner"], &fixture.with_extension("tar.gz"), server_dir.parent().expect("a parent"));
+            extract(fixture, server_dir.parent().expect("a parent"));
         });
     let node = node(&world, &executable());
     (world, node)

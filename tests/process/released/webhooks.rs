@@ -1,10 +1,10 @@
-//! Earlier releases know nothing of webhooks, so they must never work on a database in which a webhook is owed events.
+//! The early releases know nothing of webhooks, so they must never work on a database in which a webhook is owed events.
 
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
 
 use super::scenario::{self, run, sql};
-use super::{RELEASES, await_rows, fixture, rows, schema_version};
+use super::{EARLY_RELEASES, await_rows, fixture, rows, schema_version};
 use crate::support::{World, s};
 
 const WEBHOOK_TABLES: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'outboxd_webhook*'";
@@ -26,16 +26,16 @@ fn upgrade_with_webhook(release: &str) -> (World, Node) {
     (world, node)
 }
 
-/// Each release refuses a higher schema version, and the way back is the backup from the upgrade.
+/// Each of them refuses a higher schema version, and the way back is the backup from the upgrade.
 #[test]
 fn webhook_tables_exist_only_under_a_schema_version_that_releases_refuse() {
-    for (release, version) in RELEASES {
+    for &(release, version) in EARLY_RELEASES {
         let (_world, node) = upgrade_with_webhook(release);
         let backup = format!("app.db.schema-{version}.bak");
         assert_eq!(rows(&node.dir().join(&backup), WEBHOOK_TABLES), [""; 0]);
         let assert_refusable = || {
             assert_eq!(rows(&node.database(), WEBHOOK_TABLES).len(), 2);
-            assert!(RELEASES.iter().all(|(_, known)| schema_version(&node.database()) > *known));
+            assert!(EARLY_RELEASES.iter().all(|(_, known)| schema_version(&node.database()) > *known));
         };
         assert_refusable();
         // This carries the webhook over into the older file.
@@ -48,7 +48,7 @@ fn webhook_tables_exist_only_under_a_schema_version_that_releases_refuse() {
 #[ignore = "needs the executable of a release; tests/released/regenerate runs it"]
 fn release_refuses_a_database_with_webhooks() {
     let executable = std::env::var_os("OUTBOXD_RECORD_EXECUTABLE").expect("OUTBOXD_RECORD_EXECUTABLE is set");
-    let (world, node) = upgrade_with_webhook(RELEASES[0].0);
+    let (world, node) = upgrade_with_webhook(EARLY_RELEASES[0].0);
     sql(&node, "UPDATE outbox_events SET published_at = '2020-01-01 00:00:00' WHERE status = 'published'");
     run(&node, "db backup copy.db");
     let mut old = Node::new(executable.as_ref(), world.path(), "old", &world.nats.url()).expect("a node");
