@@ -195,9 +195,12 @@ fn read_request(stream: &TcpStream) -> String {
     head
 }
 
+/// The client's port and the head of each request.
+type SeenRequests = Arc<Mutex<Vec<(u16, String)>>>;
+
 /// Starts a server that writes the next of `replies` for each request, and closes the connection unless that is a
-/// response. Returns a client for it, and the connection and head of each request.
-fn scripted_server(replies: &'static [&str]) -> (HttpClient, Arc<Mutex<Vec<(u16, String)>>>) {
+/// response. Returns a client for it.
+fn scripted_server(replies: &'static [&str]) -> (HttpClient, SeenRequests) {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let requests = Arc::clone(&seen);
     let address = tcp_server(move |mut stream| {
