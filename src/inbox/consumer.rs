@@ -511,11 +511,12 @@ impl ConsumerState {
         let was_full = self.is_full;
         self.is_full = self.waiting.is_full(was_full);
         let outage = self.http.problem();
-        let reason = outage.as_ref().filter(|_| *events > 0).unwrap_or(reason);
+        let retry_reason = self.http.retry_reason().filter(|_| reason.is_empty());
+        let reason = outage.as_deref().or(retry_reason).filter(|_| *events > 0).unwrap_or(reason);
         if self.is_full && !was_full {
             tracing::error!(durable, events, reason, "inbox: too many events are waiting; {BACKPRESSURE_NOTE}");
         }
-        let problem = if self.is_full { format!("{BACKPRESSURE_NOTE}: {reason}") } else { reason.clone() };
+        let problem = if self.is_full { format!("{BACKPRESSURE_NOTE}: {reason}") } else { reason.to_owned() };
         let is_flowing = problem.is_empty() && self.waiting.awaiting_delivery > 0;
         let (waiting, to_post) = if is_flowing { (0, *events) } else { (*events, 0) };
         let before = self.args.context.shared_status.update_inbox(durable, |status| {

@@ -45,6 +45,7 @@ impl DeliveryClient {
             DeliveryResult::Unavailable { reason, pause } => {
                 DeliveryResult::Unavailable { reason: with_origin(reason), pause }
             }
+            DeliveryResult::Busy(reason) => DeliveryResult::Busy(with_origin(reason)),
             DeliveryResult::Ambiguous(reason) => DeliveryResult::Ambiguous(with_origin(reason)),
             result => result,
         }

@@ -35,6 +35,10 @@ class Application(http.server.BaseHTTPRequestHandler):
         self.send_response(204 if is_fixed else data.get("answer", 204))
         self.send_header("Content-Length", "0")
         self.end_headers()
+        if data.get("last_on_connection"):
+            # closes without notice, once the next request has begun
+            self.rfile.read(1)
+            self.close_connection = True
 
     def log_message(self, *_):
         pass

@@ -241,14 +241,31 @@ fn event_that_crashes_the_application_does_not_block_others() {
 }
 
 #[test]
-fn many_404_responses_do_not_block_other_events() {
+fn run_of_refused_events_does_not_block_other_events() {
     let world = World::new();
-    let (_node, app) = node_and_app(&world);
-    let bad: Vec<String> = (0..9).map(|n| format!("bad{n}")).collect();
-    bad.iter().for_each(|aggregate| publish(&world, aggregate, 1..=1, r#"{"answer":404}"#));
-    bad.iter().for_each(|aggregate| app.await_version(aggregate, 1));
-    publish(&world, "good", 1..=1, "{}");
-    app.await_version("good", 1);
+    let (node, app) = node_and_app(&world);
+    for status in [404, 503] {
+        let data = format!(r#"{{"answer":{status}}}"#);
+        (0..100).for_each(|n| publish(&world, &format!("bad{status}-{n}"), 1..=1, &data));
+        publish(&world, &format!("good{status}"), 1..=20, "{}");
+        app.await_version(&format!("good{status}"), 20);
+    }
+    await_inbox(&node, "the refusal in the status", |inbox| {
+        inbox["durables"][0]["trouble"].as_str().is_some_and(|problem| problem.contains("responded with"))
+    });
+    let counted = "SELECT (SELECT count(*) FROM inbox_events WHERE reason LIKE '%503')
+        + (SELECT count(*) FROM outboxd_inbox_waiting WHERE reason LIKE '%503')";
+    assert_eq!(application::query_i64(&node.database(), counted).expect("readable"), 0);
+}
+
+#[test]
+fn connection_that_the_application_has_given_up_is_no_failure() {
+    let world = World::new();
+    let (node, app) = node_and_app(&world);
+    publish(&world, "a", 1..=30, r#"{"last_on_connection":true}"#);
+    await_idle(&node, 30);
+    assert_eq!(app.received("a"), (1..=30).collect::<Vec<_>>());
+    assert!(!node.log().contains("closed without a response"), "{}", node.log());
 }
 
 #[test]

@@ -263,10 +263,9 @@ pub struct CompletedDelivery {
     pub result: Option<std::result::Result<(), String>>,
 }
 
-/// Returns the ids of up to `limit` rows above `after` that are ready for HTTP delivery. Use [`message_to_deliver`] to
-/// load one.
-pub fn awaiting_delivery(conn: &Connection, inbox: &Inbox, after: i64, limit: usize) -> Result<Vec<i64>> {
-    waiting::awaiting_delivery(conn, inbox.name(), after, limit)
+/// Returns the ids of the rows that are ready for HTTP delivery. Use [`message_to_deliver`] to load one.
+pub fn awaiting_delivery(conn: &Connection, inbox: &Inbox) -> Result<Vec<i64>> {
+    waiting::awaiting_delivery(conn, inbox.name())
 }
 
 /// Loads a message for HTTP delivery. Returns `None` if it is no longer ready for delivery.

@@ -1,16 +1,42 @@
-//! The state of the application's HTTP endpoint: classifies responses and decides when an event may be sent.
+//! The state of the application's HTTP endpoint: classifies responses and decides which event is sent next.
 //!
-//! An outage of the application never counts against an event. During an outage, events are sent one at a time as
-//! probes until the application responds.
+//! An outage of the application never counts against an event, and events that the application refuses do not hold up
+//! those that it accepts:
 //!
-//! Some failures, such as a closed connection, can be caused by either the application or the event. The event then
-//! becomes a suspect and is only sent on its own, so that it cannot make other deliveries fail. Its failure counts only
-//! if the application has responded to other events since the previous failure.
+//! - Events are sent oldest first. After a refusal, the newest and those that arrive later get their share of the
+//!   requests too, which lets them pass a run of refused events.
+//! - A failed event has a delay of its own, and failed events never take all requests.
+//! - If the application is unreachable, asks for a pause, or has not accepted or rejected any of the last few events,
+//!   it has an outage. Events are then sent one at a time as probes, until it responds.
+//!
+//! Some failures, such as a closed connection, can be caused by either the application or the event. The event is then
+//! isolated: only one such event is sent at a time, so that it cannot make another one fail. Its failure counts only if
+//! the application has responded to other events since the previous failure.
+
+mod queue;
+#[cfg(test)]
+mod tests;
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use crate::limits;
+use queue::{DeliveryQueue, Group, Suspicion};
+
+/// The number of failures in a row that make an outage, if each of them may have been caused by its event.
+const OUTAGE_FAILURES: u32 = 8;
+
+/// The time between probes with untried events. It is longer if the application is busy, or after
+/// [`LONG_OUTAGE_FAILURES`].
+const PROBE_PACE: Duration = Duration::from_millis(200);
+const SLOW_PROBE_PACE: Duration = Duration::from_secs(1);
+const LONG_OUTAGE_FAILURES: u32 = 1_000;
+
+/// The maximum time that it takes to notice that the application is back.
+const MAX_PROBE_DELAY: Duration = Duration::from_secs(2);
+
+/// The longest `Retry-After` that is honored.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// The result of posting an event to the application.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,12 +45,14 @@ pub enum DeliveryResult {
     Accepted,
     /// The application rejected this event, for the given reason.
     Rejected(String),
-    /// The application is unreachable or is not accepting events.
+    /// The application is unreachable or has asked for a pause.
     Unavailable {
         reason: String,
         /// The delay requested by `Retry-After`.
         pause: Option<Duration>,
     },
+    /// The application cannot take this event now, and may or may not take others.
+    Busy(String),
     /// The failure could have been caused by either the application or the event.
     Ambiguous(String),
     /// The application did not respond in time.
@@ -40,7 +68,8 @@ impl DeliveryResult {
         };
         match status {
             200..=299 => DeliveryResult::Accepted,
-            429 | 503 => DeliveryResult::Unavailable { reason, pause },
+            429 | 503 if pause.is_some() => DeliveryResult::Unavailable { reason, pause },
+            429 | 503 => DeliveryResult::Busy(reason),
             // These may mean a wrong secret, a wrong path, or a proxy whose upstream is down.
             401 | 404 | 502 | 504 => DeliveryResult::Ambiguous(reason),
             _ => DeliveryResult::Rejected(reason),
@@ -48,42 +77,97 @@ impl DeliveryResult {
     }
 }
 
-/// Tracks the health of the endpoint and the deliveries in flight. It is not persisted, so a restarted daemon probes
-/// again.
+/// Tracks the health of the endpoint, the queued events and the deliveries in flight. It is not persisted, so a
+/// restarted daemon probes again.
 #[derive(Debug, Default)]
 pub struct EndpointState {
+    queue: DeliveryQueue,
+    in_flight: HashMap<i64, InFlight>,
     outage: Option<EndpointOutage>,
     /// The number of responses so far that accepted or rejected an event.
     responses: u64,
-    /// The events in flight, each with the value of `responses` when it was sent.
-    in_flight: HashMap<i64, u64>,
-    /// The events with an ambiguous failure, each with the value of `responses` at that time.
-    suspects: HashMap<i64, u64>,
+    /// The number of other results since the last of those responses.
+    failures_in_a_row: u32,
+    /// How many of those were first tries.
+    untried_failures: u32,
+    /// The reason for the latest result that neither accepted nor rejected its event.
+    last_failure: String,
+    /// Whether the oldest untried events may be a run that the application refuses.
+    is_refusing: bool,
+    /// The number of deliveries so far, and its value when each [`Group`] last had its turn.
+    started: u64,
+    last_turns: [u64; Group::ALL.len()],
+}
+
+#[derive(Debug)]
+struct InFlight {
+    group: Group,
+    /// The number of responses when it was sent.
+    responses: u64,
 }
 
 /// A period in which the application accepts no events.
 #[derive(Debug)]
 struct EndpointOutage {
-    reason: String,
+    /// When an untried event may be sent.
+    untried_at: Instant,
+    /// When an event that has failed before may be sent, and the delay that they share.
+    retry_at: Instant,
     delay: Duration,
-    until: Instant,
 }
 
 impl EndpointState {
-    /// Marks an event as in flight. Returns `false` if it must wait for the backoff or for other deliveries.
-    pub fn try_start(&mut self, event: i64, now: Instant) -> bool {
-        let is_allowed = match &self.outage {
-            Some(away) => self.in_flight.is_empty() && away.until <= now,
-            None => {
-                let mut candidates = self.in_flight.keys().chain([&event]);
-                let has_suspect = candidates.any(|event| self.suspects.contains_key(event));
-                self.in_flight.is_empty() || self.in_flight.len() < limits::HTTP_DELIVERIES && !has_suspect
-            }
-        };
-        if is_allowed {
-            self.in_flight.insert(event, self.responses);
+    /// Queues events that are ready for delivery, unless they are queued or in flight already.
+    pub fn offer(&mut self, events: impl IntoIterator<Item = i64>) {
+        for event in events.into_iter().filter(|event| !self.in_flight.contains_key(event)) {
+            self.queue.offer(event, self.is_refusing);
         }
-        is_allowed
+    }
+
+    /// Returns whether events that are offered now could have a turn before the queued ones are sent.
+    pub fn wants_events(&self) -> bool {
+        self.is_refusing || !self.queue.has(Group::Oldest)
+    }
+
+    /// Marks the next event as in flight and returns it, if one may be sent now.
+    ///
+    /// The group with the fewest requests in flight goes first, so events that hang leave requests for the others.
+    pub fn start_next(&mut self, now: Instant) -> Option<i64> {
+        self.queue.end_delays(now);
+        let candidates = Group::ALL.into_iter().filter(|group| self.queue.has(*group) && self.may_send(*group, now));
+        // An application that comes back from a crash gets another event before the one that may have crashed it.
+        let is_down = self.outage.is_some() && !self.is_refusing;
+        let group = candidates.min_by_key(|&group| {
+            (is_down && group == Group::Isolated, self.in_flight_of(group), self.last_turns[group as usize])
+        })?;
+        let event = self.queue.take(group)?;
+        self.started += 1;
+        self.last_turns[group as usize] = self.started;
+        self.in_flight.insert(event, InFlight { group, responses: self.responses });
+        Some(event)
+    }
+
+    fn may_send(&self, group: Group, now: Instant) -> bool {
+        if self.in_flight.len() >= limits::HTTP_DELIVERIES || group == Group::Newest && !self.is_refusing {
+            return false;
+        }
+        let (own, arrivals) = (self.in_flight_of(group), self.in_flight_of(Group::Arrival));
+        let others = self.in_flight.len() - arrivals;
+        // Refused events may hang until their timeout, so one request is kept for those that arrive meanwhile.
+        let has_room = !self.is_refusing || others + 1 < limits::HTTP_DELIVERIES;
+        match (&self.outage, group) {
+            (Some(outage), Group::Arrival) => arrivals == 0 && outage.untried_at <= now,
+            (Some(outage), Group::Oldest | Group::Newest) => others == 0 && outage.untried_at <= now,
+            (Some(outage), Group::Retry | Group::Isolated) => others == 0 && outage.retry_at <= now,
+            (None, Group::Arrival) => true,
+            (None, Group::Oldest | Group::Newest) => has_room,
+            (None, Group::Retry) => has_room && own < limits::HTTP_DELIVERIES / 2,
+            (None, Group::Isolated) => has_room && own == 0,
+        }
+    }
+
+    fn in_flight_of(&self, group: Group) -> usize {
+        self.in_flight.values().filter(|request| request.group == group).count()
     }
 
     pub fn is_in_flight(&self, event: i64) -> bool {
@@ -100,204 +184,136 @@ impl EndpointState {
         self.in_flight.remove(&event);
     }
 
-    /// Returns when the next probe may be sent, or `None` if there is no outage.
-    pub fn next_probe_at(&self) -> Option<Instant> {
-        self.outage.as_ref().map(|away| away.until)
+    /// Returns when the next delay ends, after which [`EndpointState::start_next`] should be called again.
+    pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        let probes = self.outage.iter().flat_map(|outage| [outage.untried_at, outage.retry_at]);
+        probes.chain(self.queue.next_due()).filter(|at| *at > now).min()
     }
 
     /// Returns the reason for the current outage, if any.
     pub fn outage_reason(&self) -> Option<&str> {
-        self.outage.as_ref().map(|away| away.reason.as_str())
+        self.outage.is_some().then_some(&self.last_failure)
+    }
+
+    /// Returns the latest failure, if events are to be sent again after failures that did not count.
+    pub fn retry_reason(&self) -> Option<&str> {
+        let is_retrying = self.in_flight.values().any(|request| !request.group.is_untried());
+        let has_retries = is_retrying || self.queue.has_failed_events();
+        (has_retries && !self.last_failure.is_empty()).then_some(&self.last_failure)
     }
 
     /// Records the result of a delivery and returns what to write to the database: success, or a failure with its
-    /// reason. Returns `None` if the attempt does not count and the event should be sent again.
+    /// reason. Returns `None` if the attempt does not count, in which case the event is queued again.
     pub fn record_result(&mut self, event: i64, result: DeliveryResult, now: Instant) -> Option<Result<(), String>> {
-        let responses_before = self.in_flight.remove(&event).unwrap_or(self.responses);
-        let outcome = match result {
-            DeliveryResult::Accepted => Ok(()),
-            DeliveryResult::Rejected(reason) => Err(reason),
-            DeliveryResult::Unavailable { reason, pause } => {
-                self.back_off(reason, pause, now);
+        let InFlight { group, responses } = self.in_flight.remove(&event)?;
+        self.track_refusals(group, &result);
+        let is_singled_out = self.outage.is_none() && self.queue.was_singled_out(event, self.responses);
+        let (reason, suspicion, counts) = match result {
+            DeliveryResult::Accepted => {
+                self.on_response();
+                self.queue.forget(event);
+                return Some(Ok(()));
+            }
+            DeliveryResult::Rejected(reason) => {
+                self.on_response();
+                self.queue.record_failure(event, None, self.responses);
+                return Some(Err(reason));
+            }
+            // The application has not seen the event, so it keeps its place among the isolated ones.
+            DeliveryResult::Unavailable { reason, pause: None } if group == Group::Isolated => {
+                self.on_unavailable(Duration::ZERO, now);
+                self.last_failure = reason;
+                self.queue.retry_later(event, now);
                 return None;
+            }
+            DeliveryResult::Unavailable { reason, pause } => {
+                self.on_unavailable(pause.unwrap_or_default(), now);
+                (reason, None, false)
+            }
+            DeliveryResult::Busy(reason) => {
+                self.on_failure(group, SLOW_PROBE_PACE, now);
+                (reason, None, false)
+            }
+            DeliveryResult::Ambiguous(reason) => {
+                self.on_failure(group, PROBE_PACE, now);
+                (reason, Some(Suspicion::Ambiguous), is_singled_out && group == Group::Isolated)
             }
             // The application responded to other events in the meantime, so this event is the cause.
-            DeliveryResult::TimedOut(reason) if responses_before < self.responses => return Some(Err(reason)),
-            DeliveryResult::Ambiguous(reason) | DeliveryResult::TimedOut(reason) => {
-                if self.suspects.len() >= limits::HTTP_DELIVERY_SUSPECTS {
-                    // Forgetting a suspect only gives it one extra attempt.
-                    self.suspects.clear();
-                }
-                let last = self.suspects.insert(event, self.responses);
-                if last.is_some_and(|responses| responses < self.responses) {
-                    return Some(Err(reason));
-                }
-                self.back_off(reason, None, now);
-                return None;
+            DeliveryResult::TimedOut(reason) if responses < self.responses => (reason, Some(Suspicion::TimedOut), true),
+            DeliveryResult::TimedOut(reason) => {
+                self.on_failure(group, PROBE_PACE, now);
+                (reason, Some(Suspicion::TimedOut), is_singled_out)
             }
         };
-        self.responses += 1;
-        self.suspects.remove(&event);
-        self.outage = None;
-        Some(outcome)
+        self.queue.record_failure(event, suspicion, self.responses);
+        self.last_failure.clone_from(&reason);
+        if !counts {
+            self.queue.retry_later(event, now);
+        }
+        counts.then_some(Err(reason))
     }
 
-    /// Starts or extends an outage. Each failed probe doubles the delay, but concurrent failures count as one.
-    fn back_off(&mut self, reason: String, retry_after: Option<Duration>, now: Instant) {
-        let delay = match &self.outage {
-            Some(away) if now < away.until => away.delay,
-            Some(away) => (away.delay * 2).min(MAX_PROBE_DELAY),
-            None => limits::PROBE_INTERVAL,
-        };
-        let until = now + delay.max(retry_after.unwrap_or_default().min(MAX_RETRY_AFTER));
-        self.outage = Some(EndpointOutage { reason, delay, until });
+    fn track_refusals(&mut self, group: Group, result: &DeliveryResult) {
+        let was_refusing = self.is_refusing;
+        match result {
+            DeliveryResult::Accepted => self.is_refusing &= group != Group::Oldest && self.has_backlog(),
+            DeliveryResult::Unavailable { .. } => self.is_refusing = false,
+            _ => self.is_refusing |= group.is_untried(),
+        }
+        // If an arrival is refused, those that came with it are no more promising than the backlog.
+        let is_refused_arrival = group == Group::Arrival && *result != DeliveryResult::Accepted;
+        if is_refused_arrival || was_refusing && !self.is_refusing {
+            self.queue.move_arrivals_to_backlog();
+        }
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.queue.has(Group::Oldest) || self.in_flight_of(Group::Oldest) + self.in_flight_of(Group::Newest) > 0
+    }
+
+    fn on_response(&mut self) {
+        self.responses += 1;
+        (self.failures_in_a_row, self.untried_failures) = (0, 0);
+        self.outage = None;
+    }
+
+    /// Makes all events wait for the backoff or the `pause`, whichever is longer.
+    fn on_unavailable(&mut self, pause: Duration, now: Instant) {
+        let outage = self.outage.get_or_insert_with(|| EndpointOutage::new(now));
+        outage.back_off(now);
+        outage.retry_at = outage.retry_at.max(now + pause.min(MAX_RETRY_AFTER));
+        outage.untried_at = outage.retry_at;
+    }
+
+    /// Handles a failure that the event may have caused. Untried events keep a steady `pace`, because backing off would
+    /// let a run of refused events delay the others.
+    fn on_failure(&mut self, group: Group, pace: Duration, now: Instant) {
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+        self.untried_failures = self.untried_failures.saturating_add(group.is_untried().into());
+        if self.outage.is_none() && self.failures_in_a_row < OUTAGE_FAILURES {
+            return;
+        }
+        self.is_refusing = true;
+        let outage = self.outage.get_or_insert_with(|| EndpointOutage::new(now));
+        if !group.is_untried() {
+            outage.back_off(now);
+        } else if self.untried_failures >= OUTAGE_FAILURES {
+            let pace = if self.untried_failures < LONG_OUTAGE_FAILURES { pace } else { SLOW_PROBE_PACE };
+            outage.untried_at = outage.untried_at.max(now + pace);
+        }
     }
 }
 
-/// The maximum time that it takes to notice that the application is back.
-const MAX_PROBE_DELAY: Duration = Duration::from_secs(2);
-
-/// The longest `Retry-After` that is honored.
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn refused_connection() -> DeliveryResult {
-        DeliveryResult::Unavailable { reason: "connection refused".into(), pause: None }
+impl EndpointOutage {
+    fn new(now: Instant) -> Self {
+        Self { untried_at: now, retry_at: now + limits::PROBE_INTERVAL, delay: limits::PROBE_INTERVAL }
     }
 
-    fn closed() -> DeliveryResult {
-        DeliveryResult::Ambiguous("closed".into())
-    }
-
-    /// An endpoint with a simulated clock.
-    struct Fixture(EndpointState, Instant);
-
-    impl Fixture {
-        fn new() -> Self {
-            Self(EndpointState::default(), Instant::now())
+    /// Each failed probe doubles the delay, but concurrent failures count as one.
+    fn back_off(&mut self, now: Instant) {
+        if self.retry_at <= now {
+            self.delay = (self.delay * 2).min(MAX_PROBE_DELAY);
         }
-
-        /// Tries to start each event, and returns those that were started.
-        fn start(&mut self, events: impl IntoIterator<Item = i64>) -> Vec<i64> {
-            events.into_iter().filter(|event| self.0.try_start(*event, self.1)).collect()
-        }
-
-        fn finish(&mut self, event: i64, result: DeliveryResult) -> Option<Result<(), String>> {
-            self.0.record_result(event, result, self.1)
-        }
-
-        /// Waits out the backoff, then delivers a single event.
-        fn send_alone(&mut self, event: i64, result: DeliveryResult) -> Option<Result<(), String>> {
-            self.1 = self.0.next_probe_at().map_or(self.1, |next| next.max(self.1));
-            assert_eq!(self.start([event]), [event]);
-            self.finish(event, result)
-        }
-    }
-
-    #[test]
-    fn status_codes_are_classified() {
-        let of = |status| DeliveryResult::from_status(status, None, "");
-        assert!([200, 201, 202, 204].map(of).iter().all(|result| *result == DeliveryResult::Accepted));
-        // Redirects are not followed.
-        let rejections = [301, 308, 400, 403, 409, 410, 413, 422, 500, 501];
-        assert!(rejections.map(of).iter().all(|result| matches!(result, DeliveryResult::Rejected(_))));
-        assert!(
-            [429, 503].map(of).iter().all(|result| matches!(result, DeliveryResult::Unavailable { pause: None, .. }))
-        );
-        assert!([401, 404, 502, 504].map(of).iter().all(|result| matches!(result, DeliveryResult::Ambiguous(_))));
-        let rejected = DeliveryResult::from_status(422, None, " no such order\n");
-        assert_eq!(rejected, DeliveryResult::Rejected("the application responded with 422: no such order".into()));
-        let retry_after = DeliveryResult::from_status(429, Some(Duration::from_secs(7)), "");
-        assert!(
-            matches!(retry_after, DeliveryResult::Unavailable { pause: Some(pause), .. } if pause == Duration::from_secs(7))
-        );
-    }
-
-    #[test]
-    fn outage_is_probed_with_one_event_and_counts_no_failures() {
-        let (mut fixture, limit) = (Fixture::new(), limits::HTTP_DELIVERIES as i64);
-        assert_eq!(fixture.start(0..100), (0..limit).collect::<Vec<_>>());
-        assert!((0..limit).all(|event| fixture.finish(event, refused_connection()).is_none()));
-        assert_eq!(
-            fixture.0.next_probe_at(),
-            Some(fixture.1 + limits::PROBE_INTERVAL),
-            "concurrent failures count as one"
-        );
-        let mut pauses = Vec::new();
-        for event in 0..100 {
-            assert!(fixture.start([event]).is_empty());
-            let next = fixture.0.next_probe_at().unwrap();
-            pauses.push(next - fixture.1);
-            fixture.1 = next;
-            assert_eq!(fixture.start([event, event + 1]), [event]);
-            assert_eq!(fixture.finish(event, refused_connection()), None);
-        }
-        assert!(pauses.is_sorted() && pauses.last() == Some(&MAX_PROBE_DELAY), "{pauses:?}");
-        assert_eq!(fixture.0.outage_reason(), Some("connection refused"));
-        // A rejection also ends the outage.
-        assert_eq!(fixture.send_alone(1, DeliveryResult::Rejected("500".into())), Some(Err("500".into())));
-        assert_eq!(fixture.0.outage_reason(), None);
-        assert_eq!(fixture.start(0..100).len(), limits::HTTP_DELIVERIES);
-    }
-
-    #[test]
-    fn retry_after_is_honored() {
-        let mut fixture = Fixture::new();
-        let mut pause = |seconds: Option<u64>| {
-            fixture.send_alone(1, DeliveryResult::from_status(429, seconds.map(Duration::from_secs), ""));
-            fixture.0.next_probe_at().unwrap() - fixture.1
-        };
-        assert_eq!(pause(Some(7)), Duration::from_secs(7));
-        assert_eq!(pause(Some(86_400)), MAX_RETRY_AFTER, "the delay is capped");
-        assert_eq!(pause(None), limits::PROBE_INTERVAL * 4);
-    }
-
-    #[test]
-    fn event_that_crashes_the_application_is_isolated() {
-        let mut fixture = Fixture::new();
-        fixture.start([1, 2, 3]);
-        assert_eq!(fixture.finish(3, DeliveryResult::Accepted), Some(Ok(())));
-        // Event 1 crashes the application, so the response to event 2 is lost too.
-        assert_eq!((fixture.finish(1, closed()), fixture.finish(2, closed())), (None, None));
-        for _ in 0..20 {
-            assert_eq!(fixture.send_alone(1, closed()), None, "indistinguishable from an outage");
-        }
-        assert_eq!(fixture.send_alone(4, DeliveryResult::Accepted), Some(Ok(())));
-        assert_eq!(fixture.start([5, 1]), [5], "a suspect does not join other deliveries");
-        fixture.finish(5, DeliveryResult::Accepted);
-        assert_eq!(fixture.start([1, 6]), [1], "other deliveries do not join a suspect");
-        assert_eq!(
-            fixture.finish(1, closed()),
-            Some(Err("closed".into())),
-            "other events succeeded since its last failure"
-        );
-        assert_eq!(fixture.send_alone(1, closed()), None, "each counted failure needs a new response in between");
-        assert_eq!(fixture.send_alone(2, DeliveryResult::Accepted), Some(Ok(())));
-        assert_eq!(fixture.start([2, 7]), [2, 7], "event 2 is no longer a suspect");
-    }
-
-    #[test]
-    fn timeout_counts_if_other_events_get_responses() {
-        let late = || DeliveryResult::TimedOut("late".into());
-        let mut fixture = Fixture::new();
-        fixture.start([1, 2]);
-        assert_eq!((fixture.finish(1, late()), fixture.finish(2, late())), (None, None), "all deliveries timed out");
-        assert_eq!(fixture.send_alone(3, DeliveryResult::Accepted), Some(Ok(())));
-        fixture.start([4, 5]);
-        fixture.finish(5, DeliveryResult::Accepted);
-        assert_eq!(fixture.finish(4, late()), Some(Err("late".into())));
-        assert_eq!(fixture.0.outage_reason(), None, "the application works");
-    }
-
-    #[test]
-    fn suspect_list_is_bounded() {
-        let mut fixture = Fixture::new();
-        for event in 0..3 * limits::HTTP_DELIVERY_SUSPECTS as i64 {
-            fixture.send_alone(event, closed());
-        }
-        assert!(fixture.0.suspects.len() <= limits::HTTP_DELIVERY_SUSPECTS);
+        self.retry_at = self.retry_at.max(now + self.delay);
     }
 }

@@ -202,13 +202,10 @@ fn read_event(row: &rusqlite::Row<'_>) -> rusqlite::Result<WaitingEvent> {
     })
 }
 
-/// Returns the ids of up to `limit` rows above `after` that are ready for HTTP delivery.
-pub(crate) fn awaiting_delivery(conn: &Connection, inbox: &str, after: i64, limit: usize) -> Result<Vec<i64>> {
-    const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at = ?2 AND id > ?3
-        ORDER BY id LIMIT ?4";
-    let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-    conn.fetch_all(SQL, (inbox, AWAITING_DELIVERY, after, limit), |row| row.get(0))
-        .step("read the events awaiting HTTP delivery")
+/// Returns the ids of the rows that are ready for HTTP delivery. [`limits::INBOX_WAITING`] bounds their number.
+pub(crate) fn awaiting_delivery(conn: &Connection, inbox: &str) -> Result<Vec<i64>> {
+    const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at = ?2 ORDER BY id";
+    conn.fetch_all(SQL, (inbox, AWAITING_DELIVERY), |row| row.get(0)).step("read the events awaiting HTTP delivery")
 }
 
 /// Returns whether an earlier event of the same aggregate is waiting.

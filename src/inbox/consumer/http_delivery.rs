@@ -4,7 +4,6 @@
 //! delivered concurrently without reordering. An event's row stays in the database until its result is committed, so it
 //! is delivered again after a crash. No transaction is open during a request.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tokio::sync::Notify;
@@ -20,9 +19,6 @@ use outboxd_core::inbox::apply::{self, CompletedDelivery, Inbox};
 use outboxd_core::inbox::endpoint::{DeliveryResult, EndpointState};
 use outboxd_core::inbox::identity::identify;
 use outboxd_core::sqlite::error::{Result, chain};
-
-/// How many row ids are prefetched.
-const PREFETCH: usize = 1_024;
 
 /// How many results may wait for the writer before new deliveries are suspended.
 const MAX_UNRECORDED: usize = 64;
@@ -43,10 +39,6 @@ pub(super) struct HttpDeliveries {
     client: DeliveryClient,
     endpoint: EndpointState,
     outage_since: Millis,
-    /// Ids of rows that have been read but not yet sent.
-    prefetched: VecDeque<i64>,
-    /// The last id that was prefetched. The scan continues after it, and restarts from 0 at the end.
-    cursor: i64,
     /// Whether the database may have more eligible rows.
     has_more: bool,
     is_reading: bool,
@@ -69,9 +61,8 @@ impl HttpDeliveries {
     /// Aborts all deliveries and discards their results, after this daemon has lost leadership.
     pub(super) fn reset(&mut self) {
         (self.tasks, self.endpoint) = Default::default();
-        self.prefetched.clear();
         self.completed.clear();
-        (self.cursor, self.has_more) = (0, true);
+        self.has_more = true;
     }
 
     /// Stops starting deliveries. The returned `Notify` fires when the last result is committed.
@@ -92,6 +83,11 @@ impl HttpDeliveries {
         }
     }
 
+    /// Returns why some events are to be sent again, if that is for failures that did not count.
+    pub(super) fn retry_reason(&self) -> Option<&str> {
+        self.endpoint.retry_reason()
+    }
+
     /// Describes the application's current outage, if there is one.
     pub(super) fn problem(&self) -> Option<String> {
         let reason = self.endpoint.outage_reason()?;
@@ -109,18 +105,16 @@ impl ConsumerState {
         while posts.tasks.try_join_next().is_some() {}
         let now = Instant::now();
         let std_now = now.into_std();
-        while let Some(id) = self.http.prefetched.front().copied()
-            && self.http.completed.len() < MAX_UNRECORDED
-            && self.http.endpoint.try_start(id, std_now)
+        while self.http.completed.len() < MAX_UNRECORDED
+            && let Some(id) = self.http.endpoint.start_next(std_now)
         {
-            self.http.prefetched.pop_front();
             self.spawn_delivery(id);
         }
         let posts = &self.http;
-        if posts.prefetched.is_empty() && posts.has_more && !posts.is_reading {
+        if posts.endpoint.wants_events() && posts.has_more && !posts.is_reading {
             self.prefetch();
         }
-        let next = self.http.endpoint.next_probe_at().map(Instant::from_std).filter(|next| *next > now);
+        let next = self.http.endpoint.next_deadline(std_now).map(Instant::from_std);
         if let Some(next) = next
             && self.http.wake_at != Some(next)
         {
@@ -130,30 +124,24 @@ impl ConsumerState {
     }
 
     fn prefetch(&mut self) {
-        let after = self.http.cursor;
         (self.http.is_reading, self.http.has_more) = (true, false);
         let (store, inbox, myself) =
             (self.args.context.store.clone(), Arc::clone(&self.args.inbox), self.myself.clone());
         tokio::spawn(async move {
-            let result = store.read(move |conn| apply::awaiting_delivery(conn, &inbox, after, PREFETCH)).await;
+            let result = store.read(move |conn| apply::awaiting_delivery(conn, &inbox)).await;
             // The consumer may have stopped.
             let _ = myself.cast(ConsumerMsg::Prefetched(result));
         });
     }
 
-    /// Queues the prefetched rows that are neither in flight nor completed.
+    /// Queues the prefetched rows whose results are not waiting for the writer.
     pub(super) fn on_prefetched(&mut self, result: Result<Vec<i64>>) {
         let posts = &mut self.http;
         posts.is_reading = false;
         match result {
             Ok(ids) => {
-                let is_end = ids.is_empty() && posts.cursor > 0;
-                posts.has_more |= ids.len() == PREFETCH || is_end;
-                posts.cursor = ids.last().copied().unwrap_or(0);
-                let is_known = |id: &i64| {
-                    posts.endpoint.is_in_flight(*id) || posts.completed.iter().any(|posted| posted.id == *id)
-                };
-                posts.prefetched.extend(ids.into_iter().filter(|id| !is_known(id)));
+                let is_completed = |id: &i64| posts.completed.iter().any(|posted| posted.id == *id);
+                posts.endpoint.offer(ids.into_iter().filter(|id| !is_completed(id)));
             }
             // The next retry of waiting events sets `has_more` again.
             Err(error) => tracing::warn!(error = chain(&error), "inbox: cannot read the events awaiting HTTP delivery"),
@@ -186,8 +174,6 @@ impl ConsumerState {
                 let result = self.http.endpoint.record_result(id, response, Instant::now().into_std());
                 self.report_endpoint_state(was_unavailable);
                 if result.is_none() {
-                    // The event is tried again after all the others.
-                    self.http.has_more = true;
                     return;
                 }
                 result

@@ -782,7 +782,7 @@ impl Fixture {
             assert!(self.inbox.http_target(&event.event_type).is_some());
             (id, event.event_id.into_owned())
         };
-        awaiting_delivery(&self.conn, &self.inbox, 0, 100).unwrap().into_iter().map(event).collect()
+        awaiting_delivery(&self.conn, &self.inbox).unwrap().into_iter().map(event).collect()
     }
 
     /// Records the application's response to an event.
