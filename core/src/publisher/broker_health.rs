@@ -6,8 +6,9 @@
 //!   no ack follows a rejection, the broker may be rejecting everything. Parked aggregates are then retried one at a
 //!   time, and all of them as soon as an ack arrives. If no further aggregate is rejected, the fault probably lies with
 //!   these subjects, so the interval grows until each is retried once per maximum backoff.
-//! - **A stall.** If publishes get no reply at all, the publisher sends nothing but one probe at a time. See
-//!   [`BrokerHealth::is_stalled`].
+//! - **A stall.** If publishes get no reply at all, the publisher sends nothing but probes. See
+//!   [`BrokerHealth::is_stalled`]. A probe is one event, unless untried aggregates keep timing out although the stream
+//!   passes its checks. They may be a run of subjects that reach no stream, so probes grow to get past it.
 //!
 //! An ack received by any publisher ends either kind.
 
@@ -19,6 +20,10 @@ const ACK_GRACE_PERIOD: Millis = 1_000;
 
 /// The interval between the probes of a stalled publisher.
 const STALL_PROBE_INTERVAL: Millis = limits::PROBE_INTERVAL.as_millis() as Millis;
+
+/// How many further events may be sent for each aggregate that is parked, beyond what is otherwise allowed in flight
+/// or in a probe. This opens the window within two timeouts if a run of aggregates gets no reply.
+pub(super) const EVENTS_PER_PARKED: usize = 8;
 
 /// The health of the broker as seen by one publisher.
 #[derive(Debug, Default)]
@@ -34,6 +39,8 @@ struct Incident {
     probe_at: Millis,
     /// Whether publishes get no reply or cannot be sent.
     stalled: bool,
+    /// How many events the probes of a stall may have, beyond one each.
+    extra_probes: usize,
     /// The reason to log. Empty once it is logged, or if the connection has already reported it.
     reason: String,
     reported: bool,
@@ -70,6 +77,24 @@ impl BrokerHealth {
     /// Returns whether only probes may be sent.
     pub(super) fn is_stalled(&self) -> bool {
         self.0.as_ref().is_some_and(|incident| incident.stalled)
+    }
+
+    /// Records that the first request of an aggregate has timed out.
+    pub(super) fn on_first_timeout(&mut self) {
+        if let Some(incident) = &mut self.0 {
+            incident.extra_probes = (incident.extra_probes + EVENTS_PER_PARKED).min(limits::PUBLISH_WINDOW);
+        }
+    }
+
+    /// Returns the maximum number of events in the next probe, or `None` if the publisher is not stalled.
+    pub(super) fn probe_size(&self) -> Option<usize> {
+        self.0.as_ref().filter(|incident| incident.stalled).map(|incident| 1 + incident.extra_probes)
+    }
+
+    pub(super) fn on_probe_sent(&mut self, events: usize) {
+        if let Some(incident) = &mut self.0 {
+            incident.extra_probes = incident.extra_probes.saturating_sub(events.saturating_sub(1));
+        }
     }
 
     /// Makes the next probe due immediately. Called when the broker responds, the connection is down or the clock jumps
@@ -122,7 +147,15 @@ impl BrokerHealth {
 
 impl Incident {
     fn new(since: Millis, probe_at: Millis, stalled: bool, reason: &str) -> Self {
-        Self { since, changed_at: since, probe_at, stalled, reason: reason.to_owned(), reported: false }
+        Self {
+            since,
+            changed_at: since,
+            probe_at,
+            stalled,
+            extra_probes: 0,
+            reason: reason.to_owned(),
+            reported: false,
+        }
     }
 
     /// Returns whether the rejection may still turn out to affect only one aggregate.
@@ -186,6 +219,18 @@ mod tests {
         assert_eq!(probes(&mut health, later, 4), [1, 2, 4, 8]);
         health.probe_now(later + 9_000);
         assert_eq!(probes(&mut health, later + 9_000, 4), [0, 1, 2, 4]);
+    }
+
+    #[test]
+    fn probes_grow_only_as_far_as_timeouts_allow() {
+        let mut health = BrokerHealth::default();
+        assert_eq!(health.probe_size(), None);
+        health.stall("no ack", T);
+        assert_eq!(health.probe_size(), Some(1));
+        health.on_first_timeout();
+        assert_eq!(health.probe_size(), Some(1 + EVENTS_PER_PARKED));
+        health.on_probe_sent(1 + EVENTS_PER_PARKED);
+        assert_eq!(health.probe_size(), Some(1));
     }
 
     #[test]

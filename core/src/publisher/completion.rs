@@ -170,6 +170,9 @@ impl PublisherStateMachine {
             self.health.stall(if is_up { reason } else { "" }, cx.now);
         }
         if in_doubt && cx.connection.is_connected() {
+            if self.queues.times_parked(&key) == 0 {
+                self.health.on_first_timeout();
+            }
             self.park_unanswered(&key, rows, reason, cx);
         } else {
             self.queues.requeue(&key, rows);
@@ -322,18 +325,25 @@ impl PublisherStateMachine {
         }
     }
 
+    /// Returns how many more parked aggregates may be retried. They get half of the window, because a retry that gets
+    /// no reply occupies it for `ack_wait`.
+    pub(super) fn room_for_retries(&self) -> usize {
+        self.window().div_ceil(2).saturating_sub(self.queues.retrying())
+    }
+
     /// Unparks the aggregates that may be retried now. Returns `true` if a stalled publisher may send a probe.
     pub(super) fn unpark(&mut self, cx: &mut StepContext<'_>) -> bool {
         // Retry every parked aggregate within the maximum backoff, however many there are.
         let max_interval =
             millis(self.settings.retry.backoff.max_delay(u32::MAX)) / self.queues.parked().max(1) as Millis;
         match self.health.poll(cx.last_ack, max_interval, cx.now) {
-            UnparkPolicy::WhenDue => self.queues.unpark(cx.now, usize::MAX),
+            UnparkPolicy::WhenDue => self.queues.unpark(cx.now, self.room_for_retries()),
             UnparkPolicy::Recovered { reported } => {
                 if reported {
                     cx.emit(TelemetryEvent::AcksResumed);
                 }
-                self.queues.unpark_all();
+                self.queues.make_parked_due();
+                self.queues.unpark(cx.now, self.room_for_retries());
             }
             UnparkPolicy::Probe(reason) => {
                 if let Some(reason) = reason {
@@ -341,7 +351,7 @@ impl PublisherStateMachine {
                 }
                 // A stalled publisher prefers to probe with an event that is already in memory.
                 if !self.health.is_stalled() || self.queues.ready_rows() == 0 {
-                    self.queues.unpark(Millis::MAX, 1);
+                    self.queues.unpark(Millis::MAX, self.room_for_retries().min(1));
                 }
                 return true;
             }

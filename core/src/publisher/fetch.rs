@@ -130,11 +130,11 @@ impl PublisherStateMachine {
             return;
         }
         let (rows, bytes) = self.fetch_limits();
-        // A stalled publisher reads one event at a time to probe with, and prefers new events. The application could
+        // A stalled publisher reads only the events for one probe, and prefers new events. The application could
         // keep inserting events of parked aggregates, though, so a read that admitted nothing is followed by one for a
         // parked aggregate.
         let stalled = self.health.is_stalled();
-        let max_rows = if stalled { 1 } else { rows };
+        let max_rows = self.health.probe_size().map_or(rows, |size| size.min(rows));
         self.queues.begin_read();
         let stale = self.queues.take_stale(max_rows);
         let rewinds_before = self.queues.rewinds();
@@ -252,8 +252,7 @@ impl PublisherStateMachine {
 
     /// Returns whether enough rows are in memory that reading must wait.
     pub(super) fn is_full(&self) -> bool {
-        if self.health.is_stalled() && self.queues.ready_rows() > 0 {
-            // One event is enough to probe with.
+        if self.health.probe_size().is_some_and(|size| self.queues.ready_rows() >= size) {
             return true;
         }
         let (rows, bytes) = self.fetch_limits();

@@ -49,7 +49,7 @@
 //! - An aggregate is **parked** while it waits to retry a subject that was rejected or not answered. This does not
 //!   count as an attempt.
 //! - An aggregate is **blocked** if its oldest event has failed and `relay.on_failed` is `"hold"`.
-//! - A publisher is **stalled** while the broker answers nothing. It then sends one probe at a time.
+//! - A publisher is **stalled** while the broker answers nothing. It then sends only probes.
 //! - A publisher is **fenced** when the database rejects its epoch or outbox generation, because another daemon has
 //!   taken over or the outbox may have been replaced. It then stops.
 //!

@@ -22,6 +22,7 @@ use crate::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCap
 use crate::limits;
 use crate::outbox::lease::InDoubtRow;
 use crate::outbox::lease::RowUpdate;
+use crate::publisher::broker_health::EVENTS_PER_PARKED;
 use crate::publisher::next_action::NextAction;
 use crate::publisher::queues::{AggregateQueues, LeasedEvent, RequestKind, RequestOptions};
 use crate::publisher::settings::millis;
@@ -133,12 +134,16 @@ pub(super) fn split_batch_result(
 }
 
 impl PublisherStateMachine {
+    /// Returns the maximum number of events that this publisher has in flight.
+    pub(super) fn window(&self) -> usize {
+        (limits::PUBLISH_WINDOW / self.partitioning.publishers.max(1)).max(1)
+    }
+
     /// Sends requests and lookups while the window has room.
     pub(super) fn fill_window(&mut self, capabilities: &StreamCapabilities, cx: &mut StepContext<'_>) {
-        // A stalled publisher sends a single event as a probe, whose ack ends the stall. Lookups are harmless, so they
-        // continue.
-        let stalled = self.health.is_stalled();
-        let window = (limits::PUBLISH_WINDOW / self.partitioning.publishers.max(1)).max(1);
+        // A stalled publisher sends only a probe, whose ack ends the stall. Lookups are harmless, so they continue.
+        let (stalled, max_requests) = (self.health.is_stalled(), self.health.probe_size().unwrap_or(usize::MAX));
+        let window = self.window();
         let lookup_after = Millis::try_from(capabilities.duplicate_window.as_millis() / 2).unwrap_or(Millis::MAX);
         let few_aggregates = self.queues.active_queues() < PIPELINING_THRESHOLD;
         let max_in_flight =
@@ -152,6 +157,8 @@ impl PublisherStateMachine {
         // Other requests in flight delay a batch's ack, which would make the tuner shorten the next batch further.
         let max_in_flight =
             if share_batches || few_aggregates { max_in_flight.min(max_batch_len) } else { max_in_flight };
+        // Requests that get no reply must not fill a window that was narrowed for the broker's sake.
+        let max_in_flight = (max_in_flight + EVENTS_PER_PARKED * self.queues.parked()).min(window);
         let (mut requests, mut aggregate_batches) = (Vec::new(), 0);
         let (mut groups, mut lookups) = (Vec::new(), Vec::new());
         loop {
@@ -171,7 +178,7 @@ impl PublisherStateMachine {
                 lookup_after,
                 generation: self.stream.generation(),
             };
-            let may_send = (!stalled || requests.is_empty()) && self.rate_limiter.blocked_until(cx.now).is_none();
+            let may_send = requests.len() < max_requests && self.rate_limiter.blocked_until(cx.now).is_none();
             let next = if may_send {
                 self.queues.next_request(cx.now, room, options)
             } else {
@@ -202,8 +209,9 @@ impl PublisherStateMachine {
                 requests.push(request);
             }
         }
+        self.health.on_probe_sent(requests.len());
         if share_batches {
-            requests = self.batches.merge(requests, capabilities.max_batch, &mut self.queues);
+            requests = self.batches.merge(requests, capabilities.max_batch.min(max_batch_len), &mut self.queues);
         }
         if !requests.is_empty() {
             cx.push(PublisherEffect::Publish { generation: self.stream.generation(), requests });

@@ -404,7 +404,7 @@ impl PublisherStateMachine {
         self.leases.shift_deadlines(by, cx.now.saturating_add(self.settings.lease_millis() / 2));
         self.fetcher.expire_pending_lease();
         self.queues.unblock_due(Millis::MAX);
-        self.queues.unpark_all();
+        self.queues.make_parked_due();
     }
 
     /// Returns the stream's capabilities if publishing is possible. Resets per-connection state after a reconnect.
@@ -414,7 +414,7 @@ impl PublisherStateMachine {
             // Earlier rejections and timeouts say nothing about the new connection.
             self.batch_tuner = BatchTuner::for_connection(*generation, self.inherited_tuning.take());
             self.health = BrokerHealth::default();
-            self.queues.unpark_all();
+            self.queues.make_parked_due();
             if lost_messages {
                 self.leases.reduce_lower_bounds(capabilities.last_seq);
                 self.fetcher.expire_pending_lease();
@@ -491,10 +491,11 @@ impl PublisherStateMachine {
         // Include only deadlines that can be acted on when they expire. The others are rechecked after the next input.
         let idle = is_up && self.is_running() && self.fetcher.is_idle();
         let back_off = self.fetcher.backoff_deadline(now);
+        let next_unpark = self.queues.next_unpark().filter(|_| self.room_for_retries() > 0);
         let candidates = [
             self.queues.next_due().filter(|due| *due > now || (is_up && self.may_read(now))),
             self.results.next_due(),
-            self.health.next_deadline(self.queues.next_unpark(), now).filter(|_| idle),
+            self.health.next_deadline(next_unpark, now).filter(|_| idle),
             self.leases.next_renewal(self.settings.lease_millis()).filter(|_| is_up && back_off.is_none()),
             self.leases.closes_at().filter(|_| self.fetcher.is_idle()),
             back_off,

@@ -232,6 +232,7 @@ impl Simulator {
             if messages.iter().any(|message| self.crashes_sender(message.head.msg_id())) {
                 return self.crash(daemon);
             }
+            let service_time = service_time + self.pace_of_refused(&messages);
             let (delay, is_stopped) = (self.rng.between(1, 20), self.stalls_on_rejection(&messages));
             let Daemon { connection, draining, .. } = &mut self.daemons[daemon];
             if connection.number != generation || connection.state.capabilities().is_none() || is_stopped {
@@ -282,6 +283,9 @@ impl Simulator {
                 }
                 Some(_) => {}
             }
+        }
+        if self.stream_by_name(stream).ignores(messages) {
+            return;
         }
         // Clock faults do not affect the server's clock.
         let now = START_TIME + self.now;

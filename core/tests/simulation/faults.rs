@@ -123,7 +123,7 @@ impl Fault {
 pub(crate) enum ActiveFault {
     SilentServer,
     FullStream,
-    /// The stream does not cover the subjects of this aggregate.
+    /// The stream does not cover, or ignores, the subjects of this aggregate.
     RejectedSubject(String),
     /// A daemon crashes whenever it publishes this event.
     CrashEvent {
@@ -215,11 +215,11 @@ impl Simulator {
             Fault::LockDatabase => self.faults.locked_until = self.now + self.rng.between(1, 8_000),
             Fault::DelayRead => self.faults.next_read_delay = self.rng.between(10, 3_000),
             Fault::WriteEvent => {
-                let aggregate = self.rng.between(1, 4) as u8;
+                let aggregate = self.rng.between(1, 4) as u16;
                 self.write_event_for(aggregate);
             }
             Fault::WriteCrashEvent => {
-                let aggregate = self.rng.between(1, 4) as u8;
+                let aggregate = self.rng.between(1, 4) as u16;
                 let id = self.write_event_for(aggregate);
                 self.faults.persistent.push(ActiveFault::CrashEvent { id, aggregate: format!("a{aggregate}") });
             }
@@ -299,6 +299,7 @@ impl Simulator {
                 self.other_stream.max_messages = None;
             }
             ActiveFault::RejectedSubject(aggregate) => {
+                self.stream.ignored_aggregates.remove(&aggregate);
                 self.stream.uncovered_aggregates.remove(&aggregate);
                 self.other_stream.uncovered_aggregates.remove(&aggregate);
             }
@@ -333,7 +334,7 @@ impl Simulator {
         self.faults.persistent.iter().any(matches_event)
     }
 
-    fn write_event_for(&mut self, aggregate: u8) -> String {
+    pub(crate) fn write_event_for(&mut self, aggregate: u16) -> String {
         let id = format!("e{}", self.next_event);
         let planned = PlannedEvent { aggregate, delay: None, poison: None };
         self.write_events(&PlannedCommit { at: self.now, events: vec![planned], rolls_back: false });

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use outboxd_core::event::Seq;
+use outboxd_core::event::{Millis, Seq};
 use outboxd_core::jetstream::message::WireMessage;
 use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_core::jetstream::types::{LookupRequest, LookupResult};
@@ -21,6 +21,7 @@ use rusqlite::config::DbConfig;
 
 use super::daemon::Daemon;
 use super::oracle::Invariant;
+use super::refusals::REFUSED_SUFFIX;
 use super::simulator::Simulator;
 use super::stream_model::StreamModel;
 
@@ -53,6 +54,8 @@ pub(crate) enum InjectedBug {
     SkipsBarrier,
     /// Only the publisher, and not the database, knows which future rows belong to an open lease.
     HidesOpenLease,
+    /// Events that the stream refuses are sent at the pace of probes, and other events queue up behind them.
+    PacesRefusedEvents,
 
     // The rest reproduce real bugs of the relay. See CONTRIBUTING.md for the full list.
     /// While the stream rejects some subjects, nothing else is published.
@@ -80,7 +83,7 @@ impl InjectedBug {
     pub(crate) const RARE: [InjectedBug; 2] = [InjectedBug::IgnoresOutboxReset, InjectedBug::DiscardsInOutage];
 
     /// Every bug, with the invariant that it violates.
-    pub(crate) const ALL: [(InjectedBug, Invariant); 22] = [
+    pub(crate) const ALL: [(InjectedBug, Invariant); 23] = [
         (InjectedBug::TreatsTimeoutAsAck, Invariant::Acked),
         (InjectedBug::LeasesTwice, Invariant::OneLease),
         (InjectedBug::SkipsFencing, Invariant::Fenced),
@@ -94,6 +97,7 @@ impl InjectedBug {
         (InjectedBug::DiscardsLeasedRows, Invariant::Discarded),
         (InjectedBug::SkipsBarrier, Invariant::Committed),
         (InjectedBug::HidesOpenLease, Invariant::Fenced),
+        (InjectedBug::PacesRefusedEvents, Invariant::Prompt),
         (InjectedBug::StallsOnRejection, Invariant::Delivered),
         (InjectedBug::IgnoresCrashes, Invariant::Delivered),
         (InjectedBug::BlamesAllForCrash, Invariant::Delivered),
@@ -207,6 +211,12 @@ impl Simulator {
         self.bug == Some(InjectedBug::StallsOnRejection)
             && !uncovered_aggregates.is_empty()
             && !self.stream.has_uncovered_subject(messages)
+    }
+
+    /// Returns for how long [`InjectedBug::PacesRefusedEvents`] holds up the connection with these messages.
+    pub(crate) fn pace_of_refused(&self, messages: &[WireMessage]) -> Millis {
+        let is_refused = |message: &WireMessage| message.head.subject().ends_with(REFUSED_SUFFIX);
+        if self.bug == Some(InjectedBug::PacesRefusedEvents) && messages.iter().any(is_refused) { 250 } else { 0 }
     }
 
     /// Returns whether the injected bug makes a discard ignore leases.

@@ -9,6 +9,7 @@
 //! | `plan` | the workload and fault schedule generated from a seed |
 //! | `simulator` | the clock and the event queue |
 //! | `faults` | the faults and operator actions that can be injected |
+//! | `refusals` | a last stage, in which acceptable events have a time limit while the stream refuses others |
 //! | `daemon` | simulated daemons, which perform the state machines' effects |
 //! | `connection` | a daemon's connection to the server |
 //! | `stream_model` | the model of the stream |
@@ -36,6 +37,7 @@ mod faults;
 mod injected_bugs;
 mod oracle;
 mod plan;
+mod refusals;
 mod rng;
 mod runner;
 mod simulator;

@@ -43,6 +43,8 @@ pub(crate) enum Invariant {
     Committed,
     /// Once the faults end, every event is delivered within a time limit.
     Delivered,
+    /// An event that the stream accepts does not wait long for events of other aggregates that it refuses or ignores.
+    Prompt,
 }
 
 /// The expected state of a committed event.
@@ -418,6 +420,13 @@ impl Oracle {
             if let Some(row) = read_row(conn, seq) {
                 self.check_row(seq, &row);
             }
+        }
+    }
+
+    /// Checks that an event has been stored, now that its time limit has passed.
+    pub(crate) fn check_prompt(&mut self, id: &str, time_limit: Millis) {
+        if self.entries[id].copies.is_empty() {
+            self.report_violation(Invariant::Prompt, format!("{id} is not stored {time_limit} ms after its commit"));
         }
     }
 

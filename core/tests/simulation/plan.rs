@@ -8,6 +8,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::rate_limiter::MaxRate;
 
 use super::faults::Fault;
+use super::refusals::PlannedRefusals;
 use super::rng::Rng;
 
 /// A kind of publisher effect at which a fault can be injected.
@@ -67,7 +68,7 @@ pub(crate) enum Trigger {
 /// An event that the application writes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlannedEvent {
-    pub(crate) aggregate: u8,
+    pub(crate) aggregate: u16,
     /// How long after its commit the event becomes due, if it is scheduled.
     pub(crate) delay: Option<Millis>,
     pub(crate) poison: Option<Poison>,
@@ -128,6 +129,7 @@ pub(crate) struct SeedPlan {
     pub(crate) rate_settings: RateSettings,
     pub(crate) commits: Vec<PlannedCommit>,
     pub(crate) faults: Vec<PlannedFault>,
+    pub(crate) refusals: Option<PlannedRefusals>,
     /// The steps that remain after shrinking, or `None` for all of them. Commits are numbered first, then faults.
     pub(crate) only: Option<BTreeSet<usize>>,
 }
@@ -156,13 +158,13 @@ impl SeedPlan {
                 Some(Burst::OneAggregate) => rng.between(130, 260),
                 Some(Burst::ManyAggregates) => rng.between(300, 500),
             };
-            let aggregate = rng.between(1, aggregates) as u8;
+            let aggregate = rng.between(1, aggregates) as u16;
             let planned_events: Vec<PlannedEvent> = (0..count)
                 .map(|number| PlannedEvent {
                     aggregate: match burst.filter(|_| count > 5) {
-                        None => rng.between(1, aggregates) as u8,
+                        None => rng.between(1, aggregates) as u16,
                         Some(Burst::OneAggregate) => aggregate,
-                        Some(Burst::ManyAggregates) => (number % 250) as u8,
+                        Some(Burst::ManyAggregates) => (number % 250) as u16,
                     },
                     delay: rng.one_in(12).then(|| rng.between(1, 20_000)),
                     poison: rng.one_in(60).then(|| rng.pick(&[Poison::TooLarge, Poison::NoSubject])),
@@ -201,6 +203,7 @@ impl SeedPlan {
             rate_settings: if rng.one_in(4) { rng.pick(&RateSettings::ALL) } else { RateSettings::ALL[0] },
             commits,
             faults,
+            refusals: PlannedRefusals::random(&mut rng),
             only: None,
         }
     }

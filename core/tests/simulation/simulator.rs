@@ -24,6 +24,7 @@ use super::faults::{ActiveFault, Fault};
 use super::injected_bugs::InjectedBug;
 use super::oracle::{ExpectedEvent, Oracle, Snapshot};
 use super::plan::{self, EffectKind, Phase, PlannedCommit, PlannedEvent, Poison, SeedPlan, Trigger};
+use super::refusals::{FIRST_REFUSED, REFUSED_SUFFIX, RefusalStep};
 use super::rng::Rng;
 use super::stream_model::{ReplyBody, StreamModel, StreamState};
 
@@ -39,6 +40,7 @@ pub(crate) enum SimEvent {
     FollowUpFault(usize),
     /// Every daemon probes the stream.
     RefreshStreams,
+    Refusals(RefusalStep),
 
     /// A daemon starts.
     Start,
@@ -150,6 +152,7 @@ impl SimEvent {
             | SimEvent::Heal(_)
             | SimEvent::FollowUpFault(_)
             | SimEvent::RefreshStreams
+            | SimEvent::Refusals(_)
             | SimEvent::Start => None,
             // The network and the server keep running while a daemon is frozen or dead.
             SimEvent::ServerReceive { .. } => None,
@@ -226,6 +229,8 @@ pub(crate) struct Simulator {
     /// A fault to inject after the next publish, to cause the effect that a remaining fault waits for.
     prerequisite: Option<Fault>,
     performed: BTreeMap<EffectKind, u32>,
+    /// The step of the last stage that waits for everything to be delivered.
+    pub(crate) next_refusal_step: Option<RefusalStep>,
     /// The injected faults, each with its effect, or `None` if it was injected between effects.
     pub(crate) injected: Vec<(Fault, Option<EffectKind>)>,
     /// When the last fault ended.
@@ -238,7 +243,7 @@ pub(crate) struct Simulator {
 /// The faults that are in effect, apart from those stored in the stream model.
 #[derive(Debug, Default)]
 pub(crate) struct FaultState {
-    /// The number of scheduled heal events and follow-up faults.
+    /// The number of scheduled heal events, follow-up faults and steps of the last stage.
     pub(crate) awaiting_heal: usize,
     /// Faults that are healed only after all unaffected events are delivered.
     pub(crate) persistent: Vec<ActiveFault>,
@@ -291,6 +296,7 @@ impl Simulator {
             extra_rounds: 0,
             prerequisite: None,
             performed: BTreeMap::new(),
+            next_refusal_step: Some(RefusalStep::Prepare),
             injected: Vec::new(),
             fault_free_since: None,
             steps: 0,
@@ -385,7 +391,7 @@ impl Simulator {
             self.inject(Fault::WriteEvent, 0, 0);
             return false;
         }
-        is_done
+        is_done && !self.advance_refusals()
     }
 
     /// Returns whether `sql` finds an aggregate that is not blocked by a persistent fault.
@@ -417,6 +423,7 @@ impl Simulator {
                 self.inject_planned(index, daemon, incarnation, None);
             }
             SimEvent::RefreshStreams => self.refresh_streams(),
+            SimEvent::Refusals(step) => self.on_refusal_step(step),
             SimEvent::Start => self.start_daemon(),
             SimEvent::LeaderInput { daemon, input } => self.step_leader(daemon, *input),
             SimEvent::LeaderWrite { daemon, job } => self.submit_write(daemon, WriterJob::Leader(job)),
@@ -624,6 +631,7 @@ fn write_event(
     let aggregate = match planned.poison {
         // This exceeds the maximum subject length.
         Some(Poison::NoSubject) => format!("a{}{}", planned.aggregate, "x".repeat(1_100)),
+        None if planned.aggregate >= FIRST_REFUSED => format!("a{}{REFUSED_SUFFIX}", planned.aggregate),
         Some(Poison::TooLarge) | None => format!("a{}", planned.aggregate),
     };
     let padding = if planned.poison == Some(Poison::TooLarge) { 5_000 } else { 0 };

@@ -8,7 +8,8 @@
 //! - An atomic batch is stored completely or not at all. One duplicate ID rejects the whole batch (10201), and the
 //!   error does not say which.
 //! - An error reply also contains the stream name and sequence 0.
-//! - A subject without a listener gets status 503 (no responders) and no body.
+//! - A subject without a listener gets status 503 (no responders) and no body. If its only listener is not a stream,
+//!   it gets no reply.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -69,6 +70,8 @@ pub(crate) struct StreamModel {
     pub(crate) max_messages: Option<usize>,
     /// Aggregates whose subjects the stream currently does not cover.
     pub(crate) uncovered_aggregates: BTreeSet<String>,
+    /// Aggregates whose subjects currently reach only a subscriber that does not reply.
+    pub(crate) ignored_aggregates: BTreeSet<String>,
     /// How many of the next requests are rejected with an unknown error code.
     pub(crate) unknown_errors: u32,
 }
@@ -85,6 +88,7 @@ impl StreamModel {
             max_size: 4_096,
             max_messages: None,
             uncovered_aggregates: BTreeSet::new(),
+            ignored_aggregates: BTreeSet::new(),
             unknown_errors: 0,
         }
     }
@@ -103,9 +107,14 @@ impl StreamModel {
 
     /// Returns whether any of the messages has a subject that the stream does not cover.
     pub(crate) fn has_uncovered_subject(&self, messages: &[WireMessage]) -> bool {
-        messages
-            .iter()
-            .any(|message| self.uncovered_aggregates.iter().any(|token| message.head.subject().ends_with(token)))
+        let tokens = || self.uncovered_aggregates.iter().chain(&self.ignored_aggregates);
+        messages.iter().any(|message| tokens().any(|token| message.head.subject().ends_with(token)))
+    }
+
+    /// Returns whether a request gets no reply. That of a batch is the reply to its last message.
+    pub(crate) fn ignores(&self, messages: &[WireMessage]) -> bool {
+        let subject = messages.last().map(|message| message.head.subject()).unwrap_or_default();
+        self.ignored_aggregates.iter().any(|token| subject.ends_with(token))
     }
 
     /// Handles a publish request with one message or an atomic batch.

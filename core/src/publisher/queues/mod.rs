@@ -353,6 +353,11 @@ impl AggregateQueues {
         self.park_history.len()
     }
 
+    /// Returns the number of parked aggregates that are being retried, or whose last try is still being recorded.
+    pub fn retrying(&self) -> usize {
+        self.park_history.len().saturating_sub(self.parked.len())
+    }
+
     /// Returns whether the limit on queues is reached, so that reading ahead must wait.
     pub fn is_full(&self) -> bool {
         self.queues.len() >= limits::AGGREGATE_QUEUES

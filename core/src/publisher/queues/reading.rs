@@ -179,9 +179,12 @@ impl AggregateQueues {
             let Some(key) = self.next_loadable() else { break };
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             let unblocked = queue.deferred.iter().copied().take_while(|seq| queue.allows(*seq));
-            let seqs: Vec<Seq> = unblocked.take(limit - requested.len()).collect();
+            // A parked aggregate is retried with its head alone, so that its other rows do not fill the memory.
+            let is_retry = self.park_history.contains_key(&key);
+            let room = if is_retry { usize::from(queue.is_idle()) } else { limit - requested.len() };
+            let seqs: Vec<Seq> = unblocked.take(room).collect();
             if seqs.is_empty() {
-                // The queue was blocked in the meantime. It becomes loadable again when the block ends.
+                // The queue is blocked, or its retry is in progress. It becomes loadable again when that ends.
                 continue;
             }
             queue.requested = seqs.len();

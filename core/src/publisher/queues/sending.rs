@@ -260,12 +260,11 @@ impl AggregateQueues {
         }
     }
 
-    /// Unparks all queues.
-    pub fn unpark_all(&mut self) {
-        self.unpark(Millis::MAX, usize::MAX);
+    /// Ends the delays of all parked queues, including those whose in-doubt rows are still being recorded.
+    pub fn make_parked_due(&mut self) {
+        self.parked = std::mem::take(&mut self.parked).into_iter().map(|(_, key)| (0, key)).collect();
         for queue in self.queues.values_mut() {
             if let BlockState::Until { parked: true, due, .. } = &mut queue.block {
-                // Its in-doubt rows are still being recorded. Make it due as soon as they are.
                 *due = 0;
             }
         }
