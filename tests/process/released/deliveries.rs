@@ -84,8 +84,9 @@ fn record(executable: &Path, fixture: &Path) {
     emit(&node, "behind-retried", "c", "order.placed");
     sql(
         &node,
-        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
-             payload_json, available_at) VALUES ('scheduled', 'order', 'd', 1, 'order.due', 1, '{}', '2099-01-01 00:00:00')",
+        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
+             schema_version, payload_json, available_at)
+         VALUES ('scheduled', 'order', 'd', 1, 'order.due', 1, '{}', '2099-01-01 00:00:00')",
     );
     await_rows(&node, DELIVERIES, &RECORDED_DELIVERIES[..5]);
     let commands = ["status", "webhook list", "events list --webhook billing", "events show fails"];

@@ -69,7 +69,8 @@ fn record(executable: &Path, fixture: &Path) {
         run(&fleet.node, &format!("db init --tenant {tenant}"));
         fleet.write(
             tenant,
-            "CREATE TABLE users (id INTEGER PRIMARY KEY, email TEXT UNIQUE); CREATE TABLE notes (id INTEGER PRIMARY KEY)",
+            "CREATE TABLE users (id INTEGER PRIMARY KEY, email TEXT UNIQUE);
+             CREATE TABLE notes (id INTEGER PRIMARY KEY)",
         );
     }
     run(&fleet.node, "capture add users");

@@ -1,4 +1,4 @@
-//! The early releases know nothing of webhooks, so they must never work on a database in which a webhook is owed events.
+//! The early releases have no webhooks, so they must never work on a database in which a webhook is owed events.
 
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
