@@ -67,9 +67,6 @@ pub const TABLE_PLAN_NAME_BYTES: usize = 32 * 1_024;
 /// Maximum number of concurrent HTTP deliveries to the application. Each belongs to a different aggregate.
 pub const HTTP_DELIVERIES: usize = 8;
 
-/// Maximum number of events tracked because their HTTP delivery failed for an ambiguous reason.
-pub const HTTP_DELIVERY_SUSPECTS: usize = 1_024;
-
 /// Maximum total size of the header names and values of an inbound message. A message with more becomes a dead letter,
 /// and the excess headers are dropped.
 pub const INBOX_HEADERS: usize = 64 * 1_024;

@@ -333,7 +333,8 @@ keys! {
             "Number of read connections. With two, status and metrics queries do not delay the relay.";
         checkpoint: Checkpoint, Choice(names::<Checkpoint>), "\"passive\"", Restart,
             "How a large WAL is truncated. \"passive\" truncates it if that blocks other connections for at most 5 \
-             ms, \"truncate\" waits up to 50 ms for readers, and \"off\" leaves checkpoints to Litestream.";
+             ms, \"truncate\" waits up to 50 ms for readers, and \"off\" leaves checkpoints to Litestream. Unless it \
+             is \"off\", an idle database is also checkpointed within about two seconds.";
         watch: Watch, Choice(names::<Watch>), "\"auto\"", Restart,
             "How commits are noticed. \"auto\" uses inotify on Linux, and polls on macOS or if inotify is unavailable. \
              \"poll\" looks every 10 ms.";

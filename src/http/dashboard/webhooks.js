@@ -19,6 +19,7 @@ import { button, count, fact, h, number, span, time } from "./dom.js";
  * @property {string} last_error
  * @property {?string} last_error_at
  * @property {?string} outage_since
+ * @property {?string} retry_after
  * @property {?string} paused_until
  *
  * @typedef {object} Status
@@ -115,6 +116,7 @@ function card(webhook, { order, pause }) {
       "dl",
       { class: "whole" },
       fact("Outage since", state === "outage" && time(webhook.outage_since)),
+      fact("Retry-After", webhook.retry_after && ["until ", time(webhook.retry_after)]),
       fact("Paused", until && ["until ", until === "until resume" ? "resumed" : time(until)]),
       fact("Pending", [
         link("pending", pending),
