@@ -1,4 +1,7 @@
-//! The checkpointer actor, which keeps the WAL small and monitors the disk.
+//! The checkpointer actor, which keeps an idle database file complete, keeps the WAL small and monitors the disk.
+//!
+//! Once commits have stopped, it checkpoints the WAL, so that a copy of the file has all of them. It empties the WAL of
+//! a tenant, and does so sooner, because such a file may be renamed or replaced while a slow request keeps it open.
 //!
 //! About once a second it truncates a large WAL, forecasts when the disk will be full, and probes a database that could
 //! not be written, so that readiness is accurate even when nothing else writes. A fast-growing WAL cannot wait for the
@@ -21,6 +24,7 @@ use outboxd_core::maintenance::statistics;
 use outboxd_core::sqlite::disk_forecast::DiskForecast;
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::sqlite::wal::TruncateResult;
+use outboxd_core::sqlite::wal::idle::{Commits, IdleDetector};
 
 /// Messages handled by the [`Checkpointer`].
 pub enum CheckpointerMsg {
@@ -37,6 +41,9 @@ pub struct Checkpointer;
 pub struct CheckpointerState {
     context: DatabaseContext,
     next_tick: tokio::time::Instant,
+    /// When the ticks last did more than check for idleness.
+    monitored_at: Instant,
+    idle: IdleDetector,
     /// The task that sends the next message. It is aborted when the actor stops.
     timer: JoinSet<()>,
     /// The WAL size in the last warning, or 0 if there is no active warning.
@@ -47,7 +54,9 @@ pub struct CheckpointerState {
     logged_full_in: Option<Millis>,
 }
 
+/// A database without a commit between two ticks is idle.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
+const TENANT_TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the free disk space is sampled.
 const DISK_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a probe write waits for another process's lock. The probe is retried on the next tick.
@@ -63,13 +72,14 @@ impl Actor for Checkpointer {
         myself: ActorRef<CheckpointerMsg>,
         context: DatabaseContext,
     ) -> ActorResult<CheckpointerState> {
-        let (next_tick, forecast) = (tokio::time::Instant::now() + TICK_INTERVAL, DiskForecast::default());
         let mut state = CheckpointerState {
+            monitored_at: Instant::now(),
+            next_tick: next_tick(&context),
             context,
-            next_tick,
+            idle: IdleDetector::default(),
             timer: JoinSet::new(),
             logged_wal_bytes: 0,
-            forecast,
+            forecast: DiskForecast::default(),
             disk_sampled_at: None,
             logged_full_in: None,
         };
@@ -88,11 +98,10 @@ impl Actor for Checkpointer {
             CheckpointerMsg::Tick => {
                 log_repeats::flush(false);
                 if is_in_place {
-                    state.probe_writability().await;
-                    state.truncate_large_wal().await;
-                    state.forecast_disk_usage().await;
+                    state.checkpoint_if_idle().await;
+                    state.monitor().await;
                 }
-                state.next_tick = tokio::time::Instant::now() + TICK_INTERVAL;
+                state.next_tick = next_tick(&state.context);
             }
             CheckpointerMsg::WalGrew => {
                 if is_in_place && !state.context.store.pause_for_wal_restart().await {
@@ -104,6 +113,11 @@ impl Actor for Checkpointer {
         state.schedule(myself);
         Ok(())
     }
+}
+
+fn next_tick(context: &DatabaseContext) -> tokio::time::Instant {
+    let is_tenant = context.shared_status.tenant().is_some();
+    tokio::time::Instant::now() + if is_tenant { TENANT_TICK_INTERVAL } else { TICK_INTERVAL }
 }
 
 impl CheckpointerState {
@@ -119,6 +133,34 @@ impl CheckpointerState {
             };
             let _ = myself.cast(message);
         });
+    }
+
+    /// While there is nothing to do, this costs one read of the WAL index.
+    async fn checkpoint_if_idle(&mut self) {
+        let (store, tenant) = (&self.context.store, self.context.shared_status.tenant());
+        let header = store.holders().header();
+        let commits = Commits { count: header.commits, last_external: store.writes().last_external_commit() };
+        if !store.checkpoints_enabled() || !self.idle.is_idle(commits) {
+            return;
+        }
+        let result = match tenant {
+            Some(_) if header.frames > 0 => store.empty_wal().await,
+            None if !header.is_checkpointed() => store.checkpoint().await,
+            Some(_) | None => Ok(()),
+        };
+        if let Err(error) = result {
+            // The writer and the readers hit the same error and report it.
+            tracing::debug!(tenant, error = %chain(&error), "cannot checkpoint the WAL");
+        }
+    }
+
+    async fn monitor(&mut self) {
+        if self.monitored_at.elapsed() >= TICK_INTERVAL {
+            self.monitored_at = Instant::now();
+            self.probe_writability().await;
+            self.truncate_large_wal().await;
+            self.forecast_disk_usage().await;
+        }
     }
 
     /// Makes a probe write if the database was unwritable or the disk is nearly full.

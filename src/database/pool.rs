@@ -7,6 +7,7 @@
 //! - The connection of [`PinnedSnapshot`] lives as long as the store, so SQLite never deletes the WAL in between and
 //!   the identity of that file can be compared.
 
+mod idle;
 mod wal_growth;
 
 use std::fs::File;
@@ -20,6 +21,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 
 use crate::database::pinned_snapshot::PinnedSnapshot;
 use crate::database::wal_watcher::WalWatcher;
+use idle::EmptyWal;
 use outboxd_core::maintenance::upgrade;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
@@ -78,6 +80,8 @@ struct Inner {
     truncate_timeout: Option<Duration>,
     database_identity: FileIdentity,
     wal_identity: Mutex<Option<FileIdentity>>,
+    /// Set from [`Store::empty_wal`] until the next commit.
+    empty_wal: Mutex<Option<EmptyWal>>,
     /// A second descriptor of the WAL, for fsync. Closing it is safe because SQLite holds no lock on that file.
     wal_file: Mutex<Option<(FileIdentity, File)>>,
     notes: Vec<String>,
@@ -130,6 +134,7 @@ impl Store {
             truncate_timeout: options.truncate_timeout,
             database_identity,
             wal_identity: Mutex::new(FileIdentity::from_path(&connection::sidecar(&path, "-wal"))),
+            empty_wal: Mutex::new(None),
             wal_file: Mutex::new(None),
             notes: opened.notes,
             loss_error: SetOnce::new(),
@@ -158,7 +163,7 @@ impl Store {
             let may_checkpoint = may_checkpoint && store.checkpoints_enabled() && is_intact;
             let wal = *inner.wal_identity.lock().unwrap_or_else(PoisonError::into_inner);
             match last {
-                Some(conn) => claim.close(conn, wal, may_checkpoint),
+                Some(conn) => _ = claim.close(conn, wal, may_checkpoint),
                 None => claim.release(may_checkpoint),
             }
         })
@@ -272,7 +277,7 @@ impl Store {
             let first = holders.header();
             loop {
                 let header = holders.header();
-                if header.bytes() < crate::limits::WAL_TRUNCATE_BYTES || header.checkpointed == header.frames {
+                if header.bytes() < crate::limits::WAL_TRUNCATE_BYTES || header.is_checkpointed() {
                     return true;
                 }
                 if header.commits.wrapping_sub(first.commits) > RESTART_COMMITS {
@@ -345,7 +350,8 @@ impl Store {
 
     /// Checks that the database and its WAL are still the files that were opened.
     ///
-    /// This takes two `stat` calls, about 2 µs. It runs before every write transaction and periodically.
+    /// This takes two `stat` calls, about 2 µs. It runs before every write transaction, again before its commit, and
+    /// periodically.
     ///
     /// # Errors
     /// Returns the recorded fatal error if there is one. Otherwise returns [`StoreError::Replaced`] if further writes
@@ -359,6 +365,7 @@ impl Store {
         let mut known = inner.wal_identity.lock().unwrap_or_else(PoisonError::into_inner);
         if FileIdentity::from_path(&inner.path) != Some(inner.database_identity)
             || (known.is_some() && *known != current)
+            || self.was_overwritten()
         {
             let replaced = StoreError::Replaced { path: inner.path.clone() };
             self.record_if_fatal(&replaced);

@@ -458,9 +458,10 @@ fn run_transaction(
     let may_commit =
         result.and_then(|()| if changes > 0 && is_repeatable { store.yielder().may_commit(&tx) } else { Ok(true) });
     let has_yielded = matches!(may_commit, Ok(false));
+    // The wait for the lock may have been long enough for another file to take the database's name.
+    let commit = || store.ensure_not_replaced().and_then(|()| wal::commit_without_checkpoint(tx));
     // After an error, or to yield, the transaction is dropped here. That rolls it back and releases the lock.
-    let result =
-        may_commit.and_then(|may_commit| if may_commit { wal::commit_without_checkpoint(tx) } else { Ok(None) });
+    let result = may_commit.and_then(move |may_commit| if may_commit { commit() } else { Ok(None) });
     let logged = result.as_ref().ok().copied().flatten();
     let hold_time = logged.map_or_else(Instant::now, |logged| logged.released) - started;
     let holder = lock_holder(&ran);
@@ -623,6 +624,26 @@ mod tests {
         let (result, size_at_reply) = fill(&store, JobKind::Lease).await;
         assert!(size_at_reply < FILL_BYTES && size(&store) > FILL_BYTES);
         assert_eq!(result.cost, result.hold_time, "there is no other writer");
+    }
+
+    #[tokio::test]
+    async fn nothing_is_committed_if_the_file_is_replaced_during_the_transaction() {
+        let (dir, store) = store().await;
+        let (path, renamed, job_store) = (store.path().to_owned(), dir.path().join("b.db"), store.clone());
+        let work = move |tx: &Transaction<'_>| {
+            std::fs::rename(&path, &renamed).unwrap();
+            Ok(tx.execute_batch("CREATE TABLE t (a)")?)
+        };
+        let (reply, response) = oneshot::channel::<Result<()>>();
+        let job = Box::new(TypedJob { work, result: None, reply });
+        let batch = Mutex::new(vec![QueuedJob { kind: JobKind::Operate, job, run_alone: false }]);
+        let heartbeat = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
+        let commits = store.holders().header().commits;
+        let run =
+            move |conn: &mut Connection| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heartbeat);
+        store.with_writer(run).await.unwrap();
+        assert!(matches!(response.await.unwrap(), Err(StoreError::Replaced { .. })));
+        assert_eq!(store.holders().header().commits, commits);
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@
 //! back to back act as each other's readers, and one of them is always checkpointing. [`truncate`] therefore has to
 //! wait for a gap.
 
+pub mod idle;
 pub mod index;
 
 use std::cell::Cell;
@@ -18,6 +19,7 @@ use rusqlite::{Connection, Transaction};
 use crate::sqlite::connection::{TimeoutExemption, set_busy_timeout, set_busy_timeout_with_exemption};
 use crate::sqlite::descriptors::{KeptFile, keep_open};
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::locks::LockInspector;
 
 /// The WAL size in pages at which a commit triggers a checkpoint. It is half of SQLite's default, so that the
 /// application's commits rarely reach their own threshold.
@@ -144,6 +146,30 @@ pub fn truncate<T>(
     };
     set_busy_timeout(timeout);
     result
+}
+
+/// Checkpoints the WAL, then truncates it unless another process has a transaction open. This never waits.
+///
+/// A truncation makes a deferred transaction fail at its first write, just as a commit does. `holders` inspects the
+/// -shm file. `guard` is called before the truncation, which its error prevents, and its result is dropped afterwards.
+pub fn truncate_if_unused<T>(
+    conn: &Connection,
+    holders: &LockInspector,
+    guard: impl FnOnce() -> Result<T>,
+) -> Result<TruncateResult> {
+    const STEP: &str = "checkpoint the WAL";
+    set_busy_timeout(Duration::ZERO);
+    let (_, frames, checkpointed) =
+        conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], checkpoint_result).step(STEP)?;
+    if checkpointed < frames {
+        return Ok(TruncateResult::BlockedByReader);
+    }
+    if holders.is_writing() || holders.reader().is_some() {
+        return Ok(TruncateResult::Busy);
+    }
+    let _guard = guard()?;
+    let (is_busy, ..) = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], checkpoint_result).step(STEP)?;
+    Ok(if is_busy { TruncateResult::Busy } else { TruncateResult::Truncated })
 }
 
 /// Reads the result of `PRAGMA wal_checkpoint`: whether it was blocked, the frames in the WAL, and the frames

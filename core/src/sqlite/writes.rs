@@ -122,6 +122,11 @@ impl WriteTracker {
         self.state().last_external_commit = Some(Instant::now());
     }
 
+    /// Returns when another process was last seen to commit.
+    pub fn last_external_commit(&self) -> Option<Instant> {
+        self.state().last_external_commit
+    }
+
     /// Returns whether another process has committed within the last second.
     pub fn has_external_writer(&self) -> bool {
         self.state().last_external_commit.is_some_and(|at| at.elapsed() < Self::EXTERNAL_WRITER_WINDOW)

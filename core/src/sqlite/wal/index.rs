@@ -38,6 +38,11 @@ impl WalIndexHeader {
         u64::from(self.frames) * u64::from(self.page_size)
     }
 
+    /// Returns whether the database file has every commit, so that a copy of it alone is complete.
+    pub fn is_checkpointed(&self) -> bool {
+        self.checkpointed == self.frames
+    }
+
     /// Returns whether the readers that hold this mark see the latest commit.
     pub fn is_current(&self, mark: usize) -> bool {
         // Readers of mark 0 ignore the WAL, and block checkpoints for as long as they read.

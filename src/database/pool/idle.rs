@@ -1,0 +1,79 @@
+//! The checkpoints of a database that has become idle.
+
+use std::path::Path;
+use std::sync::{MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use rusqlite::Connection;
+
+use super::Store;
+use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_core::sqlite::wal;
+
+/// The state of a database whose WAL is empty. SQLite does not write to its file before the next commit.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EmptyWal {
+    /// The commit counter of the WAL index.
+    commits: u32,
+    file: (u64, SystemTime),
+}
+
+impl Store {
+    /// Copies the WAL into the database file, as far as readers allow. No other connection waits or fails for this.
+    pub(in crate::database) async fn checkpoint(&self) -> Result<()> {
+        self.run_checkpoint(|_, conn| {
+            wal::checkpoint(conn);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Like [`checkpoint`](Self::checkpoint), but also truncates the WAL if no other process has a transaction open.
+    /// Another file can then take the database's name or overwrite it, and inherits nothing.
+    pub(in crate::database) async fn empty_wal(&self) -> Result<()> {
+        self.run_checkpoint(|store, conn| {
+            let begin = || store.ensure_not_replaced().map(|()| store.writes().begin_truncation());
+            wal::truncate_if_unused(conn, store.holders(), begin)?;
+            let header = store.holders().header();
+            let file = size_and_time(store.path()).filter(|_| header.frames == 0);
+            *store.lock_empty_wal() = file.map(|file| EmptyWal { commits: header.commits, file });
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns whether the file has changed although its WAL has been empty, as it does when a backup is copied over
+    /// it. It keeps its inode then.
+    pub(super) fn was_overwritten(&self) -> bool {
+        let mut state = self.lock_empty_wal();
+        let Some(empty) = *state else { return false };
+        // A checkpoint that changes the file follows a commit, so the counter must be read second.
+        let file = size_and_time(self.path());
+        if self.holders().header().commits != empty.commits {
+            *state = None;
+            return false;
+        }
+        file != Some(empty.file)
+    }
+
+    async fn run_checkpoint(&self, job: fn(&Store, &Connection) -> Result<()>) -> Result<()> {
+        let store = self.clone();
+        // A WAL that another file has inherited must not be copied into ours, which would mark it as checkpointed.
+        let run = move || {
+            store.pinned_snapshot().with_connection(|conn| store.ensure_not_replaced().and_then(|()| job(&store, conn)))
+        };
+        tokio::task::spawn_blocking(run)
+            .await
+            .unwrap_or_else(|e| Err(StoreError::Crashed(format!("while checkpointing the WAL: {e}"))))
+            .inspect_err(|error| self.record_if_fatal(error))
+    }
+
+    fn lock_empty_wal(&self) -> MutexGuard<'_, Option<EmptyWal>> {
+        self.0.empty_wal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn size_and_time(path: &Path) -> Option<(u64, SystemTime)> {
+    let metadata = path.metadata().ok()?;
+    Some((metadata.len(), metadata.modified().ok()?))
+}
