@@ -41,6 +41,10 @@ const NEXT_STEP: &str =
 const NEXT_STEP_OF_TENANT: &str =
     "a running daemon serves a new tenant at once; otherwise start it with `outboxd run`\n";
 
+/// What is safe without outboxd, once the application has closed the file, and is not safe beside the daemon.
+const FILE_ADVICE: &str = "while the daemon has the file open, a copy lacks the commits of the last two seconds, and \
+    moving, replacing or emptying it can corrupt it, so use `outboxd db backup FILE` and `outboxd maintenance -- COMMAND`";
+
 /// Runs `db init`, the only command that creates a missing database. It is idempotent.
 pub fn init(context: &Context, example: bool) -> Result<Exit, CliError> {
     let (path, is_tenant) = (context.database(), context.config().tenant.is_some());
@@ -79,6 +83,7 @@ pub(super) fn application_advice(path: &Path) -> Result<String, CliError> {
     let conn = connection::open(path, connection::Access::Read, &connection::ConnectionSettings::default())?.conn;
     let mut lines: Vec<String> = frameworks::detect(&conn).iter().map(ToString::to_string).collect();
     lines.extend(frameworks::encoding_warning(&conn)?.map(|warning| format!("warning: {warning}")));
+    lines.push(FILE_ADVICE.into());
     lines.push(format!(
         "while the daemon runs, setting a journal_mode other than WAL or locking_mode = EXCLUSIVE fails with \"database is \
          locked\"; {COMPATIBILITY_PAGE} lists all such limits (`outboxd explain compatibility`)"

@@ -58,6 +58,47 @@ fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
     assert_delivered(&world);
 }
 
+/// Waits until a copy of the database file alone gives this answer.
+fn await_in_copy(node: &Node, query: &str, expected: i64) {
+    eventually(&format!("{query} in a copy"), s(30), || {
+        let directory = tempfile::tempdir().expect("a directory");
+        // Closing a descriptor of the database in this process would drop the locks of its connections.
+        let copied = std::process::Command::new("cp").arg(node.database()).arg(directory.path()).status();
+        assert!(copied.expect("cp runs").success());
+        match application::query_i64(&directory.path().join("app.db"), query) {
+            Ok(found) if found == expected => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+#[test]
+fn copy_of_an_idle_file_has_every_commit() {
+    let world = World::new();
+    let mut node = world.node("plant-a");
+    node.start().expect("daemon starts");
+    world.application(&node).commit(&EventGenerator::new("asset", 5).take(10)).expect("committed");
+    await_in_copy(&node, "SELECT count(*) FROM outbox_events WHERE status = 'published'", 10);
+
+    let application = application::open(&node.database()).expect("a connection");
+    application.execute_batch("CREATE TABLE notes (a); INSERT INTO notes VALUES (1)").expect("no event");
+    application.execute_batch("BEGIN; SELECT * FROM notes").expect("a deferred transaction");
+    await_in_copy(&node, "SELECT count(*) FROM notes", 1);
+    application.execute_batch("INSERT INTO notes VALUES (2); COMMIT").expect("no lock error");
+    await_in_copy(&node, "SELECT count(*) FROM notes", 2);
+}
+
+#[test]
+fn init_says_what_is_unsafe_and_warns_of_laravel() {
+    let world = World::new();
+    let node = world.node("plant-a");
+    let init = || node.cli(&["db", "init"]).expect("run").ok().expect("initialized");
+    assert!(init().contains("a copy lacks the commits") && !init().contains("migrate:fresh"), "{}", init());
+    let tables = "CREATE TABLE migrations (id, migration, batch)";
+    application::open(&node.database()).expect("a connection").execute_batch(tables).expect(tables);
+    assert!(init().contains("before Laravel 12, `migrate:fresh`"), "{}", init());
+}
+
 #[test]
 fn reader_that_pins_the_wal_is_reported_and_the_wal_shrinks_afterwards() {
     let world = World::new();

@@ -44,7 +44,9 @@ const KNOWN: &[Framework] = &[
         signature: &[("migrations", "migration"), ("migrations", "batch")],
         settings: "in the sqlite connection of config/database.php: 'transaction_mode' => 'IMMEDIATE' (needs PHP 8.4 or \
             later), 'busy_timeout' => 30000, 'journal_mode' => 'WAL'; with many captured tables also 'options' => \
-            [PDO::ATTR_PERSISTENT => true], because their triggers make new connections slower",
+            [PDO::ATTR_PERSISTENT => true], because their triggers make new connections slower; warning: before \
+            Laravel 12, `migrate:fresh` and `db:wipe` empty the file, which corrupts a WAL database that another process \
+            has open, so stop the daemon first and run `outboxd db init` afterwards",
     },
     Framework {
         name: "Prisma",
