@@ -40,11 +40,10 @@ pub(super) enum Command {
         #[arg(long, conflicts_with = "watch")]
         check: bool,
     },
-    /// List the tenants with their state and backlog, worst first
+    /// List the tenants with their state and backlog, worst first, or remove one
     Tenants {
-        /// The same as without it
-        #[arg(value_parser = ["list"], hide = true)]
-        list: Option<String>,
+        #[command(subcommand)]
+        command: Option<TenantsCommand>,
         #[command(flatten)]
         json: JsonFlag,
     },
@@ -157,6 +156,17 @@ pub(super) enum Command {
     },
     /// Print the versions of outboxd and SQLite
     Version,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum TenantsCommand {
+    /// List the tenants; the same as without a subcommand
+    List {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Wait until a tenant's events are delivered, then delete its database and the files beside it
+    Remove(crate::cli::tenants::remove::RemoveArgs),
 }
 
 /// The `--json` flag.

@@ -1,5 +1,6 @@
 //! `outboxd maintenance -- COMMAND`: runs a migration while no daemon has the database open.
 
+mod all_tenants;
 mod child;
 
 use std::ffi::OsString;
@@ -11,12 +12,14 @@ use std::time::Duration;
 use clap::ValueHint;
 
 use crate::cli::context::{self, Context};
+use crate::cli::tenants::Scope;
 use crate::cli::{CliError, Exit, render};
-use outboxd_core::maintenance::lock::{self, ExclusiveLock};
+use outboxd_core::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::Maintenance;
 use outboxd_core::maintenance::session::Observer;
 use outboxd_core::sqlite::connection::ConnectionSettings;
-use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::tenants::{self, removal};
 
 /// The minimum time to wait for the application's lock. Giving up could leave the triggers missing.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,36 +37,36 @@ pub(super) struct MaintenanceArgs {
 /// Rejects a command that would open the database during maintenance.
 pub(super) fn reject_during_maintenance(context: Context) -> Result<Context, CliError> {
     lock::check(context.database())?;
+    tenants::check_maintenance(context.config().configured_path())?;
     Ok(context)
 }
 
 /// Exits the process with the command's exit code, unless that is 0.
-pub(super) fn run(context: &Context, options: &MaintenanceArgs) -> Result<Exit, CliError> {
+pub(super) fn run(scope: &Scope, options: &MaintenanceArgs) -> Result<Exit, CliError> {
     let (program, arguments) = options.command.split_first().ok_or_else(|| CliError::usage("COMMAND is missing"))?;
-    let busy_timeout = context.config().database.busy_timeout.max(BUSY_TIMEOUT);
-    let maintenance = Maintenance {
-        database: context.database().to_owned(),
-        settings: ConnectionSettings { busy_timeout, ..ConnectionSettings::default() },
-        source: context.config().source.clone(),
-        actor: context::actor(),
-    };
-    let terminal = Terminal::default();
+    // The arguments may hold secrets, so only the program goes into the audit log.
+    let name = Path::new(program).display().to_string();
+    let steps = Steps { program: &name, drop_triggers: options.drop_triggers, terminal: Terminal::default() };
     let not_run =
         |error: CliError| CliError { message: format!("{}; the command was not run", error.message), ..error };
 
-    let _lock = ExclusiveLock::acquire(context.database()).map_err(|error| not_run(error.into()))?;
-    // The arguments may hold secrets, so only the program goes into the audit log.
-    let name = Path::new(program).display().to_string();
-    maintenance.prepare(&name, options.drop_triggers, &terminal).map_err(|error| not_run(error.into()))?;
+    let _lock = match scope {
+        Scope::File(context) => HeldLock::File { _lock: prepare_file(context, &steps).map_err(not_run)? },
+        Scope::Tenants(all) => HeldLock::Directory { _lock: all_tenants::prepare(all, &steps).map_err(not_run)? },
+    };
 
-    let code = child::run(program, arguments, terminal.is_interrupted.clone()).unwrap_or_else(|error| {
+    let code = child::run(program, arguments, steps.terminal.is_interrupted.clone()).unwrap_or_else(|error| {
         render::stderr(&format!("outboxd: cannot run {name}: {error}"));
         if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 }
     });
 
-    if let Err(error) = maintenance.finish(&terminal) {
-        let message = format!("the command exited with {code}, but the maintenance is not finished: {}", chain(&error));
-        let error = CliError { message, ..error.into() }
+    let finished = match scope {
+        Scope::File(context) => steps.finish(context).map_err(CliError::from),
+        Scope::Tenants(all) => all_tenants::finish(all, &steps),
+    };
+    if let Err(error) = finished {
+        let message = format!("the command exited with {code}, but the maintenance is not finished: {}", error.message);
+        let error = CliError { message, ..error }
             .fix("the daemon finishes it as soon as it can; without a daemon, run `outboxd maintenance -- true`");
         if code == 0 {
             return Err(error);
@@ -74,6 +77,66 @@ pub(super) fn run(context: &Context, options: &MaintenanceArgs) -> Result<Exit, 
         std::process::exit(code);
     }
     Ok(Exit::Ok)
+}
+
+/// What keeps the daemons out until the maintenance ends.
+enum HeldLock {
+    File { _lock: ExclusiveLock },
+    Directory { _lock: DirectoryLock },
+}
+
+fn prepare_file(context: &Context, steps: &Steps<'_>) -> Result<ExclusiveLock, CliError> {
+    tenants::check_maintenance(context.config().configured_path())?;
+    let lock = ExclusiveLock::acquire(context.database())?;
+    steps.prepare(context)?;
+    Ok(lock)
+}
+
+/// The work on one file before and after the command.
+struct Steps<'a> {
+    program: &'a str,
+    drop_triggers: bool,
+    terminal: Terminal,
+}
+
+impl Steps<'_> {
+    fn prepare(&self, context: &Context) -> Result<(), StoreError> {
+        maintenance_of(context).prepare(self.program, self.drop_triggers, &self.terminal)
+    }
+
+    fn finish(&self, context: &Context) -> Result<(), StoreError> {
+        if context.config().tenant.is_some() && is_gone(context.database()) {
+            return self.forget(context.database());
+        }
+        maintenance_of(context).finish(&self.terminal)
+    }
+
+    /// Cleans up after a tenant's file that the command has removed or moved.
+    fn forget(&self, database: &Path) -> Result<(), StoreError> {
+        if let Some(kept) = removal::clear_name(database, context::now())? {
+            self.terminal.warn(&format!(
+                "{} is gone, but its latest commits are in its WAL, which is now {}; if the file was moved, rename \
+                 that to the file's new name plus -wal before the file is used, and otherwise delete it",
+                database.display(),
+                kept.display()
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn maintenance_of(context: &Context) -> Maintenance {
+    let busy_timeout = context.config().database.busy_timeout.max(BUSY_TIMEOUT);
+    Maintenance {
+        database: context.database().to_owned(),
+        settings: ConnectionSettings { busy_timeout, ..ConnectionSettings::default() },
+        source: context.config().source.clone(),
+        actor: context::actor(),
+    }
+}
+
+fn is_gone(database: &Path) -> bool {
+    database.try_exists().is_ok_and(|exists| !exists)
 }
 
 /// Prints to standard error, because standard output belongs to the command.

@@ -43,7 +43,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, ValueHint};
 
-use args::{AssetCommand, Command, ConfigCommand, DbCommand};
+use args::{AssetCommand, Command, ConfigCommand, DbCommand, TenantsCommand};
 use context::Context;
 pub use error::{CliError, Exit};
 use events::args::EventsCommand;
@@ -119,6 +119,9 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     let scope = || find().and_then(Scope::available);
     let loaded = || Context::load(&load).and_then(maintenance::reject_during_maintenance);
     match cli.command {
+        Command::Tenants { command: Some(TenantsCommand::Remove(args)), json } => {
+            tenants::remove::remove(&load, &args, json.json || args.change.json.json)
+        }
         Command::Run(_) | Command::Dev(_) | Command::Tenants { .. } if load.tenant.is_some() => Err(CliError::usage(
             "--tenant cannot be used with this command, which concerns every file that the path matches",
         )
@@ -127,7 +130,10 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Command::Dev(args) => dev::run(load, args),
         Command::Status { json, check: true, .. } => status::check(&find()?, json.json),
         Command::Status { json, watch, .. } => status::status(&find()?, json.json, watch),
-        Command::Tenants { list: _, json } => tenants::status::list(&find()?, json.json),
+        Command::Tenants { command: None, json } => tenants::status::list(&find()?, json.json),
+        Command::Tenants { command: Some(TenantsCommand::List { json: after }), json: before } => {
+            tenants::status::list(&find()?, before.json || after.json)
+        }
         // This command needs no configuration.
         Command::Db(DbCommand::Schema) => db::schema(),
         Command::Db(command) => dispatch_db(load, command),
@@ -136,7 +142,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Command::Inbox(command) => inbox::dispatch(&available()?, command),
         Command::Capture(command) => capture::dispatch(scope()?, command),
         Command::Copy(command) => copy::dispatch(load, command),
-        Command::Maintenance(options) => maintenance::run(&Context::load(&load)?, &options),
+        Command::Maintenance(options) => maintenance::run(&Scope::of(find()?.valid()?)?, &options),
         Command::Asset(command) => dispatch_asset(&loaded()?, command),
         Command::Pause { period, webhook } => match scope()? {
             Scope::File(context) => control::pause(&context, period, webhook.as_deref()),

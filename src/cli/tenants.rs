@@ -8,6 +8,7 @@ pub(super) mod commands;
 pub(super) mod findings;
 mod groups;
 pub(super) mod identity;
+pub(super) mod remove;
 mod repeat;
 pub(super) mod selection;
 pub(super) mod status;
@@ -21,6 +22,7 @@ use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Recording};
 use crate::cli::{CliError, Exit, maintenance};
+use outboxd_core::maintenance::lock;
 use outboxd_core::tenants::claim::FileClaim;
 use outboxd_core::tenants::inspect::{self, Findings, InspectCache, InspectSettings};
 use outboxd_core::tenants::pattern::TenantPattern;
@@ -47,7 +49,7 @@ impl Scope {
         Ok(Self::Tenants(Box::new(TenantSet::list(&context)?)))
     }
 
-    /// Like [`Scope::of`], but rejects a single file during its maintenance.
+    /// Like [`Scope::of`], but rejects a single file during its maintenance, and all files during theirs.
     pub(super) fn available(context: Context) -> Result<Self, CliError> {
         maintenance::reject_during_maintenance(context).and_then(Self::of)
     }
@@ -122,6 +124,10 @@ impl TenantSet {
         &self.pattern
     }
 
+    pub(super) fn names(&self) -> &[TenantName] {
+        &self.names
+    }
+
     pub(super) fn len(&self) -> usize {
         self.names.len()
     }
@@ -171,7 +177,8 @@ impl TenantSet {
             Inspection::Uninitialized if file_use != FileUse::Initialize => return Ok(Visit::Uninitialized),
             _ => {}
         }
-        let context = maintenance::reject_during_maintenance(self.context.for_tenant(name))?;
+        let context = self.context.for_tenant(name);
+        lock::check(context.database())?;
         // Its end closes the descriptors that would otherwise be kept for as long as the file exists.
         let claim = FileClaim::acquire(context.database())?;
         let (result, recording) = render::record(|| job(&context));

@@ -28,6 +28,7 @@ use outboxd_core::maintenance::session::Maintenance;
 use outboxd_core::maintenance::session::Observer;
 use outboxd_core::sqlite::connection::ConnectionSettings;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::tenants;
 
 /// Interval between two checks for a maintenance request.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -54,6 +55,7 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
         Err(error @ StoreError::Maintenance { .. }) => return Err(error),
         other => other,
     };
+    tenants::check_maintenance(config.configured_path())?;
     if maintenance::session::is_unfinished(path) {
         let settings = ConnectionSettings {
             busy_timeout: options.busy_timeout,

@@ -208,6 +208,7 @@ counters! {
     lease_expiries: "Leases that expired before their result was recorded";
     tenant_opens: "Times that a tenant's file was opened to publish, deliver or prune, or for a request";
     tenant_inspections: "Times that a tenant's file was read to find out whether it has work";
+    tenant_disappearances: "Times that a tenant's file was removed or replaced while it had pending events";
     inbox_applied: "Inbound messages that were applied and committed";
     inbox_duplicates: "Inbound messages that had already been processed";
     inbox_unmatched: "Inbound messages with no matching handler";

@@ -10,6 +10,9 @@
 //!
 //! The command that `maintenance` runs inherits neither. On macOS the two kinds of lock conflict, so the request has a
 //! file of its own.
+//!
+//! A maintenance of all tenants cannot hold a descriptor for each file. It holds a [`DirectoryLock`], which is a request
+//! alone, and takes each file's lock for a moment. A daemon checks that request after it has taken a file's lock.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -52,6 +55,20 @@ pub fn check(database: &Path) -> Result<()> {
     request(&file).map_or(Ok(()), Err)
 }
 
+/// Like [`check`], for a maintenance of all tenants in the directory `root`. Must not be called by the holder of the
+/// [`DirectoryLock`].
+///
+/// # Errors
+/// [`StoreError::Maintenance`].
+pub fn check_directory(root: &Path) -> Result<()> {
+    let Ok(file) = lock_file::open_lock_file(&directory_path(root), root, false) else { return Ok(()) };
+    request(&file).map_or(Ok(()), Err)
+}
+
+fn directory_path(root: &Path) -> PathBuf {
+    root.join(".outboxd.maintenance")
+}
+
 fn request(file: &File) -> Option<StoreError> {
     let lock = fcntl_getlk(file, &Flock::from(FlockType::ReadLock)).ok()??;
     Some(StoreError::Maintenance { pid: lock.pid.map(|pid| pid.as_raw_nonzero().get()) })
@@ -61,11 +78,11 @@ fn open(path: &Path, database: &Path) -> Result<File> {
     if !database.exists() {
         return Err(StoreError::missing_or_inaccessible(database));
     }
-    lock_file::open_lock_file(path, database, true).map_err(|error| unusable(database, &error))
+    lock_file::open_lock_file(path, database, true).map_err(|error| unusable(path, &error))
 }
 
-fn unusable(database: &Path, error: &dyn std::fmt::Display) -> StoreError {
-    StoreError::Unsuitable { path: path(database), why: format!("the lock file cannot be opened or locked: {error}") }
+fn unusable(path: &Path, error: &dyn std::fmt::Display) -> StoreError {
+    StoreError::Unsuitable { path: path.into(), why: format!("the lock file cannot be opened or locked: {error}") }
 }
 
 /// A daemon's lock, held for as long as it has the database open.
@@ -81,7 +98,7 @@ impl SharedLock {
         match flock(&file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => Ok(Self(file)),
             Err(Errno::WOULDBLOCK) => Err(StoreError::Maintenance { pid: None }),
-            Err(error) => Err(unusable(database, &error)),
+            Err(error) => Err(unusable(&path(database), &error)),
         }
     }
 }
@@ -107,13 +124,7 @@ impl ExclusiveLock {
     /// respond.
     pub fn acquire(database: &Path) -> Result<Self> {
         let (file, request_file) = (open(&path(database), database)?, open(&request_path(database), database)?);
-        match fcntl_lock(&request_file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {}
-            Err(Errno::AGAIN | Errno::ACCESS) => {
-                return Err(request(&request_file).unwrap_or(StoreError::Maintenance { pid: None }));
-            }
-            Err(error) => return Err(unusable(database, &error)),
-        }
+        make_request(&request_file, &request_path(database))?;
         let shown = database.display();
         if !wait(RELEASE_TIMEOUT, || flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok()) {
             return Err(StoreError::Refused(format!(
@@ -128,6 +139,32 @@ impl ExclusiveLock {
             )));
         }
         Ok(Self { _file: file, _request_file: request_file })
+    }
+}
+
+/// The request for a maintenance of all tenants in a directory. While it exists, no daemon opens one of their files.
+/// A file that is open already is closed once its [`ExclusiveLock`] has been acquired.
+#[derive(Debug)]
+pub struct DirectoryLock {
+    _file: File,
+}
+
+impl DirectoryLock {
+    /// # Errors
+    /// [`StoreError::Maintenance`] if another process holds the lock, and [`StoreError::Unsuitable`] if the lock file
+    /// cannot be used.
+    pub fn acquire(root: &Path) -> Result<Self> {
+        let path = directory_path(root);
+        let file = lock_file::open_lock_file(&path, root, true).map_err(|error| unusable(&path, &error))?;
+        make_request(&file, &path).map(|()| Self { _file: file })
+    }
+}
+
+fn make_request(file: &File, path: &Path) -> Result<()> {
+    match fcntl_lock(file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(()),
+        Err(Errno::AGAIN | Errno::ACCESS) => Err(request(file).unwrap_or(StoreError::Maintenance { pid: None })),
+        Err(error) => Err(unusable(path, &error)),
     }
 }
 

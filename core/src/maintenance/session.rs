@@ -75,7 +75,7 @@ impl Maintenance {
     }
 
     /// Repairs the schema, restores the captures and writes events for changed rows. A table that cannot be compared is
-    /// recorded as having missed changes. Does nothing without a baseline.
+    /// recorded as having missed changes. Does nothing without a baseline, and discards that of another tenant.
     ///
     /// # Errors
     ///
@@ -85,6 +85,10 @@ impl Maintenance {
         let Some(claim) = baseline::BaselineClaim::acquire(&resolve(&self.database))? else { return Ok(()) };
         let mut conn = self.open(observer)?;
         self.repair_schema(&conn, observer)?;
+        if claim.is_of_other_tenant(&conn)? {
+            observer.info("the file was replaced by one with another source, so its rows are not compared");
+            return claim.delete();
+        }
         self.update_captures(&mut conn, observer)?;
         if let Err(error) = reconcile::run(&conn, &resolve(&self.database), &claim, observer) {
             observer.check()?;

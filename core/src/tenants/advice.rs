@@ -16,6 +16,7 @@ pub const FOR_ALL_TENANTS: &[&str] = &[
     "db prune",
     "doctor",
     "events list",
+    "maintenance",
     "pause",
     "resume",
     "status",
@@ -34,7 +35,6 @@ pub const FOR_ONE_TENANT: &[&str] = &[
     "events retry",
     "events show",
     "events tail",
-    "maintenance",
     "webhook remove",
 ];
 

@@ -3,7 +3,8 @@
 //! SQLite's last connection checkpoints the WAL under an exclusive lock when it closes. The application must not meet
 //! that lock after each of its events, so connections under a [`FileClaim`] skip that step. But while one of them is
 //! open, the application's own last connection skips it too, and the user may then copy or rename a database whose
-//! latest commits are in the WAL. The holder of a claim therefore truncates the WAL if it is the last to close it.
+//! latest commits are in the WAL. The holder of a claim therefore truncates the WAL if it is the last to close it, or if
+//! the application has stopped writing.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -30,6 +31,14 @@ pub struct FileClaim {
     reservation: Reservation,
     /// `None` if the file cannot be opened, which the first connection explains.
     file: Option<Arc<KeptFile>>,
+}
+
+/// What the end of a claim has left in the WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WalState {
+    Checkpointed,
+    /// The database file lacks commits, or nobody is left to remove the WAL.
+    NeedsCheckpoint,
 }
 
 impl FileClaim {
@@ -74,7 +83,7 @@ impl FileClaim {
     ///
     /// `wal` is the [identity](Self::wal_identity) of the WAL that the connection has opened. Pass false for
     /// `may_checkpoint` if the file is damaged or a replicator manages its WAL.
-    pub fn close(self, conn: Connection, wal: Option<FileIdentity>, may_checkpoint: bool) {
+    pub fn close(self, conn: Connection, wal: Option<FileIdentity>, may_checkpoint: bool) -> WalState {
         // This saves opening another connection.
         if may_checkpoint && conn.is_readonly("main") == Ok(false) && self.has_abandoned_wal() {
             truncate(&conn);
@@ -83,11 +92,41 @@ impl FileClaim {
             self.detach_wal();
         }
         drop(conn);
-        self.release(may_checkpoint);
+        self.empty_abandoned_wal(may_checkpoint);
+        self.wal_state()
     }
 
     /// Ends the claim after all connections were closed, and empties the WAL unless another process has the file open.
     pub fn release(self, may_checkpoint: bool) {
+        self.empty_abandoned_wal(may_checkpoint);
+    }
+
+    /// Empties the WAL although another process may have the file open. If that process has a transaction open, the WAL
+    /// is only checkpointed.
+    pub(super) fn empty_wal(&self) {
+        let settings = ConnectionSettings { busy_timeout: Duration::ZERO, autocheckpoint: true };
+        let ensure_in_place =
+            || self.is_in_place().then_some(()).ok_or_else(|| StoreError::Replaced { path: self.path().into() });
+        let truncated = connection::connect(self.path(), Access::Write, &settings).and_then(|conn| {
+            ensure_in_place()?;
+            wal::truncate_if_unused(&conn, &self.wal_index(), ensure_in_place)
+        });
+        if let Err(error) = truncated {
+            tracing::debug!(path = %self.path().display(), error = %chain(&error), "cannot truncate the WAL");
+        }
+    }
+
+    fn wal_state(&self) -> WalState {
+        // The process that has the file open deletes the WAL when it closes it.
+        let is_settled = !has_frames(self.path()) || self.is_shared() && self.wal_index().header().is_checkpointed();
+        if is_settled { WalState::Checkpointed } else { WalState::NeedsCheckpoint }
+    }
+
+    fn wal_index(&self) -> LockInspector {
+        LockInspector::new(&sidecar(self.path(), "-shm"))
+    }
+
+    fn empty_abandoned_wal(&self, may_checkpoint: bool) {
         if !may_checkpoint || !has_frames(self.path()) {
             return;
         }
@@ -95,12 +134,7 @@ impl FileClaim {
             std::thread::sleep(CLOSE_TIME);
         }
         if self.has_abandoned_wal() {
-            let settings = ConnectionSettings { busy_timeout: Duration::ZERO, autocheckpoint: true };
-            if let Ok(conn) = connection::connect(self.path(), Access::Write, &settings)
-                && self.is_in_place()
-            {
-                truncate(&conn);
-            }
+            self.empty_wal();
         }
     }
 

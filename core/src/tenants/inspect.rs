@@ -5,7 +5,7 @@
 //! inspection continues from the [`InspectCache`].
 //!
 //! A file whose WAL is empty is read without locks or sidecar files. That leaves a file without our tables untouched,
-//! as well as one that is still being copied.
+//! as well as one that is still being copied. A WAL that has not been written for a second is emptied.
 
 mod deliveries;
 mod outbox;
@@ -30,7 +30,7 @@ use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file;
 use crate::sqlite::locks::{self, LockInspector};
 use crate::sqlite::statements::CachedStatements;
-use crate::tenants::claim::{FileClaim, has_frames};
+use crate::tenants::claim::{FileClaim, WalState, has_frames};
 use crate::tenants::stamp::FileStamp;
 use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
 use crate::tenants::{advice, identity};
@@ -40,8 +40,8 @@ use crate::webhook::settings::WebhookSettings;
 const COMMIT_WAIT: Duration = Duration::from_millis(10);
 const BUSY_TIMEOUT: Duration = Duration::from_millis(25);
 
-/// A file that was written more recently than this many milliseconds may be an unfinished copy.
-const COPY_PAUSE: Millis = 1_000;
+/// A file that was written more recently than this many milliseconds may be an unfinished copy, and is not idle.
+pub(super) const COPY_PAUSE: Millis = 1_000;
 
 /// The part of the configuration that decides what is due.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,14 +163,26 @@ impl Inspector<'_> {
         let settings = ConnectionSettings { busy_timeout: BUSY_TIMEOUT, autocheckpoint: false };
         let conn = connection::open_without_conversion(claim.path(), Access::Read, &settings)?;
         let wal = claim.wal_identity();
-        let findings = self.read(&conn, claim.path());
+        let mut findings = self.read(&conn, claim.path());
+        let is_idle = !self.was_just_written();
         // We may have kept another process from emptying the WAL. If not, it is from a crash or is being copied.
         let is_ours_to_empty = match &findings {
             Err(error) if error.is_corruption() => false,
-            Ok(Findings { inspection: Inspection::Ready(_), .. }) => was_shared || !self.was_just_written(),
+            Ok(Findings { inspection: Inspection::Ready(_), .. }) => was_shared || is_idle,
             _ => was_shared,
         };
-        claim.close(conn, wal, self.settings.checkpoints && is_ours_to_empty);
+        let state = match &mut findings {
+            Ok(Findings { inspection: Inspection::Ready(state), .. }) if self.settings.checkpoints => Some(state),
+            _ => None,
+        };
+        let is_shared_and_idle = |state: &FileState| state.is_shared && is_idle && state.locked_by.is_none();
+        if state.as_deref().is_some_and(is_shared_and_idle) {
+            claim.empty_wal();
+        }
+        let left = claim.close(conn, wal, self.settings.checkpoints && is_ours_to_empty);
+        if let Some(state) = state {
+            state.needs_checkpoint = left == WalState::NeedsCheckpoint;
+        }
         findings
     }
 
@@ -217,6 +229,7 @@ impl Inspector<'_> {
             has_backlog: false,
             locked_by,
             is_shared: locks::is_open_elsewhere(canonical),
+            needs_checkpoint: false,
         };
         if !is_current {
             // Opening the file upgrades it, or finishes the maintenance.
@@ -342,6 +355,7 @@ fn before_recovery(path: &Path) -> FileState {
         has_backlog: false,
         locked_by: None,
         is_shared: false,
+        needs_checkpoint: false,
     }
 }
 

@@ -6,9 +6,25 @@
 pub mod advice;
 pub mod claim;
 pub mod compared;
+pub mod departures;
 pub mod identity;
 pub mod inspect;
 pub mod pattern;
+pub mod removal;
 pub mod scheduler;
 pub mod stamp;
 pub mod types;
+
+use std::path::Path;
+
+use crate::maintenance::lock;
+use crate::sqlite::error::Result;
+
+/// Checks that no maintenance covers all tenants of a configured path. A path that is no pattern has none.
+///
+/// # Errors
+/// See [`lock::check_directory`].
+pub fn check_maintenance(configured: &Path) -> Result<()> {
+    let pattern = pattern::TenantPattern::parse(configured).ok().flatten();
+    pattern.map_or(Ok(()), |pattern| lock::check_directory(pattern.root()))
+}

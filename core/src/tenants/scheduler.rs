@@ -11,6 +11,7 @@
 //! - T4: A file is not opened while another one that is present has its source.
 //! - T5: Every file with due work gets a turn, whatever the other files do.
 //! - T6: A file that nothing happens to causes no work.
+//! - T7: A file without work is closed at once unless it is busy, and is inspected until its WAL is checkpointed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +55,8 @@ pub enum SchedulerInput {
     SetUnavailable(BTreeSet<Task>),
     /// The configuration has changed, and with it what counts as work.
     Reconfigured,
+    /// Whether a maintenance covers all tenants. It closes all files, and none is inspected or opened until it ends.
+    SetSuspended(bool),
     /// Closes all files. [`SchedulerEffect::Drained`] follows.
     Drain,
 }
@@ -109,6 +112,7 @@ pub struct Scheduler {
     /// The number of tenants that have never been inspected.
     unread: usize,
     stage: Stage,
+    is_suspended: bool,
     clocks: Clocks,
     wake_at: Option<Millis>,
     effects: Vec<SchedulerEffect>,
@@ -138,6 +142,7 @@ impl Scheduler {
             inspections: 0,
             unread: 0,
             stage: Stage::Listing,
+            is_suspended: false,
             clocks,
             wake_at: None,
             effects: Vec::new(),
@@ -164,7 +169,7 @@ impl Scheduler {
         while let Some(name) = self.queues.pop_timer(clocks.monotonic) {
             self.advance(&name);
         }
-        if self.stage < Stage::Draining {
+        if self.stage < Stage::Draining && !self.is_suspended {
             self.assign_slots();
             self.start_inspections();
         } else if self.stage == Stage::Draining && self.open.is_empty() && self.inspections == 0 {
@@ -208,11 +213,22 @@ impl Scheduler {
                     tenant.request_inspection(Cause::Routine);
                 },
             ),
+            SchedulerInput::SetSuspended(is_suspended) => {
+                self.is_suspended = is_suspended;
+                if is_suspended {
+                    self.close_all();
+                    self.update_all(|_| true, Tenant::forget_lock);
+                }
+            }
             SchedulerInput::Drain => {
                 self.stage = self.stage.max(Stage::Draining);
-                self.open.clone().iter().for_each(|name| self.close(name));
+                self.close_all();
             }
         }
+    }
+
+    fn close_all(&mut self) {
+        self.open.clone().iter().for_each(|name| self.close(name));
     }
 
     fn on_notice(&mut self, name: &TenantName, cause: Cause) {
@@ -228,6 +244,9 @@ impl Scheduler {
         self.inspections -= usize::from(tenant.phase == Phase::Closed);
         self.unread -= usize::from(tenant.found.is_none());
         tenant.on_inspected(inspection, self.clocks, &self.unavailable);
+        if self.is_suspended {
+            tenant.forget_lock();
+        }
         let rivals = self.update_claim(name);
         self.advance(name);
         rivals.iter().for_each(|rival| self.advance(rival));

@@ -45,6 +45,8 @@ pub struct FileState {
     pub locked_by: Option<String>,
     /// Whether another process has the file open.
     pub is_shared: bool,
+    /// Whether the WAL of a closed file is left for a later inspection, which checkpoints it if the file is idle then.
+    pub needs_checkpoint: bool,
 }
 
 /// The result of reading a tenant's file.

@@ -45,6 +45,27 @@ impl TenantSet {
         summary.finish_after(render::json(&Value::Array(objects)), "done")
     }
 
+    /// Like [`repeat`](Self::repeat), for a step of a longer command. Everything goes to standard error, and `done` says
+    /// what was done, such as `prepared`.
+    pub(in crate::cli) fn repeat_step(
+        &self,
+        label: &'static str,
+        done: &str,
+        file_use: FileUse,
+        step: impl Fn(&Context) -> Result<(), CliError> + Sync,
+    ) -> Result<Exit, CliError> {
+        let mut outputs = Groups::default();
+        let summary = self.visit_recording(label, file_use, step, |name, (), recording| {
+            let stderr = groups::generalize(&recording.stderr, &self.pattern, &name);
+            outputs.add(Recording { stderr, ..recording }, name);
+        });
+        let text = self.describe(outputs, true);
+        if !text.is_empty() {
+            render::stderr(text.trim_end());
+        }
+        summary.finish_after(Ok(Exit::Ok), done)
+    }
+
     /// Returns each output below the names of the tenants that have it.
     fn describe(&self, outputs: Groups<Recording>, json: bool) -> String {
         let (common, others) = outputs.most_common();

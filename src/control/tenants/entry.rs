@@ -6,8 +6,8 @@ use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use crate::telemetry::shared_status::{LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
 use outboxd_core::event::{Millis, time};
 use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
-use outboxd_core::tenants::advice;
 use outboxd_core::tenants::types::Condition;
+use outboxd_core::tenants::{advice, departures};
 
 /// The parked aggregates of a closed file that are remembered by name.
 const REMEMBERED_PARKED: usize = 3;
@@ -203,8 +203,7 @@ impl Entry {
 
     /// Returns the events that are pending at the destination with the most.
     pub(super) fn backlog(&self) -> u64 {
-        let Some(counts) = self.reading.as_ref().map(|reading| &reading.stats.counts) else { return 0 };
-        counts.webhooks.iter().map(|webhook| webhook.backlog.pending).fold(counts.outbox.pending, u64::max)
+        self.reading.as_ref().map_or(0, |reading| departures::backlog(&reading.stats))
     }
 
     pub(super) fn summary(&self, name: &str, now: Millis) -> TenantSummary {

@@ -142,13 +142,15 @@ impl Opening {
     /// Stores the tenant's name in the file if it is not there yet, and returns the source.
     async fn adopt(&self, store: &Store) -> Result<String, StoreError> {
         let (name, state, history) = (self.name.clone(), self.state.clone(), self.history.clone());
-        let may_checkpoint = self.settings.inspect.checkpoints;
+        let (may_checkpoint, file) = (self.settings.inspect.checkpoints, store.clone());
         // The writer actor has not started, so its connection is free.
         let source = store
             .with_writer(move |conn| {
+                file.ensure_not_replaced()?;
                 let source = identity::adopt(conn, &name, &state)?;
                 // A file that is renamed without its WAL right after its first event must not get another source.
                 if conn.total_changes() > 0 && may_checkpoint {
+                    file.ensure_not_replaced()?;
                     wal::checkpoint(conn);
                 }
                 if state.ownership == Ownership::Unpublished {

@@ -9,6 +9,7 @@ use super::runner::RunnerMsg;
 use super::settings::TenantSettings;
 use crate::database::pool::Store;
 use outboxd_core::event::Millis;
+use outboxd_core::maintenance::lock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::tenants::inspect::{self, Findings, InspectCache, SettledSchema};
 use outboxd_core::tenants::stamp::FileStamp;
@@ -59,6 +60,10 @@ impl Inspector {
     /// Inspects a closed file. This blocks.
     pub(super) fn inspect_closed(self) -> RunnerMsg {
         let Self { name, with_stats, settings, memory, now } = self;
+        // The scheduler is suspended a moment after the request.
+        if let Err(maintenance) = lock::check_directory(settings.pattern.root()) {
+            return RunnerMsg::Inspected(name, Box::new(Inspection::Unavailable(chain(&maintenance)).into()));
+        }
         let path = settings.pattern.path(&name);
         // The lock is not held during the inspection, so that the runner never waits for it.
         let Remembered { mut cache, failure } = std::mem::take(&mut *memory.lock());

@@ -16,6 +16,7 @@ mod problem_log;
 mod requests;
 mod runner;
 mod settings;
+mod suspension;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +102,7 @@ impl Daemon<Tenants> {
             settings: TenantSettings::new(config, pattern.clone()),
             max_open: settings::max_open(config.tenants.max_active),
             is_nats_implicitly_disabled: startup.loaded.is_nats_implicitly_disabled,
+            status: status.clone(),
             destinations: SharedDestinations::new(config, startup.webhooks.endpoints(), &broker, status, clock.clone()),
             table: table.clone(),
             metrics: startup.metrics.clone(),
@@ -116,6 +118,7 @@ impl Daemon<Tenants> {
             let _guard = guard;
             Runner::new(args).run(messages).await;
         });
+        startup.environment.work.spawn(suspension::follow_maintenance(pattern.root().to_owned(), runner.clone()));
         let notices = runner.clone();
         let report = move |batch| drop(notices.send(RunnerMsg::Notices(batch)));
         let watcher = directory_watcher::spawn(pattern.clone(), config.database.watch == Watch::Poll, report)

@@ -26,9 +26,10 @@ use crate::ports::Clock;
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::log_repeats;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::shared_status::SharedDatabaseStatus;
+use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::tenants::departures::{self, Departure, Departures};
 use outboxd_core::tenants::inspect::Findings;
 use outboxd_core::tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
 use outboxd_core::tenants::stamp::FileStamp;
@@ -54,6 +55,8 @@ pub(super) enum RunnerMsg {
     Release(TenantName),
     /// Applies new settings. All clones of the receiver are dropped when they are in effect.
     Reconfigure(Arc<TenantSettings>, watch::Receiver<()>),
+    /// A maintenance of all tenants has started, with this error for requests, or has ended.
+    Maintenance(Option<StoreError>),
     /// Closes all files and ends the task.
     Drain,
 }
@@ -63,6 +66,8 @@ pub(super) struct RunnerArgs {
     pub(super) settings: Arc<TenantSettings>,
     pub(super) max_open: usize,
     pub(super) is_nats_implicitly_disabled: bool,
+    /// The status of all files together.
+    pub(super) status: SharedDatabaseStatus,
     pub(super) destinations: SharedDestinations,
     pub(super) table: TenantTable,
     pub(super) metrics: Metrics,
@@ -97,6 +102,9 @@ pub(super) struct Runner {
     files: HashMap<TenantName, KnownFile>,
     open: HashMap<TenantName, OpenFile>,
     requests: Requests,
+    departures: Departures,
+    /// See [`RunnerMsg::Maintenance`].
+    maintenance: Option<StoreError>,
     started_at: Instant,
     wake_at: Option<Instant>,
     is_drained: bool,
@@ -110,6 +118,8 @@ impl Runner {
             args,
             files: HashMap::new(),
             open: HashMap::new(),
+            departures: Departures::default(),
+            maintenance: None,
             started_at: Instant::now(),
             wake_at: None,
             is_drained: false,
@@ -123,6 +133,7 @@ impl Runner {
         let mut log_flush = tokio::time::interval(LOG_FLUSH_INTERVAL);
         while !self.is_drained {
             self.args.heartbeat.set_idle();
+            let departure_due = self.departures.next_due().map(|at| tokio::time::sleep_until(self.instant(at)));
             tokio::select! {
                 biased;
                 Ok(()) = unavailable.changed() => {
@@ -130,6 +141,7 @@ impl Runner {
                     self.step(SchedulerInput::SetUnavailable(tasks));
                 }
                 _ = log_flush.tick() => log_repeats::flush(false),
+                Some(()) = OptionFuture::from(departure_due) => self.report_departures(self.monotonic()),
                 Some(message) = messages.recv() => self.handle(message),
                 Some(()) = OptionFuture::from(self.wake_at.map(tokio::time::sleep_until)) => {
                     self.wake_at = None;
@@ -137,6 +149,7 @@ impl Runner {
                 }
             }
         }
+        self.report_departures(Millis::MAX);
         self.args.heartbeat.deregister();
     }
 
@@ -145,6 +158,7 @@ impl Runner {
             RunnerMsg::Notices(notices) => notices.into_iter().for_each(|notice| self.on_notice(notice)),
             RunnerMsg::Inspected(name, findings) => {
                 let Findings { inspection, stats, warnings } = *findings;
+                self.departures.observe(&name, &inspection, stats.as_ref().map(departures::backlog), self.monotonic());
                 if let Some(stats) = stats {
                     self.args.table.set_findings(&name, stats, warnings, self.args.clock.now());
                 }
@@ -174,6 +188,7 @@ impl Runner {
                 self.args.settings = settings;
                 self.step(SchedulerInput::Reconfigured);
             }
+            RunnerMsg::Maintenance(request) => self.on_maintenance(request),
             RunnerMsg::Drain => {
                 self.requests.fail_all(&stopping());
                 self.step(SchedulerInput::Drain);
@@ -190,8 +205,35 @@ impl Runner {
         self.step(SchedulerInput::Notice(notice));
     }
 
+    fn on_maintenance(&mut self, request: Option<StoreError>) {
+        let phase = if let Some(error) = &request {
+            tracing::info!("closing the files of all tenants for maintenance");
+            self.requests.fail_all(error);
+            DatabasePhase::Maintenance
+        } else {
+            tracing::info!("resumed after maintenance");
+            DatabasePhase::Running
+        };
+        self.args.status.update(|status| status.phase = phase);
+        self.maintenance = request;
+        self.step(SchedulerInput::SetSuspended(self.maintenance.is_some()));
+    }
+
+    fn report_departures(&mut self, now: Millis) {
+        for Departure { tenant, pending } in self.departures.take_due(now) {
+            self.args.metrics.tenant_disappearances(1);
+            tracing::warn!(
+                tenant = &*tenant,
+                path = %self.args.settings.pattern.path(&tenant).display(),
+                pending,
+                "a tenant's file has disappeared or was replaced while it had pending events, which are not delivered \
+                 unless it is put back; `outboxd tenants remove` waits for them"
+            );
+        }
+    }
+
     fn on_request(&mut self, name: TenantName, reply: HandleReply) {
-        let refusal = self.files.get(&name).and_then(|file| file.problems.refusal(&name));
+        let refusal = self.maintenance.clone().or_else(|| self.files.get(&name)?.problems.refusal(&name));
         if let Some(error) = self.args.shutdown.started.is_cancelled().then(stopping).or(refusal) {
             return drop(reply.send(Err(error)));
         }
@@ -243,9 +285,17 @@ impl Runner {
         }
     }
 
+    fn monotonic(&self) -> Millis {
+        self.started_at.elapsed().as_millis().try_into().unwrap_or(Millis::MAX / 4)
+    }
+
+    fn instant(&self, monotonic: Millis) -> Instant {
+        self.started_at + Duration::from_millis(monotonic.unsigned_abs())
+    }
+
     fn step(&mut self, input: SchedulerInput) {
         self.args.heartbeat.beat();
-        let monotonic = self.started_at.elapsed().as_millis().try_into().unwrap_or(Millis::MAX / 4);
+        let monotonic = self.monotonic();
         let had_read_all = self.scheduler.has_read_all_files();
         for effect in self.scheduler.step(input, Clocks { system: self.args.clock.now(), monotonic }) {
             self.perform(effect);
@@ -285,9 +335,7 @@ impl Runner {
                 self.args.table.remove(&name);
                 self.requests.fail(&name, &unknown_tenant(&name, &self.args.settings.pattern));
             }
-            SchedulerEffect::WakeAt(at) => {
-                self.wake_at = Some(self.started_at + Duration::from_millis(at.unsigned_abs()));
-            }
+            SchedulerEffect::WakeAt(at) => self.wake_at = Some(self.instant(at)),
             SchedulerEffect::Drained => self.is_drained = true,
         }
     }

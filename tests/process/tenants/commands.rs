@@ -83,7 +83,6 @@ fn mistakes_in_naming_a_tenant_are_explained() {
         "db new-source",
         "events tail",
         "events retry --all",
-        "maintenance -- true",
         "asset get a",
         "webhook remove w",
     ] {

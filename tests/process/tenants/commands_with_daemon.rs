@@ -9,7 +9,7 @@ use super::commands::{assert_contains, column, commit, expect, expect_json, node
 use crate::support::doctor::DoctorReport;
 use crate::support::{World, await_status, eventually, s};
 
-fn await_published(tenants: &Tenants, name: &str, expected: i64) {
+pub(super) fn await_published(tenants: &Tenants, name: &str, expected: i64) {
     eventually(&format!("{expected} events of {name} are published"), s(30), || {
         match application::count_by_status(&tenants.path(name), "published") {
             Ok(count) if count == expected => Ok(()),

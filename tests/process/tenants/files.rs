@@ -1,6 +1,7 @@
 //! Files that come and go while the daemon runs.
 
 mod housekeeping;
+mod idle;
 mod lifecycle;
 mod troubles;
 
@@ -203,8 +204,11 @@ fn with_open_file() -> (Saas, Receiver) {
     saas.node.start().expect("daemon starts");
     saas.next_message("a");
     receiver.wait_for_requests(1, s(30)).expect("a request");
-    saas.execute("a", "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
+    // The daemon leaves the WAL alone during the transaction, and empties it a moment later.
+    let application = saas.open("a");
+    application.execute_batch("CREATE TABLE t (a); INSERT INTO t VALUES (1); BEGIN; SELECT * FROM t").expect("write");
     assert!(sidecar(&saas.tenants.path("a"), "-wal").metadata().expect("a WAL").len() > 0);
+    drop(application);
     (saas, receiver)
 }
 

@@ -4,7 +4,9 @@ mod commands;
 mod commands_with_daemon;
 mod files;
 mod ledger;
+mod maintenance;
 mod monitoring;
+mod removal;
 #[cfg(target_os = "linux")]
 mod resources;
 mod restore;

@@ -41,6 +41,9 @@ pub(super) struct BaselineHeader {
     /// The id of the event at `last_seq`, unless it was pruned.
     pub(super) last_event: Option<String>,
     pub(super) captures: Vec<SavedCapture>,
+    /// The source, if the file is a tenant's.
+    #[serde(default)]
+    tenant_source: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -105,7 +108,9 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
     }
     let last_seq = generation::highest_seq(conn)?;
     let last_event = event_id(conn, last_seq)?;
-    let header = BaselineHeader { schema_changes: schema::cookie(conn)?, last_seq, last_event, captures };
+    let tenant_source = schema::meta_get(conn, "tenant")?.and(schema::meta_get(conn, "source")?);
+    let header =
+        BaselineHeader { schema_changes: schema::cookie(conn)?, last_seq, last_event, captures, tenant_source };
     let json = serde_json::to_string(&header).expect("a header has only strings as keys");
     baseline.execute("INSERT INTO header VALUES (?1)", [json]).step(STEP)?;
     baseline.execute_batch("COMMIT").step(STEP)
@@ -160,6 +165,13 @@ impl BaselineClaim {
         let json: String = baseline.fetch_one("SELECT json FROM header", [], |row| row.get(0)).step(STEP)?;
         let header = serde_json::from_str(&json).map_err(|error| unusable(&self.path, &error))?;
         Ok(Some((baseline, header)))
+    }
+
+    /// Returns whether the baseline is that of an earlier tenant, whose name this database has taken.
+    pub(crate) fn is_of_other_tenant(&self, conn: &Connection) -> Result<bool> {
+        // The comparison reports a baseline that cannot be read.
+        let saved = self.open().ok().flatten().and_then(|(_, header)| header.tenant_source);
+        Ok(saved.is_some() && saved != schema::meta_get(conn, "source")?)
     }
 
     pub(crate) fn delete(self) -> Result<()> {

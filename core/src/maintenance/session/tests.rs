@@ -417,6 +417,20 @@ fn a_damaged_baseline_is_reported_and_an_incomplete_one_is_deleted() {
 }
 
 #[test]
+fn the_baseline_of_a_tenant_is_not_applied_to_the_next_one() {
+    let (old, new) = (Shop::new(), Shop::new());
+    old.sql("INSERT INTO outboxd_meta VALUES ('tenant', 'acme')");
+    new.sql(
+        "DELETE FROM orders; DELETE FROM outbox_events; UPDATE outboxd_meta SET value = 'new' WHERE key = 'source'",
+    );
+    old.prepare(false);
+    std::fs::rename(&new.maintenance.database, &old.maintenance.database).unwrap();
+    assert!(old.finish().contains("another source"));
+    assert_eq!(old.events(), [""; 0]);
+    assert!(!old.baseline().exists());
+}
+
+#[test]
 fn only_one_process_finishes_a_comparison() {
     let shop = Shop::new();
     shop.prepare(false);

@@ -10,13 +10,22 @@ use super::slots::{START_TIME, WorkClass};
 use super::sources::SourceRight;
 use super::{Clocks, CloseOutcome};
 use crate::event::Millis;
+use crate::tenants::inspect::COPY_PAUSE;
 use crate::tenants::types::{Condition, FileState, Inspection, Task, WithStats};
 
-/// How long an idle file stays open if another process has it open too, or after an operator's request.
+/// How long an idle file stays open after an operator's request, or if it is busy and another process has it open too.
 ///
 /// Any other idle file is closed at once. Our connections keep its WAL from being checkpointed and removed, and its
 /// owner may expect that it can be renamed or replaced.
-const LINGER: Millis = 2_000;
+const LINGER: Millis = 200;
+
+/// A file is busy once it has had to be reopened within [`LINGER`] for this long. A brief burst does not count, because
+/// that is how an application prepares a file that it is about to move.
+const BUSY_AFTER: Millis = 500;
+
+/// The delay before a file that needs a checkpoint is inspected again, and its limit while a reader prevents that.
+const CHECKPOINT_DELAY: Millis = COPY_PAUSE + 50;
+const MAX_CHECKPOINT_DELAY: Millis = 30_000;
 
 /// How long a lock or a conflict of sources must last to be reported. Commits and renames cause brief ones.
 const GRACE: Millis = 1_000;
@@ -81,6 +90,11 @@ pub(super) struct Tenant {
     fruitless: (u32, Millis),
     /// The inspections since the last notice, and when the next one is due without a notice.
     polls: (u32, Option<Millis>),
+    /// The inspections since the last write that have left a checkpoint to do.
+    checkpoint_attempts: u32,
+    closed_at: Option<Millis>,
+    /// The start of the first of the openings that have followed each other within [`LINGER`].
+    active_since: Millis,
     /// See [`SETTLING_TIME`].
     settles_at: Millis,
     next_stats_at: Millis,
@@ -203,6 +217,12 @@ impl Tenant {
         if self.state().map(work) != before {
             self.cancel_backoff();
         }
+        // The relay often publishes a new event before an inspection finds it pending.
+        if self.state().map(|state| state.last_seq) != before.map(|(last_seq, _)| last_seq)
+            && let Phase::Open { idle_since, .. } = &mut self.phase
+        {
+            *idle_since = None;
+        }
         if self.state().is_some_and(|state| state.tasks.iter().all(|(_, due)| *due > clocks.system)) {
             self.stalls = 0;
         }
@@ -215,13 +235,33 @@ impl Tenant {
             Phase::Open { .. } => Some(doubled(2, polls, MAX_POLL_INTERVAL)),
             _ => is_locked.then(|| doubled(4, polls, MAX_RETRY_DELAY)),
         };
-        self.polls = (if delay.is_some() { polls } else { 0 }, delay.map(|delay| now + delay));
+        if was_notified {
+            self.checkpoint_attempts = 0;
+        }
+        let polls = if delay.is_some() { polls } else { 0 };
+        self.polls = (polls, delay.or_else(|| self.next_checkpoint_delay()).map(|delay| now + delay));
+    }
+
+    /// Nothing announces that the application has stopped writing, or that its reader has finished.
+    fn next_checkpoint_delay(&mut self) -> Option<Millis> {
+        let attempts = std::mem::take(&mut self.checkpoint_attempts);
+        self.state().filter(|state| state.needs_checkpoint)?;
+        self.checkpoint_attempts = attempts.saturating_add(1);
+        Some(doubled(CHECKPOINT_DELAY, attempts, MAX_CHECKPOINT_DELAY))
+    }
+
+    /// Keeps a lock from being reported when it cannot be checked again.
+    pub(super) fn forget_lock(&mut self) {
+        self.locked_since = None;
     }
 
     /// Records that the file is being opened, and returns the state that it is opened for.
     pub(super) fn open(&mut self, now: Millis) -> Option<FileState> {
         let state = self.state()?.clone();
         self.phase = Phase::Open { since: now, idle_since: None };
+        if self.closed_at.is_none_or(|at| now - at >= LINGER) {
+            self.active_since = now;
+        }
         (self.polls, self.fruitless) = ((0, Some(now + START_TIME)), (0, now));
         (self.settles_at, self.next_stats_at) = (now + SETTLING_TIME, now + MAX_POLL_INTERVAL);
         Some(state)
@@ -231,6 +271,7 @@ impl Tenant {
         let now = clocks.monotonic;
         (self.phase, self.is_outdated, self.inspecting, self.fruitless) = (Phase::Closed, true, None, (0, now));
         self.settles_at = now + SETTLING_TIME;
+        (self.closed_at, self.checkpoint_attempts) = (Some(now), 0);
         self.request_inspection(Cause::FollowUp);
         if outcome == CloseOutcome::Failure {
             self.failed_until = now + doubled(20, self.failures, MAX_RETRY_DELAY);
@@ -309,7 +350,8 @@ impl Tenant {
 
     fn should_close(&self, idle_since: Option<Millis>, right: &SourceRight, now: Millis, plan: &mut Plan) -> bool {
         let Some(state) = self.state().filter(|_| !matches!(right, SourceRight::TakenBy(_))) else { return true };
-        let linger = if state.is_shared { LINGER } else { 0 };
+        let is_busy = matches!(self.phase, Phase::Open { since, .. } if since - self.active_since >= BUSY_AFTER);
+        let linger = if state.is_shared && is_busy { LINGER } else { 0 };
         self.locked_since.is_some_and(|since| plan.has_reached(since + GRACE, now))
             || idle_since.is_some_and(|since| plan.has_reached(self.requested_until.max(since + linger), now))
     }

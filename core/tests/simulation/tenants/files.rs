@@ -14,6 +14,9 @@ use super::simulator::{Event, Simulator};
 /// The source of the template from which new files are copied.
 const TEMPLATE_SOURCE: u64 = 0;
 
+/// How long a file must not have been written for an inspection to checkpoint it.
+const IDLE_TIME: Millis = 1_000;
+
 pub(super) fn name(tenant: usize) -> TenantName {
     tenant.to_string().into()
 }
@@ -32,6 +35,8 @@ pub(super) struct File {
     committing: Vec<Millis>,
     pub(super) lock: Option<Lock>,
     pub(super) is_shared: bool,
+    /// The time of the last commit, until the WAL is checkpointed.
+    pub(super) written_at: Option<Millis>,
     pub(super) is_rejected: bool,
     pub(super) is_damaged: bool,
 }
@@ -71,7 +76,13 @@ impl File {
             has_backlog: self.pending.len() > TENANT_BACKLOG,
             locked_by: self.lock.map(|_| "the application".into()),
             is_shared: self.is_shared,
+            needs_checkpoint: self.written_at.is_some(),
         })
+    }
+
+    /// Does the checkpoint that the inspection of a closed file does.
+    pub(super) fn checkpoint_if_idle(&mut self, now: Millis) {
+        self.written_at.take_if(|at| now - *at >= IDLE_TIME && self.lock.is_none() && !self.is_damaged);
     }
 
     /// Releases the lock, which makes a commit visible. Nothing announces that.
@@ -86,6 +97,7 @@ impl Simulator {
     pub(super) fn apply(&mut self, Step { action, tenant, other, .. }: Step) {
         match action {
             Action::Outage => self.set_outage(!self.is_outage),
+            Action::Maintenance => self.set_suspended(!self.is_suspended),
             Action::Reload => self.input(SchedulerInput::Reconfigured),
             Action::ClockJump => self.clock_offset += self.rng.pick(&[-20_000, -3_000, 3_000, 3_600_000]),
             Action::Restart => self.restart(),
@@ -122,6 +134,7 @@ impl Simulator {
         };
         let (inode, writes) = (file.inode, !events.is_empty());
         (file.lock, file.committing) = (Some(lock), events);
+        file.written_at = (writes && self.checkpoints).then_some(self.now).or(file.written_at);
         self.after(duration, Event::Unlock { inode });
         if action == Action::Overflow {
             self.after(delay, Event::Notice(FileNotice::Listed(name(tenant))));
@@ -157,6 +170,11 @@ impl Simulator {
         }
     }
 
+    pub(super) fn set_suspended(&mut self, is_suspended: bool) {
+        self.is_suspended = is_suspended;
+        self.input(SchedulerInput::SetSuspended(is_suspended));
+    }
+
     fn set_requested(&mut self, tenant: usize, is_requested: bool) {
         self.requested.retain(|requested| *requested != tenant);
         self.requested.extend(is_requested.then_some(tenant));
@@ -166,6 +184,7 @@ impl Simulator {
     /// Ends every fault that would last. One tenant may stay rejected, and must not hold up the others.
     pub(super) fn heal(&mut self) {
         self.set_outage(false);
+        self.set_suspended(false);
         for tenant in 0..self.files.len() {
             if self.requested.contains(&tenant) {
                 self.set_requested(tenant, false);

@@ -24,6 +24,10 @@ pub(crate) enum Invariant {
     OneFilePerSource,
     /// T6: a file without work is closed and left alone.
     Quiet,
+    /// T7: a file that is left alone has all its commits.
+    Checkpointed,
+    /// No file is inspected or opened during a maintenance of all tenants.
+    Suspended,
     /// The last report of each tenant is true.
     Reported,
     /// A shutdown ends, and only when all files are closed.
@@ -40,6 +44,7 @@ pub(crate) enum InjectedBug {
     LockedFileIsNotRetried,
     RecoveryIsNotReported,
     OneSlotTooMany,
+    CheckpointIsForgotten,
 }
 
 impl InjectedBug {
@@ -50,6 +55,7 @@ impl InjectedBug {
         (Self::LockedFileIsNotRetried, Invariant::Published),
         (Self::RecoveryIsNotReported, Invariant::Published),
         (Self::OneSlotTooMany, Invariant::Bounded),
+        (Self::CheckpointIsForgotten, Invariant::Checkpointed),
     ];
 
     /// Returns what an inspection with this bug reports.
@@ -61,6 +67,9 @@ impl InjectedBug {
             (Self::ScheduledEventsAreIgnored, Inspection::Ready(mut state)) => {
                 state.tasks.retain(|(_, due)| *due == 0);
                 Inspection::Ready(state)
+            }
+            (Self::CheckpointIsForgotten, Inspection::Ready(state)) => {
+                Inspection::Ready(FileState { needs_checkpoint: false, ..state })
             }
             (Self::LockedFileIsNotRetried, Inspection::Unavailable(reason)) => Inspection::Unusable(reason),
             (_, inspection) => inspection,
@@ -92,7 +101,9 @@ impl Simulator {
         self.check(is_exclusive, Invariant::Exclusive, || format!("{effect:?}"));
         self.check(is_bounded, Invariant::Bounded, || format!("{effect:?}"));
         let is_early = *effect == SchedulerEffect::Drained && !(self.open.is_empty() && self.inspecting.is_empty());
-        let is_late = self.is_drained && matches!(effect, SchedulerEffect::Open(..) | SchedulerEffect::Inspect(..));
+        let uses_file = matches!(effect, SchedulerEffect::Open(..) | SchedulerEffect::Inspect(..));
+        self.check(!(self.is_suspended && uses_file), Invariant::Suspended, || format!("{effect:?}"));
+        let is_late = self.is_drained && uses_file;
         self.check(!is_early && !is_late, Invariant::Drained, || format!("{effect:?}"));
     }
 
@@ -127,6 +138,10 @@ impl Simulator {
             let last = self.last_effect.get(&tenant).copied().unwrap_or(0);
             let is_quiet = self.phase(tenant).is_none() && self.now - last > QUIET_TIME;
             self.check(is_quiet, Invariant::Quiet, || format!("{tenant} was last used at {last}"));
+            let written_at = file.as_ref().and_then(|file| file.written_at);
+            self.check(written_at.is_none(), Invariant::Checkpointed, || {
+                format!("{tenant} was written at {written_at:?}")
+            });
             let condition = self.conditions.get(&tenant).cloned();
             let is_twin = |other| other != tenant && claim(other) == claim(tenant) && !is_held(other, self);
             let has_twin = claim(tenant).is_some() && (0..files.len()).any(is_twin);

@@ -35,6 +35,8 @@ pub(crate) enum Action {
     Fail,
     /// The broker goes down or comes back.
     Outage,
+    /// A maintenance of all tenants starts or ends.
+    Maintenance,
     Reload,
     ClockJump,
     Restart,
@@ -45,7 +47,7 @@ impl Action {
     pub(super) const ALL: &[Self] = &[
         Self::Commit, Self::SlowCommit, Self::Schedule, Self::Backlog, Self::Overflow, Self::Lock, Self::ExclusiveLock,
         Self::Connect, Self::Reject, Self::Damage, Self::Create, Self::Delete, Self::Rename, Self::Copy, Self::Request,
-        Self::Fail, Self::Outage, Self::Reload, Self::ClockJump, Self::Restart,
+        Self::Fail, Self::Outage, Self::Maintenance, Self::Reload, Self::ClockJump, Self::Restart,
     ];
 }
 
@@ -75,6 +77,8 @@ pub(super) struct SeedPlan {
     pub(super) max_open: usize,
     /// The time from opening a file to its first publish. On a slow disk it exceeds a turn.
     pub(super) start_time: Millis,
+    /// False if a replicator manages the WALs. The inspection for a checkpoint then cannot hide a missed commit.
+    pub(super) checkpoints: bool,
     pub(super) steps: Vec<Step>,
 }
 
@@ -97,6 +101,6 @@ impl SeedPlan {
         });
         let steps = steps.collect();
         let start_time = rng.pick(&[10, 10, 10, 3_000]);
-        Self { steps, tenants: tenants as usize, max_open: max_open as usize, start_time }
+        Self { steps, tenants: tenants as usize, max_open: max_open as usize, start_time, checkpoints: rng.one_in(2) }
     }
 }

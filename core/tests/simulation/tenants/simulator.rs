@@ -57,11 +57,13 @@ pub(super) struct Opening {
 
 pub(super) struct Simulator {
     pub(super) max_open: usize,
+    pub(super) checkpoints: bool,
     pub(super) rng: Rng,
     pub(super) now: Millis,
     pub(super) clock_offset: Millis,
     pub(super) files: Vec<Option<File>>,
     pub(super) is_outage: bool,
+    pub(super) is_suspended: bool,
     pub(super) requested: BTreeSet<usize>,
     pub(super) open: BTreeMap<usize, Opening>,
     pub(super) inspecting: BTreeSet<usize>,
@@ -86,11 +88,13 @@ impl Simulator {
         let clocks = Clocks { system: 1_000_000, monotonic: 0 };
         let mut world = Self {
             max_open: plan.max_open,
+            checkpoints: plan.checkpoints,
             rng: Rng::new(!scenario.seed),
             now: clocks.monotonic,
             clock_offset: clocks.system,
             files: (1..=plan.tenants as u64).map(|inode| Some(File::from_template(inode))).collect(),
             is_outage: false,
+            is_suspended: false,
             requested: BTreeSet::new(),
             open: BTreeMap::new(),
             inspecting: BTreeSet::new(),
@@ -195,6 +199,7 @@ impl Simulator {
         }
         self.after(6, Event::Notice(FileNotice::ListingComplete));
         self.set_outage(self.is_outage);
+        self.set_suspended(self.is_suspended);
     }
 
     fn handle(&mut self, event: Event) {
@@ -211,6 +216,9 @@ impl Simulator {
             Event::Notice(notice) => self.input(SchedulerInput::Notice(notice)),
             Event::Tick => self.input(SchedulerInput::Tick),
             Event::Read(tenant) => {
+                if let Some(file) = self.files[tenant].as_mut().filter(|_| !self.open.contains_key(&tenant)) {
+                    file.checkpoint_if_idle(self.now);
+                }
                 let file = self.files[tenant].as_ref();
                 let inspection = file.map_or(Inspection::Missing, |file| file.inspect(tenant, self.system_time()));
                 let inspection = self.bug.map_or(inspection.clone(), |bug| bug.distort(inspection));

@@ -12,10 +12,13 @@ const PENDING: &str = "SELECT count(*) FROM outbox_events WHERE status = 'pendin
 
 #[test]
 fn reload_applies_to_open_and_closed_files() {
-    let mut saas = Saas::start(&["open", "closed"]);
+    // The file stays open for as long as its request is unanswered.
+    let slow = Receiver::start().expect("a receiver");
+    slow.respond(|post| if post.header("Outboxd-Tenant") == "open" { Response::never() } else { Response::ok() });
+    let mut saas = Saas::prepare(&["open", "closed"], |node| _ = node.add_webhook("slow", &slow.url()));
+    saas.node.start().expect("daemon starts");
     saas.emit("closed");
     saas.await_closed(2);
-    // The daemon keeps a file open for a while if the application does.
     let connection = saas.open("open");
     connection.execute_batch(EMIT).expect("emit");
     saas.next_message("open");

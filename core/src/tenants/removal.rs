@@ -1,0 +1,173 @@
+//! Removes a tenant's file, and the files beside it that the next tenant of that name would inherit.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rusqlite::Connection;
+
+use crate::event::{Millis, time};
+use crate::maintenance::session;
+use crate::schema::{self, ddl, webhooks};
+use crate::sqlite::connection::{self, Access, ConnectionSettings, parent_dir, sidecar};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::lock_file;
+use crate::sqlite::locks::LockInspector;
+use crate::sqlite::statements::CachedStatements;
+use crate::tenants::claim::has_frames;
+use crate::tenants::pattern::TenantPattern;
+use crate::webhook::{removal, store};
+
+/// How long a removal waits for another process to close the file.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The events that would be lost with a file, counted at the destination that has the most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Undelivered {
+    pub pending: u64,
+    pub failed: u64,
+}
+
+impl Undelivered {
+    /// Counts the events of a file. One without our tables has none.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub fn of(database: &Path) -> Result<Self> {
+        Self::read(&connection::open_without_conversion(database, Access::Read, &ConnectionSettings::default())?)
+    }
+
+    pub fn is_empty(self) -> bool {
+        self == Self::default()
+    }
+
+    fn read(conn: &Connection) -> Result<Self> {
+        const SQL: &str = "SELECT (SELECT count(*) FROM outbox_events WHERE status = 'pending'),
+            (SELECT count(*) FROM outbox_events WHERE status = 'failed')";
+        const STEP: &str = "count the undelivered events";
+        let snapshot = conn.unchecked_transaction().step(STEP)?;
+        if schema::stored_sql(&snapshot, ddl::OUTBOX.name)?.is_none() {
+            return Ok(Self::default());
+        }
+        let (pending, failed): (i64, i64) = snapshot.fetch_one(SQL, [], |row| row.try_into()).step(STEP)?;
+        let mut most = Self { pending: pending.unsigned_abs(), failed: failed.unsigned_abs() };
+        for webhook in if webhooks::exist(&snapshot)? { store::list(&snapshot)? } else { Vec::new() } {
+            let owed = removal::count_unfinished(&snapshot, &webhook.name)?;
+            most = Self { pending: most.pending.max(owed.pending), failed: most.failed.max(owed.failed) };
+        }
+        Ok(most)
+    }
+}
+
+/// The files of one tenant.
+#[derive(Clone, Debug)]
+pub struct TenantFiles {
+    /// The path in the pattern, and the file that it names if it is a symbolic link.
+    path: PathBuf,
+    target: PathBuf,
+    /// The directories that belong to this tenant alone, innermost first.
+    directories: Vec<PathBuf>,
+}
+
+impl TenantFiles {
+    pub fn new(pattern: &TenantPattern, name: &str) -> Self {
+        let path = pattern.path(name);
+        let target = path.is_symlink().then(|| path.canonicalize().ok()).flatten().unwrap_or_else(|| path.clone());
+        let directories = path.ancestors().skip(1).take_while(|dir| *dir != pattern.root()).map(Into::into).collect();
+        Self { path, target, directories }
+    }
+
+    /// Lists the files that [`remove`](Self::remove) would remove, the database first.
+    pub fn list(&self) -> Vec<PathBuf> {
+        let mut files = vec![self.target.clone(), self.path.clone()];
+        files.dedup();
+        files.extend(side_files(&self.target));
+        files.retain(|file| file.symlink_metadata().is_ok());
+        files
+    }
+
+    /// Lists the copies that upgrades and restores have saved. They are the operator's to delete.
+    pub fn backups(&self) -> Vec<PathBuf> {
+        let prefixes = [".schema-", ".replaced-"].map(|suffix| sidecar(&self.target, suffix).into_os_string());
+        let is_backup = |file: &PathBuf| {
+            prefixes.iter().any(|prefix| file.as_os_str().as_encoded_bytes().starts_with(prefix.as_encoded_bytes()))
+        };
+        let entries = parent_dir(&self.target).read_dir().into_iter().flatten().flatten();
+        let mut backups = Vec::from_iter(entries.map(|entry| entry.path()).filter(is_backup));
+        backups.sort();
+        backups
+    }
+
+    /// Removes the files, and the tenant's own directories if that empties them. The caller holds the file's
+    /// [`ExclusiveLock`](crate::maintenance::lock::ExclusiveLock).
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Refused`] if another process has the file open or, without `force`, if it has undelivered
+    /// events. Nothing is removed then.
+    pub fn remove(&self, force: bool) -> Result<()> {
+        // No commit may come between counting the events and removing them.
+        let _locked_out = match self.lock_out_others() {
+            Ok(conn) if force || Undelivered::read(&conn)?.is_empty() => Some(conn),
+            Ok(_) => {
+                return Err(StoreError::Refused(format!(
+                    "{} has new events; nothing was removed",
+                    self.path.display()
+                )));
+            }
+            Err(StoreError::Busy(_)) => {
+                let who = LockInspector::new(&self.target).connected_process().unwrap_or("another process".into());
+                return Err(StoreError::Refused(format!(
+                    "{who} has {} open; nothing was removed; close the tenant in that program and try again",
+                    self.path.display()
+                )));
+            }
+            Err(_) if force => None,
+            Err(error) => return Err(error),
+        };
+        self.list().iter().try_for_each(|file| remove_file(file))?;
+        // This fails for a directory in which the application keeps other files.
+        let _ = self.directories.iter().try_for_each(std::fs::remove_dir);
+        Ok(())
+    }
+
+    /// Returns a connection that has the file to itself until it is closed.
+    fn lock_out_others(&self) -> Result<Connection> {
+        let settings = ConnectionSettings { busy_timeout: CLOSE_TIMEOUT, autocheckpoint: false };
+        let conn = connection::open_without_conversion(&self.target, Access::Write, &settings)?;
+        conn.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT").step("lock the database")?;
+        Ok(conn)
+    }
+}
+
+/// Removes what is left beside a database that was deleted or moved away.
+///
+/// A WAL that is not empty may have commits that the moved file lacks. It is renamed, and its new path is returned.
+///
+/// # Errors
+/// Returns [`StoreError::Refused`] with the file that cannot be removed.
+pub fn clear_name(database: &Path, now: Millis) -> Result<Option<PathBuf>> {
+    let digits: String = time::format_stored(now).chars().filter(char::is_ascii_digit).collect();
+    let kept = has_frames(database).then(|| sidecar(database, &format!(".replaced-{digits}-wal")));
+    if let Some(kept) = &kept {
+        let wal = sidecar(database, "-wal");
+        std::fs::rename(&wal, kept).map_err(|error| cannot_remove(&wal, &error))?;
+    }
+    side_files(database).iter().try_for_each(|file| remove_file(file))?;
+    Ok(kept)
+}
+
+fn side_files(database: &Path) -> Vec<PathBuf> {
+    let of_sqlite = ["-wal", "-shm", "-journal"].map(|suffix| sidecar(database, suffix));
+    of_sqlite.into_iter().chain([lock_file::lock_path(database)]).chain(session::files(database)).collect()
+}
+
+fn remove_file(file: &Path) -> Result<()> {
+    match std::fs::remove_file(file) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(cannot_remove(file, &error)),
+        _ => Ok(()),
+    }
+}
+
+fn cannot_remove(file: &Path, error: &io::Error) -> StoreError {
+    StoreError::Refused(format!("cannot remove {}: {error}; check the permissions of its directory", file.display()))
+}

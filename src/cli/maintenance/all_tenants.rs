@@ -1,0 +1,64 @@
+//! A maintenance of all tenants. One lock covers their directory, and only a few files are open at a time.
+
+use std::time::{Duration, Instant};
+
+use super::{Steps, is_gone};
+use crate::cli::context::Context;
+use crate::cli::tenants::{FileUse, TenantSet};
+use crate::cli::{CliError, Exit};
+use crate::control::protocol::Request;
+use outboxd_core::maintenance::lock::{DirectoryLock, ExclusiveLock};
+use outboxd_core::maintenance::session::Observer;
+use outboxd_core::sqlite::error::chain;
+
+/// How long a daemon may take to notice the lock, and how often it is asked.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Takes the files from the daemons and prepares each. If that fails for one, the others are restored.
+pub(super) fn prepare(tenants: &TenantSet, steps: &Steps<'_>) -> Result<DirectoryLock, CliError> {
+    let lock = DirectoryLock::acquire(tenants.pattern().root())?;
+    wait_for_daemon(tenants.context())?;
+    let exit = tenants.repeat_step("prepare", "prepared", FileUse::Write, |context| {
+        let _lock = ExclusiveLock::acquire(context.database())?;
+        match steps.prepare(context) {
+            // No daemon serves such a file, and it must not keep all other tenants from being migrated.
+            Err(error) if error.is_corruption() => steps.terminal.warn(&chain(&error)),
+            prepared => prepared?,
+        }
+        Ok(())
+    })?;
+    if exit == Exit::Ok {
+        return Ok(lock);
+    }
+    // Its errors are printed, and a daemon finishes what is left.
+    let _ = finish(tenants, steps);
+    Err(CliError::failure("not every tenant could be prepared")
+        .fix("correct the errors above, or move those files out of the directory, and try again"))
+}
+
+/// Finishes the files that were prepared. Those that the command has created need nothing.
+pub(super) fn finish(tenants: &TenantSet, steps: &Steps<'_>) -> Result<(), CliError> {
+    // A file that has lost our tables is not skipped.
+    let exit = tenants.repeat_step("finish", "finished", FileUse::Initialize, |context| Ok(steps.finish(context)?))?;
+    let paths = tenants.names().iter().map(|name| tenants.pattern().path(name));
+    paths.filter(|path| is_gone(path)).try_for_each(|path| steps.forget(&path))?;
+    if exit == Exit::Ok { Ok(()) } else { Err(CliError::failure("see the errors above")) }
+}
+
+/// A daemon of an earlier release knows only the locks of single files, and would open them again at once.
+fn wait_for_daemon(context: &Context) -> Result<(), CliError> {
+    let started = Instant::now();
+    // The locks work even if this user may not ask the daemon.
+    while let Ok(Some((_, status))) = context.call_daemon(&Request::Status)
+        && status["state"] != "maintenance"
+    {
+        if started.elapsed() > NOTICE_TIMEOUT {
+            let message = "the daemon does not respond to a maintenance of all tenants, probably because it is of an \
+                           earlier release";
+            return Err(CliError::failure(message).fix("restart or stop it, and try again"));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}

@@ -1,0 +1,151 @@
+//! `outboxd tenants remove`.
+
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::ValueHint;
+use serde_json::json;
+
+use super::selection::{self, Presence};
+use crate::cli::args::ChangeFlags;
+use crate::cli::context::{self, Context};
+use crate::cli::progress::Progress;
+use crate::cli::{CliError, Exit, render};
+use crate::config::LoadOptions;
+use crate::control::client::RequestOutcome;
+use crate::control::protocol::Request;
+use crate::telemetry::humanize::count;
+use outboxd_core::maintenance::lock::ExclusiveLock;
+use outboxd_core::tenants::removal::{TenantFiles, Undelivered};
+
+/// How long the daemon may go without delivering one of the tenant's events.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A file that stays open for longer has other work, which the maintenance lock ends.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct RemoveArgs {
+    /// Name of the tenant
+    #[arg(value_hint = ValueHint::Other)]
+    name: String,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Remove the file even if it has undelivered events or is damaged
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    pub(in crate::cli) change: ChangeFlags,
+}
+
+pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs, json: bool) -> Result<Exit, CliError> {
+    let name = args.name.as_str();
+    if load.tenant.as_ref().is_some_and(|other| other != name) {
+        return Err(CliError::usage("--tenant names another tenant than NAME").fix("leave out --tenant"));
+    }
+    let all = Context::load_quietly(load).map_err(|problems| context::report_problems(&problems))?.valid()?;
+    let files = TenantFiles::new(&selection::require_pattern(all.config())?, name);
+    let context = all.select(&LoadOptions { tenant: Some(name.into()), ..load.clone() }, Presence::Required)?;
+    // Reading the file can create files beside it.
+    let (listed, kept) = (files.list(), files.backups());
+    let mut lost = match Undelivered::of(context.database()) {
+        Err(_) if args.force => Undelivered::default(),
+        Err(error) => {
+            let fix = "to remove the file without checking for undelivered events, add --force";
+            return Err(CliError::from(error).fix(fix));
+        }
+        Ok(undelivered) => undelivered,
+    };
+    if !args.change.dry_run {
+        confirm(args, &listed)?;
+        if !args.force {
+            wait_for_delivery(&context)?;
+            wait_for_close(&context);
+            lost = Undelivered::default();
+        }
+        let _lock = ExclusiveLock::acquire(context.database())?;
+        files.remove(args.force)?;
+    }
+    report(args, &listed, &kept, lost, json)
+}
+
+fn confirm(args: &RemoveArgs, files: &[PathBuf]) -> Result<(), CliError> {
+    if args.yes {
+        return Ok(());
+    }
+    if !io::stdin().is_terminal() {
+        return Err(CliError::usage("removing a tenant needs confirmation; nothing was removed")
+            .fix("make a backup with `outboxd db backup FILE` if you need one, then run again with --yes"));
+    }
+    let files: String = files.iter().map(|file| format!("  {}\n", file.display())).collect();
+    render::stderr(&format!("{files}delete these files, with all data of tenant {}? [y/N]", args.name));
+    let mut answer = String::new();
+    let is_confirmed =
+        io::stdin().read_line(&mut answer).is_ok() && ["y", "yes"].contains(&&*answer.trim().to_lowercase());
+    is_confirmed.then_some(()).ok_or_else(|| CliError::failure("nothing was removed"))
+}
+
+/// Waits for as long as a daemon makes progress, and fails unless it delivers everything.
+fn wait_for_delivery(context: &Context) -> Result<(), CliError> {
+    let progress = Progress::spinner("deliver");
+    let (mut fewest, mut progressed_at) = (u64::MAX, Instant::now());
+    loop {
+        let Undelivered { pending, failed } = Undelivered::of(context.database())?;
+        if pending < fewest {
+            (fewest, progressed_at) = (pending, Instant::now());
+        }
+        let (what, fix) = if failed > 0 {
+            (count(failed, "failed event"), "see `outboxd events list --status failed`, and retry or discard them")
+        } else if pending == 0 {
+            return Ok(());
+        } else if matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
+            (count(pending, "pending event") + ", and no daemon is running", "start the daemon and try again")
+        } else if progressed_at.elapsed() > STALL_TIMEOUT {
+            let what = count(pending, "pending event") + " that the daemon is not delivering";
+            (what, "see `outboxd status` for the reason, and try again")
+        } else {
+            progress.set_message(count(pending, "pending event"));
+            std::thread::sleep(POLL_INTERVAL);
+            continue;
+        };
+        let message = format!("{} has {what}; nothing was removed", context.database().display());
+        return Err(CliError::failure(message).fix(format!("{fix}; to give them up, add --force")));
+    }
+}
+
+/// Gives the daemon time to see that nothing is pending. It would otherwise report that events were lost.
+fn wait_for_close(context: &Context) {
+    let started = Instant::now();
+    while started.elapsed() < CLOSE_TIMEOUT
+        && let Ok(Some((_, status))) = context.call_daemon(&context.status_request())
+        && status["tenant"]["state"] == "active"
+    {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn report(
+    args: &RemoveArgs,
+    files: &[PathBuf],
+    kept: &[PathBuf],
+    Undelivered { pending, failed }: Undelivered,
+    json: bool,
+) -> Result<Exit, CliError> {
+    let is_removed = !args.change.dry_run;
+    let [files, kept] = [files, kept].map(|paths| Vec::from_iter(paths.iter().map(|path| path.display().to_string())));
+    if json {
+        return render::json(&json!({
+            "name": args.name, "files": files, "kept": kept, "pending": pending, "failed": failed, "removed": is_removed,
+        }));
+    }
+    let action = if is_removed { "removed" } else { "would remove" };
+    let mut lines = Vec::from_iter(files.iter().map(|file| format!("{action}: {file}")));
+    lines.extend(kept.iter().map(|file| format!("kept: {file}")));
+    if pending + failed > 0 {
+        let outcome = if is_removed { "gave up" } else { "not delivered yet:" };
+        lines.push(format!("{outcome} {pending} pending and {failed} failed events"));
+    }
+    render::text(&lines.iter().map(|line| render::escape_control(line) + "\n").collect::<String>())
+}

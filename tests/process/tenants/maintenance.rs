@@ -1,0 +1,140 @@
+//! `outboxd maintenance` for one tenant and for all of them.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Stdio};
+
+use outboxd_core::sqlite::connection::sidecar;
+use outboxd_lab::application;
+use outboxd_lab::node::Node;
+use outboxd_lab::tenants::{FLAT, Tenants};
+
+use super::commands::{assert_contains, expect, node_with, sql};
+use super::commands_with_daemon::await_published;
+use super::removal::entries;
+use crate::support::{World, await_status, s};
+
+/// Returns a daemon whose tenants have each published one row of the captured table `orders`.
+fn started_with_a_row(world: &World, names: &[&str]) -> (Node, Tenants) {
+    let (mut node, tenants) = node_with(world, FLAT, &[]);
+    expect(&node, &format!("--database {} capture add orders", tenants.template().display()), 0);
+    node.start().expect("the daemon starts");
+    for name in names {
+        sql(&tenants.create(name).expect("created"), "INSERT INTO orders VALUES (71, 1)");
+        await_published(&tenants, name, 1);
+    }
+    (node, tenants)
+}
+
+/// Starts a maintenance of all tenants whose command runs until its standard input is closed.
+fn begin_maintenance(node: &Node) -> Child {
+    let mut command = node.command(&["maintenance", "--drop-triggers", "--", "sh", "-c", "echo started; exec cat"]);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started");
+    let mut line = String::new();
+    BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line).expect("read");
+    assert_eq!(line, "started\n");
+    child
+}
+
+fn event_types(tenants: &Tenants, name: &str) -> String {
+    let query = "SELECT group_concat(event_type || ' ' || aggregate_id, ', ' ORDER BY seq) FROM outbox_events";
+    application::query_string(&tenants.path(name), query).expect("read")
+}
+
+#[test]
+fn next_tenant_inherits_nothing_from_a_file_that_was_removed_or_moved() {
+    let world = World::new();
+    let (node, tenants) = started_with_a_row(&world, &["removed", "moved", "reset"]);
+    let path = |name| tenants.path(name).display().to_string();
+    expect(&node, &format!("maintenance --tenant removed -- rm {}", path("removed")), 0);
+    expect(&node, &format!("maintenance --tenant moved -- mv {} {}", path("moved"), path("target")), 0);
+    expect(&node, &format!("maintenance --tenant reset -- cp {} {}", tenants.template().display(), path("reset")), 0);
+    for name in ["removed", "moved"] {
+        assert_eq!(entries(&tenants, name), [""; 0]);
+        tenants.create(name).expect("created");
+    }
+    for name in ["removed", "moved", "reset", "target"] {
+        sql(&tenants.path(name), "INSERT INTO orders VALUES (5, 1)");
+        let earlier = if name == "target" { "orders.created 71, " } else { "" };
+        await_published(&tenants, name, 1 + i64::from(name == "target"));
+        assert_eq!(event_types(&tenants, name), format!("{earlier}orders.created 5"));
+    }
+}
+
+#[test]
+fn wal_that_a_moved_file_needs_is_set_aside() {
+    let world = World::new();
+    let (mut node, tenants) = node_with(&world, FLAT, &["a"]);
+    node.set("database.checkpoint", "off").write_config().expect("written");
+    let moved = node.dir().join("moved.db");
+    let command = format!("maintenance --tenant a -- mv {} {}", tenants.path("a").display(), moved.display());
+    let output = expect(&node, &command, 0);
+    let [kept] = &entries(&tenants, "a")[..] else { panic!("{:?}", entries(&tenants, "a")) };
+    assert_contains(&output, &[kept, ".replaced-"]);
+    std::fs::rename(tenants.root().join(kept), sidecar(&moved, "-wal")).expect("renamed");
+    assert_eq!(application::query_string(&moved, "SELECT detail FROM outboxd_audit").expect("read"), "started");
+}
+
+#[test]
+fn one_command_migrates_creates_and_removes_tenants() {
+    let world = World::new();
+    let (node, tenants) = started_with_a_row(&world, &["a", "b", "removed"]);
+    std::fs::write(tenants.path("damaged"), [b'x'; 8_192]).expect("written");
+    let mut maintenance = begin_maintenance(&node);
+    assert_eq!(node.state().expect("a status"), "maintenance");
+    for command in ["maintenance -- true", "maintenance --tenant a -- true", "pause", "events list --tenant a"] {
+        assert_contains(&expect(&node, command, 69), &["closed for `outboxd maintenance`"]);
+    }
+    for name in ["a", "b"] {
+        sql(&tenants.path(name), "PRAGMA locking_mode = EXCLUSIVE; UPDATE orders SET total = 2");
+    }
+    std::fs::remove_file(tenants.path("removed")).expect("removed");
+    sql(&tenants.create("new").expect("created"), "INSERT INTO orders VALUES (1, 1)");
+    expect(&node, "db init --tenant empty", 0);
+    assert_eq!(world.client().count("EVENTS").expect("counted"), 3);
+
+    assert!(maintenance.wait().expect("ended").success());
+    for name in ["a", "b"] {
+        await_published(&tenants, name, 2);
+        assert_eq!(event_types(&tenants, name), "orders.created 71, orders.snapshot 71");
+    }
+    await_published(&tenants, "new", 1);
+    assert_eq!(entries(&tenants, "removed"), [""; 0]);
+    await_status(&node, "five tenants", s(30), |status| {
+        status["state"] == "running" && status["tenants"]["total"] == 5
+    });
+}
+
+#[test]
+fn daemon_finishes_a_maintenance_that_was_killed() {
+    let world = World::new();
+    let (node, tenants) = started_with_a_row(&world, &["a", "b"]);
+    let mut maintenance = begin_maintenance(&node);
+    sql(&tenants.path("a"), "DELETE FROM orders");
+    maintenance.kill().expect("killed");
+    maintenance.wait().expect("ended");
+    await_published(&tenants, "a", 2);
+    assert_eq!(event_types(&tenants, "a"), "orders.created 71, orders.deleted 71");
+    sql(&tenants.path("b"), "INSERT INTO orders VALUES (5, 1)");
+    await_published(&tenants, "b", 2);
+}
+
+#[test]
+fn command_is_not_run_unless_every_tenant_is_prepared() {
+    let world = World::new();
+    let (node, tenants) = node_with(&world, FLAT, &["a", "newer"]);
+    sql(&tenants.path("newer"), "UPDATE outboxd_meta SET value = 99 WHERE key = 'schema_version'");
+    let marker = node.dir().join("ran");
+    let output = expect(&node, &format!("maintenance -- touch {}", marker.display()), 1);
+    assert_contains(&output, &["tenant newer", "the command was not run"]);
+    assert!(!marker.exists() && entries(&tenants, "a.db.outboxd.baseline").is_empty());
+}
+
+#[test]
+fn many_files_need_few_descriptors() {
+    let world = World::new();
+    let (mut node, tenants) = node_with(&world, FLAT, &[]);
+    tenants.create_many(150).expect("created");
+    node.limit_descriptors(128);
+    let output = expect(&node, "maintenance -- false", 1);
+    assert_eq!(output, "150 tenants: 150 prepared\n150 tenants: 150 finished\n");
+}
