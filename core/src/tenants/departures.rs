@@ -26,25 +26,25 @@ pub struct Departure {
 pub struct Departures {
     present: BTreeMap<TenantName, Sighting>,
     /// Both are ordered by their time.
-    arrived: VecDeque<(Millis, TenantName, Contents)>,
-    departed: VecDeque<(Millis, Contents, Departure)>,
+    arrived: VecDeque<(Millis, TenantName, OutboxEnd)>,
+    departed: VecDeque<(Millis, OutboxEnd, Departure)>,
 }
 
 #[derive(Debug)]
 struct Sighting {
-    contents: Contents,
+    end: OutboxEnd,
     pending: u64,
     has_tasks: bool,
 }
 
 /// What identifies the events of a file.
 #[derive(Clone, Debug)]
-struct Contents {
+struct OutboxEnd {
     source: Arc<str>,
     last_seq: Seq,
 }
 
-impl Contents {
+impl OutboxEnd {
     fn includes(&self, other: &Self) -> bool {
         self.source == other.source && self.last_seq >= other.last_seq
     }
@@ -73,27 +73,27 @@ impl Departures {
             self.arrived.pop_front();
         }
         let mut previous = self.present.remove(name);
-        if let Some(gone) = previous.take_if(|seen| !state.is_some_and(|state| seen.contents.is_continued_by(state))) {
+        if let Some(gone) = previous.take_if(|seen| !state.is_some_and(|state| seen.end.is_continued_by(state))) {
             self.depart(name, gone, now);
         }
         let Some(state) = state else { return };
-        let contents = Contents { source: state.source.clone(), last_seq: state.last_seq };
+        let end = OutboxEnd { source: state.source.clone(), last_seq: state.last_seq };
         if previous.is_none() {
-            self.departed.retain(|(_, gone, _)| !contents.includes(gone));
-            self.arrived.push_back((now, name.clone(), contents.clone()));
+            self.departed.retain(|(_, gone, _)| !end.includes(gone));
+            self.arrived.push_back((now, name.clone(), end.clone()));
         }
         let has_tasks = state.tasks.iter().any(|(task, _)| *task != Task::Housekeeping);
         // Paused and blocked events cause no task, so their count stands unless tasks have just been finished.
         let estimate = previous.filter(|seen| has_tasks || !seen.has_tasks).map_or(0, |seen| seen.pending);
         let pending = backlog.unwrap_or(estimate.max(has_tasks.into()));
-        self.present.insert(name.clone(), Sighting { contents, pending, has_tasks });
+        self.present.insert(name.clone(), Sighting { end, pending, has_tasks });
     }
 
-    fn depart(&mut self, name: &TenantName, Sighting { contents, pending, .. }: Sighting, now: Millis) {
+    fn depart(&mut self, name: &TenantName, Sighting { end, pending, .. }: Sighting, now: Millis) {
         // A file that was found only a moment ago has an arrival of its own.
-        let has_arrived = || self.arrived.iter().any(|(_, tenant, other)| tenant != name && other.includes(&contents));
+        let has_arrived = || self.arrived.iter().any(|(_, tenant, other)| tenant != name && other.includes(&end));
         if pending > 0 && !has_arrived() {
-            self.departed.push_back((now + GRACE, contents, Departure { tenant: name.clone(), pending }));
+            self.departed.push_back((now + GRACE, end, Departure { tenant: name.clone(), pending }));
         }
     }
 
