@@ -1,4 +1,4 @@
-//! Tells the runner when a maintenance of all tenants starts and ends. Its request is a lock, which nothing announces.
+//! Notifies the runner when a maintenance of all tenants starts and ends. Its request is a lock, which nothing announces.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
