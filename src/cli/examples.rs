@@ -56,12 +56,18 @@ is 0 in every state.
 --check reports the same result as /livez and fails only if a restart could help. The daemon counts
 as healthy while NATS is down, the disk is full or publishing is paused; `status` shows the reason.
 
-## tenants
+## tenants list
   outboxd tenants
   outboxd tenants --json | jq -r '.[] | select(.failed > 0) | .name'
   outboxd status --tenant acme                   Show one tenant in detail
 
 There are tenants if database.path contains {tenant}. If no daemon is running, their files are read.
+
+## tenants remove
+  outboxd tenants remove acme --dry-run          List the files and the undelivered events
+  outboxd tenants remove acme --yes
+
+Nothing is removed if another program has the file open, or if its events cannot be delivered.
 
 ## maintenance
   outboxd maintenance -- npx prisma migrate deploy
@@ -69,7 +75,7 @@ There are tenants if database.path contains {tenant}. If no daemon is running, t
 
 Daemons close the database while COMMAND runs. Afterwards, captures are restored and an event is
 emitted for each row that changed without one. If outboxd is killed, the daemon finishes this work
-and resumes.
+and resumes. Without --tenant it covers every tenant's file.
 Exits with COMMAND's exit code, with 128 plus the signal number if it was killed, or with 126 or
 127 if it could not be started.
 

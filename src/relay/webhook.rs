@@ -263,7 +263,12 @@ fn request_builder(settings: &Arc<WebhookSettings>, relay: &RelayArgs) -> Arc<Re
 }
 
 /// Runs a read and prepares the requests for its events. With `barrier`, their commits are on disk afterwards.
-async fn read(store: Store, job: ReadJob, builder: Arc<RequestBuilder>, barrier: bool) -> Result<Fenced<ReadOutput>> {
+async fn read(
+    store: Store,
+    job: ReadJob,
+    builder: Arc<RequestBuilder>,
+    barrier: bool,
+) -> Result<Fenced<Box<ReadOutput>>> {
     let job_store = store.clone();
     let found = store.read(move |conn| {
         if job.new_after.is_some() {

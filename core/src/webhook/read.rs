@@ -132,7 +132,7 @@ impl ReadOutput<Box<PendingEvent>> {
         self,
         mut prepare: impl FnMut(&PendingEvent) -> Prepared,
         has_time: impl Fn() -> bool,
-    ) -> ReadOutput {
+    ) -> Box<ReadOutput> {
         let mut convert = |events: Vec<ReadEvent<Box<PendingEvent>>>| {
             let mut prepared = Vec::with_capacity(events.len());
             for ReadEvent { seq, key, event_id, created, eligibility, attempts, failure, lane, content } in events {
@@ -148,7 +148,7 @@ impl ReadOutput<Box<PendingEvent>> {
         let ((due, has_due_left), (new, has_new_left)) = (convert(due), convert(new));
         let has_more_new = has_more_new || has_new_left;
         let next_due = if has_due_left { DueTimes::NOW } else { next_due };
-        ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep }
+        Box::new(ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep })
     }
 }
 

@@ -66,7 +66,7 @@ pub enum WebhookInput {
     Tick,
     Notice(Notice),
     /// The reply to [`WebhookEffect::Read`].
-    Read(Result<Fenced<ReadOutput>>),
+    Read(Result<Fenced<Box<ReadOutput>>>),
     /// The reply to [`WebhookEffect::Write`].
     Written(Result<Fenced<WriteOutput>>),
     /// The reply to [`WebhookEffect::Post`].

@@ -15,7 +15,7 @@ use crate::telemetry::shared_status::{
     SharedDatabaseStatus, TenantCounts,
 };
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::maintenance::statistics::{DatabaseStats, WebhookCounts};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::{Condition, TenantName};
 
@@ -251,8 +251,17 @@ impl Tenants {
         }
         webhooks.retain(|name, _| webhook_urls.contains_key(name));
         for name in webhook_urls.keys() {
-            webhooks.entry(name.clone()).or_default();
+            // The last tenant that failed may since have been emptied or removed, and no request would show a recovery.
+            webhooks.entry(name.clone()).or_default().outage.take_if(|_| !self.is_owed_events(name));
         }
+    }
+
+    /// Returns whether any file has events for a webhook that are not scheduled.
+    fn is_owed_events(&self, webhook: &str) -> bool {
+        let is_owed =
+            |counts: &WebhookCounts| counts.name == webhook && counts.backlog.pending > counts.backlog.scheduled;
+        let readings = self.entries.values().filter_map(|entry| entry.reading.as_ref());
+        readings.flat_map(|reading| &reading.stats.counts.webhooks).any(is_owed)
     }
 }
 

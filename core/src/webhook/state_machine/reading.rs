@@ -232,12 +232,12 @@ impl WebhookStateMachine {
         step.effects.push(WebhookEffect::Read(job));
     }
 
-    pub(super) fn on_read(&mut self, result: Result<Fenced<ReadOutput>>, step: &mut Step<'_>) {
+    pub(super) fn on_read(&mut self, result: Result<Fenced<Box<ReadOutput>>>, step: &mut Step<'_>) {
         let Some(read) = self.reader.outstanding.take() else { return };
         match result {
             Ok(Fenced::Lost) => self.on_fenced(step),
             Ok(Fenced::Applied(output)) if !read.is_ignored && self.phase == Phase::Running => {
-                self.take_in(output, &read, step);
+                self.take_in(*output, &read, step);
             }
             unused => {
                 (self.reader.has_new, self.reader.needs_control, self.reader.next_due) = (true, true, DueTimes::NOW);

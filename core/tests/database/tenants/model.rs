@@ -13,7 +13,7 @@ use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_core::tenants::inspect::inspect_open;
 use outboxd_core::tenants::types::{Task, WithStats};
-use outboxd_core::webhook::state_machine::{WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
+use outboxd_core::webhook::state_machine::{Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
 use outboxd_core::webhook::types::{PostResult, Prepared, WebhookRequest};
 use outboxd_core::webhook::{operations, store};
 use proptest::prelude::*;
@@ -92,7 +92,8 @@ fn publishes(tx: &Transaction<'_>, file: &TenantFile, now: Millis) -> bool {
 /// Runs a new webhook until it is idle, with the system clock stopped. Returns whether it had anything to do.
 fn delivers(tx: &Transaction<'_>, file: &TenantFile, now: Millis, status: u16) -> bool {
     let (epoch, generation) = (lease::take_over(tx, false).unwrap(), OutboxGeneration::read(tx).unwrap());
-    let mut machine = WebhookStateMachine::new(file.settings.webhooks[0].clone(), epoch, generation, false);
+    let settings = file.settings.webhooks[0].clone();
+    let mut machine = WebhookStateMachine::new(Assignment { settings, epoch, generation, may_overlap: false });
     let (mut effects, mut has_acted) = (Vec::new(), false);
     for monotonic in (0..900).step_by(100) {
         let mut inputs = VecDeque::from([WebhookInput::Tick]);
