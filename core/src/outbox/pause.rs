@@ -16,7 +16,6 @@ use crate::schema::{meta_number, meta_set, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
-use crate::webhook::resumes;
 
 /// Keys in `outboxd_meta`.
 const UNTIL_KEY: &str = "paused_until_ms";
@@ -63,7 +62,7 @@ pub fn begin(tx: &Transaction<'_>, actor: &str, now: Millis, duration: Option<Mi
 /// Resumes publishing, and ends the delays that webhook endpoints have asked for. Returns false if it was not paused.
 pub fn resume(tx: &Transaction<'_>, actor: &str) -> Result<bool> {
     let removed = remove(tx)?;
-    resumes::record_all(tx)?;
+    webhooks::resumes::record_all(tx)?;
     if removed {
         audit::write(tx, actor, "resume", "relay", "")?;
     }

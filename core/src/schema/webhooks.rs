@@ -11,6 +11,8 @@ use crate::schema::ddl::{SchemaObject, index, table};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
+pub(crate) mod resumes;
+
 /// The value of `outbox_events.stream` in a row whose status summarizes the webhooks. No stream can have this name.
 pub const SUMMARY_MARKER: &str = "<webhooks>";
 

@@ -31,7 +31,6 @@ pub mod operations;
 pub mod read;
 pub mod removal;
 pub mod request;
-pub(crate) mod resumes;
 pub mod settings;
 pub mod sharing;
 pub mod state_machine;

@@ -13,7 +13,6 @@ use crate::schema::{meta_get, meta_set};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
-use crate::webhook::resumes;
 use crate::webhook::settings::WebhookSettings;
 
 /// A row of `outboxd_webhooks`.
@@ -103,7 +102,7 @@ pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_s
 /// Deletes the row of a webhook that has no deliveries left.
 pub(super) fn delete(tx: &Transaction<'_>, name: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_webhooks WHERE name = ?1", [name]).step("remove the webhook")?;
-    resumes::delete(tx, name)?;
+    webhooks::resumes::delete(tx, name)?;
     start::end(tx, name)
 }
 

@@ -5,31 +5,36 @@
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema::webhooks::bump_revision;
+use super::{bump_revision, exist};
 use crate::schema::{meta_number, meta_set};
 use crate::sqlite::error::{Result, Step};
-use crate::webhook::store;
+use crate::sqlite::statements::CachedStatements;
 
 fn key(webhook: &str) -> String {
     format!("webhook_resumes:{webhook}")
 }
 
-pub(super) fn count(conn: &Connection, webhook: &str) -> Result<i64> {
+pub(crate) fn count(conn: &Connection, webhook: &str) -> Result<i64> {
     Ok(meta_number(conn, &key(webhook))?.unwrap_or(0))
 }
 
 /// Records a `resume` of one webhook.
-pub(super) fn record(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
+pub(crate) fn record(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
     meta_set(tx, &key(webhook), count(tx, webhook)?.wrapping_add(1))?;
     bump_revision(tx, Some(webhook))
 }
 
 /// Records a `resume` of all webhooks.
 pub(crate) fn record_all(tx: &Transaction<'_>) -> Result<()> {
-    store::list(tx)?.iter().try_for_each(|webhook| record(tx, &webhook.name))
+    if !exist(tx)? {
+        return Ok(());
+    }
+    let names: Vec<String> =
+        tx.fetch_all("SELECT name FROM outboxd_webhooks", [], |row| row.get(0)).step("read the webhooks")?;
+    names.iter().try_for_each(|name| record(tx, name))
 }
 
 /// Deletes the counter of a webhook that is being removed.
-pub(super) fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
+pub(crate) fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_meta WHERE key = ?1", [key(webhook)]).map(drop).step("remove a webhook")
 }
