@@ -91,9 +91,6 @@ pub trait EndpointShare {
     /// Resolves when a request with a body of this size may be posted. Dropping the future withdraws the request.
     fn wait_for_turn(&self, bytes: usize, is_retry: bool) -> BoxFuture<'static, EndpointTurn>;
 
-    /// Ends the delay that the endpoint has asked for with `Retry-After`, for all databases.
-    fn resume(&self);
-
     /// Keeps a drained webhook's memory, whose monotonic clock started at `origin`, until the database is reopened.
     fn remember(&self, origin: Instant, memory: EndpointMemory);
 

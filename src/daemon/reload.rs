@@ -72,16 +72,13 @@ impl<D: Reconfigurable> Daemon<D> {
         self.notifier.reloading();
         let mut plan = ReloadPlan::default();
         let previous = webhook_names(&self.loaded.config);
-        let (result, mut message) = match self.try_reload(&mut plan).await {
+        let (result, message) = match self.try_reload(&mut plan).await {
             Ok(()) if plan.is_empty() => (ReloadOutcome::Unchanged, "nothing changed".into()),
             Ok(()) => (ReloadOutcome::Ok, format!("{} changed", count(plan.changed.len() as u64, "key"))),
             Err(why) => (ReloadOutcome::Rejected, why),
         };
-        for warning in self.describe_removed_webhooks(&previous).await {
-            tracing::warn!("{warning}");
-            message += &format!("\nwarning: {warning}");
-        }
-        let reloaded = ReloadResult {
+        let warnings = self.describe_removed_webhooks(&previous).await;
+        let mut reloaded = ReloadResult {
             result,
             generation: self.generation,
             digest: self.loaded.digest.clone(),
@@ -89,6 +86,11 @@ impl<D: Reconfigurable> Daemon<D> {
             changed: plan.changed,
         };
         report_reload(&self.services.process_status, self.services.clock.now(), &reloaded);
+        // These are left out of the status, which would keep them after they have been dealt with.
+        for warning in warnings {
+            tracing::warn!("{warning}");
+            reloaded.message += &format!("\nwarning: {warning}");
+        }
         // Send the full status line: the next periodic update may be a second away, and another reload may come first.
         self.notifier.ready(&self.services.shared_status().snapshot().summary());
         reloaded

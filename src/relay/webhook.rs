@@ -25,9 +25,7 @@ use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::webhook::read::{ReadJob, ReadOutput};
 use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::state_machine::{
-    Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookReport, WebhookStateMachine,
-};
+use outboxd_core::webhook::state_machine::{Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 
 mod actors;
@@ -145,6 +143,10 @@ impl WebhookState {
             self.waiting = None;
         }
         match &input {
+            // A tenant that has only waited for its turn must not be treated as one that is stuck.
+            WebhookInput::Withdrawn(seq) if !self.args.machine.is_retry(*seq) => {
+                self.args.shared.context.shared_status.record_progress();
+            }
             WebhookInput::Tick => self.timer = None,
             WebhookInput::Reconfigure(settings) | WebhookInput::Reassign(Assignment { settings, .. }) => {
                 self.builder = request_builder(settings, &self.args.shared);
@@ -178,14 +180,7 @@ impl WebhookState {
             }
             WebhookEffect::Post(seq, request) => self.post(seq, (*request).clone(), env.now),
             WebhookEffect::WakeAt(at) => self.wake_at(at, env.monotonic),
-            WebhookEffect::Report(report) => {
-                if matches!(report, WebhookReport::Resumed)
-                    && let Some(share) = self.args.endpoint().as_ref().and_then(|endpoint| endpoint.share())
-                {
-                    share.resume();
-                }
-                reporter::report(context, name, report, env.now);
-            }
+            WebhookEffect::Report(report) => reporter::report(context, name, report, env.now),
             WebhookEffect::Drained => {
                 if let Some(share) = self.args.endpoint().as_ref().and_then(|endpoint| endpoint.share())
                     && let Some(memory) = self.args.machine.take_memory()

@@ -7,7 +7,8 @@
 //! | Any other failure | either | A second one without a success in between starts an outage. |
 //!
 //! In an outage, requests are sent one at a time as *probes*. Those of untried events keep a steady pace, because any
-//! of them may be one that the endpoint accepts. Only events that have already failed back off further.
+//! of them may be one that the endpoint accepts. Only events that have already failed back off further. Each success
+//! earns credit for some failures, so that an endpoint that keeps accepting events is not slowed down to that pace.
 //!
 //! If the oldest untried events keep failing, a *search* begins, in which the newest ones take every other turn. It
 //! lasts until one of the oldest succeeds. All times are monotonic.
@@ -16,14 +17,20 @@ use std::time::Duration;
 
 use crate::event::Millis;
 use crate::webhook::settings::WebhookSettings;
-use crate::webhook::throttle::{Throttle, Ticket};
+use crate::webhook::throttle::{self, Throttle, Ticket};
 use crate::webhook::types::{Lane, PostResult, ResultClass};
 
 /// The delay before the first probe. It doubles with each one that fails, so a short run of bad events costs little.
 const FIRST_DELAY: Millis = 4;
 
-/// The number of probes of untried events before it starts to double, if the endpoint has ever taken an event.
-const QUICK_PROBES: u32 = 16;
+/// The number of untried events that may fail after a success before the delay starts to double.
+const CREDIT: u32 = 16;
+
+/// The same for an endpoint that is known to refuse some events. They may arrive much faster than probes could go.
+const SELECTIVE_CREDIT: u32 = 256;
+
+/// While untried events wait, the delay between retries is at least this many times as long as the last failed request.
+const RETRY_SHARE: Millis = 8;
 
 /// The delay between probes of untried events.
 const PACE: Millis = 200;
@@ -81,7 +88,8 @@ pub(super) struct EndpointHealth {
     /// The failures in a row among the oldest untried events.
     oldest_failures: Option<Failures>,
     is_searching: bool,
-    has_responded: bool,
+    /// What is left of [`CREDIT`] or [`SELECTIVE_CREDIT`].
+    credit: u32,
     /// The end of the delay that `Retry-After` asked for.
     retry_after: Millis,
     /// The lanes, least recently used first.
@@ -120,6 +128,8 @@ struct Streak {
     is_reported: bool,
     /// The last untried event got a 429 or 503.
     is_throttled: bool,
+    /// How long the last failed request took.
+    last_duration: Millis,
     untried: Backoff,
     retries: Backoff,
     /// Set while the endpoint is unreachable or has asked for a break, with the longest delay between its probes.
@@ -177,7 +187,7 @@ impl Default for EndpointHealth {
             streak: None,
             oldest_failures: None,
             is_searching: false,
-            has_responded: false,
+            credit: 0,
             retry_after: 0,
             turns: [Lane::Newest, Lane::Oldest, Lane::Retry],
             in_flight: InFlight::default(),
@@ -207,15 +217,15 @@ impl EndpointHealth {
         let limit = self.limit(settings);
         match (lane, self.is_probing(lane)) {
             (Lane::Retry, true) => {
-                let at = streak.map_or(0, |streak| streak.retries.ends_at(FIRST_DELAY, demand.max_retry_delay));
-                (in_flight.probes == 0).then_some(at)
+                (in_flight.probes == 0).then(|| streak.map_or(0, |streak| streak.next_retry_probe(demand)))
             }
             // A quarter is kept for untried events, in case the retries hang.
             (Lane::Retry, false) => {
                 let share = (limit - limit.div_ceil(4)).max(1);
                 (in_flight.total - in_flight.probes < limit && in_flight.retries < share).then_some(0)
             }
-            (_, true) => (in_flight.foreground_probes == 0).then(|| streak.map_or(0, Streak::next_untried_probe)),
+            (_, true) => (in_flight.foreground_probes == 0)
+                .then(|| streak.map_or(0, |streak| streak.next_untried_probe(self.credit))),
             (_, false) => (in_flight.foreground_others < limit).then_some(0),
         }
     }
@@ -291,7 +301,13 @@ impl EndpointHealth {
             ResultClass::Delivered | ResultClass::Rejected => self.on_response(attempt),
             ResultClass::Gone => {}
             ResultClass::Ambiguous if others_succeed && !is_overload && !self.is_outage() => return true,
-            ResultClass::Ambiguous | ResultClass::Outage => self.on_failure(attempt, result, now, random),
+            ResultClass::Ambiguous | ResultClass::Outage => {
+                // Only failures that take little time are cheap.
+                let is_cheap = result.endpoint_delay().is_none() && !throttle::is_slow(elapsed, settings);
+                self.credit =
+                    if is_cheap { self.credit.saturating_sub((attempt.lane != Lane::Retry).into()) } else { 0 };
+                self.on_failure(attempt, result, now, random);
+            }
         }
         class == ResultClass::Rejected
     }
@@ -301,7 +317,7 @@ impl EndpointHealth {
         if self.is_down() && !attempt.tests_connection {
             return;
         }
-        self.has_responded = true;
+        self.credit = if self.throttle.retries_fail() { SELECTIVE_CREDIT } else { CREDIT };
         if self.streak.take().is_some_and(|streak| streak.is_outage && streak.is_reported) {
             self.throttle.restart();
         }
@@ -311,7 +327,16 @@ impl EndpointHealth {
     }
 
     fn on_failure(&mut self, attempt: Attempt, result: &PostResult, now: Millis, random: f64) {
+        if attempt.lane == Lane::Oldest && !self.is_down() {
+            self.is_searching |= self.oldest_failures.get_or_insert(Failures::starting_with(attempt)).add(now);
+        }
+        // A 429 or 503 always ends concurrent requests, because they may be its cause.
+        let is_expected = self.credit > 0 && self.throttle.retries_fail() && result.class() == ResultClass::Ambiguous;
+        if is_expected && attempt.lane != Lane::Retry {
+            return;
+        }
         let streak = self.streak.get_or_insert_with(|| Streak::starting_with(attempt, now));
+        streak.last_duration = now - attempt.sent_at;
         streak.is_reported |= streak.failures.add(now);
         if let Some(delay) = result.endpoint_delay() {
             // An endpoint that names its own delay is alive, and needs no long backoff on top of it.
@@ -330,11 +355,7 @@ impl EndpointHealth {
         streak.untried_failures = streak.untried_failures.saturating_add(1);
         streak.is_outage |= streak.untried_failures >= OUTAGE_THRESHOLD;
         streak.is_throttled = result.class() == ResultClass::Outage;
-        let is_quick = self.has_responded && streak.untried_failures <= QUICK_PROBES;
-        streak.untried.restart(attempt.is_probe && !is_quick, now);
-        if attempt.lane == Lane::Oldest && streak.down.is_none() {
-            self.is_searching |= self.oldest_failures.get_or_insert(Failures::starting_with(attempt)).add(now);
-        }
+        streak.untried.restart(attempt.is_probe && self.credit == 0, now);
     }
 
     fn end_search(&mut self) {
@@ -349,6 +370,11 @@ impl EndpointHealth {
     /// Returns whether even untried events are sent only as probes.
     pub(super) fn is_outage(&self) -> bool {
         self.streak.as_ref().is_some_and(|streak| streak.is_outage)
+    }
+
+    /// Returns whether any request has failed since the last success.
+    pub(super) fn has_failures(&self) -> bool {
+        self.streak.is_some()
     }
 
     /// Returns whether the endpoint is unreachable or has asked for a break.
@@ -405,15 +431,21 @@ impl Streak {
             is_outage: false,
             is_reported: false,
             is_throttled: false,
+            last_duration: 0,
             untried: Backoff::default(),
             retries: Backoff { failed_at: Some(now), ..Backoff::default() },
             down: None,
         }
     }
 
-    fn next_untried_probe(&self) -> Millis {
+    fn next_untried_probe(&self, credit: u32) -> Millis {
         let pace = if self.is_throttled || self.untried_failures >= LONG_OUTAGE { SLOW_PACE } else { PACE };
-        self.untried.ends_at(if self.is_reported { pace } else { FIRST_DELAY }, pace)
+        self.untried.ends_at(if self.is_reported && credit == 0 { pace } else { FIRST_DELAY }, pace)
+    }
+
+    fn next_retry_probe(&self, demand: Demand) -> Millis {
+        let share = if demand.has_untried() { self.last_duration * RETRY_SHARE } else { 0 };
+        self.retries.ends_at(share.clamp(FIRST_DELAY, MAX_BACKOFF), demand.max_retry_delay)
     }
 }
 

@@ -16,8 +16,10 @@ use crate::webhook::health::{Attempt, Demand, EndpointHealth, SLOW_PACE};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::{Lane, PostResult, ResultClass};
 
-/// The number of tenants that must fail without a success in between for an outage of the whole endpoint.
+/// The number of tenants that must fail without a success in between for an outage of the whole endpoint, and the time
+/// after which fewer are enough.
 const OUTAGE_TENANTS: usize = 3;
+const OUTAGE_TIME: Millis = 5_000;
 
 /// A request that asks for its turn.
 #[derive(Clone, Debug)]
@@ -124,9 +126,10 @@ impl<W> SharedEndpoint<W> {
         }
     }
 
-    /// Returns whether the endpoint takes no events from anybody.
-    pub fn is_outage(&self) -> bool {
-        self.health.is_down() || self.health.is_failing() && self.failed.len() >= OUTAGE_TENANTS
+    /// Returns since when the endpoint has taken no events from anybody, if that amounts to an outage.
+    pub fn outage_since(&self, now: Millis) -> Option<Millis> {
+        let is_widespread = self.health.is_down() || self.failed.len() >= OUTAGE_TENANTS;
+        self.health.failing_since().filter(|since| is_widespread || now - since >= OUTAGE_TIME)
     }
 
     /// Returns the end of the delay that `Retry-After` asked for, unless it has passed.

@@ -23,6 +23,11 @@ const WIDEN: f64 = 1.25;
 const NARROW: f64 = 0.9;
 const MAX_SPACING: f64 = 200.0;
 
+/// Returns whether a request has taken a good part of its timeout.
+pub(super) fn is_slow(elapsed: Millis, settings: &WebhookSettings) -> bool {
+    elapsed > settings.timeout.as_millis() as Millis / 3
+}
+
 /// Identifies a request to the [`Throttle`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ticket {
@@ -50,7 +55,6 @@ pub(super) struct Throttle {
     /// The least time between two requests, in milliseconds.
     spacing: f64,
     last_sent_at: Millis,
-    /// The last retry failed.
     retries_fail: bool,
     rate_limiter: RateLimiter,
 }
@@ -77,6 +81,11 @@ impl Throttle {
         self.limit.min(settings.concurrency)
     }
 
+    /// Returns whether the last retry failed, which suggests that the endpoint refuses certain events.
+    pub(super) fn retries_fail(&self) -> bool {
+        self.retries_fail
+    }
+
     /// Returns the earliest time for the next request.
     pub(super) fn allowed_at(&self, now: Millis) -> Millis {
         self.rate_limiter.blocked_until(now).unwrap_or(0).max(self.last_sent_at + self.spacing as Millis)
@@ -99,7 +108,7 @@ impl Throttle {
         settings: &WebhookSettings,
     ) -> bool {
         let is_delivered = result.class() == ResultClass::Delivered;
-        let is_slow = elapsed > settings.timeout.as_millis() as Millis / 3;
+        let is_slow = is_slow(elapsed, settings);
         let is_load = match result {
             PostResult::NotSent(_) => return false,
             PostResult::Response { status: 429 | 503, .. } if !self.retries_fail => {

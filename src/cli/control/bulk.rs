@@ -29,10 +29,7 @@ pub fn bulk<I: Clone>(
     request: impl Fn(Vec<I>) -> Request,
     json: bool,
 ) -> Result<Exit, CliError> {
-    let progress = (ids.len() > ROWS_PER_REQUEST).then(|| Progress::bar(action, ids.len() as u64, "rows"));
-    let mut change = BulkChange::new(context, progress, json);
-    let outcome = change.apply(&ids, request);
-    change.finish(outcome)
+    BulkChange::for_rows(context, action, ids.len(), json).run(&ids, request)
 }
 
 /// A change whose memory does not grow with the number of rows.
@@ -42,11 +39,38 @@ pub(in crate::cli) struct BulkChange<'a> {
     results: Results,
     /// How long the last request took.
     busy_for: Duration,
+    omits_unchanged: bool,
 }
 
 impl<'a> BulkChange<'a> {
     pub(in crate::cli) fn new(context: &'a Context, progress: Option<Progress>, json: bool) -> Self {
-        Self { session: Session::new(context), progress, results: Results::new(json), busy_for: Duration::ZERO }
+        Self {
+            session: Session::new(context),
+            progress,
+            results: Results::new(json),
+            busy_for: Duration::ZERO,
+            omits_unchanged: false,
+        }
+    }
+
+    /// Creates a change of a known number of rows, with a progress bar if they are many.
+    pub(in crate::cli) fn for_rows(context: &'a Context, action: &str, rows: usize, json: bool) -> Self {
+        Self::new(context, (rows > ROWS_PER_REQUEST).then(|| Progress::bar(action, rows as u64, "rows")), json)
+    }
+
+    /// Leaves out the rows that stay unchanged. Use this if that can only mean that they no longer match a selector.
+    pub(in crate::cli) fn omit_unchanged(self, omits_unchanged: bool) -> Self {
+        Self { omits_unchanged, ..self }
+    }
+
+    /// Changes these rows and completes the output.
+    pub(in crate::cli) fn run<I: Clone>(
+        mut self,
+        ids: &[I],
+        request: impl Fn(Vec<I>) -> Request,
+    ) -> Result<Exit, CliError> {
+        let outcome = self.apply(ids, request);
+        self.finish(outcome)
     }
 
     /// Changes some more rows.
@@ -63,7 +87,9 @@ impl<'a> BulkChange<'a> {
             let started = Instant::now();
             let (_, result) = self.session.change(&request(chunk.to_vec()))?;
             self.busy_for = started.elapsed().min(MAX_PAUSE);
-            self.results.add(result.as_array().map_or(&[], Vec::as_slice))?;
+            let mut rows = if let Value::Array(rows) = result { rows } else { Vec::new() };
+            rows.retain(|row| !(self.omits_unchanged && operate::is_unchanged(row)));
+            self.results.add(&rows)?;
             if let Some(progress) = &self.progress {
                 progress.advance(chunk.len() as u64);
             }

@@ -40,7 +40,10 @@ impl EventSelector {
 pub(in crate::cli) fn retry(context: &Context, which: &EventSelector, flags: ChangeFlags) -> Result<Exit, CliError> {
     let ids = if which.ids.is_empty() { select_for_retry(context, which)? } else { which.ids.clone() };
     let request = |ids| Request::EventsRetry { ids, dry_run: flags.dry_run }.narrowed(which.webhook.as_deref());
-    control::bulk(context, "retry", ids, request, flags.json.json)
+    // A selected event that was waiting for its retry may be delivered before this command gets to it.
+    BulkChange::for_rows(context, "retry", ids.len(), flags.json.json)
+        .omit_unchanged(which.ids.is_empty())
+        .run(&ids, request)
 }
 
 /// Runs `events discard`.

@@ -69,6 +69,19 @@ impl TenantTable {
         self.lock().entries.entry(name.clone()).or_default().reading = Some(reading);
     }
 
+    /// Returns the webhooks that an operator has resumed between a tenant's last statistics and these.
+    ///
+    /// The command writes to the files directly, and none is opened for a webhook that has asked for a break.
+    pub fn resumed_webhooks<'a>(&self, name: &TenantName, stats: &'a DatabaseStats) -> Vec<&'a str> {
+        let tenants = self.lock();
+        let Some(before) = tenants.entries.get(name).and_then(|entry| entry.reading.as_ref()) else {
+            return Vec::new();
+        };
+        let known = |name: &str| before.stats.counts.webhooks.iter().find(|known| known.name == name);
+        let is_resumed = |now: &&WebhookCounts| now.resumes > known(&now.name).map_or(0, |known| known.resumes);
+        stats.counts.webhooks.iter().filter(is_resumed).map(|webhook| webhook.name.as_str()).collect()
+    }
+
     /// Sets the live status of a file that was opened, or records with `None` that it was closed.
     pub fn set_live(&self, name: &TenantName, status: Option<SharedDatabaseStatus>) {
         let tenants = &mut *self.lock();

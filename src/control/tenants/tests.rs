@@ -149,29 +149,26 @@ fn errors_and_parked_aggregates_outlast_the_open_file() {
 }
 
 #[test]
-fn latest_response_of_any_tenant_decides_the_state_of_a_webhook() {
+fn webhook_is_unavailable_only_if_that_concerns_all_tenants_and_events_are_owed() {
     let table = TenantTable::default();
     let set_pending = |pending| {
         let mut webhook = WebhookCounts { name: "crm".into(), is_configured: true, ..WebhookCounts::default() };
         webhook.backlog.pending = pending;
         add(&table, "a", |stats| stats.counts.webhooks = vec![webhook]);
     };
-    set_pending(1);
-    let respond = |name, webhook: LiveWebhookStatus| {
-        open_and_close(&table, name, |live| drop(live.update(|live| live.webhooks.insert("crm".into(), webhook))));
-        status(&table, 0).webhooks[0].state
-    };
     let error = Some((20, "HTTP 503".to_owned()));
-    let outage =
-        LiveWebhookStatus { outage: error.clone(), last_response: error.clone(), last_error: error, retry_after: None };
-    let success = |at| LiveWebhookStatus { last_response: Some((at, "HTTP 204".into())), ..Default::default() };
-    assert_eq!(respond("a", outage), WebhookState::Outage);
-    assert_eq!(respond("b", LiveWebhookStatus::default()), WebhookState::Outage);
-    assert_eq!(respond("b", success(10)), WebhookState::Outage);
-    set_pending(0);
-    assert_eq!(status(&table, 0).webhooks[0].state, WebhookState::Active, "nothing is owed");
+    let outage = LiveWebhookStatus { outage: error.clone(), last_response: error, ..Default::default() };
     set_pending(1);
-    assert_eq!(respond("b", success(30)), WebhookState::Active);
+    open_and_close(&table, "a", |live| drop(live.update(|live| live.webhooks.insert("crm".into(), outage.clone()))));
+    let webhook = status(&table, 0).webhooks.remove(0);
+    assert_eq!((webhook.state, webhook.last_response.as_str()), (WebhookState::Active, "HTTP 503"));
+    for (pending, has_outage) in [(1, true), (0, false)] {
+        set_pending(pending);
+        let mut live = daemon().database;
+        live.webhooks.insert("crm".into(), outage.clone());
+        table.add_live_totals(&mut live, 0);
+        assert_eq!(live.webhooks["crm"].outage.is_some(), has_outage);
+    }
 }
 
 #[test]

@@ -69,7 +69,7 @@ pub(super) fn with_disk(stats: DatabaseStats, directory: &Path) -> DatabaseStats
 
 /// Merges what one file's actors know about the webhooks into `all`.
 ///
-/// All tenants share the endpoints, so the latest response decides whether one has an outage.
+/// An outage is left out. All tenants share the endpoint, so their dispatcher judges that.
 pub(super) fn merge_webhooks(all: &mut BTreeMap<String, LiveWebhookStatus>, one: &BTreeMap<String, LiveWebhookStatus>) {
     let responded_at = |webhook: &LiveWebhookStatus| webhook.last_response.as_ref().map(|(at, _)| *at);
     for (name, webhook) in one {
@@ -79,11 +79,5 @@ pub(super) fn merge_webhooks(all: &mut BTreeMap<String, LiveWebhookStatus>, one:
             continue;
         }
         merged.last_response.clone_from(&webhook.last_response);
-        merged.outage = match (merged.outage.take(), webhook.outage.clone()) {
-            (Some((earlier, _)), Some((since, reason))) => Some((earlier.min(since), reason)),
-            // One failed request does not make an outage, but does not end one either.
-            (earlier, None) if webhook.last_error == webhook.last_response => earlier,
-            (_, outage) => outage,
-        };
     }
 }

@@ -120,6 +120,11 @@ impl SharedDestinations {
         Destinations { broker: self.broker.for_tenant(link), endpoints }
     }
 
+    /// Ends the delay that a webhook's endpoint has asked for with `Retry-After`.
+    pub(super) fn resume(&self, webhook: &str) {
+        let _ = self.dispatcher.send(Message::Resume(webhook.into()));
+    }
+
     /// Slows down backlogs for as long as it takes to open a file and publish its few events.
     pub(super) fn hold_back_backlogs(&self) {
         self.broker.throttle_backlogs();
@@ -180,10 +185,6 @@ impl EndpointShare for TenantEndpoint {
                 Err(_) => std::future::pending().await,
             }
         })
-    }
-
-    fn resume(&self) {
-        let _ = self.dispatcher.send(Message::Resume(self.webhook.clone()));
     }
 
     fn remember(&self, origin: Instant, memory: EndpointMemory) {

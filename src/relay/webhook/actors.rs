@@ -62,11 +62,8 @@ impl WebhookActors {
             WebhookCommand::Retire(name) => {
                 context.shared_status.update(|status| status.webhooks.remove(&name));
                 context.metrics.forget_webhook(&name);
-                tracing::warn!(
-                    tenant,
-                    webhook = name,
-                    "the webhook is no longer configured; its events are kept until `outboxd webhook remove {name}`"
-                );
+                // The reload has already warned, with the backlog and what to do.
+                tracing::debug!(tenant, webhook = name, "stopping a webhook that is no longer configured");
                 if let Some(actor) = self.running.remove(&name) {
                     let _ = actor.cast(WebhookMsg::Input(WebhookInput::Drain));
                     self.retired.push(actor);

@@ -232,7 +232,7 @@ mod tests {
             paused_until: Some(Millis::MAX),
             pause_reason: Some("HTTP 410".into()),
             backlog: WebhookBacklog { pending: 7, oldest_pending_age_seconds: 1.5, ..WebhookBacklog::default() },
-            last_error: None,
+            ..WebhookCounts::default()
         });
         let expected = [
             r#"outboxd_webhook_state{webhook="billing",state="paused"} 1"#,

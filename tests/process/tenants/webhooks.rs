@@ -214,3 +214,14 @@ fn refused_tenant_is_closed_between_retries_and_its_outage_ends_with_a_discard()
     scenario.node.cli(&discard).expect("command runs").ok().expect("discarded");
     await_webhook(&scenario.node, WEBHOOK, "the end of the outage", |webhook| webhook["state"] == "active");
 }
+
+#[test]
+fn tenants_that_wait_for_a_turn_among_throttled_ones_keep_their_place() {
+    let mut scenario = Scenario::new();
+    let is_refused = |request: &Request| request.header("outboxd-tenant").starts_with('t');
+    scenario.receiver.respond(move |request| Response::status(if is_refused(request) { 429 } else { 204 }));
+    let healthy = ["u0", "u1", "u2", "u3"];
+    healthy.iter().for_each(|name| scenario.add(name, 5));
+    scenario.start_with(40, 5);
+    healthy.iter().for_each(|name| drop(scenario.await_requests_of(name, 5)));
+}

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::unsigned;
 use crate::event::{Millis, Seq};
 use crate::outbox::rows::timestamp;
+use crate::schema::webhooks::resumes;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
@@ -32,6 +33,8 @@ pub struct WebhookCounts {
     pub paused_until: Option<Millis>,
     /// Set if the endpoint caused the pause.
     pub pause_reason: Option<String>,
+    /// The number of `resume` commands so far.
+    pub resumes: i64,
     pub backlog: WebhookBacklog,
     /// The time and text of the latest error of an unfinished delivery.
     pub last_error: Option<(Millis, String)>,
@@ -56,11 +59,14 @@ pub struct WebhookBacklog {
 impl WebhookCounts {
     /// Returns the counts of all webhooks by name. Call it in a transaction, so that the counts agree.
     pub fn read_all(conn: &Connection, now: Millis) -> Result<Vec<Self>> {
-        let read = |webhook| Self::read(conn, webhook, now).step("count the events of a webhook");
+        let read = |webhook: StoredWebhook| {
+            let resumes = resumes::count(conn, &webhook.name)?;
+            Self::read(conn, webhook, resumes, now).step("count the events of a webhook")
+        };
         store::list(conn)?.into_iter().map(read).collect()
     }
 
-    fn read(conn: &Connection, webhook: StoredWebhook, now: Millis) -> rusqlite::Result<Self> {
+    fn read(conn: &Connection, webhook: StoredWebhook, resumes: i64, now: Millis) -> rusqlite::Result<Self> {
         let name = webhook.name.as_str();
         let (rows, inactive, failed, scheduled) = conn.fetch_one(DELIVERIES, [name], |row| {
             Ok((unsigned(row, 0)?, unsigned(row, 1)?, unsigned(row, 2)?, unsigned(row, 3)?))
@@ -81,6 +87,7 @@ impl WebhookCounts {
                 .fetch_optional(LAST_ERROR, (name, SCAN_LIMIT), |row| Ok((row.get(0)?, text(row, 1)?.into_owned())))?,
             is_configured: webhook.is_configured,
             paused_until,
+            resumes,
             pause_reason: paused_until.and(webhook.pause_reason),
             name: webhook.name,
         })

@@ -28,6 +28,10 @@ fn status(status: u16) -> PostResult {
     PostResult::Response { status, retry_after: None, detail: String::new() }
 }
 
+fn is_outage(endpoint: &Endpoint, now: Millis) -> bool {
+    endpoint.outage_since(now).is_some()
+}
+
 /// Advances `now` to the next turn, and returns it.
 fn await_turn(endpoint: &mut Endpoint, now: &mut Millis) -> (Turn, &'static str) {
     loop {
@@ -86,14 +90,14 @@ fn unreachable_endpoint_gets_one_probe_at_a_time_with_backoff() {
     ask(&mut endpoint, "b", false, 10);
     let mut now = 0;
     for (expected, result) in [(200, &refused), (600, &refused), (1_400, &status(204))] {
-        assert!(endpoint.is_outage() && !endpoint.is_available(now) && endpoint.next_turn(now).is_none());
+        assert!(is_outage(&endpoint, now) && !endpoint.is_available(now) && endpoint.next_turn(now).is_none());
         now = endpoint.next_change(now).unwrap();
         assert!(now == expected && endpoint.is_available(now), "{now}");
         let [probe] = <[Turn; 1]>::try_from(grant(&mut endpoint, now).0).unwrap();
         assert!(!endpoint.is_available(now));
         endpoint.finish(probe, Some(result), now, 0.0);
     }
-    assert!(!endpoint.is_outage());
+    assert!(!is_outage(&endpoint, now));
     for expected in [1, 2, 3] {
         let (turns, _) = grant(&mut endpoint, now);
         assert_eq!(turns.len(), expected, "the concurrency starts low and grows");
@@ -110,9 +114,9 @@ fn only_lasting_failures_of_several_tenants_in_a_row_are_an_outage() {
         }
         *now += 1_000;
         post(&mut endpoint, "a", true, &status(code), now);
-        assert!(!endpoint.is_outage());
+        assert!(!is_outage(&endpoint, *now));
         post(&mut endpoint, "f", false, &status(code), now);
-        assert!(endpoint.is_outage() && endpoint.is_available(*now), "files are still opened");
+        assert!(is_outage(&endpoint, *now) && endpoint.is_available(*now), "files are still opened");
     }
 }
 
@@ -125,7 +129,7 @@ fn tenants_that_always_fail_do_not_delay_the_others() {
     assert_eq!(await_turn(&mut endpoint, now).1, "b", "this probe hangs");
     let asked_at = *now;
     post(&mut endpoint, "healthy", false, &status(204), now);
-    assert!(!endpoint.is_outage() && *now == asked_at);
+    assert!(!is_outage(&endpoint, *now) && *now == asked_at);
 }
 
 #[test]
@@ -150,7 +154,7 @@ fn retry_after_holds_for_everybody_until_a_reload() {
     post(&mut endpoint, "a", false, &PostResult::Response { status: 429, retry_after, detail: String::new() }, &mut 0);
     endpoint.finish(earlier, Some(&status(204)), 5, 0.0);
     ask(&mut endpoint, "b", false, 1);
-    assert!(endpoint.is_outage() && endpoint.next_turn(6_999).is_none());
+    assert!(is_outage(&endpoint, 5) && endpoint.next_turn(6_999).is_none());
     assert_eq!(endpoint.next_change(5), Some(7_000));
     endpoint.reconfigure(settings(16));
     assert!(endpoint.next_turn(10).is_some());

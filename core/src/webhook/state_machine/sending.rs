@@ -95,9 +95,11 @@ impl WebhookStateMachine {
         self.window.requeue(is_affected);
     }
 
-    /// Returns whether a request in flight follows a failure of its event, or is sent during an outage.
+    /// Returns whether a request in flight follows a failure of its event, or is sent during an outage or with nothing but
+    /// failures before it.
     pub fn is_retry(&self, seq: Seq) -> bool {
         self.sender.health.is_outage()
+            || self.sender.health.has_failures() && self.sender.last_success.is_none()
             || self.sender.in_flight.get(&seq).is_some_and(|request| request.attempt.lane == Lane::Retry)
     }
 

@@ -19,6 +19,11 @@ const FIRST_PROBES: Millis = 40;
 const PROBES_PER_COMMAND: Millis = 10;
 const PROBE_INTERVAL: Millis = 160;
 
+/// The failures that may follow a success without an outage, once an event has failed twice: if it did so only after
+/// that success, and if it did so before.
+const CREDIT: u32 = 16;
+const SELECTIVE_CREDIT: u32 = 256;
+
 /// What an actor has sent and been told.
 #[derive(Debug, Default)]
 pub(crate) struct Pacing {
@@ -29,6 +34,9 @@ pub(crate) struct Pacing {
     next_allowed: Millis,
     /// The number of events that have failed for the first time since the endpoint last accepted or rejected one.
     new_failures: u32,
+    /// An event has failed twice.
+    has_failed_retry: bool,
+    credit: u32,
     outage: Option<Outage>,
     /// The endpoint is unreachable or has asked for a break.
     is_down: bool,
@@ -103,8 +111,12 @@ impl Pacing {
     pub(crate) fn on_result(&mut self, seq: Seq, result: &PostResult, is_first_failure: bool, now: Millis) {
         let Some(request) = self.in_flight.remove(&seq) else { return };
         self.is_down = false;
+        self.has_failed_retry |= request.is_retry && !matches!(result, PostResult::Response { status: 200..=299, .. });
         match result {
-            PostResult::Response { status: 200..=299 | 400 | 413 | 422, .. } => self.end_outage(),
+            PostResult::Response { status: 200..=299 | 400 | 413 | 422, .. } => {
+                self.end_outage();
+                self.credit = if self.has_failed_retry { SELECTIVE_CREDIT } else { 0 };
+            }
             PostResult::Response { status: 410, .. } => self.gone_after = Some(request.pause_commands),
             PostResult::Response { status: 429 | 503, retry_after: Some(wait), .. } => {
                 (self.retry_after, self.is_down) = (self.retry_after.max(now + millis(*wait)), true);
@@ -112,7 +124,7 @@ impl Pacing {
             PostResult::NotSent(_) => self.is_down = true,
             PostResult::Response { .. } | PostResult::NoResponse(_) => self.new_failures += u32::from(is_first_failure),
         }
-        if self.is_down || self.new_failures >= 2 {
+        if self.is_down || self.new_failures >= 2 + if self.has_failed_retry { self.credit.max(CREDIT) } else { 0 } {
             self.outage.get_or_insert(Outage { since: now, allowance: FIRST_PROBES });
         }
     }

@@ -254,3 +254,19 @@ fn retries_that_cannot_be_sent_are_not_read_one_by_one() {
     world.commit(&mixed.collect::<Vec<_>>());
     world.assert_invariants_hold();
 }
+
+#[test]
+fn steady_flow_of_refused_events_does_not_starve_the_others() {
+    for status in [403, 503] {
+        let mut world = start([WebhookSettings { concurrency: 16, ..settings(0) }]);
+        world.faults.last_until(100_000);
+        for first in (0..90).map(|second| second * 100) {
+            world.commit(&aggregates(first + 1..first + 21, Some(Misbehavior::Responds(status))));
+            world.commit(&aggregates(first..first + 1, None));
+            world.run_for(500);
+        }
+        let waiting = world.oracle.seqs().filter(|seq| world.oracle.poison(0, *seq).is_none());
+        assert_eq!(waiting.filter(|seq| !world.oracle.is_finished(0, *seq)).count(), 0, "{status}");
+        assert_eq!(world.oracle.violation, None);
+    }
+}

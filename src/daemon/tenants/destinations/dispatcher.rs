@@ -125,10 +125,11 @@ impl Dispatcher {
                 let now = self.monotonic();
                 let Some(endpoint) = self.endpoints.get_mut(&webhook) else { return };
                 endpoint.finish(turn, result.as_ref(), now, rand::random());
-                let (is_outage, retry_after) = (endpoint.is_outage(), endpoint.retry_after(now));
+                let (outage_since, retry_after) = (endpoint.outage_since(now), endpoint.retry_after(now));
+                let clock_offset = self.clock.now() - now;
                 if let Some(result) = result {
-                    self.record_retry_after(&webhook, retry_after.map(|until| self.clock.now() + until - now));
-                    self.record(&webhook, &result, is_outage);
+                    self.record_retry_after(&webhook, retry_after.map(|until| until + clock_offset));
+                    self.record(&webhook, &result, outage_since.map(|since| since + clock_offset));
                 }
             }
         }
@@ -155,7 +156,8 @@ impl Dispatcher {
     }
 
     /// Updates the status with a result, and logs the start and the end of an outage.
-    fn record(&self, webhook: &str, result: &PostResult, is_outage: bool) {
+    fn record(&self, webhook: &str, result: &PostResult, outage_since: Option<Millis>) {
+        let is_outage = outage_since.is_some();
         let (now, reason) = (self.clock.now(), sanitize_reason(&result.describe()));
         let was_outage = self.status.update(|status| {
             let live = status.webhooks.get_mut(webhook)?;
@@ -166,13 +168,13 @@ impl Dispatcher {
                 live.outage = before.filter(|_| is_outage);
             } else {
                 live.last_error = Some((now, reason.clone()));
-                live.outage = is_outage.then(|| (before.map_or(now, |(since, _)| since), reason.clone()));
+                live.outage = outage_since.map(|since| (before.map_or(since, |(since, _)| since), reason.clone()));
             }
             Some(was_outage)
         });
         match (was_outage, is_outage) {
             (Some(false), true) => {
-                tracing::warn!(webhook, reason, "the webhook is unavailable; the events of all tenants wait");
+                tracing::warn!(webhook, reason, "the webhook takes no events from any tenant; they wait");
             }
             (Some(true), false) => tracing::info!(webhook, "the webhook is available again"),
             _ => {}
