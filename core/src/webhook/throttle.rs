@@ -115,6 +115,11 @@ impl Throttle {
                 self.spacing = (self.spacing * WIDEN).clamp(1.0, MAX_SPACING);
                 true
             }
+            // Retries keep failing, so the spacing does not help.
+            PostResult::Response { status: 429 | 503, .. } if lane == Lane::Retry => {
+                self.spacing *= NARROW;
+                false
+            }
             // A 504 is the timeout of a proxy.
             PostResult::Response { status: 504, .. } | PostResult::NoResponse(_) => {
                 is_slow && self.last_quick_success < ticket.number

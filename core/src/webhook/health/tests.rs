@@ -202,3 +202,10 @@ fn failures_of_single_events_do_not_lower_the_concurrency() {
         assert_eq!(sender.health.limit(&sender.settings), 16, "{result:?}");
     }
 }
+
+#[test]
+fn spacing_from_a_first_run_of_503s_does_not_last() {
+    let mut sender = Sender::new();
+    let [delivered, _] = sender.run(30_000, |event, now| (now + 1, status(if event % 20 == 19 { 204 } else { 503 })));
+    assert!(delivered >= 100, "{delivered}");
+}
