@@ -248,7 +248,7 @@ impl EndpointHealth {
         }
     }
 
-    /// Returns the number of requests that the endpoint is believed to handle at once.
+    /// Returns the number of requests that the endpoint is assumed to handle at once.
     pub(super) fn limit(&self, settings: &WebhookSettings) -> usize {
         self.throttle.limit(settings)
     }

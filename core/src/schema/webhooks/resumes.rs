@@ -1,4 +1,4 @@
-//! Tells the leader about `resume` commands, which end the delay that an endpoint has asked for with `Retry-After`.
+//! Notifies the leader of `resume` commands, which end the delay that an endpoint has asked for with `Retry-After`.
 //!
 //! Only the leader knows that delay, and the other commands that change a webhook's revision must leave it alone. Each
 //! webhook therefore has a counter in `outboxd_meta`.
