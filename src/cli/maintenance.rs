@@ -3,10 +3,11 @@
 mod all_tenants;
 mod child;
 
+use std::collections::HashSet;
 use std::ffi::OsString;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::ValueHint;
@@ -17,7 +18,7 @@ use crate::cli::{CliError, Exit, render};
 use outboxd_core::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::Maintenance;
 use outboxd_core::maintenance::session::Observer;
-use outboxd_core::sqlite::connection::ConnectionSettings;
+use outboxd_core::sqlite::connection::{ConnectionSettings, parent_dir};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::tenants::{self, removal};
 
@@ -46,7 +47,12 @@ pub(super) fn run(scope: &Scope, options: &MaintenanceArgs) -> Result<Exit, CliE
     let (program, arguments) = options.command.split_first().ok_or_else(|| CliError::usage("COMMAND is missing"))?;
     // The arguments may hold secrets, so only the program goes into the audit log.
     let name = Path::new(program).display().to_string();
-    let steps = Steps { program: &name, drop_triggers: options.drop_triggers, terminal: Terminal::default() };
+    let steps = Steps {
+        program: &name,
+        drop_triggers: options.drop_triggers,
+        terminal: Terminal::default(),
+        prepared: Mutex::default(),
+    };
     let not_run =
         |error: CliError| CliError { message: format!("{}; the command was not run", error.message), ..error };
 
@@ -66,8 +72,10 @@ pub(super) fn run(scope: &Scope, options: &MaintenanceArgs) -> Result<Exit, CliE
     };
     if let Err(error) = finished {
         let message = format!("the command exited with {code}, but the maintenance is not finished: {}", error.message);
-        let error = CliError { message, ..error }
-            .fix("the daemon finishes it as soon as it can; without a daemon, run `outboxd maintenance -- true`");
+        let error = CliError { message, ..error }.fix(
+            "remove the cause, for a damaged file with `outboxd db restore FILE`; the daemon then finishes the \
+             maintenance, and without a daemon `outboxd maintenance -- true` does",
+        );
         if code == 0 {
             return Err(error);
         }
@@ -97,23 +105,36 @@ struct Steps<'a> {
     program: &'a str,
     drop_triggers: bool,
     terminal: Terminal,
+    prepared: Mutex<HashSet<PathBuf>>,
 }
 
 impl Steps<'_> {
     fn prepare(&self, context: &Context) -> Result<(), StoreError> {
-        maintenance_of(context).prepare(self.program, self.drop_triggers, &self.terminal)
+        maintenance_of(context).prepare(self.program, self.drop_triggers, &self.terminal)?;
+        self.prepared.lock().unwrap_or_else(PoisonError::into_inner).insert(context.database().to_owned());
+        Ok(())
+    }
+
+    fn has_prepared(&self, context: &Context) -> bool {
+        self.prepared.lock().unwrap_or_else(PoisonError::into_inner).contains(context.database())
     }
 
     fn finish(&self, context: &Context) -> Result<(), StoreError> {
-        if context.config().tenant.is_some() && is_gone(context.database()) {
-            return self.forget(context.database());
+        let database = context.database();
+        if !is_gone(database) {
+            return maintenance_of(context).finish(&self.terminal);
         }
-        maintenance_of(context).finish(&self.terminal)
+        if context.config().tenant.is_none() {
+            self.terminal.info(&format!("{} is gone, so a daemon that has served it exits", database.display()));
+        }
+        self.forget(database)
     }
 
-    /// Cleans up after a tenant's file that the command has removed or moved.
-    fn forget(&self, database: &Path) -> Result<(), StoreError> {
-        if let Some(kept) = removal::clear_name(database, context::now())? {
+    /// Cleans up after a file that the command has removed or moved.
+    fn forget(&self, path: &Path) -> Result<(), StoreError> {
+        // Our files are beside the target of a symbolic link.
+        let database = path.read_link().map_or_else(|_| path.to_owned(), |target| parent_dir(path).join(target));
+        if let Some(kept) = removal::clear_name(&database, context::now())? {
             self.terminal.warn(&format!(
                 "{} is gone, but its latest commits are in its WAL, which is now {}; if the file was moved, rename \
                  that to the file's new name plus -wal before the file is used, and otherwise delete it",

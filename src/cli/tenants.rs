@@ -111,7 +111,7 @@ impl TenantSet {
             };
             CliError::unavailable(format!("cannot list the tenants in {}: {error}", pattern.root().display())).fix(fix)
         })?;
-        let settings = InspectSettings { checkpoints: false, ..context.config().into() };
+        let settings = InspectSettings { checkpoints: false, empties_abandoned_wal: false, ..context.config().into() };
         Ok(Self { context, pattern, names, settings })
     }
 

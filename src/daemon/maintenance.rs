@@ -120,7 +120,8 @@ impl Observer for RecoveryObserver {
 /// Waits for maintenance to finish and opens the store.
 ///
 /// Errors other than corruption are retried, because the database may still become usable: the command started by a
-/// killed `outboxd maintenance` may still be running, or the operator may run `db init`.
+/// killed `outboxd maintenance` may still be running, or the operator may run `db init`. A database that is gone after
+/// a finished maintenance is an error, as it is at startup.
 async fn reopen(
     path: &Path,
     config: &Config,
@@ -131,6 +132,9 @@ async fn reopen(
             Ok(opened) => return Ok(opened),
             Err(StoreError::Maintenance { .. }) => limits::PROBE_INTERVAL,
             Err(error) if error.is_corruption() => return Err(store_failure(error)),
+            Err(error @ StoreError::NoFile { .. }) if !maintenance::session::is_unfinished(path) && !path.exists() => {
+                return Err(store_failure(error));
+            }
             Err(error) => {
                 let why = chain(&error);
                 if shared_status.update(|status| std::mem::replace(&mut status.problems.unwritable, why.clone())) != why

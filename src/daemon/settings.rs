@@ -32,6 +32,7 @@ impl From<&Config> for InspectSettings {
             retention: retention_policy(config),
             updates_captures: config.capture.restore,
             checkpoints: config.database.checkpoint != Checkpoint::Off,
+            empties_abandoned_wal: true,
         }
     }
 }

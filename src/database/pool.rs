@@ -160,7 +160,7 @@ impl Store {
         self.close_with(move |store, last| {
             let inner = &*store.0;
             let is_intact = inner.corruption_error.get().is_none() && inner.loss_error.get().is_none();
-            let may_checkpoint = may_checkpoint && store.checkpoints_enabled() && is_intact;
+            let may_checkpoint = may_checkpoint && is_intact;
             let wal = *inner.wal_identity.lock().unwrap_or_else(PoisonError::into_inner);
             match last {
                 Some(conn) => _ = claim.close(conn, wal, may_checkpoint),

@@ -217,6 +217,60 @@ fn daemon_completes_a_killed_maintenance() {
 }
 
 #[test]
+fn command_gets_a_complete_file_and_no_wal_if_checkpoints_are_off() {
+    let world = World::new();
+    let mut node = node_with_orders(&world);
+    node.set("database.checkpoint", "off").start().expect("daemon starts");
+    sql(&node, "INSERT INTO orders VALUES (4, 'new')").expect("inserted");
+    await_published(&node, 4, s(30));
+    let session = Session::start(&node, &[]);
+    assert!(!node.dir().join("app.db-wal").exists());
+    let copy = node.dir().join("copy.db");
+    std::fs::copy(node.database(), &copy).expect("copied");
+    session.finish_with(0);
+    assert_eq!(application::query_i64(&copy, "SELECT count(*) FROM orders").expect("readable"), 4);
+}
+
+#[test]
+fn command_can_move_the_database_away() {
+    let world = World::new();
+    let mut node = node_with_orders(&world);
+    node.start().expect("daemon starts");
+    let session = Session::start(&node, &[]);
+    std::fs::rename(node.database(), node.dir().join("gone.db")).expect("moved");
+    session.finish_with(0);
+    assert!(!node.dir().join("app.db.outboxd.baseline").exists());
+    assert_eq!(node.daemon().expect("started").wait(s(30)).expect("daemon exits").code(), Some(69));
+}
+
+#[test]
+fn baseline_is_applied_only_to_its_own_database() {
+    for (is_replaced, is_of_earlier_release) in [(true, false), (true, true), (false, true)] {
+        let world = World::new();
+        let mut node = node_with_orders(&world);
+        node.unset("source").write_config().expect("written");
+        let run = |args: &[&str]| node.cli(args).expect("command runs").ok().expect("succeeds");
+        let mut session = Session::start(&node, &["--drop-triggers"]);
+        session.process.kill().expect("killed");
+        if is_of_earlier_release {
+            let baseline = Connection::open(node.dir().join("app.db.outboxd.baseline")).expect("opened");
+            baseline.execute_batch("UPDATE header SET json = json_remove(json, '$.source')").expect("updated");
+        }
+        sql(&node, "DELETE FROM orders").expect("deleted");
+        if is_replaced {
+            std::fs::remove_file(node.database()).expect("removed");
+            run(&["db", "init"]);
+            sql(&node, "CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT)").expect("created");
+            run(&["capture", "add", "orders"]);
+        }
+        run(&["maintenance", "--", "true"]);
+        let query = "SELECT count(*) FROM outbox_events WHERE event_type = 'orders.deleted'";
+        let deletions = application::query_i64(&node.database(), query).expect("readable");
+        assert_eq!(deletions, if is_replaced { 0 } else { 3 }, "earlier release: {is_of_earlier_release}");
+    }
+}
+
+#[test]
 fn unresponsive_server_does_not_keep_the_database_open() {
     let mut world = World::new();
     let mut node = node_with_orders(&world);

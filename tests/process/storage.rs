@@ -100,6 +100,18 @@ fn init_says_what_is_unsafe_and_warns_of_laravel() {
 }
 
 #[test]
+fn laravel_is_recognized_before_its_first_migration() {
+    let world = World::new();
+    let node = world.node("plant-a");
+    std::fs::create_dir(node.dir().join("database")).expect("created");
+    let path = node.dir().join("database/database.sqlite").display().to_string();
+    let init = || node.cli(&["--database", &path, "db", "init"]).expect("run").ok().expect("initialized");
+    assert!(!init().contains("migrate:fresh"), "{}", init());
+    std::fs::write(node.dir().join("artisan"), "").expect("written");
+    assert!(init().contains("before Laravel 12, `migrate:fresh`"), "{}", init());
+}
+
+#[test]
 fn reader_that_pins_the_wal_is_reported_and_the_wal_shrinks_afterwards() {
     let world = World::new();
     let mut node = world.node("plant-a");

@@ -7,6 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::backfill::missed;
@@ -50,7 +51,7 @@ pub(super) fn resolve(database: &Path) -> PathBuf {
 
 impl Maintenance {
     /// Saves the baseline, and optionally drops the capture triggers. `program` is for the audit log. No connection
-    /// stays open.
+    /// stays open, and no WAL remains unless another process has the database open.
     ///
     /// # Errors
     /// Those of the database and of the baseline file.
@@ -71,11 +72,15 @@ impl Maintenance {
         self.change(&mut conn, |tx| {
             audit::write(tx, &self.actor, "maintenance", program, "started")?;
             if drop_triggers { capture::drop_triggers(tx, &self.actor) } else { Ok(()) }
-        })
+        })?;
+        // The command may copy or replace the file, so this applies even if checkpoints are off. SQLite skips it while
+        // a replicator is attached.
+        conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).step("enable the final checkpoint")?;
+        Ok(())
     }
 
     /// Repairs the schema, restores the captures and writes events for changed rows. A table that cannot be compared is
-    /// recorded as having missed changes. Does nothing without a baseline, and discards that of another tenant.
+    /// recorded as having missed changes. Does nothing without a baseline, and discards that of another database.
     ///
     /// # Errors
     ///
@@ -84,8 +89,10 @@ impl Maintenance {
     pub fn finish(&self, observer: &dyn Observer) -> Result<()> {
         let Some(claim) = baseline::BaselineClaim::acquire(&resolve(&self.database))? else { return Ok(()) };
         let mut conn = self.open(observer)?;
+        // The repair can give a new source to a file that has only lost our tables.
+        let has_source = schema::stored_sql(&conn, "outboxd_meta")?.is_some();
         self.repair_schema(&conn, observer)?;
-        if claim.is_of_other_tenant(&conn)? {
+        if has_source && claim.is_of_other_database(&conn)? {
             observer.info("the file was replaced by one with another source, so its rows are not compared");
             return claim.delete();
         }

@@ -1,9 +1,10 @@
-//! Recommends connection settings for the application's framework, which is recognized by its tables.
+//! Recommends connection settings for the application's framework, which is recognized by its tables or its files.
 //!
 //! outboxd is a second writer. Beside it, an application should begin write transactions with `BEGIN IMMEDIATE`, have a
 //! busy timeout, and leave the database in WAL mode.
 
 use std::fmt;
+use std::path::Path;
 
 use rusqlite::Connection;
 
@@ -28,6 +29,8 @@ impl fmt::Display for Framework {
     }
 }
 
+const LARAVEL: &str = "Laravel";
+
 const KNOWN: &[Framework] = &[
     Framework {
         name: "Django",
@@ -40,7 +43,7 @@ const KNOWN: &[Framework] = &[
         settings: "in config/database.yml: `timeout: 30000`, and before Rails 8 also `default_transaction_mode: immediate`",
     },
     Framework {
-        name: "Laravel",
+        name: LARAVEL,
         signature: &[("migrations", "migration"), ("migrations", "batch")],
         settings: "in the sqlite connection of config/database.php: 'transaction_mode' => 'IMMEDIATE' (needs PHP 8.4 or \
             later), 'busy_timeout' => 30000, 'journal_mode' => 'WAL'; with many captured tables also 'options' => \
@@ -89,14 +92,22 @@ const GENERAL: Framework = Framework {
         and set no journal_mode other than WAL",
 };
 
-/// Returns the frameworks that have left tables in the database, or general advice if none is recognized.
+/// Returns the frameworks that have left tables in the database or whose project contains it, or general advice if none is recognized.
 pub fn detect(conn: &Connection) -> Vec<Framework> {
     // Listing the columns of a view or a virtual table fails if it needs an extension of the application.
     let exists = |(table, column): &(&str, &str)| {
         schema::columns(conn, table).is_ok_and(|names| names.iter().any(|name| name == column))
     };
-    let found: Vec<_> = KNOWN.iter().filter(|framework| framework.signature.iter().all(exists)).copied().collect();
+    // Laravel's warning is needed before the first migration has created a table.
+    let is_laravel = conn.path().is_some_and(|path| is_in_laravel_project(Path::new(path)));
+    let is_used =
+        |framework: &&Framework| framework.signature.iter().all(exists) || is_laravel && framework.name == LARAVEL;
+    let found: Vec<_> = KNOWN.iter().filter(is_used).copied().collect();
     if found.is_empty() { vec![GENERAL] } else { found }
+}
+
+fn is_in_laravel_project(database: &Path) -> bool {
+    database.ancestors().skip(1).any(|dir| dir.ends_with("database") && dir.with_file_name("artisan").is_file())
 }
 
 /// Returns a warning if the database stores text as UTF-16.

@@ -82,7 +82,7 @@ impl FileClaim {
     /// Closes the last connection, and ends the claim as [`release`](Self::release) does.
     ///
     /// `wal` is the [identity](Self::wal_identity) of the WAL that the connection has opened. Pass false for
-    /// `may_checkpoint` if the file is damaged or a replicator manages its WAL.
+    /// `may_checkpoint` if the file is damaged. A replicator keeps its file open, so its WAL is left alone.
     pub fn close(self, conn: Connection, wal: Option<FileIdentity>, may_checkpoint: bool) -> WalState {
         // This saves opening another connection.
         if may_checkpoint && conn.is_readonly("main") == Ok(false) && self.has_abandoned_wal() {
@@ -143,7 +143,7 @@ impl FileClaim {
     }
 
     fn has_abandoned_wal(&self) -> bool {
-        has_frames(self.path()) && !self.is_shared() && self.is_in_place() && connection::may_checkpoint(self.path())
+        has_frames(self.path()) && !self.is_shared() && self.is_in_place()
     }
 
     /// Takes the WAL away from a path that no longer names its database, where SQLite would apply it to another file.

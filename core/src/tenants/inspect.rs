@@ -54,8 +54,10 @@ pub struct InspectSettings {
     pub retention: [(RetentionClass, Duration); 4],
     /// The value of `capture.restore`.
     pub updates_captures: bool,
-    /// False if a replicator manages the WAL.
+    /// False if a replicator may manage the WAL.
     pub checkpoints: bool,
+    /// Whether a WAL is emptied even without `checkpoints` if no other process, and so no replicator, has the file open.
+    pub empties_abandoned_wal: bool,
 }
 
 /// What one inspection of a tenant passes on to the next. Losing it only costs time.
@@ -171,15 +173,17 @@ impl Inspector<'_> {
             Ok(Findings { inspection: Inspection::Ready(_), .. }) => was_shared || is_idle,
             _ => was_shared,
         };
+        let InspectSettings { checkpoints, empties_abandoned_wal, .. } = *self.settings;
+        let may_empty = |is_shared: bool| checkpoints || empties_abandoned_wal && !is_shared;
         let state = match &mut findings {
-            Ok(Findings { inspection: Inspection::Ready(state), .. }) if self.settings.checkpoints => Some(state),
+            Ok(Findings { inspection: Inspection::Ready(state), .. }) if may_empty(state.is_shared) => Some(state),
             _ => None,
         };
         let is_shared_and_idle = |state: &FileState| state.is_shared && is_idle && state.locked_by.is_none();
         if state.as_deref().is_some_and(is_shared_and_idle) {
             claim.empty_wal();
         }
-        let left = claim.close(conn, wal, self.settings.checkpoints && is_ours_to_empty);
+        let left = claim.close(conn, wal, (checkpoints || empties_abandoned_wal) && is_ours_to_empty);
         if let Some(state) = state {
             state.needs_checkpoint = left == WalState::NeedsCheckpoint;
         }

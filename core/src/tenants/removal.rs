@@ -77,13 +77,20 @@ impl TenantFiles {
         Self { path, target, directories }
     }
 
-    /// Lists the files that [`remove`](Self::remove) would remove, the database first.
+    /// Lists the files that [`remove`](Self::remove) would remove, the database first. Of a symbolic link, that is only
+    /// the link: its target may be another tenant's file, or be used elsewhere.
     pub fn list(&self) -> Vec<PathBuf> {
-        let mut files = vec![self.target.clone(), self.path.clone()];
-        files.dedup();
-        files.extend(side_files(&self.target));
+        let mut files = vec![self.path.clone()];
+        if self.link_target().is_none() {
+            files.extend(side_files(&self.path));
+        }
         files.retain(|file| file.symlink_metadata().is_ok());
         files
+    }
+
+    /// Returns the file that is kept because the tenant's path is a symbolic link to it.
+    pub fn link_target(&self) -> Option<&Path> {
+        (self.target != self.path).then_some(&self.target)
     }
 
     /// Lists the copies that upgrades and restores have saved. They are the operator's to delete.
@@ -103,8 +110,12 @@ impl TenantFiles {
     ///
     /// # Errors
     /// Returns [`StoreError::Refused`] if another process has the file open or, without `force`, if it has undelivered
-    /// events. Nothing is removed then.
+    /// events or an unfinished maintenance. Nothing is removed then.
     pub fn remove(&self, force: bool) -> Result<()> {
+        if !force && session::is_unfinished(&self.target) {
+            let path = self.path.display();
+            return Err(StoreError::Refused(format!("{path} has an unfinished maintenance; nothing was removed")));
+        }
         // No commit may come between counting the events and removing them.
         let _locked_out = match self.lock_out_others() {
             Ok(conn) if force || Undelivered::read(&conn)?.is_empty() => Some(conn),

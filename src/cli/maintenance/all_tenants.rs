@@ -9,7 +9,7 @@ use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
 use outboxd_core::maintenance::lock::{DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::Observer;
-use outboxd_core::sqlite::error::chain;
+use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// How long a daemon may take to notice the lock, and how often it is asked.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ pub(super) fn prepare(tenants: &TenantSet, steps: &Steps<'_>) -> Result<Director
         let _lock = ExclusiveLock::acquire(context.database())?;
         match steps.prepare(context) {
             // No daemon serves such a file, and it must not keep all other tenants from being migrated.
-            Err(error) if error.is_corruption() => steps.terminal.warn(&chain(&error)),
+            Err(error) if is_skipped(&error) => steps.terminal.warn(&chain(&error)),
             prepared => prepared?,
         }
         Ok(())
@@ -40,10 +40,21 @@ pub(super) fn prepare(tenants: &TenantSet, steps: &Steps<'_>) -> Result<Director
 /// Finishes the files that were prepared. Those that the command has created need nothing.
 pub(super) fn finish(tenants: &TenantSet, steps: &Steps<'_>) -> Result<(), CliError> {
     // A file that has lost our tables is not skipped.
-    let exit = tenants.repeat_step("finish", "finished", FileUse::Initialize, |context| Ok(steps.finish(context)?))?;
+    let exit = tenants.repeat_step("finish", "finished", FileUse::Initialize, |context| {
+        match steps.finish(context) {
+            // An earlier maintenance has left the file like this, and this one has skipped it.
+            Err(error) if is_skipped(&error) && !steps.has_prepared(context) => steps.terminal.warn(&chain(&error)),
+            finished => finished?,
+        }
+        Ok(())
+    })?;
     let paths = tenants.names().iter().map(|name| tenants.pattern().path(name));
     paths.filter(|path| is_gone(path)).try_for_each(|path| steps.forget(&path))?;
     if exit == Exit::Ok { Ok(()) } else { Err(CliError::failure("see the errors above")) }
+}
+
+fn is_skipped(error: &StoreError) -> bool {
+    error.is_corruption() || matches!(error, StoreError::NoTables { .. })
 }
 
 /// A daemon of an earlier release knows only the locks of single files, and would open them again at once.

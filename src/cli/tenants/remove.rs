@@ -1,7 +1,7 @@
 //! `outboxd tenants remove`.
 
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::ValueHint;
@@ -11,12 +11,13 @@ use super::selection::{self, Presence};
 use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
-use crate::cli::{CliError, Exit, render};
+use crate::cli::{CliError, Exit, maintenance, render};
 use crate::config::LoadOptions;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::lock::ExclusiveLock;
+use outboxd_core::maintenance::session;
 use outboxd_core::tenants::removal::{TenantFiles, Undelivered};
 
 /// How long the daemon may go without delivering one of the tenant's events.
@@ -48,8 +49,10 @@ pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs, json: bool) 
     let all = Context::load_quietly(load).map_err(|problems| context::report_problems(&problems))?.valid()?;
     let files = TenantFiles::new(&selection::require_pattern(all.config())?, name);
     let context = all.select(&LoadOptions { tenant: Some(name.into()), ..load.clone() }, Presence::Required)?;
+    let context = maintenance::reject_during_maintenance(context)?;
     // Reading the file can create files beside it.
-    let (listed, kept) = (files.list(), files.backups());
+    let listed = files.list();
+    let kept = Vec::from_iter(files.link_target().map(Path::to_owned).into_iter().chain(files.backups()));
     let mut lost = match Undelivered::of(context.database()) {
         Err(_) if args.force => Undelivered::default(),
         Err(error) => {
@@ -61,6 +64,7 @@ pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs, json: bool) 
     if !args.change.dry_run {
         confirm(args, &listed)?;
         if !args.force {
+            wait_for_recovery(&context)?;
             wait_for_delivery(&context)?;
             wait_for_close(&context);
             lost = Undelivered::default();
@@ -85,6 +89,22 @@ fn confirm(args: &RemoveArgs, files: &[PathBuf]) -> Result<(), CliError> {
     let is_confirmed =
         io::stdin().read_line(&mut answer).is_ok() && ["y", "yes"].contains(&&*answer.trim().to_lowercase());
     is_confirmed.then_some(()).ok_or_else(|| CliError::failure("nothing was removed"))
+}
+
+/// Waits for a daemon to finish an interrupted maintenance, whose changes have no events until then.
+fn wait_for_recovery(context: &Context) -> Result<(), CliError> {
+    let started = Instant::now();
+    while session::is_unfinished(context.database()) {
+        if started.elapsed() > STALL_TIMEOUT || matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
+            let path = context.database().display();
+            let message =
+                format!("{path} has an unfinished maintenance, whose changes have no events yet; nothing was removed");
+            return Err(CliError::failure(message)
+                .fix("finish it with `outboxd maintenance -- true` and try again; to give them up, add --force"));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 /// Waits for as long as a daemon makes progress, and fails unless it delivers everything.

@@ -227,7 +227,7 @@ impl Runner {
                 path = %self.args.settings.pattern.path(&tenant).display(),
                 pending,
                 "a tenant's file has disappeared or was replaced while it had pending events, which are not delivered \
-                 unless it is put back; `outboxd tenants remove` waits for them"
+                 unless it is put back; this is expected only after `outboxd tenants remove --force`"
             );
         }
     }

@@ -164,18 +164,37 @@ fn idle_file_is_complete_without_its_wal() {
 }
 
 #[test]
-fn wal_is_left_alone_if_checkpoints_are_off() {
+fn wal_is_left_to_an_attached_replicator_if_checkpoints_are_off() {
     let mut saas = Saas::prepare(&["a"], |node| _ = node.set("database.checkpoint", "off"));
-    let application = saas.open("a");
-    application.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).expect("configure");
-    application.execute_batch(EMIT).expect("emit");
-    drop(application);
-    let before = std::fs::read(saas.tenants.path("a")).expect("read");
+    let replicator = saas.open("a");
+    replicator.execute_batch(EMIT).expect("emit");
+    // Reading the file would release the locks of this process.
+    let path = saas.tenants.path("a");
+    let modified = || path.metadata().and_then(|file| file.modified()).expect("a time");
+    let before = modified();
     saas.node.start().expect("daemon starts");
     saas.next_message("a");
     saas.await_closed(1);
     assert!(saas.node.stop(s(30)).expect("stop").success());
-    assert!(std::fs::read(saas.tenants.path("a")).expect("read") == before, "the WAL was checkpointed");
+    assert_eq!(modified(), before, "the WAL was checkpointed");
+}
+
+#[test]
+fn abandoned_wal_is_emptied_even_if_checkpoints_are_off() {
+    let mut saas = Saas::prepare(&["events", "quiet"], |node| _ = node.set("database.checkpoint", "off"));
+    for (name, sql) in [("events", EMIT), ("quiet", "CREATE TABLE uncaptured (a)")] {
+        let application = saas.open(name);
+        application
+            .set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
+            .expect("configure");
+        application.execute_batch(sql).expect(sql);
+    }
+    saas.node.start().expect("daemon starts");
+    saas.next_message("events");
+    saas.await_closed(2);
+    for name in ["events", "quiet"] {
+        await_empty_wal(&saas.tenants.path(name));
+    }
 }
 
 #[test]

@@ -63,11 +63,13 @@ fn next_tenant_inherits_nothing_from_a_file_that_was_removed_or_moved() {
 #[test]
 fn wal_that_a_moved_file_needs_is_set_aside() {
     let world = World::new();
-    let (mut node, tenants) = node_with(&world, FLAT, &["a"]);
-    node.set("database.checkpoint", "off").write_config().expect("written");
+    let (node, tenants) = node_with(&world, FLAT, &["a"]);
+    let reader = application::open(&tenants.path("a")).expect("opened");
+    reader.execute_batch("BEGIN; SELECT * FROM orders").expect("read");
     let moved = node.dir().join("moved.db");
     let command = format!("maintenance --tenant a -- mv {} {}", tenants.path("a").display(), moved.display());
     let output = expect(&node, &command, 0);
+    drop(reader);
     let [kept] = &entries(&tenants, "a")[..] else { panic!("{:?}", entries(&tenants, "a")) };
     assert_contains(&output, &[kept, ".replaced-"]);
     std::fs::rename(tenants.root().join(kept), sidecar(&moved, "-wal")).expect("renamed");
@@ -137,4 +139,43 @@ fn many_files_need_few_descriptors() {
     node.limit_descriptors(128);
     let output = expect(&node, "maintenance -- false", 1);
     assert_eq!(output, "150 tenants: 150 prepared\n150 tenants: 150 finished\n");
+}
+
+#[test]
+fn command_gets_complete_files_if_checkpoints_are_off() {
+    let world = World::new();
+    let (mut node, tenants) = node_with(&world, FLAT, &["a", "b"]);
+    node.set("database.checkpoint", "off").write_config().expect("written");
+    for (name, selection) in [("a", "--tenant a "), ("b", "")] {
+        let copy = node.dir().join(format!("{name}.copy"));
+        expect(&node, &format!("maintenance {selection}-- cp {} {}", tenants.path(name).display(), copy.display()), 0);
+        let last = "SELECT detail FROM outboxd_audit ORDER BY id DESC";
+        assert_eq!(application::query_string(&copy, last).expect("read"), "started");
+    }
+}
+
+#[test]
+fn file_that_was_damaged_fails_only_that_maintenance() {
+    let world = World::new();
+    let (node, tenants) = node_with(&world, FLAT, &["a", "b"]);
+    let garbage = node.dir().join("garbage");
+    std::fs::write(&garbage, [b'x'; 8_192]).expect("written");
+    let damage = format!("maintenance -- cp {} {}", garbage.display(), tenants.path("a").display());
+    assert_contains(&expect(&node, &damage, 1), &["tenant a", "db restore"]);
+    assert_contains(&expect(&node, "maintenance -- true", 0), &["not a SQLite database"]);
+}
+
+#[test]
+fn tenant_is_not_removed_before_its_maintenance_is_finished() {
+    let world = World::new();
+    let (node, tenants) = node_with(&world, FLAT, &["a", "b"]);
+    let mut maintenance = begin_maintenance(&node);
+    expect(&node, "tenants remove a --yes --force", 69);
+    maintenance.kill().expect("killed");
+    maintenance.wait().expect("ended");
+    assert_contains(&expect(&node, "tenants remove a --yes", 1), &["unfinished maintenance", "--force"]);
+    expect(&node, "maintenance --tenant a -- true", 0);
+    expect(&node, "tenants remove a --yes", 0);
+    expect(&node, "tenants remove b --yes --force", 0);
+    assert!(entries(&tenants, "a").is_empty() && entries(&tenants, "b").is_empty());
 }

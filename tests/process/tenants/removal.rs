@@ -71,6 +71,17 @@ fn own_directory_goes_too_unless_it_has_other_files() {
 }
 
 #[test]
+fn target_of_a_symbolic_link_is_kept() {
+    let world = World::new();
+    let (node, tenants) = node_with(&world, FLAT, &["a"]);
+    let target = node.dir().join("elsewhere.db");
+    std::fs::rename(tenants.path("a"), &target).expect("moved");
+    std::os::unix::fs::symlink(&target, tenants.path("a")).expect("linked");
+    assert_contains(&expect(&node, "tenants remove a --yes", 0), &["kept: ", "elsewhere.db\n"]);
+    assert!(target.exists() && !tenants.path("a").is_symlink());
+}
+
+#[test]
 fn list_keeps_its_spellings() {
     let world = World::new();
     let (node, _tenants) = node_with(&world, FLAT, &["a"]);

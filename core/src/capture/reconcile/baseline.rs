@@ -25,6 +25,7 @@ use crate::sqlite::connection::{parent_dir, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
+use crate::tenants::identity;
 
 pub(super) const STEP: &str = "use the baseline of the captured tables";
 
@@ -41,9 +42,9 @@ pub(super) struct BaselineHeader {
     /// The id of the event at `last_seq`, unless it was pruned.
     pub(super) last_event: Option<String>,
     pub(super) captures: Vec<SavedCapture>,
-    /// The source, if the file is a tenant's.
+    /// Earlier releases did not save the source.
     #[serde(default)]
-    tenant_source: Option<String>,
+    source: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -108,9 +109,8 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
     }
     let last_seq = generation::highest_seq(conn)?;
     let last_event = event_id(conn, last_seq)?;
-    let tenant_source = schema::meta_get(conn, "tenant")?.and(schema::meta_get(conn, "source")?);
-    let header =
-        BaselineHeader { schema_changes: schema::cookie(conn)?, last_seq, last_event, captures, tenant_source };
+    let source = Some(identity::source(conn)?);
+    let header = BaselineHeader { schema_changes: schema::cookie(conn)?, last_seq, last_event, captures, source };
     let json = serde_json::to_string(&header).expect("a header has only strings as keys");
     baseline.execute("INSERT INTO header VALUES (?1)", [json]).step(STEP)?;
     baseline.execute_batch("COMMIT").step(STEP)
@@ -167,16 +167,27 @@ impl BaselineClaim {
         Ok(Some((baseline, header)))
     }
 
-    /// Returns whether the baseline is that of an earlier tenant, whose name this database has taken.
-    pub(crate) fn is_of_other_tenant(&self, conn: &Connection) -> Result<bool> {
+    /// Returns whether the baseline is that of an earlier database, whose path this one has taken.
+    pub(crate) fn is_of_other_database(&self, conn: &Connection) -> Result<bool> {
         // The comparison reports a baseline that cannot be read.
-        let saved = self.open().ok().flatten().and_then(|(_, header)| header.tenant_source);
-        Ok(saved.is_some() && saved != schema::meta_get(conn, "source")?)
+        let Ok(Some((_, header))) = self.open() else { return Ok(false) };
+        match header.source {
+            Some(saved) => Ok(saved != identity::source(conn)?),
+            // A restored backup has no record of the maintenance either, but it has published.
+            None => Ok(!has_started_maintenance(conn)? && !identity::may_have_published(conn)?),
+        }
     }
 
     pub(crate) fn delete(self) -> Result<()> {
         delete(&self.path).map_err(|error| unusable(&self.path, &error))
     }
+}
+
+/// Returns whether the audit log has a maintenance that was started and not finished.
+fn has_started_maintenance(conn: &Connection) -> Result<bool> {
+    const SQL: &str =
+        "SELECT detail IS 'started' FROM outboxd_audit WHERE verb = 'maintenance' ORDER BY id DESC LIMIT 1";
+    Ok(conn.fetch_optional(SQL, [], |row| row.get(0)).step(STEP)? == Some(true))
 }
 
 fn open(path: &Path) -> Result<Connection> {

@@ -351,7 +351,7 @@ fn a_database_that_was_reset_is_not_initialized() {
     std::fs::write(&shop.maintenance.database, "").unwrap();
     let error = shop.maintenance.finish(&Recorder::new(&|| Ok(()))).unwrap_err();
     assert!(matches!(error, StoreError::NoTables { .. }), "{error:?}");
-    maintenance::init(&shop.maintenance.database, "", false).unwrap();
+    maintenance::init(&shop.maintenance.database, "shop", false).unwrap();
     assert!(shop.finish().contains("orders cannot be compared"));
 }
 

@@ -43,6 +43,7 @@ impl TenantFile {
             retention: RetentionClass::ALL.map(|class| (class, Duration::ZERO)),
             updates_captures: true,
             checkpoints: true,
+            empties_abandoned_wal: false,
         };
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as Millis + HOUR;
         Self { path: dir.path().join("acme.db"), dir, settings, cache: InspectCache::default(), now }
