@@ -160,6 +160,9 @@ impl Runner {
                 let Findings { inspection, stats, warnings } = *findings;
                 self.departures.observe(&name, &inspection, stats.as_ref().map(departures::backlog), self.monotonic());
                 if let Some(stats) = stats {
+                    for webhook in self.args.table.resumed_webhooks(&name, &stats) {
+                        self.args.destinations.resume(webhook);
+                    }
                     self.args.table.set_findings(&name, stats, warnings, self.args.clock.now());
                 }
                 if let (Some(file), Inspection::Ready(state)) = (self.open.get_mut(&name), &inspection) {
