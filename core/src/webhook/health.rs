@@ -19,6 +19,9 @@ use crate::event::Millis;
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::throttle::{self, Throttle, Ticket};
 use crate::webhook::types::{Lane, PostResult, ResultClass};
+use backoff::{Backoff, Failures};
+
+mod backoff;
 
 /// The delay before the first probe. It doubles with each one that fails, so a short run of bad events costs little.
 const FIRST_DELAY: Millis = 4;
@@ -44,9 +47,6 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
 
 /// The number of untried events that must fail in a row for an outage.
 const OUTAGE_THRESHOLD: u32 = 2;
-
-/// How long failures must last before they are reported or start a search.
-const PATIENCE: Millis = 1_000;
 
 /// Returns the delay that a `Retry-After` header asks for, within its limit.
 pub(super) fn limited(retry_after: Duration) -> Millis {
@@ -98,26 +98,6 @@ pub(super) struct EndpointHealth {
     throttle: Throttle,
 }
 
-/// A series of failures.
-#[derive(Clone, Copy, Debug)]
-struct Failures {
-    count: u32,
-    /// When the first one was sent.
-    since: Millis,
-}
-
-impl Failures {
-    fn starting_with(attempt: Attempt) -> Self {
-        Self { count: 0, since: attempt.sent_at }
-    }
-
-    /// Adds a failure, and returns whether the series is more than a passing one.
-    fn add(&mut self, now: Millis) -> bool {
-        self.count = self.count.saturating_add(1);
-        self.count >= OUTAGE_THRESHOLD && now - self.since >= PATIENCE
-    }
-}
-
 /// The failures since the endpoint last accepted or rejected an event.
 #[derive(Debug)]
 struct Streak {
@@ -134,27 +114,6 @@ struct Streak {
     retries: Backoff,
     /// Set while the endpoint is unreachable or has asked for a break, with the longest delay between its probes.
     down: Option<(Backoff, Millis)>,
-}
-
-/// A delay that doubles with each failed probe. Only probes make it grow, so concurrent failures count as one.
-#[derive(Clone, Copy, Debug, Default)]
-struct Backoff {
-    doublings: u32,
-    /// `None` allows a probe at once.
-    failed_at: Option<Millis>,
-    /// The fraction by which the delay is shortened.
-    jitter: f64,
-}
-
-impl Backoff {
-    fn restart(&mut self, grows: bool, now: Millis) {
-        (self.doublings, self.failed_at) = (self.doublings.saturating_add(grows.into()), Some(now));
-    }
-
-    fn ends_at(&self, first: Millis, max: Millis) -> Millis {
-        let delay = (first << self.doublings.min(16)).min(max);
-        self.failed_at.map_or(0, |at| at + (delay - (delay as f64 * self.jitter) as Millis).max(first))
-    }
 }
 
 /// The numbers of requests in flight.

@@ -99,7 +99,7 @@ impl WebhookStateMachine {
     }
 
     /// Gives an event that has just become active its inherited result or request. Otherwise it is queued for sending.
-    pub(super) fn adopt_or_queue(&mut self, delivery: Delivery) {
+    pub(super) fn inherit_or_queue(&mut self, delivery: Delivery) {
         if !self.inherited.is_empty()
             && let Some((fingerprint, outcome)) = self.inherited.remove(&delivery.key)
             && fingerprint == delivery.fingerprint

@@ -297,7 +297,7 @@ impl WebhookStateMachine {
                 self.window.activate(seq, &key, Some(fingerprint));
                 let delivery =
                     Delivery { seq, key, event_id, created, attempts, failure, fingerprint, origin, request };
-                return self.adopt_or_queue(delivery);
+                return self.inherit_or_queue(delivery);
             }
         };
         self.window.activate(seq, &key, None);
