@@ -20,7 +20,8 @@
 //! - W5: No event is sent before its scheduled time, or before its commit is on disk.
 //! - W6: Without a stream, `outbox_events.status` summarizes the webhooks.
 //! - W7: While the endpoint responds, an untried event that is first in its aggregate waits only for probes of the
-//!   untried aggregates between it and the nearer end of the backlog, and for as many from the other end.
+//!   untried aggregates between it and the nearer end of the backlog, and for as many from the other end. A success
+//!   among the oldest events ends that alternation, until they have failed for a second again.
 
 pub mod deliveries;
 pub mod event_state;

@@ -185,11 +185,12 @@ impl Simulator {
         self.oracle.on_command(self.database.conn());
     }
 
-    /// Resumes the webhooks whose pause has taken effect.
+    /// Resumes the webhooks whose pause has taken effect. One that had expired before the clock was set back has nothing
+    /// to wait for, and an idle webhook does not notice it.
     pub(crate) fn lift_pauses(&mut self) {
         for webhook in 0..3 {
             let is_idle = self.oracle.stored(webhook).is_some_and(|stored| stored.is_configured && stored.is_idle);
-            if is_idle && self.oracle.has_pause(webhook) {
+            if (is_idle || !self.oracle.is_paused(webhook)) && self.oracle.has_pause(webhook) {
                 self.resume(webhook);
             }
         }

@@ -423,7 +423,7 @@ impl Oracle {
     }
 
     /// Returns whether a webhook is paused, and was even if the clock has been set back.
-    fn is_paused(&self, webhook: usize) -> bool {
+    pub(crate) fn is_paused(&self, webhook: usize) -> bool {
         let until = self.stored(webhook).and_then(|stored| stored.paused_until);
         self.is_all_paused || until.is_some_and(|until| until > self.latest_time)
     }

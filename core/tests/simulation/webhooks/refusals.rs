@@ -22,6 +22,8 @@ pub(crate) struct Refusals {
     commits: Vec<(Millis, Vec<PlannedEvent>)>,
     /// The `seq` of the first event, once the stage has started.
     first: Seq,
+    /// The number of earlier events that had not been sent by then. Each is like a run of acceptable events.
+    earlier: usize,
 }
 
 impl Refusals {
@@ -48,7 +50,7 @@ impl Refusals {
                 |aggregate| PlannedEvent { poison: refusal.map(|how| (0, how)), ..PlannedEvent::plain(aggregate) };
             (at, aggregates.by_ref().take(length).map(event).collect())
         });
-        Self { commits: commits.collect(), first: 0 }
+        Self { commits: commits.collect(), ..Self::default() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -64,6 +66,8 @@ impl Refusals {
 impl Simulator {
     pub(crate) fn commit_refusals(&mut self) {
         self.refusals.first = self.oracle.events.len() as Seq + 1;
+        let is_waiting = |seq: &Seq| !self.oracle.is_finished(0, *seq) && !self.oracle.was_sent(0, *seq);
+        self.refusals.earlier = self.oracle.seqs().filter(is_waiting).count();
         for (at, events) in self.refusals.commits.clone() {
             self.schedule(at, SimEvent::Step(Step::Commit(events)));
         }
@@ -82,7 +86,7 @@ impl Simulator {
         let request = duration + 1_000_i64.checked_div(settings.max_rate.events.cast_signed()).unwrap_or(0);
         // A retry may follow each pair of probes.
         let probe = pace + request * 3 / 2;
-        let start = self.refusals.commits.len() as Millis / 2 * (PATIENCE + 2 * probe);
+        let start = (self.refusals.commits.len() / 2 + self.refusals.earlier) as Millis * (PATIENCE + 2 * probe);
         let mut checks = Vec::new();
         for (seq, at, _) in accepted.iter().filter(|(seq, at, _)| *at < elapsed && !self.oracle.was_sent(0, *seq)) {
             let older = refused.iter().filter(|(other, ..)| other < seq).count();
