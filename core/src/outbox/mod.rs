@@ -13,6 +13,7 @@ pub mod generation;
 pub mod insert;
 pub mod lease;
 pub mod operations;
+pub(crate) mod origin;
 pub mod pause;
 pub mod private_stream;
 pub mod reconcile;

@@ -7,27 +7,16 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
-use crate::outbox::{audit, generation, lease};
-use crate::schema::{meta_get, meta_set, webhooks};
+use crate::outbox::audit;
+pub use crate::outbox::origin::source;
+use crate::outbox::origin::{HAS_EVENTS_KEY, SOURCE_KEY, may_have_published};
+use crate::schema::{meta_get, meta_set};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
-use crate::sqlite::statements::CachedStatements;
 use crate::tenants::types::{FileState, Ownership};
 
-/// The keys in `outboxd_meta`.
-const SOURCE_KEY: &str = "source";
+/// The key in `outboxd_meta`.
 const TENANT_KEY: &str = "tenant";
-/// Written before the first event is sent. Every other trace of that may be lost with the WAL, if the database is
-/// renamed by itself while it is open.
-const HAS_EVENTS_KEY: &str = "tenant_has_events";
-
-/// A file that has had a leader is assumed to have published if it has more events than this.
-const MAX_UNPUBLISHED: i64 = 10_000;
-
-/// Returns the stored source, which is empty if there is none.
-pub fn source(conn: &Connection) -> Result<String> {
-    Ok(meta_get(conn, SOURCE_KEY)?.unwrap_or_default())
-}
 
 /// Returns the name of the tenant that the file was last assigned to.
 pub fn tenant(conn: &Connection) -> Result<Option<String>> {
@@ -48,24 +37,6 @@ pub fn ownership(conn: &Connection, name: &str) -> Result<Ownership> {
         || stored.is_none() && conn.path().and_then(|path| lock_file::last_source(Path::new(path))) == Some(source);
     let has_published = may_have_published(conn)? || was_served_here();
     Ok(if has_published { Ownership::Moved { from: stored.map(Into::into) } } else { Ownership::Unpublished })
-}
-
-/// Returns false if no event can have reached a destination.
-pub(crate) fn may_have_published(conn: &Connection) -> Result<bool> {
-    const UNTRIED: &str = "SELECT count(*) = ?1 AND NOT EXISTS (SELECT 1 FROM outboxd_leases)
-            AND NOT EXISTS (SELECT 1 FROM outboxd_suspects)
-        FROM outbox_events WHERE status = 'pending' AND attempt_count = 0";
-    const POSTED: &str = "SELECT 1 FROM outboxd_webhooks WHERE position > 0";
-    const STEP: &str = "check whether the database has published";
-    let highest = generation::highest_seq(conn)?;
-    let is_marked = meta_get(conn, HAS_EVENTS_KEY)?.is_some();
-    if highest == 0 || !is_marked && lease::current_epoch(conn)? == Some(0) {
-        return Ok(false);
-    }
-    if is_marked || highest > MAX_UNPUBLISHED || webhooks::exist(conn)? && conn.exists(POSTED, []).step(STEP)? {
-        return Ok(true);
-    }
-    Ok(!conn.fetch_one(UNTRIED, [highest], |row| row.get::<_, bool>(0)).step(STEP)?)
 }
 
 /// Makes the file belong to the tenant `name`, and returns its source. This writes only under a new name, and for

@@ -20,12 +20,12 @@ use crate::capture::reconcile::Observer;
 use crate::capture::{Image, recorded};
 use crate::event::Seq;
 use crate::outbox::generation;
+use crate::outbox::origin;
 use crate::schema;
 use crate::sqlite::connection::{parent_dir, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
-use crate::tenants::identity;
 
 pub(super) const STEP: &str = "use the baseline of the captured tables";
 
@@ -109,7 +109,7 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
     }
     let last_seq = generation::highest_seq(conn)?;
     let last_event = event_id(conn, last_seq)?;
-    let source = Some(identity::source(conn)?);
+    let source = Some(origin::source(conn)?);
     let header = BaselineHeader { schema_changes: schema::cookie(conn)?, last_seq, last_event, captures, source };
     let json = serde_json::to_string(&header).expect("a header has only strings as keys");
     baseline.execute("INSERT INTO header VALUES (?1)", [json]).step(STEP)?;
@@ -172,9 +172,9 @@ impl BaselineClaim {
         // The comparison reports a baseline that cannot be read.
         let Ok(Some((_, header))) = self.open() else { return Ok(false) };
         match header.source {
-            Some(saved) => Ok(saved != identity::source(conn)?),
+            Some(saved) => Ok(saved != origin::source(conn)?),
             // A restored backup has no record of the maintenance either, but it has published.
-            None => Ok(!has_started_maintenance(conn)? && !identity::may_have_published(conn)?),
+            None => Ok(!has_started_maintenance(conn)? && !origin::may_have_published(conn)?),
         }
     }
 
