@@ -476,6 +476,11 @@ impl Oracle {
         let stored = store::get(conn, WEBHOOKS[webhook]).expect("the webhook");
         if let (None, Some(new)) = (self.stored(webhook), &stored) {
             self.on_registration(conn, webhook, new);
+        } else if let (Some(old), Some(new)) = (self.stored(webhook), &stored)
+            && old.is_starting
+            && !new.is_starting
+        {
+            self.on_started(conn, webhook, new);
         }
         let has_changed =
             std::mem::replace(&mut self.webhooks[webhook].stored, stored).as_ref() != self.stored(webhook);
@@ -500,8 +505,11 @@ impl Oracle {
             let Some((status, _)) = read_status(conn, seq) else { continue };
             let has_row = read_row(conn, webhook, seq).is_some();
             let is_unmatched = !matches_event_type(&new.event_types, self.event(seq).planned.event_type.name());
-            let is_right =
-                if status == "pending" { seq > start || has_row || is_unmatched } else { seq <= start && !has_row };
+            let is_right = if status == "pending" {
+                seq > start || has_row || is_unmatched || new.is_starting
+            } else {
+                seq <= start && !has_row
+            };
             self.report(ensure(is_right, Invariant::NoLoss, || {
                 format!("a new webhook starts at {start}, and {seq} is {status}")
             }));
@@ -515,11 +523,26 @@ impl Oracle {
         }
     }
 
+    /// A webhook with many older pending events takes several transactions to start. Afterwards each has its row.
+    fn on_started(&mut self, conn: &Connection, webhook: usize, stored: &StoredWebhook) {
+        for seq in 1..=stored.position {
+            let Event { planned, deliveries, is_reset, .. } = self.event(seq);
+            let is_owed = read_status(conn, seq).is_some_and(|(status, _)| status == "pending")
+                && matches_event_type(&stored.event_types, planned.event_type.name())
+                && deliveries[webhook].discarded_at.is_none()
+                && !is_reset;
+            self.report(ensure(!is_owed || read_row(conn, webhook, seq).is_some(), Invariant::NoLoss, || {
+                format!("a new webhook has started without the pending event {seq}")
+            }));
+        }
+    }
+
     /// Reads the state of one event at one webhook and judges how it has changed. Returns whether it has.
     fn refresh_delivery(&mut self, conn: &Connection, webhook: usize, seq: Seq, cause: Cause) -> bool {
         let position = self.stored(webhook).map(|stored| stored.position);
         let row = position.and_then(|_| read_row(conn, webhook, seq));
-        let is_finished = row.is_none() && position.is_some_and(|position| seq <= position);
+        let is_starting = self.stored(webhook).is_some_and(|stored| stored.is_starting);
+        let is_finished = row.is_none() && !is_starting && position.is_some_and(|position| seq <= position);
         let Event { deliveries, is_deleted, is_reset, .. } = &mut self.events[seq as usize - 1];
         let delivery = &mut deliveries[webhook];
         let before = delivery.clone();

@@ -270,3 +270,19 @@ fn steady_flow_of_refused_events_does_not_starve_the_others() {
         assert_eq!(world.oracle.violation, None);
     }
 }
+
+#[test]
+fn new_webhook_gets_more_old_pending_events_than_one_transaction_queues() {
+    let mut world = start([settings(0)]);
+    world.commit(&aggregates(2..602, Some(Misbehavior::Responds(500))));
+    world.commit(&[EVENT]);
+    world.run_for(5_000);
+    let pending: Vec<_> = (1..=600).filter(|seq| !world.oracle.has_failed(0, *seq)).collect();
+    assert!(pending.len() > 500 && world.oracle.is_finished(0, 601));
+    world.configuration.webhooks[1] = Some(Arc::new(settings(1)));
+    world.reload();
+    world.run_for(30_000);
+    let sent: Vec<_> = world.oracle.seqs().filter(|seq| world.oracle.was_sent(1, *seq)).collect();
+    assert_eq!(sent, pending);
+    world.assert_invariants_hold();
+}
