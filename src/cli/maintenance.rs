@@ -6,11 +6,12 @@ mod child;
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::ValueHint;
+use parking_lot::Mutex;
 
 use crate::cli::context::{self, Context};
 use crate::cli::tenants::Scope;
@@ -111,12 +112,12 @@ struct Steps<'a> {
 impl Steps<'_> {
     fn prepare(&self, context: &Context) -> Result<(), StoreError> {
         maintenance_of(context).prepare(self.program, self.drop_triggers, &self.terminal)?;
-        self.prepared.lock().unwrap_or_else(PoisonError::into_inner).insert(context.database().to_owned());
+        self.prepared.lock().insert(context.database().to_owned());
         Ok(())
     }
 
     fn has_prepared(&self, context: &Context) -> bool {
-        self.prepared.lock().unwrap_or_else(PoisonError::into_inner).contains(context.database())
+        self.prepared.lock().contains(context.database())
     }
 
     fn finish(&self, context: &Context) -> Result<(), StoreError> {

@@ -7,9 +7,9 @@ pub(super) mod all_tenants;
 mod streams;
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::Connection;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -85,7 +85,7 @@ pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: b
 }
 
 fn lock<'a, 'c>(streams: &'a Mutex<Streams<'c>>) -> MutexGuard<'a, Streams<'c>> {
-    streams.lock().unwrap_or_else(PoisonError::into_inner)
+    streams.lock()
 }
 
 fn nats_disabled(published: u64) -> CliError {

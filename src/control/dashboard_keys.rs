@@ -7,8 +7,9 @@
 //! [`limits::DASHBOARD_KEY_TTL`] and is never logged.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::limits;
@@ -30,7 +31,7 @@ impl DashboardKeys {
     /// Fails if the kernel cannot provide random bytes.
     pub fn issue(&self, actor: &str) -> io::Result<String> {
         let secret = random_hex()?;
-        let mut keys = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.0.lock();
         let now = Instant::now();
         keys.retain(|key| key.expires_at > now);
         if keys.len() == limits::DASHBOARD_KEYS {
@@ -46,7 +47,7 @@ impl DashboardKeys {
 
     /// Returns the actor of the unexpired key for which `matches` returns true.
     pub fn find_actor(&self, matches: impl Fn(&[u8]) -> bool) -> Option<String> {
-        let keys = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let keys = self.0.lock();
         let now = Instant::now();
         keys.iter().find(|key| key.expires_at > now && matches(key.secret.as_bytes())).map(|key| key.actor.clone())
     }

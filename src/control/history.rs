@@ -4,9 +4,10 @@
 //! of the backlog.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -97,7 +98,7 @@ struct Rings {
 impl History {
     /// Returns the samples taken after `since`, oldest first.
     pub fn samples(&self, range: HistoryRange, since: Millis) -> Vec<Sample> {
-        let rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let rings = self.0.lock();
         let ring = match range {
             HistoryRange::Hour => &rings.hour,
             HistoryRange::Day => &rings.day,
@@ -106,7 +107,7 @@ impl History {
     }
 
     fn add(&self, sample: Sample) {
-        let mut rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rings = self.0.lock();
         let rings = &mut *rings;
         match rings.day.back_mut() {
             Some(last) if rings.merged < limits::HISTORY_MERGED => {

@@ -1,9 +1,10 @@
 //! Event rates over the last 30 seconds, computed from periodic samples of the counters.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::control::status;
@@ -24,14 +25,14 @@ impl RateMeter {
     pub async fn run(&self, metrics: &Metrics) {
         loop {
             let sample = (Instant::now(), metrics.totals());
-            recent_log::push_bounded(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), sample, SAMPLES);
+            recent_log::push_bounded(&mut self.0.lock(), sample, SAMPLES);
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
 
     /// Returns the average rates between the oldest sample and `totals`, which were read at `now`.
     pub fn per_second(&self, now: Instant, totals: Totals) -> status::Rates {
-        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.0.lock();
         let Some((since, before)) = samples.front() else { return status::Rates::default() };
         let seconds = now.saturating_duration_since(*since).as_secs_f64();
         // Two readings that are very close together give no meaningful rate.

@@ -4,9 +4,10 @@
 //! long as it took to compute, up to one minute.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::control::StatsReader;
@@ -53,14 +54,14 @@ struct CachedCount(Mutex<Option<(Instant, u64)>>);
 impl CachedCount {
     fn get(&self, count: impl FnOnce() -> Result<u64>) -> Result<u64> {
         let start = Instant::now();
-        let cached = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = *self.0.lock();
         if let Some((_, value)) = cached.filter(|(until, _)| start < *until) {
             return Ok(value);
         }
         let value = count()?;
         let end = Instant::now();
         let expires_at = end + ((end - start) * CACHE_COST_FACTOR).min(MAX_CACHE_AGE);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((expires_at, value));
+        *self.0.lock() = Some((expires_at, value));
         Ok(value)
     }
 }

@@ -1,6 +1,8 @@
 //! A replaceable [`Store`], for components that keep running while the database is closed for maintenance.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
 
 use crate::database::pool::Store;
 use outboxd_core::sqlite::error::{Result, StoreError};
@@ -15,11 +17,11 @@ impl CurrentStore {
     /// # Errors
     /// Returns [`StoreError::Maintenance`] while the database is closed.
     pub fn get(&self) -> Result<Store> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(StoreError::Maintenance { pid: None })
+        self.0.read().clone().ok_or(StoreError::Maintenance { pid: None })
     }
 
     pub fn set(&self, store: Option<Store>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = store;
+        *self.0.write() = store;
     }
 }
 

@@ -19,10 +19,11 @@ mod tracker;
 mod watches;
 
 use std::io::{self, PipeReader, PipeWriter};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -99,7 +100,7 @@ impl WatcherStatus {
     }
 
     fn lock(&self) -> MutexGuard<'_, Coverage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -13,8 +13,9 @@ pub mod retention_worker;
 mod wal_watcher;
 pub mod writer;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use ractor::{ActorCell, ActorProcessingErr, ActorRef, Message};
 use rusqlite::Connection;
 use tokio::sync::watch::Receiver;
@@ -56,7 +57,7 @@ impl<M> Default for ActorSlot<M> {
 impl<M: Message> ActorSlot<M> {
     /// Returns the most recently started actor, which may have crashed, or `None` if none was started.
     pub fn get(&self) -> Option<ActorRef<M>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     /// Sends a message to the current actor. The message is dropped if no actor is running.
@@ -69,7 +70,7 @@ impl<M: Message> ActorSlot<M> {
     /// Directs future messages to `actor`, and returns the cell that identifies it to its supervisor.
     pub fn set(&self, actor: ActorRef<M>) -> ActorCell {
         let cell = actor.get_cell();
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(actor);
+        *self.0.lock() = Some(actor);
         cell
     }
 }

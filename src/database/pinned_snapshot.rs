@@ -6,9 +6,10 @@
 //! pins a snapshot, advances it in steps, and checkpoints up to it itself (docs/design.md).
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::task::AbortHandle;
 
@@ -67,7 +68,7 @@ impl PinnedSnapshot {
     /// Returns `false` if the previous snapshot was kept, in which case there is nothing new to checkpoint.
     pub(super) fn pin(&self, pages: i32) -> bool {
         // The lock is held while the WAL is being truncated, and the writer must not wait for that.
-        let Ok(mut state) = self.state.try_lock() else { return true };
+        let Some(mut state) = self.state.try_lock() else { return true };
         if let Some((at, timer)) = &mut state.pinned
             && (*at..self.pin_range.end.min(*at + STEP_PAGES)).contains(&pages)
         {
@@ -98,21 +99,21 @@ impl PinnedSnapshot {
     ///
     /// If the lock is taken, its holder either releases the snapshot or sets a new timer.
     pub(super) fn release(&self) {
-        if let Ok(mut state) = self.state.try_lock() {
+        if let Some(mut state) = self.state.try_lock() {
             state.release();
         }
     }
 
     /// Takes the connection, and leaves an empty in-memory database in its place. Returns `None` the second time.
     pub(super) fn take_connection(&self) -> Option<Connection> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.release();
         super::take_connection(&mut state.conn)
     }
 
     /// Releases the snapshot and runs `job` on the connection.
     pub(super) fn with_connection<T>(&self, job: impl FnOnce(&Connection) -> T) -> T {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.release();
         job(&state.conn)
     }

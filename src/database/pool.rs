@@ -12,10 +12,11 @@ mod wal_growth;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use deadpool_sqlite::{Config, InteractError, Manager, Object, Pool, PoolError, Runtime};
+use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 
@@ -161,7 +162,7 @@ impl Store {
             let inner = &*store.0;
             let is_intact = inner.corruption_error.get().is_none() && inner.loss_error.get().is_none();
             let may_checkpoint = may_checkpoint && is_intact;
-            let wal = *inner.wal_identity.lock().unwrap_or_else(PoisonError::into_inner);
+            let wal = *inner.wal_identity.lock();
             match last {
                 Some(conn) => _ = claim.close(conn, wal, may_checkpoint),
                 None => claim.release(may_checkpoint),
@@ -176,7 +177,7 @@ impl Store {
             tokio::join!(self.0.monitors.close(), self.0.readers.close(), self.0.writer.close());
         let store = self.clone();
         let close = move || {
-            store.0.wal_file.lock().unwrap_or_else(PoisonError::into_inner).take();
+            store.0.wal_file.lock().take();
             drop((monitors, readers));
             // The write connection has parsed the schema already, which a checkpoint needs.
             let last = store.0.pinned_snapshot.take_connection().into_iter().chain(writer).last();
@@ -362,7 +363,7 @@ impl Store {
             return Err(error.clone());
         }
         let current = FileIdentity::from_path(&connection::sidecar(&inner.path, "-wal"));
-        let mut known = inner.wal_identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = inner.wal_identity.lock();
         if FileIdentity::from_path(&inner.path) != Some(inner.database_identity)
             || (known.is_some() && *known != current)
             || self.was_overwritten()
@@ -385,7 +386,7 @@ impl Store {
     /// write only once.
     pub fn sync_wal(&self) -> Result<()> {
         let path = connection::sidecar(&self.0.path, "-wal");
-        let mut wal_file = self.0.wal_file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wal_file = self.0.wal_file.lock();
         let current =
             FileIdentity::from_path(&path).ok_or_else(|| StoreError::Replaced { path: self.0.path.clone() })?;
         let unsynced =
@@ -456,11 +457,11 @@ impl ConnectionPool {
     }
 
     fn take_first(&self) -> Option<Connection> {
-        self.first.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.first.lock().take()
     }
 
-    fn ready(&self) -> std::sync::MutexGuard<'_, Vec<Object>> {
-        self.ready.lock().unwrap_or_else(PoisonError::into_inner)
+    fn ready(&self) -> parking_lot::MutexGuard<'_, Vec<Object>> {
+        self.ready.lock()
     }
 
     /// Waits for running jobs, and blocks new ones until the permit is dropped. Returns `None` if the pool is closed.

@@ -7,9 +7,11 @@
 //! in the way of another process's checkpoint.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::limits;
 use crate::platform::WalNotifier;
@@ -32,16 +34,16 @@ impl CommitSignal {
     /// Reports that the file or its WAL was written.
     pub fn notify(&self) {
         let (is_set, changed) = &*self.0;
-        *is_set.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *is_set.lock() = true;
         changed.notify_one();
     }
 
     /// Returns whether a write was reported since the last call, and otherwise waits for one.
     fn wait(&self, timeout: Duration) -> bool {
         let (is_set, changed) = &*self.0;
-        let is_set = is_set.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = changed.wait_timeout_while(is_set, timeout, |is_set| !*is_set);
-        std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0)
+        let mut is_set = is_set.lock();
+        changed.wait_while_for(&mut is_set, |is_set| !*is_set, timeout);
+        std::mem::take(&mut is_set)
     }
 }
 

@@ -21,9 +21,10 @@
 //! one starts before the commit (see [`Yielder`](outboxd_core::sqlite::writes::yielder::Yielder)).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use ractor::{Actor, ActorRef};
 use rusqlite::{Connection, Transaction};
 use tokio::sync::oneshot;
@@ -406,7 +407,7 @@ impl WriterState {
 }
 
 fn take_jobs(batch: &Batch) -> Vec<QueuedJob> {
-    std::mem::take(&mut *batch.lock().unwrap_or_else(PoisonError::into_inner))
+    std::mem::take(&mut *batch.lock())
 }
 
 /// Runs one transaction on a blocking thread. An error means that it could not begin, and leaves `batch` untouched.

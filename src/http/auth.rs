@@ -3,13 +3,14 @@
 //! The access policy itself is defined in `routes.rs`.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::http;
@@ -156,7 +157,7 @@ impl InvalidTokenLog {
     /// Counts one request. If a log line is due, returns the count since the last one.
     fn count(&self, now: Instant) -> Option<u64> {
         const INTERVAL: Duration = Duration::from_secs(60);
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         state.0 += 1;
         let is_due = state.1.is_none_or(|logged_at| now.duration_since(logged_at) >= INTERVAL);
         is_due.then(|| std::mem::replace(&mut *state, (0, Some(now))).0)

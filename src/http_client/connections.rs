@@ -5,11 +5,11 @@
 
 use std::cell::Cell;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 
 use hyper::http::Extensions;
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpInfo};
+use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder, Request, Response};
 use tower::util::MapResponseLayer;
 
@@ -60,7 +60,7 @@ impl Connections {
     }
 
     fn pooled_client(&self, now: Millis) -> reqwest::Result<Client> {
-        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.pool.lock();
         if pool.first_used.is_some_and(|first_used| now.abs_diff(first_used) >= MAX_POOL_AGE) {
             *pool = Pool::new((self.builder)())?;
         }

@@ -18,12 +18,13 @@ mod signature;
 mod tls;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::config::endpoint_url;
 use crate::ports::WebhookEndpoint;
@@ -124,7 +125,7 @@ impl HttpClient {
 
 impl Shared {
     fn loaded(&self) -> MutexGuard<'_, Option<Loaded>> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
+        self.loaded.lock()
     }
 
     fn current(&self) -> Option<Arc<Destination>> {

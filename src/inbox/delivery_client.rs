@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use parking_lot::Mutex;
 
 use crate::http_client::{ClientOptions, Failure, HttpClient, Response, UrlSource};
 use crate::limits;
@@ -53,7 +54,7 @@ impl DeliveryClient {
 
     /// Returns the client for a handler. Its files may be missing, because the application may create them later.
     fn client(&self, target: &HttpTarget) -> HttpClient {
-        let mut clients = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.0.lock();
         clients.entry(target.clone()).or_insert_with(|| HttpClient::lazy(options(target.clone()))).clone()
     }
 }

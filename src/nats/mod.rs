@@ -27,10 +27,11 @@ pub mod read;
 mod reconnect;
 pub mod stream_setup;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::config::{Nats, Stream};
@@ -113,7 +114,7 @@ impl JetStream {
         // The new worker notifies us before it updates the connection state, and holds this lock until it has done
         // both.
         drop(self.shared.slot());
-        let mut thread = self.worker.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut thread = self.worker.lock();
         std::mem::replace(&mut *thread, next).drain();
         Ok(())
     }
@@ -136,7 +137,7 @@ impl JetStream {
 
     /// Returns the current connection settings.
     fn nats_config(&self) -> Nats {
-        self.worker.lock().unwrap_or_else(PoisonError::into_inner).settings.nats.clone()
+        self.worker.lock().settings.nats.clone()
     }
 
     /// Returns the context for reading the stream over the current connection.
@@ -148,12 +149,12 @@ impl JetStream {
 
     /// Closes the connection once nothing is in flight, or after `ack_wait` at the latest.
     pub fn drain(&self) {
-        self.worker.lock().unwrap_or_else(PoisonError::into_inner).drain();
+        self.worker.lock().drain();
     }
 
     /// Closes the connection immediately. Called at shutdown, when nothing is in flight.
     pub fn close(&self) {
-        self.worker.lock().unwrap_or_else(PoisonError::into_inner).abort();
+        self.worker.lock().abort();
     }
 }
 

@@ -4,10 +4,11 @@
 //! effects. Handlers never wait, so a lost ack does not delay other events. Slow operations run in their own tasks and
 //! send their results back as messages.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use ractor::{Actor, ActorRef, RpcReplyPort};
 use rusqlite::{Connection, Transaction};
 use tokio::sync::watch;
@@ -82,12 +83,12 @@ struct RateShare {
 
 impl RateShare {
     fn join(limiter: Arc<Mutex<SharedRateLimiter>>) -> Self {
-        let sender = limiter.lock().unwrap_or_else(PoisonError::into_inner).join();
+        let sender = limiter.lock().join();
         Self { limiter, sender }
     }
 
     fn lock(&self) -> MutexGuard<'_, SharedRateLimiter> {
-        self.limiter.lock().unwrap_or_else(PoisonError::into_inner)
+        self.limiter.lock()
     }
 }
 

@@ -4,7 +4,9 @@
 //! and is lost on restart.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::limits;
 use crate::telemetry::recent_log;
@@ -51,7 +53,7 @@ impl AttemptLog {
             | NextAction::AwaitConnection { .. }
             | NextAction::SplitBatch => return,
         };
-        let mut attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut attempts = self.0.lock();
         recent_log::push_bounded(
             &mut attempts,
             FailedAttempt { seq, at, reason: reason.clone(), then },
@@ -61,7 +63,7 @@ impl AttemptLog {
 
     /// Returns the recorded attempts of one event, oldest first.
     pub fn for_event(&self, seq: Seq) -> Vec<FailedAttempt> {
-        let attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let attempts = self.0.lock();
         attempts.iter().filter(|attempt| attempt.seq == seq).cloned().collect()
     }
 }

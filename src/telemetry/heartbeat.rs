@@ -10,9 +10,11 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// The interval of [`Heartbeat::beat_forever`].
 const BEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,7 +90,7 @@ impl LoopMonitor {
             current_timeout: AtomicU64::new(millis(timeout)),
             mode: AtomicU8::new(WORKING),
         });
-        let mut entries = self.0.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.entries.lock();
         entries.retain(|e| e.name != name);
         entries.push(entry.clone());
         Heartbeat { registry: self.0.clone(), entry }
@@ -105,7 +107,7 @@ impl LoopMonitor {
 
     /// Deregisters all loops after they were stopped deliberately.
     pub fn clear(&self) {
-        self.0.entries.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.entries.lock().clear();
     }
 
     /// Returns the state of every loop.
@@ -114,7 +116,7 @@ impl LoopMonitor {
     }
 
     fn statuses_at(&self, now: u64) -> Vec<LoopStatus> {
-        let entries = self.0.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.0.entries.lock();
         let status = |entry: &Arc<LoopEntry>| {
             let mode = entry.mode.load(Ordering::Acquire);
             let age = if mode == IDLE { 0 } else { now.saturating_sub(entry.last_beat.load(Ordering::Acquire)) };
@@ -161,7 +163,7 @@ impl Heartbeat {
 
     /// Removes the loop from the monitor when it stops deliberately.
     pub fn deregister(&self) {
-        let mut entries = self.registry.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.registry.entries.lock();
         entries.retain(|e| !Arc::ptr_eq(e, &self.entry));
     }
 

@@ -6,9 +6,10 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
@@ -59,13 +60,7 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
         event.metadata().callsite().hash(&mut hasher);
         // Ignore digits, because sizes, IDs and times differ from line to line.
         text.chars().filter(|c| !c.is_ascii_digit()).for_each(|c| c.hash(&mut hasher));
-        admit(
-            &mut REPETITIONS.lock().unwrap_or_else(PoisonError::into_inner),
-            hasher.finish(),
-            level,
-            text,
-            Instant::now(),
-        )
+        admit(&mut REPETITIONS.lock(), hasher.finish(), level, text, Instant::now())
     }
 }
 
@@ -89,7 +84,7 @@ fn take_expired(tracked: &mut HashMap<u64, Repetition>, all: bool, now: Instant)
 
 /// Logs a summary for each window that has ended. Pass `all` at exit to include the open windows.
 pub fn flush(all: bool) {
-    let expired = take_expired(&mut REPETITIONS.lock().unwrap_or_else(PoisonError::into_inner), all, Instant::now());
+    let expired = take_expired(&mut REPETITIONS.lock(), all, Instant::now());
     for Repetition { since, lines, level, text } in expired {
         let (times, seconds) = (lines - BURST, since.elapsed().as_secs());
         match level {

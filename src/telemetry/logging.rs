@@ -6,8 +6,8 @@
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing_subscriber::filter::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
@@ -178,7 +178,7 @@ struct LossySink {
 impl LossySink {
     /// Returns whether the whole line was written.
     fn write_line(&self, fd: impl AsFd, line: &[u8]) -> bool {
-        let mut stalled = self.stalled.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stalled = self.stalled.lock();
         if self.torn.load(Ordering::Relaxed) && self.write(&fd, b"\n", &mut stalled) {
             self.torn.store(false, Ordering::Relaxed);
         }

@@ -8,10 +8,11 @@
 
 use std::fmt::{Debug, Write as _};
 use std::hash::Hash;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelValue;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -365,7 +366,7 @@ impl Metrics {
             drop(inner.write_lock.get_or_create(&[("holder", *holder)]));
             drop(inner.write_lock_longest.get_or_create(&[("holder", *holder)]));
         }
-        *inner.registry.lock().unwrap_or_else(PoisonError::into_inner) = registry;
+        *inner.registry.lock() = registry;
         Self(Arc::new(inner))
     }
 
@@ -446,7 +447,7 @@ impl Metrics {
 
     /// Updates the gauges from the shared status and `stats`, and renders all metrics.
     pub fn render(&self, shared_status: &SharedStatus, stats: Option<&DatabaseStats>, now: Millis) -> String {
-        let registry = self.0.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.0.registry.lock();
         let status = shared_status.snapshot();
         self.0.scraped.update(&status, shared_status.loop_statuses(), stats, now);
         self.0.webhooks.update(&status.database, stats.map(|stats| &stats.counts));

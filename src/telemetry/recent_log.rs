@@ -3,9 +3,9 @@
 //! The layer is subject to the same level filter as the log. A repeated line only increases its count.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
@@ -58,14 +58,14 @@ struct LogRing(Mutex<VecDeque<LogLine>>);
 
 impl LogRing {
     fn add(&self, line: LogLine) {
-        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.0.lock();
         let known = lines.iter().position(|l| l.message == line.message && l.detail == line.detail);
         let before = known.and_then(|at| lines.remove(at)).map_or(0, |known| known.count);
         push_bounded(&mut lines, LogLine { count: before + line.count, ..line }, limits::RECENT_LINES);
     }
 
     fn read(&self) -> Vec<LogLine> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().rev().cloned().collect()
+        self.0.lock().iter().rev().cloned().collect()
     }
 }
 

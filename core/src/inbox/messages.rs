@@ -7,8 +7,8 @@
 //! | `dead` | A dead letter, with its reason |
 
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
@@ -110,12 +110,12 @@ const RECOUNT_INTERVAL_MS: u64 = 60_000;
 impl DeadLetterQuota {
     /// Discards the cached count.
     pub(crate) fn invalidate(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock() = None;
     }
 
     /// Reserves space for a dead letter and returns how much of it may be stored.
     pub(crate) fn reserve(&self, conn: &Connection, message: &InboundMessage, now: Millis) -> Result<RetainedContent> {
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock();
         let mut used = match *cached {
             Some(used) if now.abs_diff(used.counted_at) < RECOUNT_INTERVAL_MS => used,
             _ => QuotaUsage::count(conn, now)?,

@@ -15,9 +15,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
@@ -72,7 +72,7 @@ static NEVER_CHECKPOINTED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 /// A replicator owns the WAL of such a file. That is a property of the file, so it must not depend on the settings that
 /// each caller passes.
 pub fn disable_checkpoints(path: &Path) {
-    NEVER_CHECKPOINTED.lock().unwrap_or_else(PoisonError::into_inner).push(path.into());
+    NEVER_CHECKPOINTED.lock().push(path.into());
 }
 
 /// Whether [`disable_all_checkpoints`] was called.
@@ -84,7 +84,7 @@ pub fn disable_all_checkpoints() {
 }
 
 pub(crate) fn may_checkpoint(path: &Path) -> bool {
-    let files = NEVER_CHECKPOINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let files = NEVER_CHECKPOINTED.lock();
     !NOTHING_IS_CHECKPOINTED.load(Ordering::Relaxed)
         && !files
             .iter()

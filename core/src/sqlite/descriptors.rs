@@ -7,7 +7,9 @@
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::sqlite::connection::{FileIdentity, sidecar};
 
@@ -23,7 +25,7 @@ pub(crate) struct KeptFile {
 impl KeptFile {
     /// Calls `job` with the descriptor, unless it has been closed.
     pub(crate) fn with<T>(&self, job: impl FnOnce(&File) -> T) -> Option<T> {
-        self.file.read().unwrap_or_else(PoisonError::into_inner).as_ref().map(job)
+        self.file.read().as_ref().map(job)
     }
 
     fn is_deleted(&self) -> bool {
@@ -38,7 +40,7 @@ struct Registry {
 
 fn registry() -> MutexGuard<'static, Registry> {
     static REGISTRY: Mutex<Registry> = Mutex::new(Registry { files: Vec::new(), reserved: Vec::new() });
-    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
+    REGISTRY.lock()
 }
 
 /// Returns the descriptor of the file at `path`, opening it if this process has none.
@@ -88,7 +90,7 @@ impl Drop for Reservation {
         let files: Vec<_> = registry().files.extract_if(.., is_ours).collect();
         // Handles that outlive the reservation must not close a descriptor while the next holder has locks.
         for kept in files {
-            kept.file.write().unwrap_or_else(PoisonError::into_inner).take();
+            kept.file.write().take();
         }
         registry().reserved.retain(|(_, identity)| *identity != self.identity);
     }

@@ -9,8 +9,9 @@
 pub mod policy;
 pub mod yielder;
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::event::Seq;
 
@@ -112,8 +113,8 @@ impl WriteTracker {
     /// Waits up to `timeout` until no watched write is in progress. Returns how many have started so far, and whether
     /// all have finished.
     pub fn wait_for_watched_writes(&self, timeout: Duration) -> (u64, bool) {
-        let waited = self.write_finished.wait_timeout_while(self.state(), timeout, |state| state.active_watched > 0);
-        let state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let mut state = self.state();
+        self.write_finished.wait_while_for(&mut state, |state| state.active_watched > 0, timeout);
         (state.watched_total, state.active_watched == 0)
     }
 
@@ -177,11 +178,11 @@ impl WriteTracker {
 
     /// Waits up to `timeout` until the relay has started a read since it was last notified.
     pub fn wait_for_read(&self, timeout: Duration) {
-        drop(self.read_started.wait_timeout_while(self.state(), timeout, |state| state.unread));
+        self.read_started.wait_while_for(&mut self.state(), |state| state.unread, timeout);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

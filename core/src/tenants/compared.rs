@@ -4,8 +4,9 @@
 //! another daemon has led since. A copy from during the last opening lacks the end of the outbox, or else has lost no
 //! event.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::Connection;
 
 use crate::outbox::generation::OutboxGeneration;
@@ -56,7 +57,7 @@ impl ComparedMarker {
     }
 
     fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,10 +3,10 @@
 //! Each expression has a private in-memory connection without tables, so it cannot read or change the application's
 //! data and takes no locks. It is limited in time and in the size of its values.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
@@ -108,7 +108,7 @@ impl Expression {
         event: &InboundEvent<'_>,
         convert: impl FnOnce(ValueRef<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
-        let mut slot = self.compiled.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.compiled.lock();
         let Compiled { conn, query, parameters } = match &mut *slot {
             Some(compiled) => compiled,
             empty => empty.insert(Compiled::new(&self.sql, self.role)?),

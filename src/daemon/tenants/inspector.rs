@@ -1,8 +1,9 @@
 //! Runs one inspection of a tenant's file on a blocking thread, and remembers failures that it cannot see.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::Connection;
 
 use super::runner::RunnerMsg;
@@ -29,7 +30,7 @@ struct Remembered {
 
 impl InspectionMemory {
     fn lock(&self) -> MutexGuard<'_, Remembered> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Makes inspections report a failure for as long as the file has this stamp.

@@ -1,9 +1,9 @@
 //! The checkpoints of a database that has become idle.
 
 use std::path::Path;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+use parking_lot::MutexGuard;
 use rusqlite::Connection;
 
 use super::Store;
@@ -69,7 +69,7 @@ impl Store {
     }
 
     fn lock_empty_wal(&self) -> MutexGuard<'_, Option<EmptyWal>> {
-        self.0.empty_wal.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.empty_wal.lock()
     }
 }
 

@@ -4,11 +4,12 @@
 //! the old one finishes its in-flight requests. Only the active worker can change the shared state.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_nats::Client;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -77,7 +78,7 @@ impl BrokerState {
     }
 
     pub(in crate::nats) fn slot(&self) -> MutexGuard<'_, ActiveWorker> {
-        self.slot.lock().unwrap_or_else(PoisonError::into_inner)
+        self.slot.lock()
     }
 
     /// Sends a command to the current session. Returns `None` if there is none.
@@ -125,7 +126,7 @@ impl StateReporter {
     /// Sends the takeover result and returns whether it was received. A caller that has stopped waiting considers the
     /// takeover failed.
     fn report_takeover(&self, result: Result<(), String>) -> bool {
-        let takeover = self.takeover.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let takeover = self.takeover.lock().take();
         takeover.is_some_and(|takeover| takeover.send(result).is_ok())
     }
 

@@ -3,10 +3,11 @@
 //! [`compare_stored`] checks which message a duplicate ack refers to. [`look_up`] finds out whether a message whose ack
 //! was lost is stored. The `StreamSearch` state machine in `outboxd_core` decides what a lookup reads.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::nats::api::RequestError;
 use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
@@ -195,5 +196,5 @@ fn compare(search: &mut StreamSearch<'_>, message: &InboundMessage) {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

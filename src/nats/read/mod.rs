@@ -24,11 +24,12 @@ mod route;
 pub mod verify;
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 
 use crate::config::Nats;
@@ -435,6 +436,6 @@ impl StreamReader {
     }
 
     fn history(&self) -> MutexGuard<'_, ReadHistory> {
-        self.context.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.context.history.lock()
     }
 }

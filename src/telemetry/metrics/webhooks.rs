@@ -1,9 +1,9 @@
 //! The metrics of each webhook. Their `webhook` label is its name, so the configuration bounds the number of series.
 
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -108,10 +108,10 @@ impl WebhookMetrics {
 
     /// Calls `record` with the series of a webhook, which are created at zero if necessary.
     fn record(&self, webhook: &str, record: impl FnOnce(&Series)) {
-        if let Some(series) = self.series.read().unwrap_or_else(PoisonError::into_inner).get(webhook) {
+        if let Some(series) = self.series.read().get(webhook) {
             return record(series);
         }
-        let mut all = self.series.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.series.write();
         let requests = |(class, result)| (class, self.requests.get_or_create_owned(&labels(webhook, "result", result)));
         record(all.entry(webhook.to_owned()).or_insert_with(|| Series {
             requests: RESULTS.map(requests),
@@ -171,7 +171,7 @@ impl Metrics {
     /// Removes the counters and histograms of a webhook that is no longer configured.
     pub fn forget_webhook(&self, webhook: &str) {
         let metrics = &self.0.webhooks;
-        let mut all = metrics.series.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = metrics.series.write();
         all.remove(webhook);
         for (_, result) in RESULTS {
             metrics.requests.remove(&labels(webhook, "result", result));

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::LiveTenants;
@@ -246,7 +247,7 @@ impl SharedDatabaseStatus {
 
     /// Updates the status under the lock. `change` must be short and must not block.
     pub fn update<T>(&self, change: impl FnOnce(&mut LiveDatabaseStatus) -> T) -> T {
-        change(&mut self.status.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.status.lock())
     }
 
     /// Returns the monitor with which loops register their heartbeats.

@@ -1,8 +1,9 @@
 //! The part of the live status that belongs to the process rather than to a database.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopMonitor;
@@ -131,7 +132,7 @@ impl SharedProcessStatus {
 
     /// Updates the status under the lock. `change` must be short and must not block.
     pub fn update<T>(&self, change: impl FnOnce(&mut LiveProcessStatus) -> T) -> T {
-        change(&mut self.status.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.status.lock())
     }
 
     /// Returns the monitor with which loops register their heartbeats.

@@ -4,7 +4,7 @@
 //! at exit, because the exporter's own shutdown has been reported to hang.
 
 use std::sync::mpsc;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use opentelemetry::trace::{
@@ -14,6 +14,7 @@ use opentelemetry::{Context, KeyValue};
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
+use parking_lot::Mutex;
 
 use super::{CreationContext, PublishSpan};
 use crate::limits;
@@ -63,7 +64,7 @@ pub fn start(endpoint: &str, source: &str) -> Result<(), String> {
         .with_max_links_per_span(u32::try_from(limits::PUBLISH_WINDOW).unwrap_or(u32::MAX))
         .build();
     if TRACER.set(provider.tracer("outboxd")).is_ok() {
-        *PROVIDER.lock().unwrap_or_else(PoisonError::into_inner) = Some(provider);
+        *PROVIDER.lock() = Some(provider);
     }
     Ok(())
 }
@@ -82,7 +83,7 @@ fn http_client() -> Result<reqwest::blocking::Client, String> {
 
 /// Flushes the remaining spans, waiting at most [`SHUTDOWN_TIMEOUT`].
 pub fn stop() {
-    let Some(provider) = PROVIDER.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+    let Some(provider) = PROVIDER.lock().take() else { return };
     let (result_tx, result_rx) = mpsc::channel();
     // If the shutdown hangs, this thread is abandoned and ends with the process.
     std::thread::spawn(move || {

@@ -1,8 +1,9 @@
 //! A bounded cache of write plans, which is valid for one version of the schema.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::change::Row;
@@ -32,7 +33,7 @@ impl PlanCache {
     /// Returns the plan for a row, given the current schema.
     pub(super) fn get(&self, conn: &Connection, row: &Row<'_>) -> Result<Arc<WritePlan>, HandlerError> {
         let (shape, schema_cookie) = (shape(row), schema::cookie(conn)?);
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.schema_cookie != schema_cookie || state.plans.len() >= limits::TABLE_PLANS {
             *state = CachedPlans { schema_cookie, ..CachedPlans::default() };
         }

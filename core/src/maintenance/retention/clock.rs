@@ -1,7 +1,8 @@
 //! The clock of retention. Rows deleted while the system clock is wrongly set ahead cannot be recovered.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::event::Millis;
 
@@ -54,7 +55,7 @@ impl ProcessTime {
     /// Reads the clock of this process, which starts with the first call.
     pub fn read(wall: Millis) -> Self {
         static CLOCK: Mutex<Option<RetentionClock>> = Mutex::new(None);
-        let (mut clock, now) = (CLOCK.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut clock, now) = (CLOCK.lock(), Instant::now());
         let clock = clock.get_or_insert_with(|| RetentionClock::new(wall, wall, now));
         let uptime = Millis::try_from(now.duration_since(clock.started_at).as_millis()).unwrap_or(Millis::MAX / 2);
         Self { wall, trusted: clock.now(wall, now), uptime }
