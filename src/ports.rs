@@ -5,10 +5,11 @@
 //! fake. Nothing here depends on NATS, SQLite or the actors.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use outboxd_core::event::Millis;

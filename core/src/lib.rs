@@ -104,6 +104,9 @@ pub mod schema;
 pub mod sqlite;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
+pub mod suggestion;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
 pub mod tenants;
 #[doc(hidden)]
 pub mod text;

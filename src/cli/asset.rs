@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::cli::{CliError, Exit, context, render};
 use outboxd_core::example::assets::{self, Asset, AssetWrite};
 use outboxd_core::maintenance::direct;
+use outboxd_core::suggest;
 
 /// Runs `asset get`.
 pub fn get(path: &Path, id: &str, json: bool) -> Result<Exit, CliError> {
@@ -26,7 +27,7 @@ pub fn create(path: &Path, id: &str, name: &str, material: &str, json: bool) -> 
         AssetWrite::Written { asset, event_id } => show(&asset, Some(&event_id), json),
         AssetWrite::Conflict { current } => {
             Err(CliError::failure(format!("asset {id} already exists at version {current}; nothing was written"))
-                .fix(format!("outboxd asset update {id} --expected-version {current} --name .. --material ..")))
+                .fix(suggest!(AssetUpdate, id, "--expected-version", current, "--name", "..", "--material", "..")))
         }
         AssetWrite::Missing => Err(missing(path, id)),
     }
@@ -40,14 +41,20 @@ pub fn update(path: &Path, id: &str, expected: i64, name: &str, material: &str, 
         AssetWrite::Conflict { current } => Err(CliError::failure(format!(
             "version conflict: asset {id} is at version {current}, not {expected}; nothing was written"
         ))
-        .fix(format!("check its current state with `outboxd asset get {id}` and try again"))),
+        .fix(format!("check its current state with `{get}` and try again", get = suggest!(AssetGet, id)))),
         AssetWrite::Missing => Err(missing(path, id)),
     }
 }
 
 fn missing(path: &Path, id: &str) -> CliError {
-    CliError::failure(format!("asset {id} not found in {}; nothing was written", path.display()))
-        .fix(format!("outboxd asset create {id} --name .. --material .."))
+    CliError::failure(format!("asset {id} not found in {}; nothing was written", path.display())).fix(suggest!(
+        AssetCreate,
+        id,
+        "--name",
+        "..",
+        "--material",
+        ".."
+    ))
 }
 
 fn show(asset: &Asset, event_id: Option<&str>, json: bool) -> Result<Exit, CliError> {

@@ -99,7 +99,7 @@ pub fn change(context: &Context, request: &Request, dry_run: bool, as_json: bool
     if matches!(request, Request::CaptureAdd { .. }) && !dry_run {
         text.push_str(&db::migration_tools(context.database())?);
     }
-    let written = if dry_run { render::text(&text) } else { render::advice(&text) };
+    let written = render::text(&text);
     report::warn(&reports);
     render::with_exit(written, exit)
 }

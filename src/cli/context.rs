@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::cli::error::{CliError, Exit};
+use crate::cli::render;
 use crate::cli::tenants::selection::{self, Presence};
-use crate::cli::{hints, render};
 use crate::config::{self, Checkpoint, Config, LoadOptions, LoadedConfig, Problems};
 use crate::control::client::{self, RequestOutcome};
 use crate::control::protocol::{Fault, Reply, Request};
@@ -22,6 +22,7 @@ use outboxd_core::maintenance::direct;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_core::webhook::store::is_summarizing;
 
 /// The configuration of a subcommand, and the sockets on which its daemon may listen.
@@ -73,14 +74,11 @@ impl Context {
 
     /// Applies `--tenant`.
     pub(super) fn select(self, options: &LoadOptions, presence: Presence) -> Result<Self, CliError> {
-        let Some(name) = &options.tenant else {
-            if self.config.tenant_pattern().is_some() {
-                hints::address(None);
-            }
-            return Ok(self);
-        };
+        let all = if self.config.tenant_pattern().is_some() { Tenants::All } else { Tenants::None };
+        options.target(all).install();
+        let Some(name) = &options.tenant else { return Ok(self) };
         selection::check(&self.config, name, presence)?;
-        hints::address(Some(name));
+        Target::for_tenant(name).install();
         Ok(self.for_tenant(name))
     }
 

@@ -28,6 +28,7 @@ use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Step, StoreError};
 use outboxd_core::sqlite::writes::yielder::Yielder;
+use outboxd_core::suggest;
 
 /// Applies a change through the daemon or, if none is running, directly in one transaction.
 ///
@@ -149,7 +150,7 @@ pub fn pause(context: &Context, period: Option<Duration>, webhook: Option<&str>)
     let (exit, result) = change(context, &pause_request(period, webhook))?;
     let written = render::text(&format!("paused: {}\n", cell(&result["paused_until"])));
     if result["obeyed"] == false {
-        render::stderr(unconfirmed_pause(context, webhook));
+        render::stderr(&unconfirmed_pause(context, webhook));
         return render::with_exit(written, Exit::Partial);
     }
     render::with_exit(written, exit)
@@ -166,13 +167,17 @@ pub(super) fn begin_pause(context: &Context, request: &Request) -> Result<Value,
 }
 
 /// Explains why a pause has not taken effect yet.
-pub(super) fn unconfirmed_pause(context: &Context, webhook: Option<&str>) -> &'static str {
+pub(super) fn unconfirmed_pause(context: &Context, webhook: Option<&str>) -> String {
     if webhook.is_some() || !context.config().nats.enabled {
         "a relay has not confirmed the pause yet, because it is waiting for a webhook's response or is stuck; requests \
          that are in flight may still arrive"
+            .into()
     } else {
-        "a relay has not confirmed the pause yet, because it is waiting for NATS or a webhook, or is stuck; leased \
-         events may still be published until relay.leased in `outboxd status` is 0"
+        format!(
+            "a relay has not confirmed the pause yet, because it is waiting for NATS or a webhook, or is stuck; \
+             leased events may still be published until relay.leased in `{status}` is 0",
+            status = suggest!(Status)
+        )
     }
 }
 
@@ -185,12 +190,15 @@ pub fn resume(context: &Context, webhook: Option<&str>) -> Result<Exit, CliError
         None => "publishing was not paused\n".to_owned(),
     };
     for name in result["paused_webhooks"].as_array().into_iter().flatten().map(cell) {
-        text += &format!("webhook {name} remains paused; resume it with `outboxd resume --webhook {name}`\n");
+        text += &format!(
+            "webhook {name} remains paused; resume it with `{resume}`\n",
+            resume = suggest!(Resume, "--webhook", name)
+        );
     }
     if result["relay_paused"] == true {
-        text += "all publishing remains paused; resume it with `outboxd resume`\n";
+        text += &format!("all publishing remains paused; resume it with `{resume}`\n", resume = suggest!(Resume));
     }
-    render::advice(&text)
+    render::text(&text)
 }
 
 /// Runs `dashboard`. Only users with access to the daemon's socket can obtain a key.
@@ -202,7 +210,7 @@ pub fn dashboard(context: &Context) -> Result<Exit, CliError> {
 pub(super) fn dashboard_link(context: &Context) -> Result<String, CliError> {
     let Some((_, result)) = context.call_daemon(&Request::Dashboard)? else {
         return Err(CliError::unavailable("no daemon is running on this database, so there is no dashboard")
-            .fix("start it with `outboxd run`, or use `outboxd status`"));
+            .fix(format!("start it with `{run}`, or use `{status}`", run = suggest!(Run), status = suggest!(Status))));
     };
     // The key goes in the URL fragment, which browsers do not send, so logs and proxies never see it.
     Ok(format!("{}#key={}", cell(&result["address"]), cell(&result["key"])))
@@ -211,8 +219,12 @@ pub(super) fn dashboard_link(context: &Context) -> Result<String, CliError> {
 /// Runs `token`, which adds a token to the `http.tokens` file. The daemon rereads the file when it changes.
 pub fn token(context: &Context, name: &str, role: Role) -> Result<Exit, CliError> {
     let Some(file) = &context.config().http.tokens else {
-        return Err(CliError::config("http.tokens is not set, so there is no file to store the token in")
-            .fix("add `tokens = \"tokens\"` under [http] in the configuration, then run `outboxd reload`"));
+        return Err(CliError::config("http.tokens is not set, so there is no file to store the token in").fix(
+            format!(
+                "add `tokens = \"tokens\"` under [http] in the configuration, then run `{reload}`",
+                reload = suggest!(Reload)
+            ),
+        ));
     };
     let is_legal = |c: char| c.is_ascii_alphanumeric() || "-._@".contains(c);
     if name.is_empty() || name.len() > 64 || !name.chars().all(is_legal) {
@@ -233,8 +245,12 @@ pub fn token(context: &Context, name: &str, role: Role) -> Result<Exit, CliError
 pub fn reload(context: Result<Context, CliError>, json: bool) -> Result<Exit, CliError> {
     let context = context.inspect_err(|_| signal_main_process())?;
     let Some((exit, result)) = context.call_daemon(&Request::Reload)? else {
-        return Err(CliError::unavailable("no daemon is running on this database, so there is nothing to reload")
-            .fix("the daemon reads the configuration when it starts; validate it with `outboxd config check`"));
+        return Err(CliError::unavailable("no daemon is running on this database, so there is nothing to reload").fix(
+            format!(
+                "the daemon reads the configuration when it starts; validate it with `{check}`",
+                check = suggest!(ConfigCheck)
+            ),
+        ));
     };
     if json {
         return render::with_exit(render::json(&result), exit);

@@ -23,6 +23,7 @@ use outboxd_core::maintenance::copy::{CopyBacklog, CopyOptions, CopyPlan, TableC
 use outboxd_core::maintenance::{self, direct, lock};
 use outboxd_core::sqlite::connection::FileIdentity;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::suggest;
 use outboxd_core::tenants::identity;
 use report::CompareReport;
 
@@ -173,7 +174,10 @@ fn compare(
 ) -> Result<Exit, CliError> {
     let (source, options) = (open_source(source_path)?, selection.options(Some(context)));
     require_two_files(source_path, context.database(), &options)?;
-    let receiver = open(context.database(), "create the copy with `outboxd copy init SOURCE COPY`")?;
+    let receiver = open(
+        context.database(),
+        &format!("create the copy with `{init}`", init = suggest!(CopyInit, "SOURCE", "COPY")),
+    )?;
     let plan = plan(&source, Some(&receiver), &options)?;
     let name = source_name.or(identity::tenant(&source)?).unwrap_or(identity::source(&source)?);
     let before = CopyBacklog::read(&source, &receiver)?;

@@ -32,18 +32,7 @@ use outboxd_core::maintenance::uninstall::{self, UninstallPlan};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE};
 use outboxd_core::schema::{self as tables, SchemaLayout, ddl, migration_tools};
 use outboxd_core::sqlite::connection;
-
-/// The last line of `db init` for a new outbox.
-const NEXT_STEP: &str =
-    "start the daemon with `outboxd run`, or with `outboxd run --webhook URL` to post events to a URL without NATS\n";
-
-/// The same for a tenant.
-const NEXT_STEP_OF_TENANT: &str =
-    "a running daemon serves a new tenant at once; otherwise start it with `outboxd run`\n";
-
-/// What is safe without outboxd, once the application has closed the file, and is not safe beside the daemon.
-const FILE_ADVICE: &str = "while the daemon has the file open, a copy lacks the commits of the last two seconds, and \
-    moving, replacing or emptying it can corrupt it, so use `outboxd db backup FILE` and `outboxd maintenance -- COMMAND`";
+use outboxd_core::suggest;
 
 /// Runs `db init`, the only command that creates a missing database. It is idempotent.
 pub fn init(context: &Context, example: bool) -> Result<Exit, CliError> {
@@ -71,11 +60,17 @@ pub fn init(context: &Context, example: bool) -> Result<Exit, CliError> {
         lines.push("created the example table assets".into());
     }
     let next_step = match (result.created_tables, is_tenant) {
-        (true, false) => NEXT_STEP,
-        (true, true) => NEXT_STEP_OF_TENANT,
-        (false, _) => "",
+        (true, false) => format!(
+            "start the daemon with `{}`, or with `{}` to post events to a URL without NATS\n",
+            suggest!(Run),
+            suggest!(Run, "--webhook", "URL")
+        ),
+        (true, true) => {
+            format!("a running daemon serves a new tenant at once; otherwise start it with `{}`\n", suggest!(Run))
+        }
+        (false, _) => String::new(),
     };
-    render::advice(&(lines.join("\n") + "\n" + &migration_tools(path)? + &application_advice(path)? + next_step))
+    render::text(&(lines.join("\n") + "\n" + &migration_tools(path)? + &application_advice(path)? + &next_step))
 }
 
 /// Returns the settings that the application needs to run alongside outboxd, and a pointer to the other limitations.
@@ -83,10 +78,13 @@ pub(super) fn application_advice(path: &Path) -> Result<String, CliError> {
     let conn = connection::open(path, connection::Access::Read, &connection::ConnectionSettings::default())?.conn;
     let mut lines: Vec<String> = frameworks::detect(&conn).iter().map(ToString::to_string).collect();
     lines.extend(frameworks::encoding_warning(&conn)?.map(|warning| format!("warning: {warning}")));
-    lines.push(FILE_ADVICE.into());
     lines.push(format!(
-        "while the daemon runs, setting a journal_mode other than WAL or locking_mode = EXCLUSIVE fails with \"database is \
-         locked\"; {COMPATIBILITY_PAGE} lists all such limits (`outboxd explain compatibility`)"
+        "while the daemon has the file open, a copy lacks the commits of the last two seconds, and moving, replacing or \
+         emptying it can corrupt it, so use `{}` and `{}`", suggest!(DbBackup, "FILE"), suggest!(Maintenance, "--", "COMMAND")));
+    lines.push(format!(
+        "while the daemon runs, setting a journal_mode other than WAL or locking_mode = EXCLUSIVE fails with \
+         \"database is locked\"; {COMPATIBILITY_PAGE} lists all such limits (`{explain}`)",
+        explain = suggest!(Explain, "compatibility")
     ));
     Ok(lines.join("\n") + "\n")
 }
@@ -116,7 +114,7 @@ pub fn migrate(path: &Path, options: &MigrateOptions, dry_run: bool, json: bool)
     }
     // A takeover replaces `db init` for this database, so it prints the same advice.
     let advice = if migration.plan.is_some() { application_advice(path)? } else { String::new() };
-    render::advice(&(migration_text(&migration, dry_run) + &advice))
+    render::text(&(migration_text(&migration, dry_run) + &advice))
 }
 
 /// Warns of an upcoming switch to WAL mode, which affects other programs. Returns whether there is one.
@@ -304,11 +302,12 @@ pub fn restore(context: &Context, copy: &Path) -> Result<Exit, CliError> {
     if let RestoredSource::Foreign(other) = source {
         lines.push(format!(
             "the backup has the source of tenant {}; if that tenant still has a file, nothing is published from this \
-             one until you run `outboxd db new-source`",
-            render::escape_control(&other)
+             one until you run `{new_source}`",
+            render::escape_control(&other),
+            new_source = suggest!(DbNewSource)
         ));
     }
-    render::advice(&(lines.join("\n") + "\n"))
+    render::text(&(lines.join("\n") + "\n"))
 }
 
 /// Makes sure that no daemon uses the database while its tables or its file are removed.
@@ -396,8 +395,10 @@ pub fn uninstall(context: &Context, yes: bool, force: bool, json: bool) -> Resul
             let events = count(*events, "event");
             format!("blocked by: {events} not delivered to the webhook {name} (use --force to override)")
         }));
-        lines
-            .push("nothing was changed; make a backup with `outboxd db backup FILE`, then run again with --yes".into());
+        lines.push(format!(
+            "nothing was changed; make a backup with `{backup}`, then run again with --yes",
+            backup = suggest!(DbBackup, "FILE")
+        ));
     }
-    render::advice(&(lines.join("\n") + "\n"))
+    render::text(&(lines.join("\n") + "\n"))
 }

@@ -15,6 +15,7 @@ use outboxd_core::event::{Millis, Seq};
 use outboxd_core::maintenance::statistics::{self, EventFilter, EventSummary};
 use outboxd_core::maintenance::{browse, direct};
 use outboxd_core::outbox::audit as audit_log;
+use outboxd_core::suggest;
 
 pub(super) mod args;
 pub(super) mod change;
@@ -108,8 +109,10 @@ pub(super) fn table_row(line: &EventSummary) -> Value {
 /// webhook.
 pub fn show(path: &Path, event_id: &str, webhook: Option<&str>, now: Millis, json: bool) -> Result<Exit, CliError> {
     let Some((event, deliveries)) = direct::read(path, |conn| browse::details_at(conn, event_id, webhook, now))? else {
-        return Err(CliError::failure(format!("event {event_id} not found in {}", path.display()))
-            .fix("list the IDs with `outboxd events list`; published events are removed after retention.published"));
+        return Err(CliError::failure(format!("event {event_id} not found in {}", path.display())).fix(format!(
+            "list the IDs with `{list}`; published events are removed after retention.published",
+            list = suggest!(EventsList)
+        )));
     };
     let mut event = json!(event);
     if !deliveries.is_empty() {

@@ -5,6 +5,7 @@
 
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render;
+use outboxd_core::suggest;
 
 const PAGES: [&str; 2] = [include_str!("../../docs/reference/codes.md"), include_str!("../../docs/troubleshooting.md")];
 
@@ -71,9 +72,10 @@ pub fn explain(code: &str) -> Result<Exit, CliError> {
         return render::text(&Section { heading, body: body.trim() }.text());
     }
     let Some(section) = find(code) else {
-        return Err(CliError::usage(format!("no explanation for {code:?}")).fix(
-            "list the known codes with `outboxd explain all`; for other JetStream codes, see the event's last_error",
-        ));
+        return Err(CliError::usage(format!("no explanation for {code:?}")).fix(format!(
+            "list the known codes with `{explain}`; for other JetStream codes, see the event's last_error",
+            explain = suggest!(Explain, "all")
+        )));
     };
     render::text(&section.text())
 }

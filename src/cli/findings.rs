@@ -5,22 +5,16 @@ use std::io::{self, IsTerminal};
 use serde_json::json;
 
 use crate::cli::render::{self, escape_control};
-use crate::cli::{CliError, Exit, hints};
+use crate::cli::{CliError, Exit};
 use outboxd_core::maintenance::check::{Finding, Level};
 
 /// Prints the findings in order, followed by the count of each level.
 pub(super) fn show(findings: &[Finding], json: bool) -> Result<Exit, CliError> {
-    let findings: Vec<Finding> = findings.iter().map(|finding| map_text(finding, hints::complete)).collect();
     if json {
         return render::json(&json!(findings));
     }
     let colours = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
-    render::text(&text(&findings, colours))
-}
-
-/// Rewrites the detail and the fix of a finding.
-pub(super) fn map_text(finding: &Finding, rewrite: impl Fn(&str) -> String) -> Finding {
-    Finding { detail: rewrite(&finding.detail), fix: rewrite(&finding.fix), ..*finding }
+    render::text(&text(findings, colours))
 }
 
 fn text(findings: &[Finding], colours: bool) -> String {

@@ -21,6 +21,7 @@ use outboxd_core::maintenance::session::Maintenance;
 use outboxd_core::maintenance::session::Observer;
 use outboxd_core::sqlite::connection::{ConnectionSettings, parent_dir};
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::suggest;
 use outboxd_core::tenants::{self, removal};
 
 /// The minimum time to wait for the application's lock. Giving up could leave the triggers missing.
@@ -73,10 +74,12 @@ pub(super) fn run(scope: &Scope, options: &MaintenanceArgs) -> Result<Exit, CliE
     };
     if let Err(error) = finished {
         let message = format!("the command exited with {code}, but the maintenance is not finished: {}", error.message);
-        let error = CliError { message, ..error }.fix(
-            "remove the cause, for a damaged file with `outboxd db restore FILE`; the daemon then finishes the \
-             maintenance, and without a daemon `outboxd maintenance -- true` does",
-        );
+        let error = CliError { message, ..error }.fix(format!(
+            "remove the cause, for a damaged file with `{restore}`; the daemon then finishes the maintenance, \
+                 and without a daemon `{maintenance}` does",
+            restore = suggest!(DbRestore, "FILE"),
+            maintenance = suggest!(Maintenance, "--", "true")
+        ));
         if code == 0 {
             return Err(error);
         }

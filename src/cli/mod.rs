@@ -19,7 +19,6 @@ pub mod events;
 mod examples;
 pub mod explain;
 mod findings;
-mod hints;
 pub mod inbox;
 #[cfg(feature = "lab")]
 mod lab;
@@ -53,6 +52,7 @@ use tenants::{FileUse, Scope};
 use crate::config::LoadOptions;
 use crate::daemon;
 use outboxd_core::maintenance::migrate::MigrateOptions;
+use outboxd_core::suggestion::Tenants;
 
 /// The transactional outbox for SQLite, delivered by NATS JetStream.
 #[derive(Debug, Parser)]
@@ -113,6 +113,7 @@ fn silence_nats_header_panics() {
 fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     // Commands that talk to the daemon load leniently, so that an invalid file does not lock the operator out.
     let load = LoadOptions { tenant: cli.tenant, ..LoadOptions::from_process(cli.config, cli.database) };
+    load.target(Tenants::None).install();
     let find = || Context::load_any(&load);
     let available = || Context::load_lenient(&load).and_then(maintenance::reject_during_maintenance);
     let scope = || find().and_then(Scope::available);

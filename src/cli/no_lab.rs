@@ -5,6 +5,7 @@ use std::process::ExitStatus;
 
 use crate::cli::args::BenchArgs;
 use crate::cli::{CliError, Exit};
+use outboxd_core::suggest;
 
 pub(super) fn demo(_fast: bool, _keep: bool) -> Result<Exit, CliError> {
     Err(not_included("demo"))
@@ -51,6 +52,9 @@ impl NoServer {
 }
 
 fn no_server() -> CliError {
-    CliError::unavailable("this build does not include the private nats-server of `outboxd dev`")
-        .fix("add --webhook URL, which needs no server, or install outboxd with Cargo or from the wheel")
+    CliError::unavailable(format!(
+        "this build does not include the private nats-server of `{dev}`",
+        dev = suggest!(Dev)
+    ))
+    .fix("add --webhook URL, which needs no server, or install outboxd with Cargo or from the wheel")
 }

@@ -8,7 +8,6 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::error::{CliError, Exit};
-use crate::cli::hints;
 pub use crate::telemetry::humanize::{bytes, duration};
 use crate::telemetry::logging::is_bidi_control;
 
@@ -131,16 +130,6 @@ pub fn text(text: &str) -> Result<Exit, CliError> {
     Ok(Exit::Ok)
 }
 
-/// Like [`text`], for messages that may suggest commands, to which it adds `--tenant`. Not for the user's data.
-pub fn advice(message: &str) -> Result<Exit, CliError> {
-    text(&complete_advice(message))
-}
-
-/// Adds `--tenant` to the commands in a message. A recording gets it later, once equal texts have been merged.
-pub fn complete_advice(message: &str) -> String {
-    if is_recording() { message.to_owned() } else { hints::complete(message) }
-}
-
 /// Returns `exit` unless writing the output failed. A closed pipe does not count as a failure.
 pub fn with_exit(written: Result<Exit, CliError>, exit: Exit) -> Result<Exit, CliError> {
     written.map_or_else(|error| if error.exit == Exit::Ok { Ok(exit) } else { Err(error) }, |_| Ok(exit))
@@ -153,7 +142,6 @@ pub fn stderr(text: &str) {
     if with_recording(|recording| recording.stderr.extend([&text, "\n"])) {
         return;
     }
-    let text = hints::complete(&text);
     if cfg!(test) {
         // The test harness captures only the macro, which would panic on a closed pipe in production.
         eprintln!("{text}");

@@ -12,6 +12,7 @@ use crate::config::{self, LoadOptions, LogFormat};
 use crate::daemon::{self, RunOptions};
 use crate::telemetry::logging;
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::suggestion::Tenants;
 
 #[derive(Debug, clap::Args)]
 pub struct RunArgs {
@@ -37,6 +38,12 @@ pub fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
     let RunArgs { grace, webhook, webhook_secret_file, copy, source_column } = args;
     let load = LoadOptions { webhook, webhook_secret_file, copy, source_column, ..load };
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
+    // The log is read in other directories.
+    let absolute = |path: &Option<PathBuf>| path.as_ref().and_then(|path| std::path::absolute(path).ok());
+    let tenants = if loaded.config.tenant_pattern().is_some() { Tenants::Unknown } else { Tenants::None };
+    LoadOptions { path: absolute(&load.path), database: absolute(&load.database), ..load.clone() }
+        .target(tenants)
+        .install();
     let logging = init_logging(&loaded.config.log.level, loaded.config.log.format)?;
     Ok(Exit::from_code(daemon::run(loaded, RunOptions { grace, load, handlers: Handlers::default() }, Some(logging))))
 }

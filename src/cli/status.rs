@@ -9,18 +9,18 @@ use serde_json::Value;
 
 use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
-use crate::cli::hints;
 use crate::cli::render::{self, bytes, duration, escape_control};
 use crate::cli::tenants::{self, TenantSet};
 use crate::control::client::RequestOutcome;
 use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::protocol::Request;
-use crate::control::status::{BACKFILL_MISSED, CaptureStatus, DurableStatus, Status, WithheldColumns};
+use crate::control::status::{CaptureStatus, DurableStatus, Status, WithheldColumns};
 use crate::control::{Health, stats};
 use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::{DaemonState, ListenerStatus};
 use outboxd_core::maintenance::lock;
 use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
+use outboxd_core::suggest;
 
 /// The refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ pub fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliErr
         let exit = match (json, watch) {
             (true, false) => render::json(&raw)?,
             (true, true) => render::text(&format!("{raw}\n"))?,
-            (false, _) => render::advice(&text(&status))?,
+            (false, _) => render::text(&text(&status))?,
         };
         if !watch {
             return Ok(exit);
@@ -67,23 +67,6 @@ pub fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
 
 /// Returns the status together with its raw JSON, which may have more fields if the daemon is a different version.
 pub fn read(context: &Context) -> Result<(Status, Value), CliError> {
-    let (status, mut raw) = read_verbatim(context)?;
-    for part in ["troubles", "capture"] {
-        raw.get_mut(part).into_iter().for_each(complete_hints);
-    }
-    Ok((status, raw))
-}
-
-fn complete_hints(value: &mut Value) {
-    match value {
-        Value::String(text) => *text = hints::complete(text),
-        Value::Array(values) => values.iter_mut().for_each(complete_hints),
-        Value::Object(fields) => fields.values_mut().for_each(complete_hints),
-        Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
-}
-
-fn read_verbatim(context: &Context) -> Result<(Status, Value), CliError> {
     let (state, why) = match context.send(&context.status_request()) {
         RequestOutcome::Replied(reply) if reply.error.is_some() && context.config().tenant.is_some() => {
             (DaemonState::Running, "the daemon has not found this file yet".to_owned())
@@ -199,7 +182,7 @@ pub fn text(status: &Status) -> String {
     if inbox.waiting.events > 0 {
         let age = inbox.waiting.oldest_age_seconds.map(|age| format!("the oldest for {}", duration(age)));
         let summary = join(&[&count(inbox.waiting.events, "inbound event"), &age.unwrap_or_default()]);
-        line("waiting", &format!("{summary}; see `outboxd inbox list`"));
+        line("waiting", &format!("{summary}; see `{list}`", list = suggest!(InboxList)));
     }
     if let Some(until) = &status.paused_until {
         line("paused", &format!("until {until}"));
@@ -229,8 +212,15 @@ pub fn text(status: &Status) -> String {
     }
     let CaptureStatus { missed, withheld } = &status.capture;
     // Do not suggest the command twice. The problem that describes a recent gap already names it.
-    if !missed.is_empty() && !database.problems.uncaptured.contains(BACKFILL_MISSED) {
-        line("missed", &format!("changes to {} may have no event; run `{BACKFILL_MISSED}`", abridged(missed)));
+    if !missed.is_empty() && database.problems.uncaptured.is_empty() {
+        line(
+            "missed",
+            &format!(
+                "changes to {} may have no event; run `{}`",
+                abridged(missed),
+                suggest!(CaptureBackfill, "--missed")
+            ),
+        );
     }
     for WithheldColumns { table, columns, include_command, exclude_command } in withheld.iter().take(WITHHELD_SHOWN) {
         line("withheld", &format!("{table}: {} (not published, may hold a secret)", columns.join(", ")));
@@ -239,7 +229,7 @@ pub fn text(status: &Status) -> String {
     }
     if withheld.len() > WITHHELD_SHOWN {
         let others = count((withheld.len() - WITHHELD_SHOWN) as u64, "more table");
-        line("withheld", &format!("columns of {others}; see `outboxd capture list`"));
+        line("withheld", &format!("columns of {others}; see `{list}`", list = suggest!(CaptureList)));
     }
     for stuck in &status.stuck {
         line("stuck", stuck);

@@ -23,6 +23,8 @@ use crate::cli::progress::Progress;
 use crate::cli::render::{self, Recording};
 use crate::cli::{CliError, Exit, maintenance};
 use outboxd_core::maintenance::lock;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::claim::FileClaim;
 use outboxd_core::tenants::inspect::{self, Findings, InspectCache, InspectSettings};
 use outboxd_core::tenants::pattern::TenantPattern;
@@ -105,9 +107,12 @@ impl TenantSet {
         let names = pattern.list().map_err(|error| {
             let fix = match error.kind() {
                 ErrorKind::NotFound => {
-                    "create the first file with `outboxd db init --tenant NAME`, or correct database.path"
+                    format!(
+                        "create the first file with `{init}`, or correct database.path",
+                        init = suggest!(DbInit, "--tenant", "NAME")
+                    )
                 }
-                _ => "run the command as root or as the owner of the directory, or correct database.path",
+                _ => "run the command as root or as the owner of the directory, or correct database.path".into(),
             };
             CliError::unavailable(format!("cannot list the tenants in {}: {error}", pattern.root().display())).fix(fix)
         })?;
@@ -152,7 +157,9 @@ impl TenantSet {
         mut collect: impl FnMut(TenantName, T, Recording),
     ) -> Summary<'_> {
         let mut summary = Summary::new(&self.pattern);
-        let visit = |name: &TenantName| self.visit_file(name, file_use, &job).unwrap_or_else(Visit::Failed);
+        let visit = |name: &TenantName| {
+            Target::for_tenant(name).enter(|| self.visit_file(name, file_use, &job)).unwrap_or_else(Visit::Failed)
+        };
         self.in_parallel(label, visit, |name, visit| match visit {
             Visit::Done(value, recording) => {
                 summary.done += 1;

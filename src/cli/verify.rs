@@ -28,6 +28,7 @@ use outboxd_core::jetstream::subject::{SubjectFields, SubjectTemplate};
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::replay::{self, MissingEvent, OutboxRecord, PageRequest};
 use outboxd_core::outbox::subjects;
+use outboxd_core::suggest;
 use streams::Streams;
 
 /// The rows compared at a time, limited because their payloads are held in memory.
@@ -99,12 +100,15 @@ fn without_stream(published: u64, as_json: bool) -> Result<Exit, CliError> {
     if published > 0 {
         return Err(nats_disabled(published));
     }
-    let text = "there is no stream to compare with; `outboxd status` shows the deliveries to webhooks";
+    let text = format!(
+        "there is no stream to compare with; `{status}` shows the deliveries to webhooks",
+        status = suggest!(Status)
+    );
     if as_json {
-        render::stderr(text);
+        render::stderr(&text);
         return show(&VerifyReport::default(), false, true);
     }
-    render::advice(&format!("{text}\n"))
+    render::text(&format!("{text}\n"))
 }
 
 /// Creates a single-threaded runtime. The server is the bottleneck, so one thread is enough.
@@ -294,7 +298,7 @@ fn show(report: &VerifyReport, repair: bool, as_json: bool) -> Result<Exit, CliE
         let columns = ["tenant", "seq", "event_id", "stream", "stream_seq", "finding", "detail"];
         render::list(&Listing::from_rows(&columns[usize::from(first.tenant.is_none())..], &report.rows), false)?;
     }
-    render::advice(&summary(report, report.rows_per_second(), repair))
+    render::text(&summary(report, report.rows_per_second(), repair))
 }
 
 fn summary(report: &VerifyReport, rate: f64, repair: bool) -> String {
@@ -322,7 +326,7 @@ fn summary(report: &VerifyReport, rate: f64, repair: bool) -> String {
              aggregate; verify again when nothing is pending"
         ));
     } else if missing + moved > 0 {
-        lines.push("run `outboxd verify --repair` to republish the missing events".into());
+        lines.push(format!("run `{verify}` to republish the missing events", verify = suggest!(Verify, "--repair")));
     }
     lines.join("\n") + "\n"
 }

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::config::files::{self, FileFingerprint};
 use crate::config::keys::Config;
@@ -14,6 +15,8 @@ use crate::config::problem::{Location, MAX_PROBLEMS, Problem, Problems};
 use crate::config::relations;
 use crate::config::tables::{KeyEntry, RepeatedTable, entries};
 use outboxd_core::event::fnv1a;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_core::text::{self, DecodeError};
 
 /// The maximum size of a configuration file.
@@ -61,6 +64,15 @@ impl LoadOptions {
             search_paths: vec!["/etc/outboxd/config.toml".into(), "config.toml".into()],
             ..Self::default()
         }
+    }
+
+    /// Returns what a suggested command needs to find the same database from the same shell.
+    pub fn target(&self, tenants: Tenants) -> Arc<Target> {
+        let found = find_file(&Self { path: None, ..self.clone() }).ok().flatten();
+        let is_found = |path: &&PathBuf| found.as_ref().is_some_and(|found| is_same_file(found, path));
+        let config = self.path.as_ref().filter(|path| !is_found(path));
+        let text = |path: &PathBuf| path.to_string_lossy().into_owned();
+        Arc::new(Target { config: config.map(text), database: self.database.as_ref().map(text), tenants })
     }
 
     /// Iterates over the environment. An env file with a byte order mark leaves it in its first name.
@@ -174,6 +186,10 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
     }
     loaded.warnings.sort();
     Ok(loaded)
+}
+
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
 }
 
 /// Returns whether anything is at `path`.
@@ -297,8 +313,9 @@ fn find_file(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
     let tried: Vec<String> = options.search_paths.iter().map(|p| p.display().to_string()).collect();
     let message = format!(
         "no file found at {}, and neither --config nor OUTBOXD_CONFIG is set; pass --database FILE to run with the \
-         defaults, or create a file with `outboxd config default`",
-        tried.join(" or ")
+         defaults, or create a file with `{default}`",
+        tried.join(" or "),
+        default = suggest!(ConfigDefault)
     );
     Err(Problems::single(Location::Unknown, message))
 }

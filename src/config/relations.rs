@@ -12,6 +12,7 @@ use crate::config::tables::{REPEATED_TABLES, RepeatedTable};
 use crate::config::value::{Manage, OnGap, format_duration};
 use crate::config::{endpoint_url, tenants, validate};
 use outboxd_core::jetstream::subject::{SubjectTemplate, overlap};
+use outboxd_core::suggest;
 
 /// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.
 type Violation = (&'static [&'static str], String);
@@ -116,8 +117,9 @@ fn errors(config: &Config) -> Vec<Violation> {
     {
         let message = format!(
             "http.listen ({}) is not a loopback address, so authentication is required; set http.tokens (written by \
-             `outboxd token`) or http.token_file",
-            http.listen
+             `{token}`) or http.token_file",
+            http.listen,
+            token = suggest!(Token)
         );
         violations.push((&["http.listen", "http.tokens", "http.token_file"], message));
     }

@@ -18,6 +18,8 @@ use crate::control::protocol::{
 use crate::control::socket::is_trusted_server;
 use crate::platform;
 use outboxd_core::event::Millis;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
 
 /// The outcome of a request to the daemon.
 #[derive(Debug)]
@@ -75,6 +77,7 @@ fn exchange(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> 
         v: protocol::VERSION,
         expires_at: now.saturating_add(i64::try_from((GREETING_TIMEOUT + timeout).as_millis()).unwrap_or(i64::MAX)),
         sudo_user: std::env::var("SUDO_USER").ok(),
+        target: Some(Target::clone(&Target::current())),
         request: request.clone(),
     };
     let sent = stream
@@ -88,7 +91,11 @@ fn exchange(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> 
         Ok(reply) => RequestOutcome::Replied(reply),
         Err(error) => RequestOutcome::Unknown(Fault::unavailable(
             format!("the daemon (pid {}) received the request but did not reply: {error}", greeting.pid),
-            "check `outboxd status`, `outboxd audit` and the daemon's log to see whether it was executed",
+            format!(
+                "check `{status}`, `{audit}` and the daemon's log to see whether it was executed",
+                status = suggest!(Status),
+                audit = suggest!(Audit)
+            ),
         )),
     }
 }

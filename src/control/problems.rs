@@ -207,7 +207,7 @@ pub fn find(status: &Status) -> Vec<StatusProblem> {
         let text = "The write-ahead log cannot be truncated";
         problems.push(StatusProblem::new(ProblemTopic::Wal, Warn, text, &database.problems.wal_kept));
     }
-    problems.extend(lists::uncaptured_changes(&database.problems));
+    problems.extend(lists::uncaptured_changes(&database.problems, !status.capture.missed.is_empty()));
     problems.extend(lists::drifted_captures(&database.problems));
     if !relay.twin.is_empty() {
         let detail =

@@ -13,6 +13,7 @@ use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::waiting::browse::WaitingId;
 use outboxd_core::outbox::replay::MissingEvent;
+use outboxd_core::suggestion::Target;
 use outboxd_core::webhook::removal::RemovalStep;
 
 /// The protocol version. Both sides reject any other.
@@ -44,6 +45,9 @@ pub struct RequestEnvelope {
     /// The user who invoked `sudo`. Trusted only if the client is root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sudo_user: Option<String>,
+    /// What the commands that the reply suggests must address. An older client sends none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<Target>,
     pub request: Request,
 }
 
@@ -293,6 +297,7 @@ mod tests {
             v: VERSION,
             expires_at: 7,
             sudo_user: None,
+            target: None,
             request: Request::EventsDiscard {
                 ids: vec!["a\nb".into()],
                 reason: "why".into(),

@@ -21,6 +21,8 @@ use crate::database::writer::JobKind;
 use crate::limits;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
 
 /// The delay between attempts to bind. The socket may belong to another daemon on the same database, which may exit.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -102,7 +104,19 @@ struct ControlHandler {
 }
 
 impl RequestHandler for ControlHandler {
-    async fn handle(&self, uid: u32, envelope: RequestEnvelope) -> Reply {
+    async fn handle(&self, uid: u32, mut envelope: RequestEnvelope) -> Reply {
+        let target = envelope.target.take().map_or_else(Target::current, Arc::new);
+        target.scope(self.answer(uid, envelope)).await
+    }
+
+    fn owner(&self) -> u32 {
+        // If the owner cannot be determined, fall back to root, who is always allowed.
+        socket::owner(&self.database).unwrap_or(0)
+    }
+}
+
+impl ControlHandler {
+    async fn answer(&self, uid: u32, envelope: RequestEnvelope) -> Reply {
         let actor = socket::actor(uid, envelope.sudo_user.as_deref());
         match &envelope.request {
             Request::Status => {
@@ -126,13 +140,6 @@ impl RequestHandler for ControlHandler {
         }
     }
 
-    fn owner(&self) -> u32 {
-        // If the owner cannot be determined, fall back to root, who is always allowed.
-        socket::owner(&self.database).unwrap_or(0)
-    }
-}
-
-impl ControlHandler {
     async fn reload(&self) -> Reply {
         let (reply, reloaded_rx) = oneshot::channel();
         let busy = || Fault::unavailable("the daemon cannot reload while it is starting or stopping", "try again");
@@ -147,7 +154,7 @@ impl ControlHandler {
             Ok(Err(_)) => Reply::failed(busy()),
             Err(_) => Reply::failed(Fault::unavailable(
                 format!("the reload is still in progress after {} s", RELOAD_TIMEOUT.as_secs()),
-                "check config.last_reload in `outboxd status`",
+                format!("check config.last_reload in `{status}`", status = suggest!(Status)),
             )),
         }
     }
@@ -157,12 +164,14 @@ impl ControlHandler {
         let status = self.services.process_status.snapshot();
         if status.http.listen.is_empty() {
             let (what, fix) = match status.http.problem.as_str() {
-                "" => {
-                    ("HTTP is disabled in the configuration".to_owned(), "set http.listen, then run `outboxd reload`")
-                }
-                problem => {
-                    (format!("the HTTP server is not listening: {problem}"), "free the address or change http.listen")
-                }
+                "" => (
+                    "HTTP is disabled in the configuration".to_owned(),
+                    format!("set http.listen, then run `{reload}`", reload = suggest!(Reload)),
+                ),
+                problem => (
+                    format!("the HTTP server is not listening: {problem}"),
+                    "free the address or change http.listen".into(),
+                ),
             };
             return Reply::failed(Fault::unavailable(what, fix));
         }

@@ -77,7 +77,7 @@ mod tests {
         // With the clock paused, counting takes no time, so the result expires immediately.
         assert_eq!(cache.get(|| Ok(1)).unwrap(), 1);
         assert_eq!(cache.get(|| Ok(2)).unwrap(), 2);
-        *cache.0.lock().unwrap() = Some((Instant::now() + MAX_CACHE_AGE, 4));
+        *cache.0.lock() = Some((Instant::now() + MAX_CACHE_AGE, 4));
         assert_eq!(cache.get(|| Ok(5)).unwrap(), 4);
         tokio::time::advance(MAX_CACHE_AGE).await;
         assert_eq!(cache.get(|| Ok(5)).unwrap(), 5);

@@ -18,12 +18,13 @@ use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveDatabaseStatus, LiveStatus,
     NatsStatus, RelayRole,
 };
-pub use capture::{BACKFILL_MISSED, CaptureStatus, WithheldColumns};
+pub use capture::{CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::inbox::waiting::browse::WaitingTotals;
 use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts};
 use outboxd_core::publisher::batch_tuner::PublishMode;
+use outboxd_core::suggestion::{Target, Tenants};
 pub use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantsStatus};
 pub use webhook::WebhookStatus;
 
@@ -269,7 +270,7 @@ impl Status {
     /// Adds the summary of the tenants, and their problems, to a status that was built from their totals.
     pub fn with_tenants(mut self, tenants: TenantsStatus) -> Self {
         self.tenants = Some(tenants);
-        self.troubles = problems::find(&self);
+        self.troubles = Target::for_tenants(Tenants::All).enter(|| problems::find(&self));
         self
     }
 

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use tokio::sync::Mutex;
 
-use crate::control::status::BACKFILL_MISSED;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::humanize::{abridged, shortlist};
@@ -24,6 +23,7 @@ use outboxd_core::event::time;
 use outboxd_core::maintenance::dropped_tables;
 use outboxd_core::schema;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::suggest;
 use outboxd_core::tenants::inspect::SettledSchema;
 
 /// Interval between reads of the schema version.
@@ -140,7 +140,7 @@ async fn report_dropped_tables(context: &DatabaseContext) {
     let dropped = if missing.is_empty() {
         String::new()
     } else {
-        format!("{names} were dropped, possibly by a migration; run `outboxd db init` to recreate them")
+        format!("{names} were dropped, possibly by a migration; run `{init}` to recreate them", init = suggest!(DbInit))
     };
     let before = shared_status.update(|status| std::mem::replace(&mut status.problems.dropped, dropped.clone()));
     if !dropped.is_empty() && dropped != before {
@@ -148,8 +148,8 @@ async fn report_dropped_tables(context: &DatabaseContext) {
             tenant,
             tables = names,
             "outboxd's tables were dropped: events are lost, and the application cannot write to captured tables; \
-             run `outboxd db init`, which restores what it can and shows how to exclude the tables from your \
-             migration tool"
+             run `{init}`, which restores what it can and shows how to exclude the tables from your migration tool",
+            init = suggest!(DbInit)
         );
     } else if dropped.is_empty() && !before.is_empty() {
         tracing::info!(tenant, "outboxd's tables exist again");
@@ -273,13 +273,20 @@ fn format_time(at: Option<Millis>) -> String {
 fn describe_gaps(broken: &BTreeMap<String, BrokenCapture>, missed: &[MissedChanges]) -> String {
     let mut parts = Vec::new();
     if let Some(first) = broken.values().next() {
-        let why = if broken.len() == 1 { &first.reason } else { "see `outboxd capture list` for the reasons" };
+        let why = if broken.len() == 1 {
+            first.reason.clone()
+        } else {
+            format!("see `{list}` for the reasons", list = suggest!(CaptureList))
+        };
         parts.push(format!("changes to {} produce no events: {why}", abridged(&Vec::from_iter(broken.keys()))));
     }
     if let Some(to) = missed.iter().map(|missed| missed.to).max() {
         let tables = abridged(&Vec::from_iter(missed.iter().map(|missed| &missed.table)));
         let (from, to) = (format_time(missed.iter().map(|missed| missed.from).min().flatten()), time::rfc3339(to));
-        parts.push(format!("changes to {tables} from {from} to {to} may have no event; run `{BACKFILL_MISSED}`"));
+        parts.push(format!(
+            "changes to {tables} from {from} to {to} may have no event; run `{}`",
+            suggest!(CaptureBackfill, "--missed")
+        ));
     }
     parts.join("; ")
 }
@@ -295,14 +302,18 @@ fn list_gaps(broken: &BTreeMap<String, BrokenCapture>, missed: &[MissedChanges])
 
 fn describe_drift(drifted: &BTreeMap<String, String>) -> String {
     let Some(first) = drifted.values().next() else { return String::new() };
-    let what = if drifted.len() == 1 { first } else { "`outboxd capture list` shows what has changed" };
+    let what = if drifted.len() == 1 {
+        first.clone()
+    } else {
+        format!("`{list}` shows what has changed", list = suggest!(CaptureList))
+    };
     format!("{}: {what}", abridged(&Vec::from_iter(drifted.keys())))
 }
 
 /// Like [`describe_drift`], with a line for each table and without the remedy, which they share.
 fn list_drift(drifted: &BTreeMap<String, String>) -> Vec<String> {
-    const REMEDY: &str = "; `outboxd capture refresh` fixes it";
-    shortlist(drifted.iter().map(|(table, what)| format!("{table}: {}", what.trim_end_matches(REMEDY))))
+    let remedy = format!("; `{}` fixes it", suggest!(CaptureRefresh));
+    shortlist(drifted.iter().map(|(table, what)| format!("{table}: {}", what.trim_end_matches(&remedy))))
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::daemon::{capture_monitor, schema_repair};
 use crate::database::DatabaseContext;
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::inspect::SettledSchema;
 
 /// How long closing a file waits for an update of its captures, which may scan a table.
@@ -20,6 +21,8 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct Monitors {
     context: DatabaseContext,
     may_update_captures: bool,
+    /// Names the tenant in the commands that the tasks suggest.
+    target: Arc<Target>,
     /// Held during an update of the captures.
     updating: Arc<Mutex<()>>,
     tasks: JoinSet<()>,
@@ -27,15 +30,26 @@ pub(super) struct Monitors {
 
 impl Monitors {
     pub(super) fn new(context: DatabaseContext, may_update_captures: bool) -> Self {
-        Self { context, may_update_captures, updating: Arc::default(), tasks: JoinSet::new() }
+        Self {
+            context,
+            may_update_captures,
+            target: Target::current(),
+            updating: Arc::default(),
+            tasks: JoinSet::new(),
+        }
     }
 
     /// Starts the tasks unless they are running. They do not wait again for a schema that is known to have `settled`.
     pub(super) fn start(&mut self, settled: Option<SettledSchema>) {
         if self.tasks.is_empty() {
             let (context, updating) = (self.context.clone(), self.updating.clone());
-            self.tasks.spawn(capture_monitor::run(context, self.may_update_captures, settled, updating));
-            self.tasks.spawn(schema_repair::run(self.context.clone(), settled));
+            self.tasks.spawn(self.target.clone().scope(capture_monitor::run(
+                context,
+                self.may_update_captures,
+                settled,
+                updating,
+            )));
+            self.tasks.spawn(self.target.clone().scope(schema_repair::run(self.context.clone(), settled)));
         }
     }
 

@@ -110,7 +110,6 @@ impl<D: Reconfigurable> Daemon<D> {
                 backlog: counts.iter().find(|counts| counts.name == *name).map(|counts| counts.backlog),
                 may_be_renamed: current.iter().any(|name| !previous.contains(name)),
                 has_stream: config.nats.enabled,
-                has_tenants: config.tenant_pattern().is_some(),
             };
             removal.to_string()
         };

@@ -19,6 +19,7 @@ use outboxd_core::maintenance::statistics::WebhookBacklog;
 use outboxd_core::outbox::private_stream;
 use outboxd_core::outbox::stream_history::published_stream;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::suggest;
 use outboxd_core::webhook::store::is_summarizing;
 
 /// The client of each webhook, by name.
@@ -95,14 +96,12 @@ pub(super) struct WebhookRemoval<'a> {
     /// Whether the same reload has added a webhook.
     pub(super) may_be_renamed: bool,
     pub(super) has_stream: bool,
-    pub(super) has_tenants: bool,
 }
 
 impl fmt::Display for WebhookRemoval<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name;
-        let command =
-            format!("`outboxd webhook remove {name}{}`", if self.has_tenants { " --tenant NAME" } else { "" });
+        let command = format!("`{}`", suggest!(WebhookRemove, name));
         write!(f, "webhook {name} is no longer configured")?;
         match self.backlog {
             Some(WebhookBacklog { pending: 0, failed: 0, .. }) => {

@@ -135,7 +135,7 @@ mod tests {
     }
 
     fn is_pinned(snapshot: &PinnedSnapshot) -> bool {
-        !snapshot.state.lock().unwrap().conn.is_autocommit()
+        !snapshot.state.lock().conn.is_autocommit()
     }
 
     #[tokio::test]

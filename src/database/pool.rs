@@ -30,6 +30,7 @@ use outboxd_core::sqlite::locks::LockInspector;
 use outboxd_core::sqlite::wal::{self, TruncateResult};
 use outboxd_core::sqlite::writes::WriteTracker;
 use outboxd_core::sqlite::writes::yielder::Yielder;
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::claim::FileClaim;
 use wal_growth::WalGrowth;
 
@@ -510,7 +511,8 @@ impl ConnectionPool {
             let is_reusable = conn.is_autocommit() || conn.execute_batch("ROLLBACK").is_ok();
             (result, is_reusable)
         };
-        let result = conn.interact(work).await;
+        let target = Target::current();
+        let result = conn.interact(move |conn| target.enter(|| work(conn))).await;
         match result {
             Ok((result, true)) => {
                 self.ready().push(conn);
@@ -572,7 +574,7 @@ mod tests {
                 let (store, held, barrier) = (store.clone(), held.clone(), barrier.clone());
                 let job = move |_: &Connection| {
                     barrier.wait();
-                    Ok(held.lock().unwrap().recv().is_err())
+                    Ok(held.lock().recv().is_err())
                 };
                 tokio::spawn(async move { store.read(job).await })
             })

@@ -52,6 +52,7 @@ mod stall;
 
 use job_kind::SyncPoint;
 pub use job_kind::{Durability, JobKind};
+use outboxd_core::suggestion::Target;
 use stall::StallReporter;
 
 /// A type-erased write job.
@@ -129,13 +130,15 @@ impl Writer {
     ///
     /// # Errors
     /// Returns the error of the job or of the commit, or [`StoreError::Crashed`] if the writer has stopped.
-    pub async fn write<T, F>(&self, kind: JobKind, job: F) -> Result<T>
+    pub async fn write<T, F>(&self, kind: JobKind, mut job: F) -> Result<T>
     where
         T: Send + 'static,
         F: FnMut(&Transaction<'_>) -> Result<T> + Send + 'static,
     {
         let (reply, response) = oneshot::channel();
-        let job = Box::new(TypedJob { work: job, result: None, reply });
+        let target = Target::current();
+        let work = move |tx: &Transaction<'_>| target.enter(|| job(tx));
+        let job = Box::new(TypedJob { work, result: None, reply });
         // If no writer is running, the job is dropped together with its reply sender.
         self.cast(WriterMsg::Write(QueuedJob { kind, job, run_alone: false }));
         response.await.unwrap_or_else(|_| Err(StoreError::Crashed("the writer has stopped".into())))

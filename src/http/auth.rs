@@ -22,6 +22,7 @@ use crate::http::problem::{Problem, bad_request};
 use crate::http::routes::{Access, Caller, ListenerPolicy};
 use crate::http::token;
 use crate::telemetry::metrics::RejectReason;
+use outboxd_core::suggest;
 
 /// Rejects unknown `Host` headers to prevent DNS rebinding, and adds the security headers to every response.
 pub(super) async fn check_host(hosts: Arc<[String]>, request: Request, next: Next) -> Response {
@@ -30,7 +31,8 @@ pub(super) async fn check_host(hosts: Arc<[String]>, request: Request, next: Nex
         Some(host) => {
             let detail = format!(
                 "unknown host {host:?}; to accept this name, add `hosts = [{host:?}]` under [http] in the \
-                 configuration and run `outboxd reload`"
+                 configuration and run `{reload}`",
+                reload = suggest!(Reload)
             );
             discard_and_reject(request, Problem::new(StatusCode::MISDIRECTED_REQUEST, detail)).await
         }
@@ -113,9 +115,9 @@ fn identify_actor(
     let role = access.required_role().name();
     if let Caller::Token(other) = caller {
         let detail = format!(
-            "the token {name} has the role `{}`, but this request needs `{role}`; create such a token with `outboxd \
-             token NAME {role}`",
-            other.name()
+            "the token {name} has the role `{}`, but this request needs `{role}`; create such a token with `{token}`",
+            other.name(),
+            token = suggest!(Token, "NAME", role)
         );
         return Err(Problem::new(StatusCode::FORBIDDEN, detail));
     }
@@ -123,9 +125,12 @@ fn identify_actor(
         app.invalid_tokens.record();
     }
     let setup = if app.tokens.has_named_file() {
-        ""
+        String::new()
     } else {
-        "add `tokens = \"tokens\"` under [http] in the configuration, run `outboxd reload`, then "
+        format!(
+            "add `tokens = \"tokens\"` under [http] in the configuration, run `{reload}`, then ",
+            reload = suggest!(Reload)
+        )
     };
     let alternative = match (access, is_local) {
         (Access::Produce, true) => {
@@ -138,8 +143,9 @@ fn identify_actor(
     };
     Err(token::unauthorized(format!(
         "this request needs a token with the role `{role}`, sent as `Authorization: Bearer TOKEN`; {setup}create one \
-         with `outboxd token NAME {role}`, or use a key from `outboxd dashboard`, which is valid for 12 \
-         hours{alternative}"
+         with `{token}`, or use a key from `{dashboard}`, which is valid for 12 hours{alternative}",
+        token = suggest!(Token, "NAME", role),
+        dashboard = suggest!(Dashboard)
     )))
 }
 

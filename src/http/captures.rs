@@ -13,6 +13,7 @@ use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::backfill::position::BackfillPosition;
 use outboxd_core::capture::overview::{self, CaptureOverview};
 use outboxd_core::maintenance::statistics::CaptureStats;
+use outboxd_core::suggest;
 
 /// The time limit for counting the rows of tables with an unfinished backfill.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -28,20 +29,22 @@ pub(super) async fn list(State(app): State<AppState>) -> RouteResult {
 }
 
 fn to_json(capture: &CaptureOverview, withheld: &[WithheldColumns]) -> Value {
-    let command = |verb| CaptureStatus::command(verb, &capture.table);
+    let table = &capture.table;
     let withheld = withheld.iter().find(|withheld| withheld.table == capture.table);
     let is_refreshable = capture.drift.as_ref().is_some_and(|drift| drift.is_refreshable);
     // Each kind of backfill has its own cursor, so only the same kind resumes.
     let backfill = match capture.backfill {
-        BackfillPosition::Unfinished { kind: BackfillKind::Updated, .. } => command("backfill --as updated"),
-        _ => command("backfill"),
+        BackfillPosition::Unfinished { kind: BackfillKind::Updated, .. } => {
+            suggest!(CaptureBackfill, "--as", "updated", table)
+        }
+        _ => suggest!(CaptureBackfill, table),
     };
     let mut row = json!(capture);
     row["commands"] = json!({
-        "refresh": is_refreshable.then(|| command("refresh")),
+        "refresh": is_refreshable.then(|| suggest!(CaptureRefresh, table).to_string()),
         "include": withheld.map(|withheld| &withheld.include_command),
         "exclude": withheld.map(|withheld| &withheld.exclude_command),
-        "backfill": backfill,
+        "backfill": backfill.to_string(),
     });
     row
 }

@@ -20,6 +20,8 @@ use crate::http::queries::{query_params, row_limit};
 use crate::http::{AppState, RouteResult, json_response};
 use crate::limits;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::suggest;
+use outboxd_core::suggestion::{Target, Tenants};
 
 /// The query parameters of `GET /v1/tenants`.
 #[derive(Debug, Deserialize)]
@@ -58,7 +60,7 @@ impl<H: Handler<T, AppState>, T> Handler<T, AppState> for PerDatabase<H> {
     fn call(self, mut request: Request, mut app: AppState) -> Self::Future {
         Box::pin(async move {
             match select_tenant(&mut app, request.uri_mut()).await {
-                Ok(()) => self.0.call(request, app).await,
+                Ok(target) => target.scope(self.0.call(request, app)).await,
                 Err(problem) => discard_and_reject(request, problem).await,
             }
         })
@@ -66,15 +68,18 @@ impl<H: Handler<T, AppState>, T> Handler<T, AppState> for PerDatabase<H> {
 }
 
 /// Points `app` at the requested tenant's file, and removes the parameter, which the handlers do not know.
-async fn select_tenant(app: &mut AppState, uri: &mut Uri) -> Result<(), Problem> {
+async fn select_tenant(app: &mut AppState, uri: &mut Uri) -> Result<Arc<Target>, Problem> {
     let Some(name) = requested_tenant(uri)? else {
         if app.services.tenants.is_none() {
-            return Ok(());
+            return Ok(Target::current());
         }
-        return Err(bad_request(
+        let all = Target::for_tenants(Tenants::All);
+        return Err(bad_request(format!(
             "this daemon serves one file per tenant; add ?tenant=NAME with a name from /v1/tenants. To pause or \
-             resume all tenants, run `outboxd pause` or `outboxd resume`",
-        ));
+                 resume all tenants, run `{pause}` or `{resume}`",
+            pause = suggest!(Pause).render(&all),
+            resume = suggest!(Resume).render(&all)
+        )));
     };
     let to_problem = |error| Problem::from_store_error(&error);
     let tenants = app.services.require_tenants().map_err(to_problem)?;
@@ -94,5 +99,5 @@ async fn select_tenant(app: &mut AppState, uri: &mut Uri) -> Result<(), Problem>
     let others: Vec<&str> =
         uri.query().unwrap_or_default().split('&').filter(|pair| pair.split('=').next() != Some("tenant")).collect();
     *uri = format!("{}?{}", uri.path(), others.join("&")).parse().map_err(|_| bad_request("invalid query string"))?;
-    Ok(())
+    Ok(Target::for_tenant(&name))
 }

@@ -25,6 +25,7 @@ use crate::control::socket::OVERFLOW_UID;
 use crate::http::problem::Problem;
 use crate::http::routes::{Caller, Role};
 use crate::limits;
+use outboxd_core::suggest;
 use outboxd_core::text;
 
 /// The maximum size of a token file.
@@ -158,9 +159,8 @@ fn parse_named_tokens(path: &Path, bytes: &[u8]) -> Vec<NamedToken> {
             tracing::warn!(
                 path = %path.display(),
                 line = number,
-                "ignoring a line of http.tokens that is not `NAME ROLE HASH` or `NAME ROLE uid:NUMBER`; `outboxd \
-                 token NAME ROLE` writes a valid one"
-            );
+                "ignoring a line of http.tokens that is not `NAME ROLE HASH` or `NAME ROLE uid:NUMBER`; `{token}` \
+                 writes a valid one", token = suggest!(Token, "NAME", "ROLE"));
         }
         named
     });

@@ -46,6 +46,7 @@ use outboxd_core::inbox::types::{Disposition, InboxPosition, RECHECK_INTERVAL};
 use outboxd_core::inbox::version_tracker::VersionTracker;
 use outboxd_core::inbox::waiting::WaitingSummary;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
+use outboxd_core::suggest;
 
 /// The delay before a failed batch is retried. It doubles up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -478,7 +479,7 @@ impl ConsumerState {
         // Log once per batch, because any publisher can produce an unlimited number of dead letters.
         if let Some(cause) = dead.first() {
             let events = dead.len();
-            tracing::warn!(durable, events, %cause, "inbox: stored a dead letter; see `outboxd inbox list`");
+            tracing::warn!(durable, events, %cause, "inbox: stored a dead letter; see `{list}`", list = suggest!(InboxList));
         }
         if result.emptied > 0 {
             let events = result.emptied;

@@ -11,6 +11,7 @@ use crate::daemon::RunOptions;
 use crate::daemon::embedded::{self, EmbeddedDaemon};
 use crate::library::inbound::{self, Inbound};
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::suggest;
 
 /// The same default as in `outboxd run`.
 const DEFAULT_GRACE: Duration = Duration::from_secs(20);
@@ -238,7 +239,8 @@ impl Builder {
         if let Some(pattern) = loaded.config.tenant_pattern() {
             return Err(Error::Config(format!(
                 "an embedded daemon serves one file, but database.path is the pattern {pattern}; name one tenant's \
-                 file, or serve them all with `outboxd run`"
+                 file, or serve them all with `{run}`",
+                run = suggest!(Run)
             )));
         }
         embedded::start(loaded, options).map(|inside| Daemon(Some(inside))).map_err(Error::Ended)

@@ -15,6 +15,7 @@ const CORE_LAYERS: Layers = &[
     ("text", &[]),
     ("backoff", &[]),
     ("platform", &[]),
+    ("suggestion", &[]),
     ("event", &["limits"]),
     ("rate_limiter", &["event"]),
     ("jetstream", &["event", "limits", "text"]),

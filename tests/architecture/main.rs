@@ -8,6 +8,7 @@ mod documentation;
 mod imports;
 mod public_api;
 mod source;
+mod suggestions;
 
 #[track_caller]
 fn assert_none(violations: impl IntoIterator<Item = String>) {

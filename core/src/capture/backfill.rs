@@ -24,6 +24,7 @@ use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 
 const STEP: &str = "backfill a captured table";
 
@@ -122,9 +123,12 @@ pub fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<B
     let (table, spec) = find(conn, table)?.ok_or_else(|| not_captured(table))?;
     if schema::columns(conn, &table).step(STEP)?.is_empty() {
         return Err(StoreError::Refused(if existing_tables(conn)?.contains(&table) {
-            format!("{table} was renamed; run `outboxd capture refresh` first")
+            format!("{table} was renamed; run `{refresh}` first", refresh = suggest!(CaptureRefresh))
         } else {
-            format!("there is no table {table} anymore; if it is not coming back, run `outboxd capture remove {table}`")
+            format!(
+                "there is no table {table} anymore; if it is not coming back, run `{remove}`",
+                remove = suggest!(CaptureRemove, table)
+            )
         }));
     }
     let plan = installed_plan(conn, &table, spec)?;
@@ -253,7 +257,8 @@ fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) -> Result<T
     let (_, plan) = drift.plan(conn)?;
     if !drift.installed.matches(&plan) {
         return Err(StoreError::Refused(format!(
-            "the triggers of {table} are out of date; run `outboxd capture refresh {table}` first"
+            "the triggers of {table} are out of date; run `{refresh}` first",
+            refresh = suggest!(CaptureRefresh, table)
         )));
     }
     Ok(plan)

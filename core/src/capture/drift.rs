@@ -9,6 +9,7 @@ use super::table;
 use super::triggers::{Image, TRACKER, TriggerPlan};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::suggest;
 
 /// Who updates a capture. For one without `follow`, only the operator changes which columns its events have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +67,8 @@ impl Drift {
         let (name, table) = (&self.name, &self.installed.table);
         if !self.table_exists {
             return Err(StoreError::Refused(format!(
-                "there is no table {name} anymore; if it is not coming back, run `outboxd capture remove {name}`"
+                "there is no table {name} anymore; if it is not coming back, run `{remove}`",
+                remove = suggest!(CaptureRemove, name)
             )));
         }
         let why = match table::resolve(conn, table, &self.spec) {
@@ -83,7 +85,9 @@ impl Drift {
             }
         }
         Err(StoreError::Refused(format!(
-            "{why}; choose other options with `outboxd capture add {table} --refresh`, or run `outboxd capture remove {name}`"
+            "{why}; choose other options with `{add}`, or run `{remove}`",
+            add = suggest!(CaptureAdd, table, "--refresh"),
+            remove = suggest!(CaptureRemove, name)
         )))
     }
 
@@ -137,8 +141,8 @@ impl Drift {
         parts.extend(self.describe_table(plan));
         if missed {
             parts.push(format!(
-                "readers may have missed changes, and `outboxd capture backfill {}` sends them every row",
-                plan.table
+                "readers may have missed changes, and `{}` sends them every row",
+                suggest!(CaptureBackfill, plan.table)
             ));
         }
         if parts.is_empty() && self.needs_triggers(plan) {

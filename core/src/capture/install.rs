@@ -10,6 +10,7 @@ use super::{backfill, record, table};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
+use crate::suggest;
 
 const STEP: &str = "change what is captured";
 
@@ -52,9 +53,10 @@ fn replace(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &CaptureSpec, p
             other => other.to_string(),
         };
         StoreError::Refused(format!(
-            "{} could not be written with capture triggers ({reason}); check the expressions of its unique indexes, and run \
-             `outboxd db check`",
-            plan.table
+            "{} could not be written with capture triggers ({reason}); check the expressions of its unique indexes, \
+             and run `{check}`",
+            plan.table,
+            check = suggest!(DbCheck)
         ))
     };
     for (_, sql) in plan.triggers() {
@@ -94,7 +96,8 @@ pub(super) fn check_names(conn: &Connection, own: Option<&str>, spec: &CaptureSp
     for (table, other) in record::recorded(conn)?.into_iter().filter(|(table, _)| own != Some(table)) {
         if table.eq_ignore_ascii_case(&plan.table) {
             return Err(StoreError::Refused(format!(
-                "the table was renamed to {table}, which has a capture of its own; end one with `outboxd capture remove`"
+                "the table was renamed to {table}, which has a capture of its own; end one with `{remove}`",
+                remove = suggest!(CaptureRemove)
             )));
         }
         if other.aggregate_type == plan.aggregate_type {

@@ -44,6 +44,7 @@ use serde::Serialize;
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 use drift::{Drift, Initiator};
 use record::{find, not_captured, recorded};
 pub(crate) use recover::{recover_captures, upgrade_triggers};
@@ -354,7 +355,9 @@ pub fn list(conn: &Connection) -> Result<Vec<CaptureInfo>> {
     let show = |(name, recorded)| {
         let drift = Drift::detect(conn, name, recorded, Initiator::Operator)?;
         let detail = match split_rejection(drift.plan(conn))? {
-            Ok((_, plan)) => drift.describe(&plan).map(|what| format!("{what}; `outboxd capture refresh` fixes it")),
+            Ok((_, plan)) => drift
+                .describe(&plan)
+                .map(|what| format!("{what}; `{refresh}` fixes it", refresh = suggest!(CaptureRefresh))),
             Err(reason) => Some(reason),
         };
         let Drift { name, spec, .. } = drift;

@@ -5,6 +5,7 @@ use rusqlite::{Connection, Params, Transaction};
 use super::spec::CaptureSpec;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 
 const STEP: &str = "change what is captured";
 
@@ -19,7 +20,7 @@ pub(super) fn find(conn: &Connection, table: &str) -> Result<Option<(String, Cap
 }
 
 pub(super) fn not_captured(table: &str) -> StoreError {
-    StoreError::NotFound(format!("{table} is not captured; `outboxd capture list` shows what is"))
+    StoreError::NotFound(format!("{table} is not captured; `{list}` shows what is", list = suggest!(CaptureList)))
 }
 
 fn select(conn: &Connection, sql: &str, values: impl Params) -> Result<Vec<(String, CaptureSpec)>> {

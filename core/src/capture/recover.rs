@@ -9,6 +9,7 @@ use super::{install, record};
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 
 /// Records the captures that have triggers but no record. Returns a message for each.
 pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
@@ -23,7 +24,8 @@ pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<
         let Some(spec) = InstalledTriggers::read(tx, &table)?.recover_spec(tx)? else {
             messages.push(format!(
                 "the triggers of {table} make events, but the options of its capture are lost: drop the triggers \
-                 {PREFIX}*_{table}, then run `outboxd capture add {table}`"
+                 {PREFIX}*_{table}, then run `{add}`",
+                add = suggest!(CaptureAdd, table)
             ));
             continue;
         };

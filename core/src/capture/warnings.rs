@@ -6,6 +6,7 @@ use super::secrets::suggests_secret;
 use super::spec::CaptureSpec;
 use super::triggers::{Image, TriggerPlan};
 use crate::sqlite::sql_text::quote;
+use crate::suggest;
 
 /// A value is large if it takes this many bytes in an event. NATS refuses messages above 1 MiB by default.
 const LARGE_VALUE: i64 = 128 * 1024;
@@ -16,14 +17,14 @@ const SAMPLE_ROWS: u32 = 10_000;
 pub(super) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<String> {
     let exclude = |names: &[&str]| {
         let all: Vec<&str> = spec.exclude.iter().map(String::as_str).chain(names.iter().copied()).collect();
-        format!("`outboxd capture add {} --refresh --exclude {}`", plan.table, all.join(","))
+        format!("`{}`", suggest!(CaptureAdd, plan.table, "--refresh", "--exclude", all.join(",")))
     };
     let mut warnings = Vec::new();
     for key in plan.key.iter().filter(|key| !key.is_rowid && suggests_secret(&plan.table, &key.name)) {
         warnings.push(format!(
             "the key {} may be a secret, and a key shows in subjects and in the event list; choose another with --key, or run \
-             `outboxd capture remove {}`",
-            key.name, plan.table
+             `{}`",
+            key.name, suggest!(CaptureRemove, plan.table)
         ));
     }
     if !spec.key_is_primary {

@@ -25,6 +25,7 @@ use crate::limits;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
+use crate::suggest;
 use crate::text;
 
 /// The `headers_json` that marks an emptied dead letter, whose content was dropped because of the quota. A message that
@@ -275,7 +276,10 @@ fn read_bytes(row: &rusqlite::Row<'_>, index: usize) -> rusqlite::Result<Vec<u8>
 }
 
 fn not_found(id: i64) -> StoreError {
-    StoreError::NotFound(format!("there is no inbound message with id {id}; `outboxd inbox list` shows them"))
+    StoreError::NotFound(format!(
+        "there is no inbound message with id {id}; `{list}` shows them",
+        list = suggest!(InboxList)
+    ))
 }
 
 /// The result of retrying a dead letter.

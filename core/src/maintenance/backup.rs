@@ -17,6 +17,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::integrity::{self, CheckDepth};
 use crate::sqlite::permissions;
+use crate::suggest;
 
 const STEP: &str = "copy the database";
 
@@ -158,7 +159,8 @@ fn finish(part: &Path) -> Result<(u64, Vec<String>)> {
     if let Some(damage) = report.corruption.first() {
         return Err(StoreError::Refused(format!("the backup is corrupt: {damage}")));
     }
-    let inconsistent = report.inconsistent.iter().map(|found| format!("{}; see `outboxd db check`", found.detail));
+    let inconsistent =
+        report.inconsistent.iter().map(|found| format!("{}; see `{check}`", found.detail, check = suggest!(DbCheck)));
     let notes = inconsistent.chain(report.unchecked.iter().map(|what| format!("not checked: {what}"))).collect();
     let events: i64 = if has_table(ddl::OUTBOX.name)? {
         copy.query_row("SELECT count(*) FROM outbox_events", [], |row| row.get(0)).step(STEP)?

@@ -16,6 +16,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::integrity::{self, CheckDepth, InconsistentTable};
 use crate::sqlite::sql_text::{quote, tokens};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 use crate::text::count_with;
 
 /// The severity of a finding.
@@ -72,14 +73,15 @@ pub fn run_checks(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec
     {
         // Triggers can only be compared with this program's definitions, which an upgrade installs anyway.
         let detail = format!(
-            "version {version}, so triggers were not checked; the daemon or `outboxd db migrate` upgrades it to {}",
-            ddl::VERSION
+            "version {version}, so triggers were not checked; the daemon or `{migrate}` upgrades it to {}",
+            ddl::VERSION,
+            migrate = suggest!(DbMigrate)
         );
         findings.push(Finding::ok("schema", detail));
     } else {
         findings.push(match schema::differences(conn)?.as_slice() {
             [] => Finding::ok("schema", format!("version {}", ddl::VERSION)),
-            different => Finding::fail("schema", different.join("; "), "outboxd db migrate"),
+            different => Finding::fail("schema", different.join("; "), suggest!(DbMigrate).to_string()),
         });
         findings.push(triggers(conn)?);
         findings.push(captures(conn)?);
@@ -103,7 +105,10 @@ fn can_read_webhooks(conn: &Connection) -> Result<bool> {
 
 fn not_finished(check: &'static str, time_limit: Option<Duration>) -> Finding {
     let seconds = time_limit.unwrap_or_default().as_secs_f64();
-    Finding::ok(check, format!("not finished within {seconds} s; `outboxd db check` has no time limit"))
+    Finding::ok(
+        check,
+        format!("not finished within {seconds} s; `{check}` has no time limit", check = suggest!(DbCheck)),
+    )
 }
 
 /// Returns one finding, or one for each inconsistent virtual table, because each has its own remedy.
@@ -114,8 +119,10 @@ fn integrity(conn: &Connection, time_limit: Option<Duration>) -> Result<Vec<Find
         return Ok(vec![not_finished(NAME, time_limit)]);
     };
     if !report.corruption.is_empty() {
-        let fix =
-            "stop every program that uses the database, then restore the latest backup: outboxd db restore BACKUP";
+        let fix = format!(
+            "stop every program that uses the database, then restore the latest backup: {}",
+            suggest!(DbRestore, "BACKUP")
+        );
         return Ok(vec![Finding::fail(NAME, report.corruption.join("; "), fix)]);
     }
     let mut findings: Vec<Finding> = report.inconsistent.into_iter().map(|table| virtual_table(NAME, table)).collect();
@@ -214,14 +221,14 @@ fn captures(conn: &Connection) -> Result<Finding> {
     const SHOWN: usize = 5;
     let mut details: Vec<String> = drifted.iter().take(SHOWN).map(|c| format!("{}: {}", c.table, c.detail)).collect();
     if drifted.len() > SHOWN {
-        details.push(format!("`outboxd capture list` shows {} more", drifted.len() - SHOWN));
+        details.push(format!("`{list}` shows {} more", drifted.len() - SHOWN, list = suggest!(CaptureList)));
     }
     // With names, a refresh fails as a whole if one of the tables was dropped.
     let fix = match drifted.as_slice() {
         [only] if schema::columns(conn, &only.table).is_ok_and(|columns| !columns.is_empty()) => {
-            format!("outboxd capture refresh {}", only.table)
+            suggest!(CaptureRefresh, only.table).to_string()
         }
-        _ => "outboxd capture refresh".into(),
+        _ => suggest!(CaptureRefresh).to_string(),
     };
     Ok(Finding::fail(NAME, details.join("; "), fix))
 }
@@ -233,7 +240,7 @@ struct RowCheck {
     /// Counts the offending rows.
     sql: &'static str,
     description: &'static str,
-    fix: &'static str,
+    fix: fn() -> String,
 }
 
 const ROW_CHECKS: &[RowCheck] = &[
@@ -242,7 +249,9 @@ const ROW_CHECKS: &[RowCheck] = &[
         level: Level::Fail,
         sql: "SELECT count(*) FROM outbox_events WHERE status = 'failed' AND coalesce(last_error, '') = ''",
         description: "failed events have no reason: another program changed their status",
-        fix: "outboxd events list --status failed, then outboxd events retry ID or outboxd events discard ID --reason WHY",
+        fix: || {
+let (retry, discard) = (suggest!(EventsRetry, "ID"), suggest!(EventsDiscard, "ID", "--reason", "WHY"));
+format!("{}, then {retry} or {discard}", suggest!(EventsList, "--status", "failed"))},
     },
     RowCheck {
         check: "pending events",
@@ -251,7 +260,9 @@ const ROW_CHECKS: &[RowCheck] = &[
             AND (typeof(aggregate_version) <> 'integer' OR typeof(schema_version) <> 'integer' OR event_id = ''
                 OR aggregate_type = '' OR aggregate_id = '' OR event_type = '' OR octet_length(payload_json) > 67108864)",
         description: "pending events can never be published: they bypassed the validation triggers or are larger than 64 MiB",
-        fix: "outboxd events list --status pending, then outboxd events discard ID --reason WHY",
+        fix: || {
+let discard = suggest!(EventsDiscard, "ID", "--reason", "WHY");
+format!("{}, then {discard}", suggest!(EventsList, "--status", "pending"))},
     },
     RowCheck {
         check: "published events",
@@ -261,7 +272,7 @@ const ROW_CHECKS: &[RowCheck] = &[
             AND stream IS NOT '<webhooks>'
             AND published_at > (SELECT value FROM outboxd_meta WHERE key = 'created_at')",
         description: "published events cannot be verified: another program published them, so their stream sequence is unknown",
-        fix: "stop the classic relay that is running alongside outboxd",
+        fix: || "stop the classic relay that is running alongside outboxd".into(),
     },
     RowCheck {
         check: "seq",
@@ -269,7 +280,7 @@ const ROW_CHECKS: &[RowCheck] = &[
         sql: "SELECT coalesce((SELECT max(seq) FROM outbox_events), 0)
             > coalesce((SELECT seq FROM sqlite_sequence WHERE name = 'outbox_events'), 0)",
         description: "the AUTOINCREMENT counter is lower than the highest seq, so values would be reused",
-        fix: "UPDATE sqlite_sequence SET seq = (SELECT max(seq) FROM outbox_events) WHERE name = 'outbox_events'",
+        fix: || "UPDATE sqlite_sequence SET seq = (SELECT max(seq) FROM outbox_events) WHERE name = 'outbox_events'".into(),
     },
 ];
 
@@ -287,7 +298,7 @@ const WEBHOOK_CHECKS: &[RowCheck] = &[
             WHEN 'discarded' THEN blocks IS NOT 0 OR due_at IS NOT NULL
             ELSE 1 END",
         description: "deliveries have an invalid state: another program changed outboxd_webhook_deliveries",
-        fix: "undo that change, or restore the latest backup: outboxd db restore BACKUP",
+        fix: || format!("undo that change, or restore the latest backup: {}", suggest!(DbRestore, "BACKUP")),
     },
     RowCheck {
         check: "webhook queues",
@@ -296,9 +307,12 @@ const WEBHOOK_CHECKS: &[RowCheck] = &[
         sql: "SELECT count(*) FROM (SELECT min(seq), state, due_at FROM outboxd_webhook_deliveries WHERE blocks = 1
             GROUP BY webhook, aggregate_type, aggregate_id) WHERE state = 'pending' AND due_at IS NULL",
         description: "aggregates are stuck at a webhook, because their next delivery has no due time",
-        fix: "stop the daemon, then: UPDATE outboxd_webhook_deliveries SET due_at = 0 WHERE state = 'pending' AND \
+        fix: || {
+            "stop the daemon, then: UPDATE outboxd_webhook_deliveries SET due_at = 0 WHERE state = 'pending' AND \
             due_at IS NULL AND (webhook, seq) IN (SELECT webhook, min(seq) FROM outboxd_webhook_deliveries WHERE \
-            blocks = 1 GROUP BY webhook, aggregate_type, aggregate_id)",
+            blocks = 1 GROUP BY webhook, aggregate_type, aggregate_id)"
+                .into()
+        },
     },
     RowCheck {
         check: "webhook summary",
@@ -310,7 +324,10 @@ const WEBHOOK_CHECKS: &[RowCheck] = &[
                 AND NOT EXISTS (SELECT 1 FROM outboxd_webhooks w CROSS JOIN outboxd_webhook_deliveries d
                     WHERE d.webhook = w.name AND d.seq = e.seq AND d.state = 'failed')), 0)",
         description: "events have a status that contradicts their deliveries to webhooks",
-        fix: "compare `outboxd events list --status failed` with and without --webhook NAME, then retry or discard",
+        fix: || {
+            let list = suggest!(EventsList, "--status", "failed");
+            format!("compare `{list}` with and without --webhook NAME, then retry or discard")
+        },
     },
 ];
 
@@ -321,7 +338,7 @@ impl RowCheck {
         Ok(match count {
             None => not_finished(check, time_limit),
             Some(0) => Finding::ok(check, ""),
-            Some(count) => Finding { check, level, detail: format!("{count} {description}"), fix: fix.into() },
+            Some(count) => Finding { check, level, detail: format!("{count} {description}"), fix: fix() },
         })
     }
 }

@@ -22,6 +22,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
+use crate::suggest;
 use crate::text::{count, count_with};
 
 /// The number of anomalous rows that a plan lists. The rest are only counted.
@@ -378,7 +379,7 @@ fn summary(plan: &ConversionPlan, options: &MigrateOptions) -> Vec<String> {
             plan.invalid_available_at,
             "pending row had an invalid available_at and was marked failed; publish it",
             "pending rows had an invalid available_at and were marked failed; publish them",
-            "with `outboxd events retry`",
+            &format!("with `{}`", suggest!(EventsRetry, "--all")),
         ),
         (
             plan.unpublishable,

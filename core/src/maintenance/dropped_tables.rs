@@ -14,6 +14,7 @@ use crate::schema::{self, ddl, portable, repair, webhooks};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 
 /// Returns the names of our missing tables, in creation order.
 pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
@@ -62,8 +63,9 @@ pub(crate) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) ->
     if !different.is_empty() {
         return Err(StoreError::Refused(format!(
             "outboxd's tables came from a schema-only dump of another outboxd version ({}); also copy the rows of \
-             outboxd_meta, then run `outboxd db migrate`",
-            different.join("; ")
+             outboxd_meta, then run `{migrate}`",
+            different.join("; "),
+            migrate = suggest!(DbMigrate)
         )));
     }
     if is_dropped && webhooks::exist(tx)? {

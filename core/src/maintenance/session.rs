@@ -21,6 +21,7 @@ use crate::sqlite::error::{Result, Step, StoreError, chain};
 
 pub use crate::capture::reconcile::Observer;
 use crate::maintenance::lock;
+use crate::suggest;
 
 /// Maintenance of one database. The caller holds one of the locks of [`lock`].
 #[derive(Clone, Debug)]
@@ -139,7 +140,7 @@ impl Maintenance {
         }
         schema::require_current(conn, &self.database)?;
         for difference in schema::differences(conn)? {
-            observer.warn(&format!("{difference}; run `outboxd db migrate`"));
+            observer.warn(&format!("{difference}; run `{migrate}`", migrate = suggest!(DbMigrate)));
         }
         Ok(())
     }
@@ -165,7 +166,10 @@ fn report_gaps(conn: &Connection, observer: &dyn Observer) -> Result<()> {
         observer.warn(&format!("{} is not being captured: {}", hole.table, hole.description));
     }
     for missed::MissedChanges { table, .. } in missed::list(conn)? {
-        observer.warn(&format!("{table} has missed changes; run `outboxd capture backfill {table}`"));
+        observer.warn(&format!(
+            "{table} has missed changes; run `{backfill}`",
+            backfill = suggest!(CaptureBackfill, table)
+        ));
     }
     Ok(())
 }

@@ -27,6 +27,7 @@ use crate::sqlite::connection;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
+use crate::suggest;
 use crate::webhook;
 pub use captures::{CaptureStats, WithheldTable};
 pub use webhooks::{WebhookBacklog, WebhookCounts};
@@ -114,9 +115,10 @@ impl DatabaseStats {
         let missing = repair::describe(&repair::missing(conn)?);
         // The counts use `INDEXED BY`, which fails without the index.
         let explain = |error| match error {
-            StoreError::Sqlite(_) if !missing.is_empty() => {
-                StoreError::Refused(format!("schema objects are missing: {missing}; `outboxd db init` restores them"))
-            }
+            StoreError::Sqlite(_) if !missing.is_empty() => StoreError::Refused(format!(
+                "schema objects are missing: {missing}; `{init}` restores them",
+                init = suggest!(DbInit)
+            )),
             other => other,
         };
         let (published, counts) = (published().map_err(explain)?, counts(conn, now).map_err(explain)?);

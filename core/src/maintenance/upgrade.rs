@@ -20,6 +20,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{self, Result, Step, StoreError, chain};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
+use crate::suggest;
 
 /// The table that schema 5 lacks.
 const WAITING: &str = "outboxd_inbox_waiting";
@@ -61,7 +62,7 @@ fn downgrade_advice(version: i64, copy: &Path) -> String {
     let restore = match version {
         // That release has no `db restore`.
         SCHEMA_1B53C8F => "replace the database with the backup, and delete the -wal and -shm files".into(),
-        _ => format!("run `outboxd db restore {copy}`"),
+        _ => format!("run `{restore}`", restore = suggest!(DbRestore, copy)),
     };
     format!(
         "a backup from before the upgrade is saved as {copy}; to downgrade, stop all programs that use the database, \

@@ -19,6 +19,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
+use crate::suggest;
 
 /// The number of events that one audit entry names.
 pub(crate) const MAX_AUDITED_IDS: usize = 100;
@@ -148,9 +149,10 @@ pub fn would_discard(conn: &Connection, ids: &[String], even_if_stored: bool) ->
     // A negative lower bound marks a replay under a new ID, which cannot be in the stream yet.
     const SQL: &str = "SELECT e.seq, e.status, s.floor IS NOT NULL AND s.floor >= 0
         FROM outbox_events e LEFT JOIN outboxd_suspects s ON s.seq = e.seq WHERE e.event_id = ?1";
-    const IN_FLIGHT: &str = "the relay is publishing it now; try again, or run `outboxd pause` first if this persists";
     const IN_DOUBT: &str =
         "its publish result is unknown, so it may already be in the stream; use --even-if-stored to discard it anyway";
+    let in_flight =
+        format!("the relay is publishing it now; try again, or run `{}` first if this persists", suggest!(Pause));
     // Include expired leases, because the relay may still have their rows in memory.
     let leased = lease::leased_rows(conn, Millis::MIN)?;
     let (has_leader, is_backup) = (lock_file::has_leader(conn), reconcile::is_unreconciled_backup(conn)?);
@@ -160,7 +162,7 @@ pub fn would_discard(conn: &Connection, ids: &[String], even_if_stored: bool) ->
         Ok(if status == "published" && !even_if_stored {
             Some(ALREADY_PUBLISHED)
         } else if has_leader && is_leased {
-            Some(IN_FLIGHT)
+            Some(in_flight.as_str())
         } else if !even_if_stored && (is_in_doubt || is_leased || is_backup && status == "pending") {
             Some(IN_DOUBT)
         } else {

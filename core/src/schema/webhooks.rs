@@ -10,6 +10,7 @@ use rusqlite::{Connection, Transaction};
 use crate::schema::ddl::{SchemaObject, index, table};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 
 pub(crate) mod resumes;
 
@@ -103,7 +104,8 @@ pub(crate) fn exist_unless_dropped(conn: &Connection) -> Result<bool> {
     for table in [WEBHOOKS.name, DELIVERIES.name] {
         if !has_table(conn, table)? {
             return Err(StoreError::Refused(format!(
-                "the table {table} was dropped, possibly by a migration; run `outboxd db init` to recreate it"
+                "the table {table} was dropped, possibly by a migration; run `{init}` to recreate it",
+                init = suggest!(DbInit)
             )));
         }
     }
@@ -124,9 +126,11 @@ pub(super) fn restart(tx: &Transaction<'_>) -> Result<String> {
         rewind(tx, position)?;
         tx.execute(START, [START_KEY]).step(STEP)?;
     }
-    Ok("the progress of the webhooks was lost, so they restart with the pending events; if the relay has a stream, \
-        send published events that a webhook has missed with `outboxd events replay --webhook NAME`"
-        .into())
+    Ok(format!(
+        "the progress of the webhooks was lost, so they restart with the pending events; if the relay has a \
+             stream, send published events that a webhook has missed with `{replay}`",
+        replay = suggest!(EventsReplay, "--webhook", "NAME")
+    ))
 }
 
 /// Returns a `seq` after which all events are pending, and as many as possible. Returns `None` if none is pending.

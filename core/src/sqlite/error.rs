@@ -9,6 +9,7 @@ use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::suggest;
 use rusqlite::ErrorCode;
 
 /// A SQLite error and the operation that caused it. Displays as SQLite's message.
@@ -30,7 +31,7 @@ pub enum StoreError {
     #[error("cannot {}: the disk is full; free some space, no repair is needed", .0.step)]
     Full(#[source] SqliteError),
     /// The database is corrupt and must not be written.
-    #[error("cannot {}: the database is corrupt; stop all writers and run `outboxd db check`", .0.step)]
+    #[error("cannot {}: the database is corrupt; stop all writers and run `{check}`", .0.step, check = suggest!(DbCheck))]
     Corrupt(#[source] SqliteError),
     /// The file, its directory or its file system cannot be written by this user.
     #[error("cannot {}: the database is not writable by this user; check the owner and mode of the file, its -wal and -shm files, and its directory", .0.step)]
@@ -48,7 +49,7 @@ pub enum StoreError {
     #[error("cannot {}", .0.step)]
     Sqlite(#[source] SqliteError),
 
-    #[error("there is no database at {}; create one with `outboxd db init`", path.display())]
+    #[error("there is no database at {}; create one with `{init}`", path.display(), init = suggest!(DbInit))]
     NoFile { path: PathBuf },
     #[error("{} is not a SQLite database", path.display())]
     NotADatabase { path: PathBuf },
@@ -64,14 +65,14 @@ pub enum StoreError {
     /// The file cannot be used safely.
     #[error("{} cannot be used: {why}", path.display())]
     Unsuitable { path: PathBuf, why: String },
-    #[error("{} has no outboxd tables; create them with `outboxd db init`", path.display())]
+    #[error("{} has no outboxd tables; create them with `{init}`", path.display(), init = suggest!(DbInit))]
     NoTables { path: PathBuf },
-    #[error("{} has classic outbox tables; convert them with `outboxd db migrate`, which keeps all rows", path.display())]
+    #[error("{} has classic outbox tables; convert them with `{migrate}`, which keeps all rows", path.display(), migrate = suggest!(DbMigrate))]
     Classic { path: PathBuf },
     /// A table has one of our names, but neither our layout nor the classic one.
     #[error("{} has an incompatible table {table}: {why}", path.display())]
     Foreign { path: PathBuf, table: String, why: String },
-    #[error("{} has schema version {found}, older than this outboxd's version {known}; upgrade it with `outboxd db migrate`", path.display())]
+    #[error("{} has schema version {found}, older than this outboxd's version {known}; upgrade it with `{migrate}`", path.display(), migrate = suggest!(DbMigrate))]
     Older { path: PathBuf, found: i64, known: i64 },
     #[error("{} has schema version {found}, newer than this outboxd's version {known}; {}", path.display(), downgrade_advice(path, *known))]
     Newer { path: PathBuf, found: i64, known: i64 },
@@ -112,8 +113,8 @@ fn downgrade_advice(database: &Path, version: i64) -> String {
         return "install the outboxd that wrote it, or a later one".into();
     }
     format!(
-        "reinstall the newer outboxd, or restore the backup from before the upgrade: `outboxd db restore {}`",
-        copy.display()
+        "reinstall the newer outboxd, or restore the backup from before the upgrade: `{}`",
+        suggest!(DbRestore, copy.display())
     )
 }
 

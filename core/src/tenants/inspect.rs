@@ -30,10 +30,12 @@ use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file;
 use crate::sqlite::locks::{self, LockInspector};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
+use crate::suggestion::Target;
 use crate::tenants::claim::{FileClaim, WalState, has_frames};
+use crate::tenants::identity;
 use crate::tenants::stamp::FileStamp;
 use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
-use crate::tenants::{advice, identity};
 use crate::webhook::settings::WebhookSettings;
 
 /// How long to wait for a commit in progress, and then for a lock that keeps readers out.
@@ -104,7 +106,7 @@ pub fn inspect_file(
     now: Millis,
 ) -> Findings {
     let mut inspector = Inspector { path, name, settings, cache, with_stats, now, is_open: false };
-    inspector.read_closed().unwrap_or_else(|error| inspector.explain(error).into())
+    Target::for_tenant(name).enter(|| inspector.read_closed().unwrap_or_else(|error| inspector.explain(error).into()))
 }
 
 /// Inspects a file on a read connection of the store that has it open.
@@ -120,8 +122,10 @@ pub fn inspect_open(
     let mut inspector = Inspector { path, name, settings, cache, with_stats, now, is_open: true };
     // Descriptors are closed by their canonical path when the claim ends.
     let canonical = conn.path().map_or(path, Path::new);
-    let findings = lock::check(path).and_then(|()| inspector.read(conn, canonical));
-    findings.unwrap_or_else(|error| inspector.explain(error).into())
+    Target::for_tenant(name).enter(|| {
+        let findings = lock::check(path).and_then(|()| inspector.read(conn, canonical));
+        findings.unwrap_or_else(|error| inspector.explain(error).into())
+    })
 }
 
 /// One inspection.
@@ -258,7 +262,7 @@ impl Inspector<'_> {
             }
             found => found?,
         }
-        Ok(check.warnings.iter().map(|warning| advice::for_tenant(warning, self.name)).collect())
+        Ok(check.warnings)
     }
 
     fn find_work(&mut self, conn: &Connection, state: &mut FileState) -> Result<()> {
@@ -293,18 +297,18 @@ impl Inspector<'_> {
             return Ok(Inspection::Uninitialized.into());
         }
         let why = format!(
-            "outboxd's tables in {} were dropped or emptied, possibly by a migration; run `outboxd db init` to \
-             recreate them",
-            self.path.display()
+            "outboxd's tables in {} were dropped or emptied, possibly by a migration; run `{init}` to recreate them",
+            self.path.display(),
+            init = suggest!(DbInit)
         );
         // A migration may be creating them one by one, or a backup may be being copied over the file.
         let inspection = if self.was_just_written() { Inspection::Unavailable } else { Inspection::Unusable };
-        Ok(inspection(advice::for_tenant(&why, self.name)).into())
+        Ok(inspection(why).into())
     }
 
     fn explain(&self, error: StoreError) -> Inspection {
         let error = error.with_path(self.path);
-        let why = advice::for_tenant(&chain(&error), self.name);
+        let why = chain(&error);
         match error {
             StoreError::NoFile { .. } => Inspection::Missing,
             StoreError::Busy(_) => match self.exclusive_holder() {

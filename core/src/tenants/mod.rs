@@ -3,7 +3,6 @@
 //! A file is closed unless it has work. Everything that must survive a restart is stored in the file itself, so there is
 //! no catalog, and a file can be moved to another daemon.
 
-pub mod advice;
 pub mod claim;
 pub mod compared;
 pub mod departures;

@@ -13,6 +13,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use crate::suggest;
 use crate::webhook::operations::find_webhook;
 use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::{self, StoredWebhook};
@@ -64,11 +65,15 @@ pub fn is_only_destination(conn: &Connection) -> Result<bool> {
 }
 
 /// Says how to remove a webhook that is configured. A daemon cannot reload into a configuration without a destination.
-pub fn remedy_if_configured(is_only_destination: bool) -> &'static str {
+pub fn remedy_if_configured(is_only_destination: bool) -> String {
     if is_only_destination {
         "it is the only destination, so stop the daemon, delete the [[webhook]] section if there is one, and try again"
+            .into()
     } else {
-        "delete its [[webhook]] section, run `outboxd reload` or restart the daemon, and try again"
+        format!(
+            "delete its [[webhook]] section, run `{reload}` or restart the daemon, and try again",
+            reload = suggest!(Reload)
+        )
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) fn run(context: &Context, options: &CaptureOptions, dry_run: bool, as
     let reports: Vec<CaptureReport> = context::parse_result(results)?;
     let advice = if dry_run { String::new() } else { db::migration_tools(context.database())? };
     let text = summary(&reports, dry_run) + &advice;
-    let written = if dry_run { render::text(&text) } else { render::advice(&text) };
+    let written = render::text(&text);
     warn(&reports);
     written
 }

@@ -76,7 +76,7 @@ pub fn backfill_tables(
     let existing = direct::read(context.database(), backfill::existing_tables)?;
     let is_partial = outcomes.iter().any(|outcome| outcome.skipped && existing.contains(&outcome.result.table));
     let written =
-        if as_json { render::json(&json!(outcomes)) } else { render::advice(&summary(&outcomes, which, dry_run)) };
+        if as_json { render::json(&json!(outcomes)) } else { render::text(&summary(&outcomes, which, dry_run)) };
     render::with_exit(written, if is_partial { Exit::Partial } else { Exit::Ok })
 }
 

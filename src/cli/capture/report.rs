@@ -5,6 +5,7 @@ use serde_json::json;
 
 use crate::cli::render::{self, Listing, escape_control};
 use outboxd_core::capture::CaptureInfo;
+use outboxd_core::suggest;
 
 /// What a request did with one table. The daemon of an earlier release omits some fields.
 #[derive(Debug, Default, Deserialize)]
@@ -48,7 +49,7 @@ pub(super) fn text(reports: &[CaptureReport], dry_run: bool) -> String {
     }
     let mut text: String = reports.iter().map(|report| report.text(dry_run, !report.sql.is_empty())).collect();
     if !dry_run && reports.iter().filter(|report| report.missed).count() > 1 {
-        text.push_str(&format!("`{}` backfills all of these tables\n", crate::control::status::BACKFILL_MISSED));
+        text.push_str(&format!("`{}` backfills all of these tables\n", suggest!(CaptureBackfill, "--missed")));
     }
     text
 }
@@ -70,7 +71,7 @@ pub(super) fn listing(captures: &[CaptureInfo]) -> Listing {
         let withheld = (!withheld.is_empty()).then(|| format!("withheld: {}", withheld.join(", ")));
         let detail: Vec<String> =
             withheld.into_iter().chain([detail.clone()]).filter(|part| !part.is_empty()).collect();
-        let (options, detail) = (options(capture), render::complete_advice(&detail.join("; ")));
+        let (options, detail) = (options(capture), detail.join("; "));
         listing.push_row(vec![
             json!(table),
             json!(aggregate_type),

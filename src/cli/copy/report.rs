@@ -5,6 +5,7 @@ use serde::Serialize;
 use crate::cli::render::{Listing, escape_control};
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::copy::{CopyBacklog, DifferenceKind, RowDifference, TableComparison, ValueDifference};
+use outboxd_core::suggest;
 
 #[derive(Debug, Serialize)]
 pub(super) struct CompareReport {
@@ -39,11 +40,11 @@ impl CompareReport {
     fn advice(&self) -> Vec<String> {
         let CopyBacklog { pending, failed, in_stream, waiting, dead } = self.backlog;
         let places = [
-            (pending, "pending in the source; is its daemon running?"),
-            (failed, "failed in the source; see `outboxd events list --status failed`"),
-            (in_stream, "in the stream, not yet received by the copy; is its daemon running?"),
-            (waiting, "waiting in the copy; see `outboxd inbox list`"),
-            (dead, "in the copy's dead letters; see `outboxd inbox list`"),
+            (pending, "pending in the source; is its daemon running?".into()),
+            (failed, format!("failed in the source; see `{list}`", list = suggest!(EventsList, "--status", "failed"))),
+            (in_stream, "in the stream, not yet received by the copy; is its daemon running?".into()),
+            (waiting, format!("waiting in the copy; see `{list}`", list = suggest!(InboxList))),
+            (dead, format!("in the copy's dead letters; see `{list}`", list = suggest!(InboxList))),
         ];
         let behind = places.into_iter().filter(|(events, _)| *events > 0);
         let lines: Vec<String> = behind.map(|(events, place)| format!("{} {place}", count(events, "event"))).collect();
@@ -54,15 +55,18 @@ impl CompareReport {
         let remedies = [
             (
                 self.source_name.is_some() && any(|t| t.missing > 0) && !any(|t| t.missing < t.rows),
-                "the copy has no rows of this source; if it runs under another name, pass --source-name",
+                "the copy has no rows of this source; if it runs under another name, pass --source-name".into(),
             ),
             (
                 any(|table| table.missing + table.different > 0),
-                "to resend the rows of a table, run `outboxd capture backfill TABLE` on the source",
+                format!(
+                    "to resend the rows of a table, run `{backfill}` on the source",
+                    backfill = suggest!(CaptureBackfill, "TABLE")
+                ),
             ),
-            (any(|table| table.extra > 0), "a backfill does not remove extra rows; delete them from the copy"),
+            (any(|table| table.extra > 0), "a backfill does not remove extra rows; delete them from the copy".into()),
         ];
-        remedies.into_iter().filter(|(applies, _)| *applies).map(|(_, remedy)| remedy.to_owned()).collect()
+        remedies.into_iter().filter(|(applies, _)| *applies).map(|(_, remedy)| remedy).collect()
     }
 }
 

@@ -25,6 +25,7 @@ use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::dev::DevDirectory;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::feed::Feed;
+use outboxd_core::suggest;
 use screen::Screen;
 
 /// The time limit for the daemon's graceful shutdown, as for `run`.
@@ -55,8 +56,10 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     let mut load = LoadOptions { webhook: args.webhook, private_broker: Some(0), ..load };
     let context = maintenance::reject_during_maintenance(Context::load_any(&load)?.valid()?)?;
     if let Some(pattern) = context.config().tenant_pattern() {
-        return Err(CliError::usage(format!("dev works on one database, and {pattern} is a pattern"))
-            .fix("pass the path of one tenant's file to --database, or serve them all with `outboxd run`"));
+        return Err(CliError::usage(format!("dev works on one database, and {pattern} is a pattern")).fix(format!(
+            "pass the path of one tenant's file to --database, or serve them all with `{run}`",
+            run = suggest!(Run)
+        )));
     }
     let (database, has_stream) = (context.database(), context.config().nats.enabled);
     let directory = DevDirectory::of(database);

@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use crate::cli::context::Context;
-use crate::cli::dev::undo::shell_path;
+use crate::cli::dev::undo::{relative, shell_path};
 use crate::cli::{CliError, Exit, capture, db, render};
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use outboxd_core::maintenance::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_core::sqlite::connection;
+use outboxd_core::suggest;
 
 /// Makes every check that can refuse the database, without changing anything.
 pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[String]) -> Result<Survey, CliError> {
@@ -17,7 +18,8 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
     let shown = shell_path(database);
     if database.try_exists().is_ok_and(|exists| !exists) {
         return Err(CliError::unavailable(format!("{} does not exist", database.display())).fix(format!(
-            "pass your application's file with --database, or create an empty one with `outboxd db init {shown}`"
+            "pass your application's file with --database, or create an empty one with `{init}`",
+            init = suggest!(DbInit)
         )));
     }
     if database.is_file()
@@ -34,16 +36,20 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
             render::escape_control(name)
         ))
         .fix(format!(
-            "use `outboxd run`, and watch with `outboxd events tail --data`; to start over, on a copy if the stream is \
-             in use, run `outboxd db uninstall --database {shown} --yes`"
+            "use `{run}`, and watch with `{tail}`; to start over, on a copy if the stream is in use, run \
+             `{uninstall}`",
+            run = suggest!(Run),
+            tail = suggest!(EventsTail, "--data"),
+            uninstall = suggest!(DbUninstall, "--database", relative(database), "--yes")
         ))),
         StreamUse::Private if has_stream && !directory.has_store() => Err(CliError::config(format!(
             "{shown} has published to the private stream in {}, whose store is gone; nothing was changed",
             shell_path(directory.path())
         ))
         .fix(format!(
-            "put that directory back, or start over with `outboxd db uninstall --database {shown} --yes`, which \
-             removes the events and captures and keeps your tables"
+            "put that directory back, or start over with `{uninstall}`, which removes the events and captures and \
+             keeps your tables",
+            uninstall = suggest!(DbUninstall, "--database", relative(database), "--yes")
         ))),
         StreamUse::None | StreamUse::Private | StreamUse::Other(_) => Ok(survey),
     }
@@ -54,7 +60,10 @@ pub(super) fn already_running(database: &Path) -> CliError {
     CliError::unavailable(format!(
         "a daemon or another `outboxd dev` is already running on {shown}; nothing was changed"
     ))
-    .fix(format!("stop it, or watch its events with `outboxd events tail --data --database {shown}`"))
+    .fix(format!(
+        "stop it, or watch its events with `{tail}`",
+        tail = suggest!(EventsTail, "--data", "--database", relative(database))
+    ))
 }
 
 /// Does the work of `db init` and `capture add`, and returns everything that `dev` has ever added to the database.

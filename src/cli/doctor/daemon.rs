@@ -11,6 +11,7 @@ use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{DaemonState, LastReload, RelayRole};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
+use outboxd_core::suggest;
 
 /// A write lock held for longer than this many seconds is not an ordinary transaction.
 const LOCK_WARNING_SECONDS: f64 = 5.0;
@@ -42,7 +43,8 @@ pub(super) fn check(
         Err(error) => vec![Finding::fail(NAME, error.message.clone(), error.fix.clone().unwrap_or_default())],
         Ok(None) => {
             let needs_flag = context.config().nats.enabled && !context.uses_nats();
-            let command = if needs_flag { "outboxd run --webhook URL" } else { "outboxd run" };
+            let command =
+                if needs_flag { suggest!(Run, "--webhook", "URL").to_string() } else { suggest!(Run).to_string() };
             let fix = format!("run `systemctl start outboxd` or `{command}`");
             vec![Finding::warn(NAME, "no daemon is running on this database, so nothing is published", fix)]
         }
@@ -59,14 +61,21 @@ fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> Vec<Finding>
         DaemonState::Halted => Finding::fail(
             NAME,
             activity,
-            "look for the first error in `journalctl -u outboxd`, and see `outboxd status`",
+            format!(
+                "look for the first error in `journalctl -u outboxd`, and see `{status}`",
+                status = suggest!(Status)
+            ),
         ),
         DaemonState::Paused => {
             let until = status.paused_until.as_ref().unwrap_or(&PauseEnd::OnResume);
             Finding::warn(
                 NAME,
                 format!("paused until {until}"),
-                "run `outboxd resume`; `outboxd audit` shows who paused it",
+                format!(
+                    "run `{resume}`; `{audit}` shows who paused it",
+                    resume = suggest!(Resume),
+                    audit = suggest!(Audit)
+                ),
             )
         }
         _ => Finding::ok(
@@ -100,7 +109,11 @@ fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> Vec<Finding>
         findings.push(match (listener.problem.as_str(), listener.listen.as_str()) {
             ("", "") => Finding::ok(name, "off"),
             ("", listen) => Finding::ok(name, listen),
-            (problem, _) => Finding::warn(name, problem, format!("correct {key}, then run `outboxd reload --wait`")),
+            (problem, _) => Finding::warn(
+                name,
+                problem,
+                format!("correct {key}, then run `{reload}`", reload = suggest!(Reload, "--wait")),
+            ),
         });
     }
     findings
@@ -115,8 +128,11 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
         _ if config.last_reload == LastReload::Rejected => Finding::warn(
             NAME,
             format!("the last reload was rejected, {generation} remains active: {}", config.last_reload_message),
-            "run `outboxd config check`, then `outboxd reload --wait`; if a key requires a restart, run `systemctl \
-             restart outboxd`",
+            format!(
+                "run `{check}`, then `{reload}`; if a key requires a restart, run `systemctl restart outboxd`",
+                check = suggest!(ConfigCheck),
+                reload = suggest!(Reload, "--wait")
+            ),
         ),
         // A shell rarely has the daemon's environment, and a reload would not change that environment.
         Some(loaded) if loaded.digest != config.digest && loaded.is_without_file() => Finding::ok(
@@ -129,7 +145,7 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
         Some(loaded) if loaded.digest != config.digest => Finding::warn(
             NAME,
             format!("{} has changed since the daemon loaded it", loaded.path.display()),
-            "outboxd reload --wait",
+            suggest!(Reload, "--wait").to_string(),
         ),
         Some(_) | None => Finding::ok(NAME, generation),
     }
@@ -148,8 +164,12 @@ pub(super) fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&St
         (failed, held) => Finding::warn(
             "failed events",
             format!("{failed} failed, {} blocked behind a failed event", count(held, "aggregate")),
-            "see the errors with `outboxd events list --status failed`, then run `outboxd events retry ID` or \
-             `outboxd events discard ID --reason WHY`",
+            format!(
+                "see the errors with `{list}`, then run `{retry}` or `{discard}`",
+                list = suggest!(EventsList, "--status", "failed"),
+                retry = suggest!(EventsRetry, "ID"),
+                discard = suggest!(EventsDiscard, "ID", "--reason", "WHY")
+            ),
         ),
     }];
     // Without a stream, these are the failures that the webhooks report.
@@ -172,8 +192,11 @@ pub(super) fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&St
         Finding::warn(
             "backlog",
             backlog,
-            "see `outboxd status` for the cause: a rejected subject, a lock, or events arriving faster than they are \
-             published",
+            format!(
+                "see `{status}` for the cause: a rejected subject, a lock, or events arriving faster than they are \
+                 published",
+                status = suggest!(Status)
+            ),
         )
     } else {
         Finding::ok("backlog", backlog)
@@ -183,7 +206,12 @@ pub(super) fn check_events(diagnostics: &DatabaseDiagnostics, status: Option<&St
         dead => Finding::warn(
             "inbound dead letters",
             format!("{dead} waiting to be retried or discarded"),
-            "see the errors with `outboxd inbox list`, then run `outboxd inbox retry ID` or `outboxd inbox discard ID`",
+            format!(
+                "see the errors with `{list}`, then run `{retry}` or `{discard}`",
+                list = suggest!(InboxList),
+                retry = suggest!(InboxRetry, "ID"),
+                discard = suggest!(InboxDiscard, "ID")
+            ),
         ),
     });
     let missed = counts.inbox.missed;

@@ -19,6 +19,7 @@ use outboxd_core::maintenance::lock;
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::suggest;
 
 /// The name of the check of the free space.
 pub(super) const DISK: &str = "disk";
@@ -106,28 +107,39 @@ fn check_handlers(config: &Config, conn: &Connection) -> Vec<Finding> {
     findings
 }
 
-fn suggested_fix(error: &StoreError, is_tenant: bool) -> &'static str {
+fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
     match error {
         StoreError::NotADatabase { .. } if is_tenant => {
-            "move the file away, or replace it with `outboxd db restore COPY`"
+            format!("move the file away, or replace it with `{restore}`", restore = suggest!(DbRestore, "COPY"))
         }
-        StoreError::NoFile { .. } => "run `outboxd db init`, or correct database.path",
-        StoreError::NoTables { .. } => "outboxd db init",
-        StoreError::Classic { .. } => "run `outboxd db migrate --dry-run`, then `outboxd db migrate`",
-        StoreError::Older { .. } => "run `outboxd db migrate`, or start the daemon, which migrates automatically",
-        StoreError::Newer { .. } => "install the version of outboxd that wrote it, or a later one",
-        StoreError::Foreign { .. } => "rename that table, or correct database.path",
-        StoreError::NotADatabase { .. } => "restore the file from a backup, or correct database.path",
+        StoreError::NoFile { .. } => format!("run `{init}`, or correct database.path", init = suggest!(DbInit)),
+        StoreError::NoTables { .. } => suggest!(DbInit).to_string(),
+        StoreError::Classic { .. } => format!(
+            "run `{dry_run}`, then `{migrate}`",
+            dry_run = suggest!(DbMigrate, "--dry-run"),
+            migrate = suggest!(DbMigrate)
+        ),
+        StoreError::Older { .. } => {
+            format!("run `{migrate}`, or start the daemon, which migrates automatically", migrate = suggest!(DbMigrate))
+        }
+        StoreError::Newer { .. } => "install the version of outboxd that wrote it, or a later one".into(),
+        StoreError::Foreign { .. } => "rename that table, or correct database.path".into(),
+        StoreError::NotADatabase { .. } => "restore the file from a backup, or correct database.path".into(),
         StoreError::Unsuitable { .. } => {
-            "keep the database on a local disk under a single name, and mount its directory rather than the file"
+            "keep the database on a local disk under a single name, and mount its directory rather than the file".into()
         }
-        StoreError::NoAccess { .. } => "follow the advice above, or run doctor as root or as the owner of the file",
-        StoreError::Denied(_) | StoreError::ReadOnly(_) => "run doctor as root or as the owner of the file",
-        StoreError::Busy(_) => "stop the process that holds the lock; `fuser -v FILE` identifies it",
-        StoreError::Maintenance { .. } => "run doctor again when the maintenance has finished",
-        StoreError::Full(_) => "free up disk space",
+        StoreError::NoAccess { .. } => {
+            "follow the advice above, or run doctor as root or as the owner of the file".into()
+        }
+        StoreError::Denied(_) | StoreError::ReadOnly(_) => "run doctor as root or as the owner of the file".into(),
+        StoreError::Busy(_) => "stop the process that holds the lock; `fuser -v FILE` identifies it".into(),
+        StoreError::Maintenance { .. } => "run doctor again when the maintenance has finished".into(),
+        StoreError::Full(_) => "free up disk space".into(),
         StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::SyncFailed { .. } => {
-            "stop the processes that use the database, then restore the latest backup with `outboxd db restore COPY`"
+            format!(
+                "stop the processes that use the database, then restore the latest backup with `{restore}`",
+                restore = suggest!(DbRestore, "COPY")
+            )
         }
         StoreError::Replaced { .. }
         | StoreError::Constraint(_)
@@ -135,7 +147,7 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> &'static str {
         | StoreError::Refused(_)
         | StoreError::NotFound(_)
         | StoreError::Conflict(_)
-        | StoreError::Crashed(_) => "outboxd db check",
+        | StoreError::Crashed(_) => suggest!(DbCheck).to_string(),
     }
 }
 

@@ -23,6 +23,7 @@ use crate::cli::tenants::selection::Presence;
 use crate::cli::{CliError, Exit, findings, render};
 use crate::config::{self, LoadOptions, LoadedConfig, Location, Problem};
 use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_core::suggest;
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
 pub fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
@@ -86,8 +87,8 @@ fn configuration(options: &LoadOptions) -> (Vec<Finding>, Option<LoadedConfig>) 
         }
         Err(problems) => {
             let fix = |place: &Location| match place {
-                Location::Unknown => "outboxd config default > config.toml".to_owned(),
-                place => format!("correct {place}, then run `outboxd config check`"),
+                Location::Unknown => format!("{} > config.toml", suggest!(ConfigDefault)),
+                place => format!("correct {place}, then run `{check}`", check = suggest!(ConfigCheck)),
             };
             (problems.0.iter().map(|p| Finding::fail(NAME, p.message.clone(), fix(&p.location))).collect(), None)
         }

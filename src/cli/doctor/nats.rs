@@ -20,6 +20,7 @@ use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::chain;
+use outboxd_core::suggest;
 
 /// The time limit for all NATS checks together.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -85,14 +86,21 @@ async fn check_server(
                 (true, true) => {
                     "set valid credentials in [nats]: user and password_file, token_file, nkey_seed_file or \
                      credentials_file"
+                        .into()
                 }
-                (true, false) => "check the host name in nats.urls, the files in [nats.tls], and this machine's clock",
+                (true, false) => {
+                    "check the host name in nats.urls, the files in [nats.tls], and this machine's clock".into()
+                }
                 (false, _) if daemon.is_none() && config.nats.urls == Config::default().nats.urls => {
-                    "start nats-server, or correct [nats]; to deliver events without a broker, use `outboxd run \
-                     --webhook URL` or set nats.enabled = false"
+                    format!(
+                        "start nats-server, or correct [nats]; to deliver events without a broker, use `{run}` or \
+                         set nats.enabled = false",
+                        run = suggest!(Run, "--webhook", "URL")
+                    )
                 }
                 (false, _) => {
                     "start nats-server, or correct [nats]; events are kept and published in order once it is reachable"
+                        .into()
                 }
             };
             findings.push(Finding::fail("nats", error.reason, fix));
@@ -311,7 +319,7 @@ fn check_duplicate_source(database: &Path, source: &str, newest: Vec<(u64, Strin
             "give a cloned machine its own source with source = \"NAME\" in its config.toml; this is expected after \
              restoring a backup",
         ),
-        Err(error) => Finding::fail(NAME, chain(&error), "outboxd db check"),
+        Err(error) => Finding::fail(NAME, chain(&error), suggest!(DbCheck).to_string()),
     }
 }
 

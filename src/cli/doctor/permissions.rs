@@ -13,6 +13,8 @@ use crate::platform::{self, Credentials};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_core::sqlite::connection::sidecar;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::shell;
 
 const NAME: &str = "owner and mode";
 
@@ -212,7 +214,11 @@ pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Find
         } else if denied.required == SEARCH {
             format!("move it to a directory that {who} can access, such as /etc/outboxd")
         } else {
-            format!("chgrp {group} {0} && chmod 0640 {0}, then outboxd reload --wait", shell_quote(&denied.path))
+            format!(
+                "chgrp {group} {0} && chmod 0640 {0}, then {1}",
+                shell_quote(&denied.path),
+                suggest!(Reload, "--wait")
+            )
         };
         return Finding::fail(NAME, detail, fix);
     }
@@ -247,9 +253,7 @@ fn first_inaccessible(path: &Path, reader: &Credentials) -> Option<FileStat> {
 
 /// Quotes a path for the shell.
 fn shell_quote(path: &Path) -> String {
-    let text = path.display().to_string();
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
-    if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
+    shell::quote(&path.to_string_lossy())
 }
 
 #[cfg(test)]

@@ -20,8 +20,10 @@ use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::locks;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
+use outboxd_core::tenants::identity;
 use outboxd_core::tenants::types::{Ownership, TenantName};
-use outboxd_core::tenants::{advice, identity};
 
 /// What the checks of one file have found.
 struct FileReport {
@@ -77,8 +79,8 @@ pub(super) fn doctor(
     for (name, of) in duplicates {
         let detail = format!("it has the same source as tenant {of}, so its events are not published");
         let fix = format!(
-            "if it is a copy, run `outboxd db new-source {}`; otherwise remove one of the files",
-            advice::option(&name)
+            "if it is a copy, run `{}`; otherwise remove one of the files",
+            suggest!(DbNewSource).render(&Target::for_tenant(&name))
         );
         found.add(&name, [Finding::fail("source", detail, fix)]);
     }
@@ -127,7 +129,7 @@ pub(super) fn check_relay(tenant: &TenantSummary) -> Option<Finding> {
         // The check of the file reports them.
         FailedEvents => return None,
     };
-    Some(finding("relay", tenant.reason.as_str(), "see `outboxd status`"))
+    Some(finding("relay", tenant.reason.as_str(), format!("see `{status}`", status = suggest!(Status))))
 }
 
 fn check_descriptors(limit: u64, max_active: usize) -> Finding {

@@ -10,6 +10,7 @@ use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::chain;
+use outboxd_core::suggest;
 
 const NAME: &str = "waiting inbound events";
 
@@ -26,7 +27,7 @@ pub(super) fn check(context: &Context, diagnostics: &DatabaseDiagnostics) -> Vec
         };
         match direct::read(context.database(), read) {
             Ok(waiting) => findings.extend(judge(&waiting)),
-            Err(error) => findings.push(Finding::fail(NAME, chain(&error), "outboxd db check")),
+            Err(error) => findings.push(Finding::fail(NAME, chain(&error), suggest!(DbCheck).to_string())),
         }
     }
     findings
@@ -37,14 +38,20 @@ fn remedy(group: &WaitingGroup) -> Option<String> {
     let first = group.first;
     match group.cause {
         WaitCause::Handler => Some(format!(
-            "see `outboxd inbox show {first}` and correct the handler or the schema; retries are automatic. To give \
-             the event up, run `outboxd inbox discard {first}`"
+            "see `{show}` and correct the handler or the schema; retries are automatic. To give the event up, run \
+             `{discard}`",
+            show = suggest!(InboxShow, first),
+            discard = suggest!(InboxDiscard, first)
         )),
-        WaitCause::DeadLetter => Some("retry or discard the dead letters that `outboxd inbox list` shows".into()),
-        WaitCause::Delivery | WaitCause::Due if group.age_seconds.is_some_and(|age| age > LATE_SECONDS) => Some(
-            "see `outboxd status`: the inbox must be enabled and running, and the application must accept requests"
-                .into(),
-        ),
+        WaitCause::DeadLetter => {
+            Some(format!("retry or discard the dead letters that `{list}` shows", list = suggest!(InboxList)))
+        }
+        WaitCause::Delivery | WaitCause::Due if group.age_seconds.is_some_and(|age| age > LATE_SECONDS) => {
+            Some(format!(
+                "see `{status}`: the inbox must be enabled and running, and the application must accept requests",
+                status = suggest!(Status)
+            ))
+        }
         WaitCause::EarlierEvent | WaitCause::Delivery | WaitCause::Due => None,
     }
 }
@@ -63,7 +70,11 @@ fn judge(WaitingGroups { events, groups }: &WaitingGroups) -> Vec<Finding> {
         findings.push(Finding::ok(NAME, format!("{total}, none of them stuck")));
     } else if groups.len() > findings.len() {
         let detail = format!("{total} in all, including later events of the same aggregates");
-        findings.push(Finding::warn(NAME, detail, "see every reason with `outboxd inbox list`"));
+        findings.push(Finding::warn(
+            NAME,
+            detail,
+            format!("see every reason with `{list}`", list = suggest!(InboxList)),
+        ));
     }
     findings
 }

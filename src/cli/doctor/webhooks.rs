@@ -14,6 +14,7 @@ use crate::control::status::{Status, WebhookStatus};
 use crate::http_client::{ClientOptions, HttpClient};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
+use outboxd_core::suggest;
 
 const NAME: &str = "webhook";
 
@@ -44,7 +45,10 @@ fn check_client(webhook: &Webhook) -> Option<Finding> {
     }
     match HttpClient::new(ClientOptions::from(webhook)) {
         Err(error) => {
-            let fix = format!("correct it, then run `outboxd webhook test {name}`; the daemon does not start with it");
+            let fix = format!(
+                "correct it, then run `{test}`; the daemon does not start with it",
+                test = suggest!(WebhookTest, name)
+            );
             Some(Finding::fail(NAME, format!("{name}: {error}"), fix))
         }
         // The configuration has its own warning for a URL that it contains.

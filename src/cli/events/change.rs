@@ -15,6 +15,7 @@ use outboxd_core::event::Seq;
 use outboxd_core::maintenance::statistics::{self, EventFilter, EventSummary, RETRYING};
 use outboxd_core::maintenance::{browse, direct};
 use outboxd_core::outbox::generation::highest_seq;
+use outboxd_core::suggest;
 use outboxd_core::webhook::{operations, store};
 
 /// The number of events that are read at once. No snapshot is held in between, so that the WAL can be reset.
@@ -149,7 +150,11 @@ fn discard_backlog(
 
 fn mention_retention(conn: &Connection, name: &str) -> Result<(), CliError> {
     let is_paused = operations::paused(conn, context::now())?.iter().any(|paused| paused == name);
-    let condition = if is_paused { format!(", after `outboxd resume --webhook {name}`") } else { String::new() };
+    let condition = if is_paused {
+        format!(", after `{resume}`", resume = suggest!(Resume, "--webhook", name))
+    } else {
+        String::new()
+    };
     render::stderr(&format!(
         "retention removes the events once the other destinations are done with them{condition}; without --webhook, \
          pending events are deleted at once, for every destination"

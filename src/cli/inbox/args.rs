@@ -6,6 +6,7 @@ use clap::Subcommand;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
 use outboxd_core::inbox::waiting::browse::{WaitingFilter, WaitingId};
+use outboxd_core::suggest;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum InboxCommand {
@@ -70,11 +71,13 @@ pub(in crate::cli) enum MessageId {
 }
 
 impl FromStr for MessageId {
-    type Err = &'static str;
+    type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let id = text.parse().map(Self::Stored).or_else(|_| text.parse().map(Self::Waiting));
-        id.map_err(|_| "use an ID from `outboxd inbox list`, such as 7, or w7 for a waiting event")
+        id.map_err(|_| {
+            format!("use an ID from `{list}`, such as 7, or w7 for a waiting event", list = suggest!(InboxList))
+        })
     }
 }
 

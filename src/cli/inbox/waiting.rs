@@ -14,6 +14,7 @@ use crate::telemetry::humanize::count;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::waiting::browse::{self, WaitingFilter, WaitingGroups, WaitingId};
 use outboxd_core::maintenance::direct;
+use outboxd_core::suggest;
 
 /// A retry of more events than this shows its progress.
 const PROGRESS_FROM: usize = 250;
@@ -84,9 +85,9 @@ pub(super) fn print_groups(WaitingGroups { events, groups }: &WaitingGroups) -> 
         render::stderr(&format!("and {} in other groups", count(others, "event")));
     }
     render::stderr(&format!(
-        "{}; list them with `outboxd inbox list --state waiting`, and retry or discard them by ID or with \
-         `--state waiting --all`",
-        count(*events, "waiting event")
+        "{}; list them with `{list}`, and retry or discard them by ID or with `--state waiting --all`",
+        count(*events, "waiting event"),
+        list = suggest!(InboxList, "--state", "waiting")
     ));
     written
 }

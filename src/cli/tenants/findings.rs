@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::Summary;
 use super::groups::{self, Groups};
-use crate::cli::{CliError, Exit, findings, hints, render};
+use crate::cli::{CliError, Exit, findings, render};
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::tenants::pattern::TenantPattern;
@@ -73,10 +73,7 @@ impl TenantFindings {
             finding: Finding,
         }
         let own = self.by_tenant.into_iter().map(|(name, finding)| (Some(name.to_string()), finding));
-        let row = |(tenant, finding): (Option<String>, Finding)| Row {
-            finding: findings::map_text(&finding, |text| hints::for_tenant(text, tenant.as_deref())),
-            tenant,
-        };
+        let row = |(tenant, finding): (Option<String>, Finding)| Row { tenant, finding };
         let rows: Vec<Row> = self.shared.into_iter().map(|finding| (None, finding)).chain(own).map(row).collect();
         serde_json::to_string_pretty(&rows).expect("a finding has only strings") + "\n"
     }
@@ -102,8 +99,7 @@ fn merge(found: &[(TenantName, Finding)], pattern: &TenantPattern) -> Vec<Findin
         }
         for ([detail, fix], names) in common {
             let (first, rest) = (&names[0], &names[1..]);
-            let [detail, fix] =
-                [detail, fix].map(|text| hints::for_tenant(&groups::specialize(&text, pattern, first), Some(first)));
+            let [detail, fix] = [detail, fix].map(|text| groups::specialize(&text, pattern, first));
             let same = if rest.is_empty() { String::new() } else { format!(" (the same for {})", groups::list(rest)) };
             merged.push(Finding { check, level, detail: format!("{first}: {detail}{same}"), fix });
         }
@@ -135,8 +131,12 @@ mod tests {
     #[test]
     fn equal_findings_are_counted_and_problems_come_last() {
         let pattern = TenantPattern::parse("t/{tenant}.db".as_ref()).unwrap().unwrap();
-        let broken =
-            |name: &str| (name.into(), Finding::fail("schema", format!("t/{name}.db is old"), "outboxd db migrate"));
+        let broken = |name: &str| {
+            (
+                name.into(),
+                Finding::fail("schema", format!("t/{name}.db is old"), format!("outboxd db migrate --tenant {name}")),
+            )
+        };
         let mut found = vec![broken("a"), broken("b")];
         found.extend((0..500).map(|n| (n.to_string().into(), Finding::ok("schema", "version 6"))));
         assert_eq!(

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cli::render::escape_control;
+use outboxd_core::suggestion::{Target, shell};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
@@ -38,14 +39,21 @@ impl<K: Ord> Groups<K> {
     }
 }
 
-/// Replaces the path of a tenant's file with the pattern, so that the messages of different files can be equal.
+/// Replaces a tenant's path with the pattern and its `--tenant` with a placeholder, so that the messages of different
+/// files can be equal.
 pub(super) fn generalize(text: &str, pattern: &TenantPattern, name: &str) -> String {
     text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string())
+        .replace(&option(name), &option(Target::PLACEHOLDER))
 }
 
 /// Reverses [`generalize`].
 pub(super) fn specialize(text: &str, pattern: &TenantPattern, name: &str) -> String {
     text.replace(&pattern.to_string(), &pattern.path(name).to_string_lossy())
+        .replace(&option(Target::PLACEHOLDER), &option(name))
+}
+
+fn option(name: &str) -> String {
+    shell::option("--tenant", name)
 }
 
 /// Lists tenants that have a problem, such as `a, b and 12 more`.

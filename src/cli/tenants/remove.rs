@@ -18,6 +18,7 @@ use crate::control::protocol::Request;
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::lock::ExclusiveLock;
 use outboxd_core::maintenance::session;
+use outboxd_core::suggest;
 use outboxd_core::tenants::removal::{TenantFiles, Undelivered};
 
 /// How long the daemon may go without delivering one of the tenant's events.
@@ -80,8 +81,10 @@ fn confirm(args: &RemoveArgs, files: &[PathBuf]) -> Result<(), CliError> {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(CliError::usage("removing a tenant needs confirmation; nothing was removed")
-            .fix("make a backup with `outboxd db backup FILE` if you need one, then run again with --yes"));
+        return Err(CliError::usage("removing a tenant needs confirmation; nothing was removed").fix(format!(
+            "make a backup with `{backup}` if you need one, then run again with --yes",
+            backup = suggest!(DbBackup, "FILE")
+        )));
     }
     let files: String = files.iter().map(|file| format!("  {}\n", file.display())).collect();
     render::stderr(&format!("{files}delete these files, with all data of tenant {}? [y/N]", args.name));
@@ -99,8 +102,10 @@ fn wait_for_recovery(context: &Context) -> Result<(), CliError> {
             let path = context.database().display();
             let message =
                 format!("{path} has an unfinished maintenance, whose changes have no events yet; nothing was removed");
-            return Err(CliError::failure(message)
-                .fix("finish it with `outboxd maintenance -- true` and try again; to give them up, add --force"));
+            return Err(CliError::failure(message).fix(format!(
+                "finish it with `{maintenance}` and try again; to give them up, add --force",
+                maintenance = suggest!(Maintenance, "--", "true")
+            )));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -117,14 +122,17 @@ fn wait_for_delivery(context: &Context) -> Result<(), CliError> {
             (fewest, progressed_at) = (pending, Instant::now());
         }
         let (what, fix) = if failed > 0 {
-            (count(failed, "failed event"), "see `outboxd events list --status failed`, and retry or discard them")
+            (
+                count(failed, "failed event"),
+                format!("see `{list}`, and retry or discard them", list = suggest!(EventsList, "--status", "failed")),
+            )
         } else if pending == 0 {
             return Ok(());
         } else if matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
-            (count(pending, "pending event") + ", and no daemon is running", "start the daemon and try again")
+            (count(pending, "pending event") + ", and no daemon is running", "start the daemon and try again".into())
         } else if progressed_at.elapsed() > STALL_TIMEOUT {
             let what = count(pending, "pending event") + " that the daemon is not delivering";
-            (what, "see `outboxd status` for the reason, and try again")
+            (what, format!("see `{status}` for the reason, and try again", status = suggest!(Status)))
         } else {
             progress.set_message(count(pending, "pending event"));
             std::thread::sleep(POLL_INTERVAL);

@@ -6,7 +6,7 @@ use super::groups::{self, Groups};
 use super::{FileUse, TenantSet};
 use crate::cli::context::Context;
 use crate::cli::render::{self, Recording, escape_control};
-use crate::cli::{CliError, Exit, hints};
+use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::{abridged, count};
 use outboxd_core::tenants::types::TenantName;
 
@@ -74,8 +74,8 @@ impl TenantSet {
             let output = stdout + &stderr;
             let output = match names.as_slice() {
                 _ if output.is_empty() => continue,
-                [name] => hints::for_tenant(&groups::specialize(&output, &self.pattern, name), Some(name)),
-                _ => hints::for_tenant(&output, None),
+                [name] => groups::specialize(&output, &self.pattern, name),
+                _ => output,
             };
             text += &format!("{}:\n", escape_control(&abridged(&names)));
             text.extend(output.lines().map(|line| format!("  {line}\n")));

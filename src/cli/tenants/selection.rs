@@ -9,7 +9,8 @@ use crate::cli::CliError;
 use crate::config::Config;
 use crate::telemetry::humanize::abridged;
 use outboxd_core::sqlite::connection::parent_dir;
-use outboxd_core::tenants::advice;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
@@ -55,9 +56,11 @@ pub(in crate::cli) fn check(config: &Config, name: &str, presence: Presence) -> 
         similar => format!("; did you mean {}?", similar.join(" or ")),
     };
     let message = format!("there is no tenant {name:?}, because {} does not exist{suggestion}", path.display());
-    let flag = advice::option(name);
-    Err(CliError::unavailable(message)
-        .fix(format!("list the tenants with `outboxd tenants`, or create this one with `outboxd db init {flag}`")))
+    Err(CliError::unavailable(message).fix(format!(
+        "list the tenants with `{tenants}`, or create this one with `{init}`",
+        tenants = suggest!(Tenants),
+        init = suggest!(DbInit).render(&Target::for_tenant(name))
+    )))
 }
 
 /// Returns the closest names, quoted. They are misspellings of `name`, or one contains the other, as `acme.db` does.
@@ -81,7 +84,7 @@ pub(in crate::cli) fn tenant_required(pattern: &TenantPattern) -> CliError {
     let names = pattern.list().unwrap_or_default();
     let known = if names.is_empty() { String::new() } else { format!(" ({})", abridged(&names)) };
     CliError::usage(format!("this command needs --tenant, because it works on one file and {pattern} is a pattern"))
-        .fix(format!("add --tenant NAME; `outboxd tenants` lists the names{known}"))
+        .fix(format!("add --tenant NAME; `{tenants}` lists the names{known}", tenants = suggest!(Tenants)))
 }
 
 /// Creates the missing directories of a tenant's file.

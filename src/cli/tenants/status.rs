@@ -15,6 +15,7 @@ use crate::control::protocol::Request;
 use crate::control::status::{TenantList, TenantState, TenantSummary, TenantsStatus};
 use crate::control::tenants::TenantTable;
 use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::suggest;
 use outboxd_core::tenants::inspect::Findings;
 use outboxd_core::tenants::types::{Condition, Inspection, TenantName, WithStats};
 
@@ -140,7 +141,7 @@ pub(in crate::cli) fn describe(status: &TenantsStatus) -> Vec<String> {
         lines.push(format!("{name}: {} pending, oldest due {due}", outbox.pending));
     }
     if !status.worst.is_empty() {
-        lines.push("`outboxd tenants` lists them all, worst first".into());
+        lines.push(format!("`{tenants}` lists them all, worst first", tenants = suggest!(Tenants)));
     }
     lines
 }

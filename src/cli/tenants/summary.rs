@@ -6,8 +6,9 @@ use serde_json::{Value, json};
 
 use super::groups::{self, Groups};
 use crate::cli::render::{self, escape_control};
-use crate::cli::{CliError, Exit, hints};
+use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::{abridged, count};
+use outboxd_core::suggest;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
@@ -42,10 +43,7 @@ impl<'a> Summary<'a> {
 
     /// Returns an object with `tenant` and `error` for each file that failed.
     pub(in crate::cli) fn errors_json(&self) -> Vec<Value> {
-        let object = |(name, error): (&TenantName, &CliError)| {
-            let error = hints::for_tenant(&error.message, Some(name));
-            json!({"tenant": &**name, "error": error})
-        };
+        let object = |(name, error): (&TenantName, &CliError)| json!({"tenant": &**name, "error": error.message});
         self.failed.iter().map(object).collect()
     }
 
@@ -64,7 +62,11 @@ impl<'a> Summary<'a> {
     pub(in crate::cli) fn totals(&self, verb: &str) -> String {
         let total = self.done + self.failed.len() + self.skipped.len();
         if total == 0 {
-            return format!("no file matches {}; create one with `outboxd db init --tenant NAME`", self.pattern);
+            return format!(
+                "no file matches {}; create one with `{init}`",
+                self.pattern,
+                init = suggest!(DbInit, "--tenant", "NAME")
+            );
         }
         let mut parts = vec![format!("{} {verb}", self.done - self.incomplete)];
         parts.extend((self.incomplete > 0).then(|| format!("{} incomplete", self.incomplete)));
@@ -84,7 +86,7 @@ impl<'a> Summary<'a> {
         let (common, others) = errors.most_common();
         for (_, names) in common {
             let (first, rest) = (&names[0], &names[1..]);
-            let error = hints::for_tenant(&self.failed[first].to_string(), Some(first));
+            let error = &self.failed[first];
             render::stderr(&format!("outboxd: tenant {}: {error}", escape_control(first)));
             if !rest.is_empty() {
                 render::stderr(&format!("  the same for {}", groups::list(rest)));

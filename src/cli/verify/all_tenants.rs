@@ -1,6 +1,6 @@
 //! `outboxd verify` for all tenants, with one connection and one report.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::time::Instant;
 
 use super::streams::Streams;

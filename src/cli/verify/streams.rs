@@ -9,6 +9,7 @@ use crate::cli::CliError;
 use crate::config::Config;
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::verify::{PublishedEvent, StreamVerifier, VerifyResult};
+use outboxd_core::suggest;
 
 /// After this many failed reads in a row, the remaining files fail at once instead of each waiting for a timeout.
 const MAX_FAILURES: u32 = 3;
@@ -34,7 +35,7 @@ impl<'a> Streams<'a> {
     pub(super) fn connect(&mut self) -> Result<(), CliError> {
         let connect = || {
             let connected = self.runtime.block_on(Inspector::connect(&self.config.nats));
-            connected.map_err(|e| CliError::unavailable(format!("cannot query the stream: {e}")).fix("outboxd doctor"))
+            connected.map_err(|e| CliError::unavailable(format!("cannot query the stream: {e}")).fix(suggest!(Doctor)))
         };
         self.inspector.get_or_insert_with(connect).as_ref().map(drop).map_err(Clone::clone)
     }

@@ -12,6 +12,7 @@ use crate::cli::{CliError, Exit, maintenance, render};
 use crate::config::{self, LoadOptions};
 use crate::control::protocol::{Request, WebhookAction};
 use outboxd_core::maintenance::direct;
+use outboxd_core::suggest;
 use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
 
 pub(super) fn remove(load: &LoadOptions, name: &str, flags: ChangeFlags) -> Result<Exit, CliError> {
@@ -34,9 +35,9 @@ pub(super) fn remove(load: &LoadOptions, name: &str, flags: ChangeFlags) -> Resu
     {
         return Err(CliError::failure(format!("the running daemon still has the webhook {name}; nothing was changed"))
             .fix(if is_last_destination {
-                "stop the daemon, and try again"
+                "stop the daemon, and try again".into()
             } else {
-                "run `outboxd reload`, and try again"
+                format!("run `{reload}`, and try again", reload = suggest!(Reload))
             }));
     }
     // Without a valid file, nothing shows that the next daemon will start without this webhook. But the webhook of

@@ -17,6 +17,7 @@ use crate::ports::WebhookEndpoint;
 use outboxd_core::event::envelope::Envelope;
 use outboxd_core::event::{AggregateKey, Millis, PendingEvent, time};
 use outboxd_core::maintenance::direct;
+use outboxd_core::suggest;
 use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::types::{PostResult, Prepared, ResultClass, WebhookRequest};
@@ -64,7 +65,8 @@ fn find<'a>(config: &'a Config, name: &str) -> Result<&'a Webhook, CliError> {
         let fix = match names.as_slice() {
             _ if name == DEFAULT_WEBHOOK => format!(
                 "only the daemon knows the URL of `run --webhook`; give it here too, as in \
-                 `OUTBOXD_WEBHOOK_URL=URL outboxd webhook test {name}`"
+                 `OUTBOXD_WEBHOOK_URL=URL {}`",
+                suggest!(WebhookTest, name)
             ),
             [] => "add a [[webhook]] table, or name the configuration file with --config".into(),
             names => format!("use one of: {}", names.join(", ")),

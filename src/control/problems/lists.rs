@@ -1,28 +1,29 @@
 //! The problems that concern several things at once. Each lists them, so that it can be shown as a headline and a list.
 
 use super::{ProblemLevel, ProblemTopic, StatusProblem};
-use crate::control::status::{BACKFILL_MISSED, OutboxStatus};
+use crate::control::status::OutboxStatus;
 use crate::telemetry::humanize::{count, shortlist};
 use crate::telemetry::shared_status::{ConfigStatus, DatabaseProblems, LastReload};
+use outboxd_core::suggest;
 
 /// Reports outboxd's missing views, triggers and indexes, which `missing` separates with commas.
 pub(super) fn missing_objects(missing: &str) -> Option<StatusProblem> {
     const TEXT: &str = "Some of outboxd's views, triggers or indexes are missing";
-    const ADVICE: &str = "The daemon will restore them shortly; run `outboxd db init` to restore them now.";
+    let advice = format!("The daemon will restore them shortly; run `{}` to restore them now.", suggest!(DbInit));
     (!missing.is_empty()).then(|| {
-        StatusProblem::new(ProblemTopic::Schema, ProblemLevel::Fail, TEXT, format!("{missing}. {ADVICE}"))
-            .with_list(shortlist(missing.split(", ")), ADVICE)
+        StatusProblem::new(ProblemTopic::Schema, ProblemLevel::Fail, TEXT, format!("{missing}. {advice}"))
+            .with_list(shortlist(missing.split(", ")), advice)
     })
 }
 
-pub(super) fn uncaptured_changes(problems: &DatabaseProblems) -> Option<StatusProblem> {
+pub(super) fn uncaptured_changes(problems: &DatabaseProblems, has_missed_changes: bool) -> Option<StatusProblem> {
     let DatabaseProblems { uncaptured, uncaptured_tables: tables, .. } = problems;
     (!uncaptured.is_empty()).then(|| {
         let subject = if tables.len() > 1 { "captured tables" } else { "a captured table" };
-        let advice = if uncaptured.contains(BACKFILL_MISSED) {
-            format!("If rows changed in that time, run `{BACKFILL_MISSED}` to publish them.")
+        let advice = if has_missed_changes {
+            format!("If rows changed in that time, run `{}` to publish them.", suggest!(CaptureBackfill, "--missed"))
         } else {
-            "`outboxd capture list` shows the state of every capture.".into()
+            format!("`{list}` shows the state of every capture.", list = suggest!(CaptureList))
         };
         let text = format!("Changes to {subject} have no event");
         StatusProblem::new(ProblemTopic::Capture, ProblemLevel::Warn, text, uncaptured)
@@ -35,7 +36,7 @@ pub(super) fn drifted_captures(problems: &DatabaseProblems) -> Option<StatusProb
     (!capture_drift.is_empty()).then(|| {
         let text = if tables.len() > 1 { "Captures are out of date" } else { "A capture is out of date" };
         StatusProblem::new(ProblemTopic::Capture, ProblemLevel::Warn, text, capture_drift)
-            .with_list(tables.clone(), "Run `outboxd capture refresh`.")
+            .with_list(tables.clone(), format!("Run `{refresh}`.", refresh = suggest!(CaptureRefresh)))
     })
 }
 

@@ -5,6 +5,7 @@ use super::{ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::status::{Status, TenantProblem, TenantState, TenantSummary, TenantsStatus};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::DaemonState;
+use outboxd_core::suggest;
 
 /// The tenants that a problem names.
 const NAMED: usize = 5;
@@ -50,8 +51,9 @@ fn of_all(tenants: &TenantsStatus, state: DaemonState) -> impl Iterator<Item = S
 /// Reports what the status of a single tenant does not show otherwise.
 fn of_one(TenantSummary { name, state, problem: found, reason, .. }: &TenantSummary) -> Option<StatusProblem> {
     if *state == TenantState::Uninitialized {
-        let detail = "Its file is left alone until `outboxd db init` or the application creates them.";
-        return Some(problem(Warn, format!("Tenant {name} does not have outboxd's tables"), detail.into()));
+        let detail =
+            format!("Its file is left alone until `{init}` or the application creates them.", init = suggest!(DbInit));
+        return Some(problem(Warn, format!("Tenant {name} does not have outboxd's tables"), detail));
     }
     let (level, predicate) = match (*found)? {
         TenantProblem::Unusable | TenantProblem::Duplicate => (Fail, "is not served"),

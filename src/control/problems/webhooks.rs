@@ -4,6 +4,7 @@ use super::{LATE_SECONDS, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::status::{PauseEnd, WebhookStatus};
 use crate::telemetry::humanize::{count, duration};
 use crate::telemetry::shared_status::WebhookState;
+use outboxd_core::suggest;
 
 /// Returns the problems of the webhooks, apart from delays.
 pub fn find(webhooks: &[WebhookStatus]) -> Vec<StatusProblem> {
@@ -23,14 +24,16 @@ pub(super) fn late(WebhookStatus { name, state, backlog, .. }: &WebhookStatus) -
 /// Reports why nothing is sent to a webhook. A pause of all publishing is a problem of its own.
 fn interruption(webhook: &WebhookStatus) -> Option<StatusProblem> {
     let WebhookStatus { name, backlog, last_error, pause_reason, .. } = webhook;
-    let resume = format!("run `outboxd resume --webhook {name}`");
+    let resume = format!("run `{resume}`", resume = suggest!(Resume, "--webhook", name));
     let (text, detail) = match (webhook.state, &webhook.paused_until) {
         (WebhookState::Removed, _) => (
             "is no longer configured",
             format!(
                 "Retention keeps the events that it has not received ({} pending, {} failed) and all new ones. \
-                 Configure it again, or run `outboxd webhook remove {name}`.",
-                backlog.pending, backlog.failed
+                 Configure it again, or run `{remove}`.",
+                backlog.pending,
+                backlog.failed,
+                remove = suggest!(WebhookRemove, name)
             ),
         ),
         (WebhookState::Outage, _) => {
@@ -39,8 +42,8 @@ fn interruption(webhook: &WebhookStatus) -> Option<StatusProblem> {
                 format!("With Retry-After it has asked for no requests until {until}. To send earlier, {resume}. ")
             });
             let advice = format!(
-                "{since}{delay}Events are kept and will be delivered in order. To check the endpoint, run \
-                 `outboxd webhook test {name}`."
+                "{since}{delay}Events are kept and will be delivered in order. To check the endpoint, run `{test}`.",
+                test = suggest!(WebhookTest, name)
             );
             return Some(failure(format!("Webhook {name} is unavailable"), last_error, advice));
         }
@@ -64,8 +67,9 @@ fn failed_events(WebhookStatus { name, state, backlog, .. }: &WebhookStatus) -> 
         held => format!("Later events of {} are blocked", count(held, "aggregate")),
     };
     let detail = format!(
-        "{blocked}. `outboxd events list --webhook {name} --status failed` shows the reasons. Fix the cause, then run \
-         `outboxd events retry --webhook {name} --all`."
+        "{blocked}. `{list}` shows the reasons. Fix the cause, then run `{retry}`.",
+        list = suggest!(EventsList, "--webhook", name, "--status", "failed"),
+        retry = suggest!(EventsRetry, "--webhook", name, "--all")
     );
     Some(problem(ProblemLevel::Fail, format!("{} failed at webhook {name}", count(backlog.failed, "event")), detail))
 }

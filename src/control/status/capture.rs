@@ -3,9 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use outboxd_core::maintenance::statistics::{CaptureStats, WithheldTable};
-
-/// The command that backfills every table with missed changes.
-pub const BACKFILL_MISSED: &str = "outboxd capture backfill --missed";
+use outboxd_core::suggest;
 
 /// The captured tables that need an operator's attention. Neither list affects the daemon's health.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -29,31 +27,19 @@ impl CaptureStatus {
     pub fn new(captures: &CaptureStats) -> Self {
         Self { missed: captures.missed.clone(), withheld: captures.withheld.iter().map(WithheldColumns::new).collect() }
     }
-
-    /// Returns the command line that runs a subcommand of `outboxd capture` on a table.
-    pub fn command(subcommand: &str, table: &str) -> String {
-        format!("outboxd capture {subcommand} {}", shell_quote(table))
-    }
 }
 
 impl WithheldColumns {
     fn new(WithheldTable { table, columns, exclude, .. }: &WithheldTable) -> Self {
-        let add = CaptureStatus::command("add", table);
         // --exclude replaces the list, so the command must repeat the columns that are excluded already.
         let excluded = [exclude.as_slice(), columns].concat();
         Self {
             table: table.clone(),
             columns: columns.clone(),
-            include_command: format!("{add} --include {}", shell_quote(&columns.join(","))),
-            exclude_command: format!("{add} --refresh --exclude {}", shell_quote(&excluded.join(","))),
+            include_command: suggest!(CaptureAdd, table, "--include", columns.join(",")).to_string(),
+            exclude_command: suggest!(CaptureAdd, table, "--refresh", "--exclude", excluded.join(",")).to_string(),
         }
     }
-}
-
-/// Quotes `text` for a POSIX shell if necessary.
-fn shell_quote(text: &str) -> String {
-    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "_-.,".contains(c));
-    if is_plain { text.into() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

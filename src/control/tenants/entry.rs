@@ -1,13 +1,15 @@
 //! What is known about one tenant, and which problem follows from it.
 
 use crate::control::problems::{LATE_SECONDS, LOCKED_SECONDS};
-use crate::control::status::{BACKFILL_MISSED, PauseEnd, TenantProblem, TenantSummary};
+use crate::control::status::{PauseEnd, TenantProblem, TenantSummary};
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use crate::telemetry::shared_status::{LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
 use outboxd_core::event::{Millis, time};
 use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
+use outboxd_core::tenants::departures;
 use outboxd_core::tenants::types::Condition;
-use outboxd_core::tenants::{advice, departures};
 
 /// The parked aggregates of a closed file that are remembered by name.
 const REMEMBERED_PARKED: usize = 3;
@@ -113,24 +115,24 @@ impl Entry {
         self.diagnose(now, |problem, _| problem)
     }
 
-    /// Finds the most severe problem, and passes it to `report` with a function that describes it, given the tenant's
-    /// `--tenant` option.
-    fn diagnose<T>(&self, now: Millis, report: impl Fn(TenantProblem, &dyn Fn(&str) -> String) -> T) -> Option<T> {
+    /// Finds the most severe problem, and passes it to `report` with a function that describes it.
+    fn diagnose<T>(&self, now: Millis, report: impl Fn(TenantProblem, &dyn Fn() -> String) -> T) -> Option<T> {
         use TenantProblem::{Duplicate, FailedEvents, Late, Locked, Paused, Rejected, Stalled, Unusable, Warning};
 
-        let found = |problem, describe: &dyn Fn(&str) -> String| Some(report(problem, describe));
+        let found = |problem, describe: &dyn Fn() -> String| Some(report(problem, describe));
         match &self.condition {
             Condition::Failed(why) => {
-                return found(Unusable, &|tenant| {
-                    format!("{why}; it is retried when it changes, and `outboxd doctor {tenant}` shows the fix")
+                return found(Unusable, &|| {
+                    format!("{why}; it is retried when it changes, and `{}` shows the fix", suggest!(Doctor))
                 });
             }
-            Condition::Locked(why) => return found(Locked, &|_| format!("{why}; it is retried every few seconds")),
+            Condition::Locked(why) => return found(Locked, &|| format!("{why}; it is retried every few seconds")),
             Condition::Duplicate { of } => {
-                return found(Duplicate, &|tenant| {
+                return found(Duplicate, &|| {
                     format!(
                         "it has the same source as tenant {of}, so nothing is published; if it is a copy, run \
-                         `outboxd db new-source {tenant}`"
+                         `{}`",
+                        suggest!(DbNewSource)
                     )
                 });
             }
@@ -141,57 +143,61 @@ impl Entry {
             | Condition::Uninitialized => {}
         }
         if let Some(why) = self.live.as_ref().and_then(|live| stall(live, now)) {
-            return found(Stalled, &|_| why.clone());
+            return found(Stalled, &|| why.clone());
         }
         let reading = self.reading.as_ref()?;
         let DatabaseStats { counts, captures, missing, sizes, .. } = &reading.stats;
         if counts.outbox.failed > 0 {
             let failed = counts.outbox.failed;
-            return found(FailedEvents, &|tenant| {
-                format!("{} failed; see `outboxd events list {tenant} --status failed`", count(failed, "event"))
+            return found(FailedEvents, &|| {
+                format!("{} failed; see `{}`", count(failed, "event"), suggest!(EventsList, "--status", "failed"))
             });
         }
         let webhooks = || counts.webhooks.iter().filter(|webhook| webhook.is_configured);
         if let Some(webhook) = webhooks().find(|webhook| webhook.backlog.failed > 0) {
-            return found(FailedEvents, &|tenant| {
+            return found(FailedEvents, &|| {
                 let (name, events) = (&webhook.name, count(webhook.backlog.failed, "event"));
-                let list = format!("outboxd events list {tenant} --webhook {name} --status failed");
+                let list = suggest!(EventsList, "--webhook", name, "--status", "failed");
                 format!("{events} failed at webhook {name}; see `{list}`")
             });
         }
         if let Some((name, why)) = webhooks().find_map(|w| Some((&w.name, w.pause_reason.as_ref()?))) {
-            return found(Rejected, &|tenant| {
-                format!("webhook {name} answered {why}; fix it, then run `outboxd resume {tenant} --webhook {name}`")
+            return found(Rejected, &|| {
+                format!("webhook {name} answered {why}; fix it, then run `{}`", suggest!(Resume, "--webhook", name))
             });
         }
         if let Some((parked, first)) = self.parked() {
-            return found(Rejected, &|_| {
+            return found(Rejected, &|| {
                 let ParkedAggregate { aggregate, reason, .. } = &first;
                 format!("NATS is not accepting the events of {} ({aggregate}: {reason})", count(parked, "aggregate"))
             });
         }
         if !reading.warnings.is_empty() {
-            return found(Warning, &|_| reading.warnings.join("; "));
+            return found(Warning, &|| reading.warnings.join("; "));
         }
         if !missing.is_empty() {
-            return found(Warning, &|tenant| format!("{missing} missing; run `outboxd db init {tenant}`"));
+            return found(Warning, &|| format!("{missing} missing; run `{}`", suggest!(DbInit)));
         }
         if !captures.missed.is_empty() {
-            return found(Warning, &|tenant| {
-                format!("changes to {} may have no event; run `{BACKFILL_MISSED} {tenant}`", abridged(&captures.missed))
+            return found(Warning, &|| {
+                format!(
+                    "changes to {} may have no event; run `{}`",
+                    abridged(&captures.missed),
+                    suggest!(CaptureBackfill, "--missed")
+                )
             });
         }
         if sizes.wal_bytes > LARGE_WAL_BYTES {
-            return found(Warning, &|tenant| {
-                format!("its WAL has grown to {}; `outboxd doctor {tenant}` names the readers", bytes(sizes.wal_bytes))
+            return found(Warning, &|| {
+                format!("its WAL has grown to {}; `{}` names the readers", bytes(sizes.wal_bytes), suggest!(Doctor))
             });
         }
         if self.is_late(now) {
-            return found(Late, &|_| format!("its oldest event has been due for {}", duration(reading.delay(now))));
+            return found(Late, &|| format!("its oldest event has been due for {}", duration(reading.delay(now))));
         }
         let until = reading.paused_until(now)?;
-        found(Paused, &|tenant| match PauseEnd::new(until) {
-            PauseEnd::OnResume => format!("publishing is paused until you run `outboxd resume {tenant}`"),
+        found(Paused, &|| match PauseEnd::new(until) {
+            PauseEnd::OnResume => format!("publishing is paused until you run `{}`", suggest!(Resume)),
             PauseEnd::At(end) => format!("publishing is paused until {end}"),
         })
     }
@@ -208,7 +214,7 @@ impl Entry {
 
     pub(super) fn summary(&self, name: &str, now: Millis) -> TenantSummary {
         let (problem, reason) =
-            self.diagnose(now, |problem, describe| (problem, describe(&advice::option(name)))).unzip();
+            self.diagnose(now, |problem, describe| (problem, Target::for_tenant(name).enter(describe))).unzip();
         let reading = self.reading.as_deref();
         TenantSummary {
             name: name.to_owned(),

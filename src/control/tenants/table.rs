@@ -18,6 +18,7 @@ use crate::telemetry::shared_status::{
 };
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::statistics::{DatabaseStats, WebhookCounts};
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::{Condition, TenantName};
 
@@ -204,10 +205,12 @@ impl TenantTable {
         tenants.add_webhooks(database);
         drop(tenants);
         let stats = DatabaseStats { path: pattern.path(name).display().to_string(), ..stats };
-        let mut status = Status::running(&live, &totals::with_disk(stats, pattern.root()), stuck, now);
-        status.tenant = Some(summary);
-        status.troubles = problems::find(&status);
-        Some(status)
+        Target::for_tenant(name).enter(|| {
+            let mut status = Status::running(&live, &totals::with_disk(stats, pattern.root()), stuck, now);
+            status.tenant = Some(summary);
+            status.troubles = problems::find(&status);
+            Some(status)
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Tenants> {

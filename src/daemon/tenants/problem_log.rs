@@ -1,6 +1,8 @@
 //! Logs a tenant's problem once, however often its file is retried, and logs when it is over.
 
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::types::Condition;
 
 #[derive(Default)]
@@ -16,10 +18,14 @@ impl ProblemLog {
         self.current = match condition {
             Condition::Locked(reason) | Condition::Failed(reason) => Some(reason.as_str().into()),
             Condition::Duplicate { of } => {
-                let fix = "give it a new one with `outboxd db new-source`";
+                let fix =
+                    format!("give it a new one with `{}`", suggest!(DbNewSource).render(&Target::for_tenant(tenant)));
                 Some(format!("its file has the same source as that of tenant {of}; {fix}").into())
             }
-            Condition::Uninitialized => Some("its file has no outboxd tables; run `outboxd db init`".into()),
+            Condition::Uninitialized => {
+                let init = suggest!(DbInit).render(&Target::for_tenant(tenant));
+                Some(format!("its file has no outboxd tables; run `{init}`").into())
+            }
             Condition::Unknown | Condition::Idle | Condition::Waiting | Condition::Active => None,
         };
         if *condition == Condition::Idle && self.logged.take().is_some() {

@@ -29,6 +29,8 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::departures::{self, Departure, Departures};
 use outboxd_core::tenants::inspect::Findings;
 use outboxd_core::tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
@@ -229,9 +231,8 @@ impl Runner {
                 tenant = &*tenant,
                 path = %self.args.settings.pattern.path(&tenant).display(),
                 pending,
-                "a tenant's file has disappeared or was replaced while it had pending events, which are not delivered \
-                 unless it is put back; this is expected only after `outboxd tenants remove --force`"
-            );
+                "a tenant's file has disappeared or was replaced while it had pending events, which are not \
+                 delivered unless it is put back; this is expected only after `{remove}`", remove = suggest!(TenantsRemove, "NAME", "--force"));
         }
     }
 
@@ -372,7 +373,8 @@ impl Runner {
         self.open.insert(name.clone(), OpenFile { commands, commits, status, has_backlog, is_closing: false });
         let (runner, closed) = (myself.clone(), name.clone());
         tokio::spawn(async move {
-            let result = AssertUnwindSafe(opening.run(&mut receiver)).catch_unwind().await;
+            let run = Target::for_tenant(&opening.name).scope(opening.run(&mut receiver));
+            let result = AssertUnwindSafe(run).catch_unwind().await;
             let result = result.unwrap_or_else(|panic| Err(StoreError::panicked(&*panic)));
             let _ = runner.send(RunnerMsg::Closed(closed, result));
         });

@@ -6,6 +6,7 @@ use crate::database::DatabaseContext;
 use crate::telemetry::shared_status::LiveWebhookStatus;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::chain;
+use outboxd_core::suggest;
 use outboxd_core::text::sanitize_reason;
 use outboxd_core::webhook::state_machine::WebhookReport;
 use outboxd_core::webhook::types::ResultClass;
@@ -77,7 +78,8 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
             tenant,
             webhook,
             reason,
-            "the endpoint wants no more events; they wait until `outboxd resume --webhook {webhook}`"
+            "the endpoint wants no more events; they wait until `{resume}`",
+            resume = suggest!(Resume, "--webhook", webhook)
         ),
         WebhookReport::Published(events) => {
             if events > 0 {

@@ -10,6 +10,7 @@ use super::value::ColumnValue;
 use crate::inbox::handlers::HandlerError;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 
 /// The result of writing a row.
 #[derive(Debug)]
@@ -148,19 +149,19 @@ fn find_table(conn: &Connection, row: &Row<'_>, source_column: Option<&str>) -> 
         Some(Ok(Some(table))) => Ok(table),
         Some(Err(error @ HandlerError::Store(_))) => Err(error),
         _ => Err(HandlerError::Blocked(format!(
-            "no such table: {}; create it with the statements that `outboxd copy schema SOURCE{}` prints, or name \
+            "no such table: {}; create it with the statements that `{}` prints, or name \
              another with `table` in the handler",
             row.table,
-            source_column.map(|name| format!(" --source-column {name}")).unwrap_or_default()
+            suggest!(CopySchema, "SOURCE").args(source_column.iter().flat_map(|name| ["--source-column", name]))
         ))),
     }
 }
 
 fn missing_column(table: &TargetTable, column: &str) -> String {
     format!(
-        "table {} has no column named {column}; add it with ALTER TABLE ADD COLUMN, as in the output of `outboxd copy \
-         schema SOURCE`",
-        table.name
+        "table {} has no column named {column}; add it with ALTER TABLE ADD COLUMN, as in the output of `{schema}`",
+        table.name,
+        schema = suggest!(CopySchema, "SOURCE")
     )
 }
 
@@ -181,8 +182,9 @@ fn key_columns(table: &TargetTable, row: &Row<'_>, source_column: Option<&str>) 
         key.push(table.position(name).ok_or_else(|| {
             HandlerError::Blocked(format!(
                 "table {} has no column named {name}, the handler's source_column; recreate it with the statements \
-                 that `outboxd copy schema SOURCE --source-column {name}` prints",
-                table.name
+                 that `{schema}` prints",
+                table.name,
+                schema = suggest!(CopySchema, "SOURCE", "--source-column", name)
             ))
         })?);
     }

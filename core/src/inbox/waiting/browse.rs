@@ -15,6 +15,7 @@ use crate::inbox::messages;
 use crate::inbox::waiting::BEHIND;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 
 const STEP: &str = "read the waiting inbound events";
 
@@ -315,5 +316,8 @@ pub fn show(conn: &Connection, inboxes: &Inboxes, id: WaitingId, now: Millis) ->
 }
 
 pub(super) fn not_found(id: WaitingId) -> StoreError {
-    StoreError::NotFound(format!("no event {id} is waiting; `outboxd inbox list --state waiting` shows those that are"))
+    StoreError::NotFound(format!(
+        "no event {id} is waiting; `{list}` shows those that are",
+        list = suggest!(InboxList, "--state", "waiting")
+    ))
 }

@@ -12,6 +12,7 @@ use super::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::values::lossy;
+use crate::suggest;
 
 const STEP: &str = "compare a table with its copy";
 
@@ -156,11 +157,17 @@ impl<'a> Side<'a> {
         let (table, source_column) = (copy.target.as_str(), copy.source_column.as_deref());
         let refuse = |problem: String| Err(StoreError::Refused(problem));
         let Some(definition) = TableDefinition::read(conn, table)? else {
-            return refuse(format!("the copy has no table {table}; create it with `outboxd copy init`"));
+            return refuse(format!(
+                "the copy has no table {table}; create it with `{init}`",
+                init = suggest!(CopyInit)
+            ));
         };
         let columns: Vec<&str> = copy.source.columns.iter().map(|(_, label)| label.as_str()).collect();
         if let Some(name) = columns.iter().chain(&source_column).find(|name| definition.column(name).is_none()) {
-            return refuse(format!("the copy's table {table} has no column {name}; add it with `outboxd copy init`"));
+            return refuse(format!(
+                "the copy's table {table} has no column {name}; add it with `{init}`",
+                init = suggest!(CopyInit)
+            ));
         }
         let mut key = Self::of_source(conn, copy).key;
         let names: Vec<&str> = source_column.into_iter().chain(key.iter().map(|(at, _)| columns[*at])).collect();

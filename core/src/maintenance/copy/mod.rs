@@ -19,6 +19,7 @@ use crate::inbox::identity::HandlerRoutes;
 use crate::inbox::types::{HandlerAction, InboxSettings, TableTarget};
 use crate::schema::dependents;
 use crate::sqlite::error::{Result, StoreError};
+use crate::suggest;
 pub use backlog::CopyBacklog;
 pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifference};
 pub use ddl::TableDdl;
@@ -80,7 +81,10 @@ impl CopyPlan {
             tables.push(copy);
         }
         if tables.is_empty() {
-            skipped.push("capture the source's tables with `outboxd capture add --all --backfill`".into());
+            skipped.push(format!(
+                "capture the source's tables with `{add}`",
+                add = suggest!(CaptureAdd, "--all", "--backfill")
+            ));
             return Err(StoreError::NotFound(format!("there is no table to copy; {}", skipped.join("; "))));
         }
         Ok(Self { tables, skipped })

@@ -16,6 +16,7 @@ use crate::maintenance::direct;
 use crate::outbox::{generation, reconcile};
 use crate::sqlite::error::{Result, Step, chain};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 use crate::text::{count, count_with};
 use crate::webhook::removal::{self, UnfinishedCounts};
 use crate::webhook::settings::WebhookSettings;
@@ -107,7 +108,8 @@ fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
         if !webhook.is_configured {
             return Ok(format!(
                 "webhook {name}: in the backup but no longer configured; retention keeps its events until you run \
-                 `outboxd webhook remove {name}`"
+                 `{remove}`",
+                remove = suggest!(WebhookRemove, name)
             ));
         }
         let UnfinishedCounts { pending, failed } = removal::count_unfinished(conn, name)?;
@@ -124,7 +126,7 @@ fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
             text += &format!("; {events} failed in the backup and must be retried or discarded");
         }
         if webhook.paused_until == Some(Millis::MAX) {
-            text += &format!("; it is paused until `outboxd resume --webhook {name}`");
+            text += &format!("; it is paused until `{resume}`", resume = suggest!(Resume, "--webhook", name));
         }
         Ok(text)
     };

@@ -10,6 +10,7 @@ use crate::event::Millis;
 use crate::maintenance::dropped_tables;
 use crate::schema::{self, repair};
 use crate::sqlite::error::{Result, chain};
+use crate::suggest;
 use crate::tenants::types::WithStats;
 
 /// How long a schema must be unchanged before the file is opened to repair it. Opening is a write, which could make the
@@ -75,7 +76,10 @@ impl Inspector<'_> {
             let names = dropped.join(", ");
             (
                 false,
-                vec![format!("{names} were dropped, possibly by a migration; run `outboxd db init` to recreate them")],
+                vec![format!(
+                    "{names} were dropped, possibly by a migration; run `{init}` to recreate them",
+                    init = suggest!(DbInit)
+                )],
             )
         };
         let check = SchemaCheck {

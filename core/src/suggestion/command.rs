@@ -1,0 +1,89 @@
+//! The subcommands that messages suggest, and the global options that each takes.
+
+/// What a command works on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// It needs no configuration, or has its files as arguments.
+    Nothing,
+    /// The daemon or the configuration as a whole. It does not take `--tenant`.
+    Daemon,
+    /// All tenants, unless `--tenant` is given.
+    AnyFiles,
+    /// One file, so it needs `--tenant` if there are tenants.
+    OneFile,
+}
+
+macro_rules! commands {
+    ($($variant:ident = $name:literal, $reach:ident;)*) => {
+        /// A subcommand of `outboxd`.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Command {
+            $($variant,)*
+        }
+
+        impl Command {
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            /// Returns the words that follow `outboxd`.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)*
+                }
+            }
+
+            pub(super) fn reach(self) -> Reach {
+                match self {
+                    $(Self::$variant => Reach::$reach,)*
+                }
+            }
+        }
+    };
+}
+
+commands! {
+    AssetCreate = "asset create", OneFile;
+    AssetGet = "asset get", OneFile;
+    AssetUpdate = "asset update", OneFile;
+    Audit = "audit", OneFile;
+    CaptureAdd = "capture add", AnyFiles;
+    CaptureBackfill = "capture backfill", AnyFiles;
+    CaptureList = "capture list", AnyFiles;
+    CaptureRefresh = "capture refresh", AnyFiles;
+    CaptureRemove = "capture remove", AnyFiles;
+    ConfigCheck = "config check", Daemon;
+    ConfigDefault = "config default", Nothing;
+    CopyInit = "copy init", Nothing;
+    CopySchema = "copy schema", Nothing;
+    Dashboard = "dashboard", Daemon;
+    DbBackup = "db backup", OneFile;
+    DbCheck = "db check", AnyFiles;
+    DbInit = "db init", AnyFiles;
+    DbMigrate = "db migrate", AnyFiles;
+    DbNewSource = "db new-source", OneFile;
+    DbRestore = "db restore", OneFile;
+    DbUninstall = "db uninstall", OneFile;
+    Dev = "dev", Daemon;
+    Doctor = "doctor", AnyFiles;
+    EventsDiscard = "events discard", OneFile;
+    EventsList = "events list", AnyFiles;
+    EventsReplay = "events replay", OneFile;
+    EventsRetry = "events retry", OneFile;
+    EventsTail = "events tail", OneFile;
+    Explain = "explain", Nothing;
+    InboxDiscard = "inbox discard", OneFile;
+    InboxList = "inbox list", OneFile;
+    InboxRetry = "inbox retry", OneFile;
+    InboxShow = "inbox show", OneFile;
+    Maintenance = "maintenance", AnyFiles;
+    Pause = "pause", AnyFiles;
+    Reload = "reload", Daemon;
+    Resume = "resume", AnyFiles;
+    Run = "run", Daemon;
+    Status = "status", AnyFiles;
+    Tenants = "tenants", Daemon;
+    TenantsRemove = "tenants remove", Daemon;
+    Token = "token", Daemon;
+    Verify = "verify", AnyFiles;
+    WebhookRemove = "webhook remove", OneFile;
+    WebhookTest = "webhook test", Daemon;
+}
