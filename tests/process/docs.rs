@@ -247,6 +247,7 @@ const SETUP_COMMANDS: [&str; 3] = ["outboxd config default > config.toml", "outb
 fn operations_guide_runs_from_setup_to_restore() {
     let mut operator = Operator::new();
     operator.run_page("docs/operations.md");
+    operator.run_page("docs/operations/backup.md");
     // The backup was taken after the first event, so the restored database contains it.
     let event = operator.run("outboxd events list --aggregate asset/pump-1 --json");
     assert!(event.contains("asset.created"), "{event}");

@@ -183,11 +183,13 @@ fn dead_letter_blocks_its_aggregate_until_retried() {
     assert_eq!(application::query_string(&node.database(), order).expect("query"), "v5 v3 v9 v4");
 }
 
-/// Runs the raw socket producer and the multi-inbox configuration from `docs/consuming.md`.
+/// Runs the manual's raw socket producer and its multi-inbox configuration.
 #[test]
 fn documented_socket_producer_and_inbox_list_work() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/consuming.md"))
-        .expect("read docs/consuming.md");
+    let page = concat!(
+        include_str!("../../docs/consuming/other-producers.md"),
+        include_str!("../../docs/consuming/streams.md")
+    );
     let block = |start: &str, word: &str| {
         let blocks = page.split(start).skip(1).filter_map(|rest| rest.split("\n```").next());
         blocks.filter(|code| code.contains(word)).map(str::to_owned).next().expect("code block")

@@ -162,10 +162,10 @@ fn example_producers_publish_and_consumers_apply_once() {
     assert_eq!(sql_node.status().expect("read the status")["inbox"]["duplicates"], 1);
 }
 
-/// Runs the nats-py and nats.js producers of `docs/consuming.md`.
+/// Runs the nats-py and nats.js producers of `docs/consuming/other-producers.md`.
 #[test]
 fn inbox_stores_events_of_other_producers() {
-    let page = include_str!("../../docs/consuming.md");
+    let page = include_str!("../../docs/consuming/other-producers.md");
     let block = |start: &str| {
         page.split(start).nth(1).and_then(|rest| rest.split("\n```").next()).expect("find the code block")
     };
