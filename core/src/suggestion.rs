@@ -7,6 +7,7 @@
 
 mod command;
 pub mod shell;
+pub mod spelling;
 mod target;
 
 use std::fmt;

@@ -11,6 +11,7 @@ use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use crate::suggestion::spelling::did_you_mean;
 use crate::webhook::event_state::{self, EventState};
 use crate::webhook::store::{self, StoredWebhook};
 
@@ -22,10 +23,11 @@ pub fn find_webhook(conn: &Connection, name: &str) -> Result<StoredWebhook> {
     let known = store::list(conn)?;
     known.iter().find(|webhook| webhook.name == name).cloned().ok_or_else(|| {
         let names: Vec<&str> = known.iter().map(|webhook| webhook.name.as_str()).collect();
+        let hint = did_you_mean(name, &names);
         let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         StoreError::NotFound(format!(
             "there is no webhook {name:?} in this database (known webhooks: {names}); a new webhook is known once \
-             the daemon has started or reloaded with it"
+             the daemon has started or reloaded with it{hint}"
         ))
     })
 }
