@@ -4,6 +4,7 @@
 
 pub mod webhooks;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::telemetry::attempts::{FailedAttempt, NextStep};
@@ -11,15 +12,15 @@ use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{DaemonState, LiveStatus, RelayRole};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
-use outboxd_core::maintenance::browse::{BlockingEvent, EventOverview};
-use outboxd_core::maintenance::statistics::EventSummary;
+use outboxd_core::maintenance::browse::{BlockingEvent, EventOverview, EventStatus, EventSummary};
 
 const COMMITTED: &str = "by the application, in its own transaction";
 
 /// One entry in the timeline of an event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(rename = "Moment")]
 pub struct TimelineEntry {
-    /// An RFC 3339 timestamp, or `None` if the time is unknown.
+    /// An RFC 3339 time, or null if unknown.
     pub at: Option<String>,
     pub what: String,
     pub detail: String,
@@ -58,7 +59,7 @@ pub fn timeline(
         let attempts = count(line.attempt_count.unsigned_abs(), "attempt");
         let last = line.last_error.as_deref().unwrap_or("reason unknown");
         add(time::parse(since), format!("started failing ({attempts} so far)"), last.into());
-    } else if line.status == "failed" && !has_logged_failure {
+    } else if line.status == EventStatus::Failed && !has_logged_failure {
         // The row does not store when the event failed.
         add(None, "failed permanently".into(), line.last_error.clone().unwrap_or_default());
     }
@@ -90,10 +91,10 @@ pub fn waits_for(
     status: &LiveStatus,
     now: Millis,
 ) -> String {
-    if line.status != "pending" {
+    if line.status != EventStatus::Pending {
         return String::new();
     }
-    if let Some(failed) = behind.filter(|behind| behind.status == "failed") {
+    if let Some(failed) = behind.filter(|behind| behind.status == EventStatus::Failed) {
         return format!("behind {} (failed) of the same aggregate", failed.event_id);
     }
     if let Some(due) = time::parse(&line.available_at).filter(|due| *due > now) {
@@ -146,11 +147,12 @@ mod tests {
     use super::*;
     use crate::telemetry::shared_status::{DatabasePhase, ParkedAggregate};
 
+    use outboxd_core::maintenance::browse::EventStatus::{Failed, Pending, Published};
     use outboxd_core::outbox::audit::AuditEntry;
 
     const NOW: Millis = 1_800_000_000_000;
 
-    fn event(status: &str) -> EventOverview {
+    fn event(status: EventStatus) -> EventOverview {
         EventOverview {
             line: EventSummary {
                 seq: 7,
@@ -159,7 +161,8 @@ mod tests {
                 aggregate_id: "a".into(),
                 aggregate_version: 1,
                 event_type: "asset.moved".into(),
-                status: status.into(),
+                status,
+                filtered: false,
                 attempt_count: 2,
                 created_at: "2026-12-01 12:00:00.000".into(),
                 available_at: "2026-12-01 12:00:00.000".into(),
@@ -201,7 +204,7 @@ mod tests {
             FailedAttempt { seq: 7, at: noon + 1_000, reason: "503".into(), then: again },
             FailedAttempt { seq: 7, at: noon + 3_000, reason: "too large".into(), then: NextStep::Failed },
         ];
-        let mut event = event("published");
+        let mut event = event(Published);
         event.operated = vec![AuditEntry {
             id: 1,
             at: "2026-12-01 12:05:00.000".into(),
@@ -226,8 +229,8 @@ mod tests {
 
     #[test]
     fn timeline_falls_back_to_the_row_after_a_restart() {
-        assert!(timeline_lines(&event("failed"), &[]).contains(&"- failed permanently: too large".into()));
-        let failing = EventOverview { failing_since: Some("2026-12-01 12:00:09.000".into()), ..event("pending") };
+        assert!(timeline_lines(&event(Failed), &[]).contains(&"- failed permanently: too large".into()));
+        let failing = EventOverview { failing_since: Some("2026-12-01 12:00:09.000".into()), ..event(Pending) };
         assert_eq!(timeline_lines(&failing, &[])[1], "12:00:09 started failing (2 attempts so far): too large");
     }
 
@@ -236,12 +239,12 @@ mod tests {
         let waits = |event: &EventOverview, status: &LiveStatus| {
             waits_for(&event.line, event.behind.as_ref(), event.lease_expires_at.is_some(), status, NOW)
         };
-        assert_eq!(timeline_lines(&event("pending"), &[]).pop().unwrap(), "- waiting: to be published");
-        assert_eq!(waits(&event("published"), &LiveStatus::healthy_leader()), "");
-        let mut waiting = event("pending");
+        assert_eq!(timeline_lines(&event(Pending), &[]).pop().unwrap(), "- waiting: to be published");
+        assert_eq!(waits(&event(Published), &LiveStatus::healthy_leader()), "");
+        let mut waiting = event(Pending);
         waiting.lease_expires_at = Some("2027-01-15 08:00:10.000".into());
         assert_eq!(waits(&waiting, &LiveStatus::healthy_leader()), "for an acknowledgement from JetStream");
-        waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: "pending".into() });
+        waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: Pending });
         assert_eq!(waits(&waiting, &LiveStatus::healthy_leader()), "behind evt-6 (pending) of the same aggregate");
         // Conditions that an operator can act on take precedence over the queue position.
         let parked = ParkedAggregate { aggregate: "asset/a".into(), since: 0, reason: "no stream".into() };
@@ -259,7 +262,7 @@ mod tests {
         }
         waiting.line.available_at = "2030-01-01 08:00:00.000".into();
         assert_eq!(waits(&waiting, &LiveStatus::healthy_leader()), "for the next attempt at 2030-01-01T08:00:00.000Z");
-        waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: "failed".into() });
+        waiting.behind = Some(BlockingEvent { event_id: "evt-6".into(), status: Failed });
         assert_eq!(waits(&waiting, &LiveStatus::healthy_leader()), "behind evt-6 (failed) of the same aggregate");
     }
 }

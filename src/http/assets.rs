@@ -6,7 +6,9 @@ use axum::body::Body;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::control::ingest::WhenBusy;
@@ -14,7 +16,7 @@ use crate::database::writer::JobKind;
 use crate::http::body::{self, MediaType};
 use crate::http::events::{ingest_problem, submission};
 use crate::http::problem::{Problem, bad_request};
-use crate::http::{AppState, RouteResult, json_response};
+use crate::http::{AppState, json_response};
 use crate::limits;
 use outboxd_core::event::envelope::{Envelope, NewEvent, name_problem};
 use outboxd_core::event::headers::OrderedObject;
@@ -28,8 +30,48 @@ use outboxd_core::sqlite::error::StoreError;
 /// The asset ID extracted from the request path.
 type AssetPath = Result<Path<String>, PathRejection>;
 
+/// An asset at one version.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Asset", deny_unknown_fields)]
+pub(super) struct AssetVersion {
+    #[schemars(length(min = 1, max = limits::NAME_CHARS), pattern(WITHOUT_NUL))]
+    asset_id: String,
+    #[schemars(length(min = 1, max = limits::NAME_CHARS), pattern(WITHOUT_NUL))]
+    name: String,
+    #[schemars(length(min = 1, max = limits::NAME_CHARS), pattern(WITHOUT_NUL))]
+    material: String,
+    #[schemars(range(min = 1, max = i64::MAX))]
+    version: i64,
+    /// The event for this version, or null if it is not in this outbox.
+    event_id: Option<String>,
+}
+
+const WITHOUT_NUL: &str = r"^[^\u0000]*$";
+
+/// A response in the form in which it is stored under an idempotency key.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct AssetResponse {
+    status: u16,
+    body: AssetVersion,
+}
+
+impl AssetResponse {
+    fn new(status: StatusCode, asset: assets::Asset, event_id: Option<String>) -> Self {
+        let assets::Asset { asset_id, name, material, version, .. } = asset;
+        Self { status: status.as_u16(), body: AssetVersion { asset_id, name, material, version, event_id } }
+    }
+}
+
+impl IntoResponse for AssetResponse {
+    fn into_response(self) -> Response {
+        let mut response = json_response(StatusCode::from_u16(self.status).unwrap_or(StatusCode::OK), &self.body);
+        response.headers_mut().insert(header::ETAG, etag(self.body.version));
+        response
+    }
+}
+
 /// Returns the current state of an asset.
-pub(super) async fn get(State(app): State<AppState>, path: AssetPath) -> RouteResult {
+pub(super) async fn get(State(app): State<AppState>, path: AssetPath) -> Result<AssetResponse, Problem> {
     let id = parse_id(path)?;
     let asset_id = id.clone();
     let found = app.services.database.ingest.read(move |conn| {
@@ -39,11 +81,16 @@ pub(super) async fn get(State(app): State<AppState>, path: AssetPath) -> RouteRe
     });
     let found = found.await.map_err(|error| ingest_problem(&app, &error))?;
     let (asset, event) = found.ok_or_else(|| asset_not_found(StatusCode::NOT_FOUND, &id))?;
-    Ok(to_response(&storable_response(StatusCode::OK, &asset, event.as_deref())))
+    Ok(AssetResponse::new(StatusCode::OK, asset, event))
 }
 
 /// Creates an asset, or updates it if the request's precondition holds.
-pub(super) async fn put(State(app): State<AppState>, path: AssetPath, headers: HeaderMap, body: Body) -> RouteResult {
+pub(super) async fn put(
+    State(app): State<AppState>,
+    path: AssetPath,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<AssetResponse, Problem> {
     let (id, precondition, idempotency_key) = match parse_head(path, &headers) {
         Ok(head) => head,
         Err(problem) => return Err(body::linger(body.into_data_stream(), problem).await),
@@ -56,8 +103,7 @@ pub(super) async fn put(State(app): State<AppState>, path: AssetPath, headers: H
     let started = Instant::now();
     let written = app.services.database.ingest.write(JobKind::Asset, Some(reservation), WhenBusy::Reject, job).await;
     app.services.metrics.ingest_committed(started.elapsed());
-    let response = written.map_err(|error| ingest_problem(&app, &error))??;
-    Ok(to_response(&response))
+    written.map_err(|error| ingest_problem(&app, &error))?
 }
 
 /// Parses the asset ID, the precondition and the idempotency key.
@@ -110,7 +156,7 @@ fn apply_put(
     put: &PutRequest,
     rejection: Option<&str>,
     now: i64,
-) -> Result<Result<Value, Problem>, StoreError> {
+) -> Result<Result<AssetResponse, Problem>, StoreError> {
     let PutRequest { id, precondition, idempotency_key, name, material } = put;
     // The precondition is left out, because a client that missed the response may have read the asset again since.
     let request = json!({"put": id, "name": name, "material": material}).to_string();
@@ -129,37 +175,24 @@ fn apply_put(
             let detail =
                 format!("asset {id} is at version {current}; nothing was written, read it again before retrying");
             return Ok(Err(Problem::new(StatusCode::PRECONDITION_FAILED, detail)
-                .with("asset_id", id.as_str())
-                .with("version", current)
+                .for_asset(id, Some(current))
                 .header(header::ETAG, etag(current))));
         }
         AssetWrite::Missing => return Ok(Err(asset_not_found(StatusCode::PRECONDITION_FAILED, id))),
         AssetWrite::Written { asset, event_id } => {
             let code = if *precondition == Precondition::Absent { StatusCode::CREATED } else { StatusCode::OK };
-            storable_response(code, &asset, Some(&event_id))
+            AssetResponse::new(code, asset, Some(event_id))
         }
     };
     if let Some(idempotency_key) = idempotency_key {
-        idempotency::store(tx, idempotency_key, &StoredResponse { request, response: response.to_string() }, now)?;
+        idempotency::store(
+            tx,
+            idempotency_key,
+            &StoredResponse { request, response: json!(response).to_string() },
+            now,
+        )?;
     }
     Ok(Ok(response))
-}
-
-/// Returns the status and body of a response as JSON, so that it can be stored under an idempotency key.
-fn storable_response(code: StatusCode, asset: &assets::Asset, event_id: Option<&str>) -> Value {
-    json!({"status": code.as_u16(), "body": {
-        "asset_id": asset.asset_id, "name": asset.name, "material": asset.material, "version": asset.version,
-        "event_id": event_id,
-    }})
-}
-
-fn to_response(stored: &Value) -> Response {
-    let code = stored["status"].as_u64().and_then(|code| StatusCode::from_u16(code as u16).ok());
-    let mut response = json_response(code.unwrap_or(StatusCode::OK), &stored["body"]);
-    if let Some(version) = stored["body"]["version"].as_i64() {
-        response.headers_mut().insert(header::ETAG, etag(version));
-    }
-    response
 }
 
 fn etag(version: i64) -> HeaderValue {
@@ -167,7 +200,7 @@ fn etag(version: i64) -> HeaderValue {
 }
 
 fn asset_not_found(status: StatusCode, id: &str) -> Problem {
-    Problem::new(status, format!("there is no asset {id}")).with("asset_id", id)
+    Problem::new(status, format!("there is no asset {id}")).for_asset(id, None)
 }
 
 fn parse_id(path: AssetPath) -> Result<String, Problem> {
@@ -241,7 +274,7 @@ fn parse_idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Problem>
 /// Parses a JSON object with exactly the members `name` and `material`.
 fn parse_body(bytes: &[u8]) -> Result<(String, String), Problem> {
     let invalid = |pointer: &str, detail: String| {
-        Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail).with("pointer", pointer))
+        Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail).at_pointer(pointer.to_owned()))
     };
     let OrderedObject(members) = match serde_json::from_str(body::json_text(bytes)?) {
         Ok(members) => members,
@@ -312,7 +345,7 @@ mod tests {
     #[test]
     fn asset_body_requires_exactly_name_and_material() {
         let read = |text: &str| {
-            parse_body(text.as_bytes()).map_err(|p| (p.status.as_u16(), p.to_json().get("pointer").cloned()))
+            parse_body(text.as_bytes()).map_err(|p| (p.status.as_u16(), p.document.pointer.map(Value::from)))
         };
         assert_eq!(read(r#"{"material":"S45C","name":"油圧"}"#), Ok(("油圧".into(), "S45C".into())));
         assert_eq!(read("{").unwrap_err(), (400, None));

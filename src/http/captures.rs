@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::StatusCode;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::control::status::{CaptureStatus, WithheldColumns};
-use crate::http::events::ingest_problem;
-use crate::http::{AppState, RouteResult, json_response};
+use crate::http::AppState;
+use crate::http::queries::read;
+use crate::http::response::JsonResult;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::backfill::position::BackfillPosition;
 use outboxd_core::capture::overview::{self, CaptureOverview};
@@ -18,17 +19,37 @@ use outboxd_core::suggest;
 /// The time limit for counting the rows of tables with an unfinished backfill.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(super) async fn list(State(app): State<AppState>) -> RouteResult {
-    let _permit = app.search_permit.acquire().await;
-    let read = |conn: &_| Ok((overview::list(conn, COUNT_TIMEOUT)?, CaptureStats::read(conn)?));
-    let (captures, stats) =
-        app.services.database.ingest.read_for_monitoring(read).await.map_err(|error| ingest_problem(&app, &error))?;
-    let withheld = CaptureStatus::new(&stats).withheld;
-    let rows = captures.iter().map(|capture| to_json(capture, &withheld)).collect();
-    Ok(json_response(StatusCode::OK, &Value::Array(rows)))
+/// A captured table.
+#[derive(Debug, Serialize)]
+pub(super) struct Capture {
+    #[serde(flatten)]
+    overview: CaptureOverview,
+    commands: CaptureCommands,
 }
 
-fn to_json(capture: &CaptureOverview, withheld: &[WithheldColumns]) -> Value {
+/// Command lines, quoted for a POSIX shell.
+#[derive(Debug, Serialize, JsonSchema)]
+struct CaptureCommands {
+    /// Fixes the drift. Null if there is none, or if `drift.detail` names another remedy.
+    refresh: Option<String>,
+    /// Publishes the withheld columns.
+    include: Option<String>,
+    /// Excludes the withheld columns.
+    exclude: Option<String>,
+    /// Starts or resumes the backfill.
+    backfill: String,
+}
+
+pub(super) async fn list(State(app): State<AppState>) -> JsonResult<Vec<Capture>> {
+    let _permit = app.search_permit.acquire().await;
+    let found = read(&app, |conn| Ok((overview::list(conn, COUNT_TIMEOUT)?, CaptureStats::read(conn)?))).await?;
+    Ok(found.map(|(captures, stats)| {
+        let withheld = CaptureStatus::new(&stats).withheld;
+        captures.into_iter().map(|overview| Capture { commands: commands(&overview, &withheld), overview }).collect()
+    }))
+}
+
+fn commands(capture: &CaptureOverview, withheld: &[WithheldColumns]) -> CaptureCommands {
     let table = &capture.table;
     let withheld = withheld.iter().find(|withheld| withheld.table == capture.table);
     let is_refreshable = capture.drift.as_ref().is_some_and(|drift| drift.is_refreshable);
@@ -39,12 +60,10 @@ fn to_json(capture: &CaptureOverview, withheld: &[WithheldColumns]) -> Value {
         }
         _ => suggest!(CaptureBackfill, table),
     };
-    let mut row = json!(capture);
-    row["commands"] = json!({
-        "refresh": is_refreshable.then(|| suggest!(CaptureRefresh, table).to_string()),
-        "include": withheld.map(|withheld| &withheld.include_command),
-        "exclude": withheld.map(|withheld| &withheld.exclude_command),
-        "backfill": backfill.to_string(),
-    });
-    row
+    CaptureCommands {
+        refresh: is_refreshable.then(|| suggest!(CaptureRefresh, table).to_string()),
+        include: withheld.map(|withheld| withheld.include_command.clone()),
+        exclude: withheld.map(|withheld| withheld.exclude_command.clone()),
+        backfill: backfill.to_string(),
+    }
 }

@@ -12,7 +12,9 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::json;
 
 use crate::control::ingest::{BytesPermit, IngestError, WhenBusy};
 use crate::database::writer::JobKind;
@@ -37,6 +39,31 @@ enum ContentMode {
     Binary,
 }
 
+/// An event that is in the outbox.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Result", deny_unknown_fields)]
+pub(super) struct Accepted {
+    result: Acceptance,
+    event_id: String,
+}
+
+/// `exists` means that an earlier request has stored the same event.
+#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Acceptance {
+    Created,
+    Exists,
+}
+
+impl Acceptance {
+    pub(super) fn status(self) -> StatusCode {
+        match self {
+            Self::Created => StatusCode::CREATED,
+            Self::Exists => StatusCode::OK,
+        }
+    }
+}
+
 /// Handles `POST /v1/events`.
 pub(super) async fn post(State(app): State<AppState>, headers: HeaderMap, body: Body) -> RouteResult {
     let (mode, extras) = match content_mode(&headers).and_then(|mode| Ok((mode, parse_extras(&headers)?))) {
@@ -52,7 +79,7 @@ pub(super) async fn post(State(app): State<AppState>, headers: HeaderMap, body: 
         Ok(EventDocument::Many(events)) => insert_many(&app, events, extras, reservation).await,
         Err((index, fault)) => {
             app.services.metrics.ingested(IngestResult::refused, 1);
-            Err(Problem::from_invalid_event(&fault).with("index", index))
+            Err(Problem::from_invalid_event(&fault).at_index(index))
         }
     }
 }
@@ -115,8 +142,8 @@ async fn insert_one(
     let result = app.services.database.ingest.write(JobKind::Enqueue, Some(reservation), WhenBusy::Reject, job).await;
     let result = result.map_err(|error| ingest_problem(app, &error))?;
     record_metrics(app, std::slice::from_ref(&result), started);
-    let (code, label) = insert_status(&event, &result, "")?;
-    Ok(json_response(code, &json!({"result": label, "event_id": event.event_id()})))
+    let result = acceptance(&event, &result, "")?;
+    Ok(json_response(result.status(), &Accepted { result, event_id: event.event_id().to_owned() }))
 }
 
 async fn insert_many(
@@ -135,42 +162,38 @@ async fn insert_many(
             let mut results = Vec::with_capacity(inserted.len());
             for (event, result) in events.iter().zip(&inserted) {
                 // This cannot fail: one rejected event fails the whole array and is handled below.
-                let (_, label) = insert_status(event, result, "")?;
-                results.push(json!({"result": label, "event_id": event.event_id()}));
+                let result = acceptance(event, result, "")?;
+                results.push(Accepted { result, event_id: event.event_id().to_owned() });
             }
             let code = if inserted.contains(&InsertResult::Created) { StatusCode::CREATED } else { StatusCode::OK };
-            Ok(json_response(code, &Value::Array(results)))
+            Ok(json_response(code, &results))
         }
         Err((index, rejected)) => {
             record_metrics(app, std::slice::from_ref(&rejected), started);
-            let problem = insert_status(&events[index], &rejected, &format!("/{index}")).err();
+            let problem = acceptance(&events[index], &rejected, &format!("/{index}")).err();
             let problem =
                 problem.unwrap_or_else(|| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "the event was rejected"));
-            Err(problem.with("index", index))
+            Err(problem.at_index(index))
         }
     }
 }
 
-/// Returns the status code and `result` value for an accepted event, or the problem for a rejected one.
+/// Returns how an event was accepted, or the problem if it was rejected.
 ///
 /// `prefix` is the JSON pointer to the event within the request body.
-pub(super) fn insert_status(
-    event: &SubmittedEvent,
-    result: &InsertResult,
-    prefix: &str,
-) -> Result<(StatusCode, &'static str), Problem> {
+pub(super) fn acceptance(event: &SubmittedEvent, result: &InsertResult, prefix: &str) -> Result<Acceptance, Problem> {
     let (id, version) = match event {
         SubmittedEvent::Envelope(_) => ("/event_id", "/aggregate_version"),
         SubmittedEvent::CloudEvent(_) => ("/id", "/aggregateversion"),
     };
     let (status, member, what) = match result {
-        InsertResult::Created => return Ok((StatusCode::CREATED, "created")),
-        InsertResult::Exists => return Ok((StatusCode::OK, "exists")),
+        InsertResult::Created => return Ok(Acceptance::Created),
+        InsertResult::Exists => return Ok(Acceptance::Exists),
         InsertResult::IdConflict { what } => (StatusCode::CONFLICT, id, what),
         InsertResult::VersionConflict { what } => (StatusCode::CONFLICT, version, what),
         InsertResult::Rejected { what } => (StatusCode::UNPROCESSABLE_ENTITY, "", what),
     };
-    Err(Problem::new(status, what).with("pointer", format!("{prefix}{member}")))
+    Err(Problem::new(status, what).at_pointer(format!("{prefix}{member}")))
 }
 
 /// Records the insert results and the commit latency in the metrics.
@@ -275,6 +298,7 @@ fn add_trace_context(members: &mut BTreeMap<String, String>, request_headers: &H
 mod tests {
     use super::*;
     use axum::http::{HeaderName, HeaderValue};
+    use serde_json::Value;
 
     fn extras_for(pairs: &[(&'static str, &'static str)]) -> Result<InsertOptions, u16> {
         let mut request_headers = HeaderMap::new();

@@ -26,6 +26,7 @@ mod ndjson;
 mod operate;
 mod problem;
 mod queries;
+mod response;
 mod routes;
 mod tenants;
 mod token;
@@ -36,9 +37,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use serde_json::Value;
+use axum::http::StatusCode;
+use axum::response::Response;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -47,6 +47,7 @@ use crate::control::Services;
 use crate::control::tenants::TenantHandle;
 use listener::Listener;
 use problem::Problem;
+use response::json_response;
 use token::Tokens;
 
 pub use listener::unix_socket;
@@ -143,10 +144,6 @@ fn router(services: Services, config: &Http, is_local: bool) -> Router {
 
 /// The result of a route's handler.
 type RouteResult = Result<Response, Problem>;
-
-fn json_response(status: StatusCode, body: &Value) -> Response {
-    (status, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
-}
 
 /// Returns the response to a write that arrives during shutdown.
 fn shutting_down() -> Problem {

@@ -16,7 +16,8 @@ use axum::response::{IntoResponse, Response};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::{FutureExt, StreamExt, stream};
-use serde_json::Value;
+use schemars::JsonSchema;
+use serde::Serialize;
 use tokio::sync::mpsc;
 
 use crate::control::ingest::{BytesPermit, WhenBusy};
@@ -24,8 +25,9 @@ use crate::database::writer::JobKind;
 use crate::http;
 use crate::http::AppState;
 use crate::http::body::{buffers_full, discard};
-use crate::http::events::{ingest_problem, insert_status, record_metrics, submission};
-use crate::http::problem::Problem;
+use crate::http::events::{Acceptance, acceptance, ingest_problem, record_metrics, submission};
+use crate::http::problem::{Problem, ProblemDocument};
+use crate::http::response::json_line;
 use crate::limits;
 use crate::telemetry::metrics::IngestResult;
 use outboxd_core::event::envelope::{self, SubmittedEvent, json};
@@ -54,6 +56,21 @@ pub(super) fn serve(app: &AppState, extras: InsertOptions, body: Body) -> Respon
 struct ParsedLine {
     number: u64,
     event: Result<SubmittedEvent, Problem>,
+}
+
+/// The result of one line of an NDJSON request.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub(super) enum ResultLine<'a> {
+    Accepted {
+        #[schemars(range(min = 1))]
+        line: u64,
+        #[schemars(extend("enum" = [200, 201]))]
+        status: u16,
+        result: Acceptance,
+        event_id: &'a str,
+    },
+    Rejected(Box<ProblemDocument>),
 }
 
 /// The result lines of a group, or the number of its first line and the error that aborts the stream.
@@ -182,7 +199,7 @@ impl StreamIngest {
                 results
             };
             let mut text = String::with_capacity(group.len() * 96);
-            text.extend(group.iter().zip(&results).map(|(line, enqueued)| result_line(line, enqueued)));
+            text.extend(group.iter().zip(&results).map(|(line, enqueued)| result_line(line, enqueued).to_text()));
             Ok(text)
         }
         .boxed()
@@ -190,15 +207,12 @@ impl StreamIngest {
 
     /// Sends a final line that reports that nothing from `first_line` on was accepted.
     async fn abort(self, problem: Problem, first_line: u64, body: BodyDataStream) {
-        let mut last = problem.with("line", first_line).with("ended", true).to_json();
-        let detail =
-            format!("line {first_line} and later lines were not accepted: {}", last["detail"].as_str().unwrap_or(""));
-        last.insert("detail".into(), detail.into());
+        let last = ResultLine::Rejected(problem.ending_at_line(first_line).document);
         // Free the budget for other requests before waiting for the client and discarding the rest.
         let results = self.results.clone();
         drop(self);
         // Sending fails only if the client has disconnected.
-        let _ = results.send(format!("{}\n", Value::Object(last)).into()).await;
+        let _ = results.send(last.to_text().into()).await;
         discard(body).await;
     }
 }
@@ -208,19 +222,29 @@ fn stream_too_long() -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("a stream is limited to {lines} lines and {seconds} s"))
 }
 
-/// Formats the response line for one request line.
-fn result_line(ParsedLine { number, event: read }: &ParsedLine, enqueued: &InsertResult) -> String {
-    let problem = match read {
-        Ok(event) => match insert_status(event, enqueued, "") {
-            Ok((code, label)) => {
-                let (code, id) = (code.as_u16(), Value::from(event.event_id()));
-                return format!("{{\"line\":{number},\"status\":{code},\"result\":\"{label}\",\"event_id\":{id}}}\n");
+/// Returns the result of one request line.
+fn result_line<'a>(ParsedLine { number, event }: &'a ParsedLine, enqueued: &InsertResult) -> ResultLine<'a> {
+    let problem = match event {
+        Ok(event) => match acceptance(event, enqueued, "") {
+            Ok(result) => {
+                let status = result.status().as_u16();
+                return ResultLine::Accepted { line: *number, status, result, event_id: event.event_id() };
             }
-            Err(problem) => problem.with("event_id", event.event_id()),
+            Err(problem) => problem.for_event(event.event_id()),
         },
         Err(problem) => problem.clone(),
     };
-    format!("{}\n", Value::Object(problem.with("line", *number).to_json()))
+    ResultLine::Rejected(problem.at_line(*number).document)
+}
+
+impl ResultLine<'_> {
+    fn to_text(&self) -> String {
+        match self {
+            // Unlike `json_line`, this allocates no tree, which matters for a million lines.
+            Self::Accepted { .. } => serde_json::to_string(self).expect("the members are numbers and text") + "\n",
+            Self::Rejected(_) => json_line(self),
+        }
+    }
 }
 
 /// Splits incoming chunks into lines. Blank lines are counted but not returned.

@@ -2,8 +2,10 @@
 
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde_json::{Map, Value};
+use schemars::JsonSchema;
+use serde::Serialize;
 
+use crate::http::response::json_line;
 use outboxd_core::event::envelope::EnvelopeError;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -11,23 +13,88 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Problem {
     pub(super) status: StatusCode,
-    detail: String,
-    /// Extension members, in addition to `type`, `title`, `status` and `detail`.
-    members: Map<String, Value>,
+    pub(super) document: Box<ProblemDocument>,
     headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+/// An error, in the format of RFC 9457.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, JsonSchema)]
+#[schemars(rename = "Problem")]
+pub(super) struct ProblemDocument {
+    /// Always `about:blank`.
+    #[serde(rename = "type")]
+    kind: &'static str,
+    /// The name of the status code.
+    title: &'static str,
+    status: u16,
+    /// What happened and what to do.
+    pub(super) detail: String,
+    /// The location in the body, as an RFC 6901 JSON pointer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) pointer: Option<String>,
+    /// The index in the array.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    index: Option<usize>,
+    /// The line in the stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1))]
+    line: Option<u64>,
+    /// If true, this line and all later ones were not accepted.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    ended: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    event_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    asset_id: Option<String>,
+    /// The current version of the asset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1))]
+    version: Option<i64>,
 }
 
 impl Problem {
     pub(super) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
-        Self { status, detail: detail.into(), members: Map::new(), headers: Vec::new() }
+        let document = ProblemDocument {
+            kind: "about:blank",
+            title: status.canonical_reason().unwrap_or("error"),
+            status: status.as_u16(),
+            detail: detail.into(),
+            ..ProblemDocument::default()
+        };
+        Self { status, document: Box::new(document), headers: Vec::new() }
     }
 
-    /// Adds an extension member, unless its value is null.
-    pub(super) fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
-        let value: Value = value.into();
-        if !value.is_null() {
-            self.members.insert(name.to_owned(), value);
-        }
+    pub(super) fn at_pointer(mut self, pointer: impl Into<Option<String>>) -> Self {
+        self.document.pointer = pointer.into();
+        self
+    }
+
+    pub(super) fn at_index(mut self, index: impl Into<Option<usize>>) -> Self {
+        self.document.index = index.into();
+        self
+    }
+
+    pub(super) fn at_line(mut self, line: u64) -> Self {
+        self.document.line = Some(line);
+        self
+    }
+
+    /// Says that nothing from this line of a stream on was accepted.
+    pub(super) fn ending_at_line(mut self, line: u64) -> Self {
+        self.document.detail = format!("line {line} and later lines were not accepted: {}", self.document.detail);
+        self.document.ended = true;
+        self.at_line(line)
+    }
+
+    pub(super) fn for_event(mut self, event_id: &str) -> Self {
+        self.document.event_id = Some(event_id.to_owned());
+        self
+    }
+
+    /// Names an asset, and its current version if it exists.
+    pub(super) fn for_asset(mut self, asset_id: &str, version: Option<i64>) -> Self {
+        self.document.asset_id = Some(asset_id.to_owned());
+        self.document.version = version;
         self
     }
 
@@ -39,17 +106,6 @@ impl Problem {
     /// Adds a `Retry-After` header.
     pub(super) fn retry_after(self, seconds: u16) -> Self {
         self.header(header::RETRY_AFTER, HeaderValue::from(seconds))
-    }
-
-    /// Returns the problem document.
-    pub(super) fn to_json(&self) -> Map<String, Value> {
-        let mut document = Map::new();
-        document.insert("type".into(), "about:blank".into());
-        document.insert("title".into(), self.status.canonical_reason().unwrap_or("error").into());
-        document.insert("status".into(), self.status.as_u16().into());
-        document.insert("detail".into(), self.detail.clone().into());
-        document.extend(self.members.clone());
-        document
     }
 
     /// Maps a database error to a response: 503 if it is transient, 404 or 409 if the request caused it, and 500
@@ -91,7 +147,7 @@ impl Problem {
             EnvelopeError::TooMany => (StatusCode::PAYLOAD_TOO_LARGE, None),
             EnvelopeError::TooLarge { pointer, .. } => (StatusCode::PAYLOAD_TOO_LARGE, Some(pointer)),
         };
-        Self::new(status, fault.to_string()).with("pointer", pointer.cloned())
+        Self::new(status, fault.to_string()).at_pointer(pointer.cloned())
     }
 }
 
@@ -102,7 +158,7 @@ pub(super) fn bad_request(detail: impl Into<String>) -> Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let body = format!("{}\n", Value::Object(self.to_json()));
+        let body = json_line(&self.document);
         let mut response = (self.status, [(header::CONTENT_TYPE, "application/problem+json")], body).into_response();
         response.headers_mut().extend(self.headers);
         response

@@ -1,26 +1,31 @@
 //! Read-only routes for the dashboard: events, dead letters, the audit log, metrics history and recent log lines.
 
+use std::time::Instant;
+
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Extension, Path, Query, State};
-use axum::http::StatusCode;
-use axum::response::Response;
+use axum::response::IntoResponse;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
-use crate::control::history::HistoryRange;
-use crate::control::timeline::{timeline, waits_for, webhooks};
+use crate::control::history::{HistoryRange, Sample};
+use crate::control::timeline::{TimelineEntry, timeline, waits_for, webhooks};
 use crate::http::events::ingest_problem;
 use crate::http::problem::{Problem, bad_request};
+use crate::http::response::{Json, JsonResult};
 use crate::http::routes::Caller;
-use crate::http::{AppState, RouteResult, json_response};
+use crate::http::{AppState, RouteResult};
 use crate::limits;
 use crate::telemetry::recent_log;
 use outboxd_core::event::time;
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::inbox::messages;
+use outboxd_core::inbox::messages::{self, MessageSummary};
 use outboxd_core::jetstream::subject::SubjectFields;
-use outboxd_core::maintenance::browse;
-use outboxd_core::maintenance::statistics::{EventFilter, RETRYING};
+use outboxd_core::maintenance::browse::{
+    self, EventCounts, EventFilter, EventOverview, EventPayload, EventRef, EventStatus, ListedEvent, PayloadPreview,
+    SearchCursor, StatusFilter,
+};
+use outboxd_core::outbox::audit::AuditEntry;
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
 
@@ -34,6 +39,7 @@ pub(super) struct EventsQuery {
     status: Option<StatusFilter>,
     /// The aggregate as `type/id`.
     aggregate: Option<String>,
+    /// A type, or a pattern with `*`.
     #[serde(rename = "type")]
     event_type: Option<String>,
     /// The inclusive lower bound of the creation time.
@@ -53,15 +59,17 @@ pub(super) struct EventsQuery {
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct EventQuery {
     webhook: Option<String>,
+    #[serde(default)]
+    by: EventKey,
 }
 
-#[derive(Clone, Copy, Debug, Deserialize)]
+/// The column by which the path of a request identifies an event.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum StatusFilter {
-    Pending,
-    Published,
-    Failed,
-    Retrying,
+enum EventKey {
+    #[default]
+    EventId,
+    Seq,
 }
 
 /// Pagination parameters.
@@ -99,23 +107,43 @@ impl EventsQuery {
                 return Err(bad_request("aggregate must have the form TYPE/ID, such as asset/asset-042"));
             }
         };
-        let status = status.map(|status| match status {
-            StatusFilter::Pending => "pending".to_owned(),
-            StatusFilter::Published => "published".to_owned(),
-            StatusFilter::Failed => "failed".to_owned(),
-            StatusFilter::Retrying => RETRYING.to_owned(),
-        });
         let created_since = from.map(|text| parse_time("from", &text)).transpose()?;
         let created_before = to.map(|text| parse_upper_bound("to", &text)).transpose()?;
-        Ok(EventFilter { status, aggregate, event_type, created_since, created_before, after, webhook })
+        let event_types = Vec::from_iter(event_type);
+        Ok(EventFilter { status, aggregate, event_types, created_since, created_before, after, webhook })
     }
+}
+
+/// One page of events.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct EventList {
+    events: Vec<EventLine>,
+    /// The position at which the search reached its time limit or row limit, even if it found nothing. Pass its `seq` as
+    /// `after` to continue. Null if there are no more events.
+    next: Option<SearchCursor>,
+    /// False if the search timed out before it reached the limit or the last event. Use `next`.
+    #[schemars(extend("deprecated" = true))]
+    complete: bool,
+}
+
+/// An event in a list: columns of `outbox_events`, and what it waits for or blocks. Times are UTC.
+#[derive(Debug, Serialize, JsonSchema)]
+struct EventLine {
+    #[serde(flatten)]
+    event: ListedEvent,
+    /// A description of what a pending event is waiting for. Empty for other events.
+    waits_for: String,
+    /// The start of the payload's `data` member, or of the payload if it has none. Present with `preview=true` if the
+    /// caller may read payloads. Null if the event was deleted meanwhile.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    preview: Option<Option<PayloadPreview>>,
 }
 
 pub(super) async fn events(
     State(app): State<AppState>,
     Extension(caller): Extension<Caller>,
     params: Result<Query<EventsQuery>, QueryRejection>,
-) -> RouteResult {
+) -> JsonResult<EventList> {
     let query = query_params(params)?;
     let limit = row_limit(query.limit)?;
     let has_previews = query.preview == Some(true) && caller.may_operate();
@@ -123,75 +151,91 @@ pub(super) async fn events(
     let now = app.services.clock.now();
     // Run one search at a time, so that metrics and status always have a connection. The semaphore is never closed.
     let _permit = app.search_permit.acquire().await;
-    let search = move |conn: &_| {
-        let found = browse::list(conn, &filter, limit, limits::HTTP_SEARCH_TIMEOUT, now)?;
-        let previewed = if has_previews { found.events.as_slice() } else { &[] };
-        let previews: Vec<_> =
-            previewed.iter().map(|event| browse::preview(conn, event.line.seq)).collect::<Result<_, StoreError>>()?;
-        Ok((found, previews))
-    };
-    let (found, previews) =
-        app.services.database.ingest.read_for_monitoring(search).await.map_err(|error| ingest_problem(&app, &error))?;
+    let found = read(&app, move |conn| {
+        let page = browse::list(conn, &filter, limit, limits::HTTP_SEARCH_TIMEOUT, now)?;
+        let preview = |event: &ListedEvent| has_previews.then(|| browse::preview(conn, event.line.seq)).transpose();
+        let previews: Vec<_> = page.events.iter().map(preview).collect::<Result<_, _>>()?;
+        Ok((page, previews))
+    });
+    let found = found.await?;
     let status = app.services.shared_status().snapshot();
-    let row = |event: &browse::ListedEvent| {
-        let mut row = json!(event);
+    let line = |(event, preview): (ListedEvent, _)| {
         // This is not stored in the database. Only the running daemon knows it.
-        row["waits_for"] = match &event.delivery {
+        let waits_for = match &event.delivery {
             Some(delivery) => webhooks::waits_for(delivery, &status),
             None => waits_for(&event.line, event.behind.as_ref(), event.is_leased, &status, now),
-        }
-        .into();
-        row
+        };
+        EventLine { event, waits_for, preview }
     };
-    let mut rows: Vec<Value> = found.events.iter().map(row).collect();
-    for (row, preview) in rows.iter_mut().zip(previews) {
-        row["preview"] = json!(preview);
-    }
-    // Deprecated in favor of `next`: false if the search timed out before it reached the limit or the last event.
-    let complete = found.next.is_none() || rows.len() >= limit as usize;
-    Ok(json_response(StatusCode::OK, &json!({"events": rows, "next": found.next, "complete": complete})))
+    Ok(found.map(|(page, previews)| EventList {
+        complete: page.next.is_none() || page.events.len() >= limit as usize,
+        events: page.events.into_iter().zip(previews).map(line).collect(),
+        next: page.next,
+    }))
 }
 
 /// Counts the events that match the filters of [`events`], by state and by type.
 pub(super) async fn event_counts(
     State(app): State<AppState>,
     params: Result<Query<EventsQuery>, QueryRejection>,
-) -> RouteResult {
+) -> JsonResult<EventCounts> {
     let query = query_params(params)?;
-    let is_retrying = matches!(query.status, Some(StatusFilter::Retrying));
+    let is_retrying = query.status == Some(StatusFilter::Retrying);
     if query.after.is_some() || query.limit.is_some() || query.preview.is_some() || is_retrying {
         return Err(bad_request("after, limit, preview and status=retrying apply only to /v1/events"));
     }
     let filter = query.into_filter()?;
     let _permit = app.search_permit.acquire().await;
-    read_json(&app, move |conn| browse::counts(conn, &filter, limits::HTTP_SEARCH_TIMEOUT / 3)).await
+    read(&app, move |conn| browse::counts(conn, &filter, limits::HTTP_SEARCH_TIMEOUT / 3)).await
+}
+
+/// An event and what has happened to it.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct EventHistory {
+    event: EventWhole,
+    /// Oldest first, followed by what the event is waiting for.
+    timeline: Vec<TimelineEntry>,
+}
+
+/// An event without its payload. Times are UTC.
+#[derive(Debug, Serialize, JsonSchema)]
+struct EventWhole {
+    #[serde(flatten)]
+    overview: EventOverview,
+    /// The subject under the current `relay.subject`. Null without a stream, at a webhook, and for an event that was
+    /// finished without the stream.
+    subject: Option<String>,
 }
 
 pub(super) async fn event(
     State(app): State<AppState>,
     id: Result<Path<String>, PathRejection>,
     params: Result<Query<EventQuery>, QueryRejection>,
-) -> RouteResult {
+) -> JsonResult<EventHistory> {
     let (id, now) = (path_param(id)?, app.services.clock.now());
-    let EventQuery { webhook } = query_params(params)?;
-    let find =
-        move |conn: &_| browse::event_at(conn, &id, webhook.as_deref(), now)?.ok_or_else(|| event_not_found(&id));
-    let event =
-        app.services.database.ingest.read_for_monitoring(find).await.map_err(|error| ingest_problem(&app, &error))?;
-    let shared_status = app.services.shared_status();
-    let entries =
-        timeline(&event, &shared_status.database.attempts().for_event(event.line.seq), &shared_status.snapshot(), now);
-    let mut body = json!({"event": event, "timeline": entries});
-    body["event"]["subject"] =
-        app.services.database.ingest.subject_rule().and_then(|rule| subject(&event, &rule)).into();
-    Ok(json_response(StatusCode::OK, &body))
+    let EventQuery { webhook, by } = query_params(params)?;
+    let seq = match by {
+        EventKey::EventId => None,
+        EventKey::Seq => Some(id.parse().map_err(|_| bad_request(format!("with by=seq, {id:?} must be an integer")))?),
+    };
+    let found = read(&app, move |conn| {
+        let wanted = seq.map_or(EventRef::Id(&id), EventRef::Seq);
+        browse::event_at(conn, wanted, webhook.as_deref(), now)?.ok_or_else(|| event_not_found(wanted))
+    });
+    Ok(found.await?.map(|overview| {
+        let status = app.services.shared_status();
+        let attempts = status.database.attempts().for_event(overview.line.seq);
+        let timeline = timeline(&overview, &attempts, &status.snapshot(), now);
+        let subject = app.services.database.ingest.subject_rule().and_then(|rule| subject(&overview, &rule));
+        EventHistory { event: EventWhole { overview, subject }, timeline }
+    }))
 }
 
 /// Renders the subject under the current template, because it is not stored. Returns `None` if the subject is too long,
 /// or if the event is not bound for the stream or was finished without it.
-fn subject(event: &browse::EventOverview, rule: &SubjectRule) -> Option<String> {
+fn subject(event: &EventOverview, rule: &SubjectRule) -> Option<String> {
     let line = &event.line;
-    if event.describes_webhooks || (line.status == "published" && line.stream_seq.is_none()) {
+    if event.describes_webhooks || (line.status == EventStatus::Published && line.stream_seq.is_none()) {
         return None;
     }
     let fields = SubjectFields {
@@ -205,26 +249,32 @@ fn subject(event: &browse::EventOverview, rule: &SubjectRule) -> Option<String> 
     rule.template.render(&fields).ok()
 }
 
-pub(super) async fn event_payload(State(app): State<AppState>, id: Result<Path<String>, PathRejection>) -> RouteResult {
+pub(super) async fn event_payload(
+    State(app): State<AppState>,
+    id: Result<Path<String>, PathRejection>,
+) -> JsonResult<EventPayload> {
     let (id, now) = (path_param(id)?, app.services.clock.now());
-    read_json(&app, move |conn| browse::payload(conn, &id, now)?.ok_or_else(|| event_not_found(&id))).await
+    read(&app, move |conn| browse::payload(conn, &id, now)?.ok_or_else(|| event_not_found(EventRef::Id(&id)))).await
 }
 
 /// Lists the inbox's dead letters.
 pub(super) async fn dead_letters(
     State(app): State<AppState>,
     page: Result<Query<PageQuery>, QueryRejection>,
-) -> RouteResult {
+) -> JsonResult<Vec<MessageSummary>> {
     let PageQuery { after, limit } = query_params(page)?;
     let limit = row_limit(limit)?;
-    read_json(&app, move |conn| messages::list(conn, "dead", after.unwrap_or(0), limit as usize)).await
+    read(&app, move |conn| messages::list(conn, "dead", after.unwrap_or(0), limit as usize)).await
 }
 
-pub(super) async fn inbox_payload(State(app): State<AppState>, id: Result<Path<i64>, PathRejection>) -> RouteResult {
+pub(super) async fn inbox_payload(
+    State(app): State<AppState>,
+    id: Result<Path<i64>, PathRejection>,
+) -> JsonResult<EventPayload> {
     let id = path_param(id)?;
-    read_json(&app, move |conn| {
+    read(&app, move |conn| {
         let message = messages::show(conn, id)?;
-        Ok(browse::EventPayload { payload: message.payload, headers: message.headers_json })
+        Ok(EventPayload { payload: message.payload, headers: message.headers_json })
     })
     .await
 }
@@ -232,43 +282,69 @@ pub(super) async fn inbox_payload(State(app): State<AppState>, id: Result<Path<i
 pub(super) async fn audit(
     State(app): State<AppState>,
     limit: Result<Query<LimitQuery>, QueryRejection>,
-) -> RouteResult {
+) -> JsonResult<Vec<AuditEntry>> {
     let limit = row_limit(query_params(limit)?.limit)?;
-    read_json(&app, move |conn| browse::audit_entries(conn, limit)).await
+    read(&app, move |conn| browse::audit_entries(conn, limit)).await
 }
 
 pub(super) async fn history(
     State(app): State<AppState>,
     params: Result<Query<HistoryQuery>, QueryRejection>,
-) -> RouteResult {
+) -> JsonResult<Vec<Sample>> {
     let HistoryQuery { span, since } = query_params(params)?;
     let since = since.map(|text| parse_time("since", &text)).transpose()?;
     let samples = app.services.database.history.samples(span.unwrap_or_default(), since.unwrap_or(0));
-    Ok(json_response(StatusCode::OK, &json!(samples)))
+    Ok(Json::new(samples))
+}
+
+/// A recent warning or error.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct LogLine {
+    /// An RFC 3339 time.
+    at: String,
+    level: LogLevel,
+    message: String,
+    detail: String,
+    /// How many times it was logged.
+    count: u64,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum LogLevel {
+    Warning,
+    Error,
 }
 
 /// Lists the most recent warnings and errors.
-pub(super) async fn log() -> Response {
-    let to_json = |line: recent_log::LogLine| {
-        json!({
-            "at": time::rfc3339(line.at),
-            "level": if line.is_error { "error" } else { "warning" },
-            "message": line.message,
-            "detail": line.detail,
-            "count": line.count,
-        })
+pub(super) async fn log() -> Json<Vec<LogLine>> {
+    let convert = |line: recent_log::LogLine| LogLine {
+        at: time::rfc3339(line.at),
+        level: if line.is_error { LogLevel::Error } else { LogLevel::Warning },
+        message: line.message,
+        detail: line.detail,
+        count: line.count,
     };
-    let lines: Vec<Value> = recent_log::lines().into_iter().map(to_json).collect();
-    json_response(StatusCode::OK, &Value::Array(lines))
+    Json::new(recent_log::lines().into_iter().map(convert).collect())
+}
+
+/// Runs a query, and notes how long it took.
+pub(super) async fn read<T: Send + 'static>(
+    app: &AppState,
+    job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Send + 'static,
+) -> JsonResult<T> {
+    let timed = move |conn: &_| {
+        let started = Instant::now();
+        job(conn).map(|found| Json::read_in(started.elapsed(), found))
+    };
+    app.services.database.ingest.read_for_monitoring(timed).await.map_err(|error| ingest_problem(app, &error))
 }
 
 pub(super) async fn read_json<T: Serialize + Send + 'static>(
     app: &AppState,
     job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Send + 'static,
 ) -> RouteResult {
-    let found =
-        app.services.database.ingest.read_for_monitoring(job).await.map_err(|error| ingest_problem(app, &error))?;
-    Ok(json_response(StatusCode::OK, &json!(found)))
+    read(app, job).await.map(IntoResponse::into_response)
 }
 
 pub(super) fn row_limit(limit: Option<u32>) -> Result<u32, Problem> {
@@ -298,6 +374,6 @@ pub(super) fn path_param<T>(extracted: Result<Path<T>, PathRejection>) -> Result
     extracted.map(|Path(value)| value).map_err(|rejection| bad_request(rejection.body_text()))
 }
 
-fn event_not_found(id: &str) -> StoreError {
-    StoreError::NotFound(format!("there is no event {id}; retention may have removed it"))
+fn event_not_found(event: EventRef<'_>) -> StoreError {
+    StoreError::NotFound(format!("there is no event {event}; retention may have removed it"))
 }

@@ -11,13 +11,14 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
-use serde_json::json;
 
+use crate::control::status::TenantList;
 use crate::control::tenants::unknown_tenant;
+use crate::http::AppState;
 use crate::http::body::discard_and_reject;
 use crate::http::problem::{Problem, bad_request};
 use crate::http::queries::{query_params, row_limit};
-use crate::http::{AppState, RouteResult, json_response};
+use crate::http::response::{Json, JsonResult};
 use crate::limits;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::suggest;
@@ -33,12 +34,15 @@ pub(super) struct ListQuery {
     limit: Option<u32>,
 }
 
-pub(super) async fn list(State(app): State<AppState>, query: Result<Query<ListQuery>, QueryRejection>) -> RouteResult {
+pub(super) async fn list(
+    State(app): State<AppState>,
+    query: Result<Query<ListQuery>, QueryRejection>,
+) -> JsonResult<TenantList> {
     let ListQuery { search, offset, limit } = query_params(query)?;
     let (offset, limit) = (offset.unwrap_or(0) as usize, row_limit(limit)? as usize);
     let tenants = app.services.require_tenants().map_err(|error| Problem::from_store_error(&error))?;
     let page = tenants.table.list(&search.unwrap_or_default(), offset, limit, app.services.clock.now());
-    Ok(json_response(StatusCode::OK, &json!(page)))
+    Ok(Json::new(page))
 }
 
 /// Returns the tenant that a request names.

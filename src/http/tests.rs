@@ -8,8 +8,10 @@ mod write;
 
 use std::sync::{Arc, Mutex};
 
+use axum::http::header;
+use axum::response::IntoResponse;
 use ractor::Actor;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;

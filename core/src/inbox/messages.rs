@@ -10,6 +10,7 @@ use std::collections::HashSet;
 
 use parking_lot::Mutex;
 use rusqlite::{Connection, Transaction};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::event::Millis;
@@ -192,8 +193,9 @@ pub(crate) fn read_message(row: &rusqlite::Row<'_>) -> rusqlite::Result<InboundM
     })
 }
 
-/// A row of `inbox_events` without headers and payload. The fields are named after the columns.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+/// A row of `inbox_events` without headers and payload. The fields are named after the columns. Times are UTC.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(rename = "Letter")]
 pub struct MessageSummary {
     pub id: i64,
     pub source: Option<String>,

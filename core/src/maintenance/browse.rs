@@ -1,22 +1,28 @@
-//! Read-only queries for the dashboard: event lists, an event's details, what blocks it, and its audit history.
+//! Read-only queries for the CLI and the dashboard: event lists, an event's details, what blocks it, and its audit history.
 //!
 //! # Invariants
 //!
-//! - Only [`payload`] and [`preview()`] return payloads. The copy in the audit entry of a discard is never returned.
+//! - Only [`details()`], [`details_at`], [`payload`] and [`preview()`] return payloads.
+//!   The copy in the audit entry of a discard is never returned.
 //! - A search stops at its time limit and returns a cursor, so that a viewer cannot tie up a reader connection.
 
 mod counts;
+mod details;
+mod filter;
 mod preview;
+mod search;
+mod summary;
+mod webhook_search;
 mod webhooks;
 
 use std::cell::OnceCell;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Row};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::event::Millis;
-use crate::maintenance::statistics::{self, EventDetails, EventFilter, EventSummary, SearchCursor};
 use crate::outbox::audit::{self, AuditEntry};
 use crate::outbox::lease;
 use crate::outbox::rows::StoredText;
@@ -24,10 +30,15 @@ use crate::sqlite::connection::with_time_limit;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
+pub use crate::webhook::event_state::EventStatus;
 use crate::webhook::operations::find_webhook;
 use crate::webhook::store;
-pub use counts::{EventCounts, StateCount, TypeCount, counts};
+pub use counts::{EventCounts, StateCount, StateCounts, TypeCount, counts};
+pub use details::{EventDetails, EventRef, details};
+pub use filter::{EventFilter, StatusFilter};
 pub use preview::{PayloadPreview, preview};
+pub use search::{SearchCursor, find, find_with_all_errors, newer};
+pub use summary::EventSummary;
 pub use webhooks::WebhookDelivery;
 
 /// How many of the newest audit entries are searched for an event's history.
@@ -37,7 +48,7 @@ const MAX_AUDIT_ROWS: u32 = 5_000;
 const MAX_BLOCKED_COUNT: u32 = 1_000;
 
 /// One page of search results.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventPage {
     pub events: Vec<ListedEvent>,
     /// Where to resume after reaching the time or row limit. `None` if the search is complete.
@@ -45,7 +56,7 @@ pub struct EventPage {
 }
 
 /// An event in a list.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ListedEvent {
     #[serde(flatten)]
     pub line: EventSummary,
@@ -72,22 +83,22 @@ pub fn list(
     // The clock starts at the first row, because SQLite may have to sort first.
     let started = OnceCell::new();
     let is_expired = || started.get_or_init(Instant::now).elapsed() > time_limit;
-    let (mut lines, mut next) = statistics::search(conn, filter, limit, is_expired)?;
+    let (mut lines, mut next) = search::search(conn, filter, limit, is_expired)?;
     // Find what each event blocks or is blocked by, as far as time allows.
     let mut blocking = Vec::new();
     let narrowed = filter.webhook.as_deref().map(|name| find_webhook(conn, name)).transpose()?;
     let summarized = if store::is_summarizing(conn)? { store::list(conn)? } else { Vec::new() };
     let read_blocking = || {
         for line in &lines {
-            let (waiting, delivery) = match (&narrowed, line.status.as_str()) {
+            let (waiting, delivery) = match (&narrowed, line.status) {
                 (Some(webhook), _) => webhooks::listed(conn, webhook, line, now).map(|(n, at)| (n, Some(at)))?,
-                (None, "failed") => (count_blocked(conn, line)?, None),
-                (None, "pending") => (0, webhooks::first_owed(conn, &summarized, line, now)?),
+                (None, EventStatus::Failed) => (count_blocked(conn, line)?, None),
+                (None, EventStatus::Pending) => (0, webhooks::first_owed(conn, &summarized, line, now)?),
                 (None, _) => (0, None),
             };
             let behind = match &delivery {
                 Some(delivery) => delivery.behind.clone(),
-                None if line.status == "pending" => find_blocker(conn, line)?,
+                None if line.status == EventStatus::Pending => find_blocker(conn, line)?,
                 None => None,
             };
             blocking.push((waiting, behind, delivery));
@@ -105,7 +116,7 @@ pub fn list(
     }
     let leased = lease::leased_rows(conn, now)?;
     let shown = lines.into_iter().zip(blocking).map(|(line, (waiting, behind, delivery))| {
-        let is_leased = line.status == "pending" && leased.binary_search(&line.seq).is_ok();
+        let is_leased = line.status == EventStatus::Pending && leased.binary_search(&line.seq).is_ok();
         ListedEvent { line, waiting, behind, is_leased, delivery }
     });
     Ok(EventPage { events: shown.collect(), next })
@@ -121,7 +132,7 @@ fn count_blocked(conn: &Connection, failed: &EventSummary) -> Result<u32> {
 }
 
 /// An event without its payload, with its delivery state and history.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct EventOverview {
     #[serde(flatten)]
     pub line: EventSummary,
@@ -135,7 +146,7 @@ pub struct EventOverview {
     pub crashes: i64,
     /// The earlier event of the same aggregate that this one is waiting for.
     pub behind: Option<BlockingEvent>,
-    /// Its state at each webhook.
+    /// Its state at each webhook. Absent if the database has no webhooks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub webhooks: Vec<WebhookDelivery>,
     /// Whether the other fields describe webhooks and not the stream.
@@ -147,10 +158,11 @@ pub struct EventOverview {
 }
 
 /// A pending or failed event that blocks later events of its aggregate.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct BlockingEvent {
     pub event_id: String,
-    pub status: String,
+    /// `pending` or `failed`.
+    pub status: EventStatus,
 }
 
 /// Looks up an event by its ID.
@@ -159,21 +171,21 @@ pub fn event(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<Ev
 }
 
 /// Like [`event`]. With `webhook`, the result describes the event at that webhook.
-pub fn event_at(
+pub fn event_at<'a>(
     conn: &Connection,
-    event_id: &str,
+    event: impl Into<EventRef<'a>>,
     webhook: Option<&str>,
     now: Millis,
 ) -> Result<Option<EventOverview>> {
-    let Some((details, webhooks)) = details_at(conn, event_id, webhook, now)? else { return Ok(None) };
+    let Some((details, webhooks)) = details_at(conn, event, webhook, now)? else { return Ok(None) };
     let EventDetails { line, schema_version, payload_bytes, failing_since, lease_expires_at, crashes, .. } = details;
     let describes_webhooks = webhook.is_some() || line.stream_seq.is_none() && store::is_summarizing(conn)?;
-    let behind = match line.status.as_str() {
+    let behind = match line.status {
         _ if describes_webhooks => webhooks.iter().find_map(|delivery| delivery.behind.clone()),
-        "pending" => find_blocker(conn, &line)?,
+        EventStatus::Pending => find_blocker(conn, &line)?,
         _ => None,
     };
-    let operated = audit_history(conn, event_id)?;
+    let operated = audit_history(conn, &line.event_id)?;
     Ok(Some(EventOverview {
         line,
         schema_version,
@@ -192,24 +204,26 @@ pub fn event_at(
 ///
 /// # Errors
 /// See [`find_webhook`].
-pub fn details_at(
+pub fn details_at<'a>(
     conn: &Connection,
-    event_id: &str,
+    event: impl Into<EventRef<'a>>,
     webhook: Option<&str>,
     now: Millis,
 ) -> Result<Option<(EventDetails, Vec<WebhookDelivery>)>> {
+    // A webhook's position and its deliveries must come from one snapshot.
+    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("read the event")?;
     let webhooks = match webhook {
         Some(name) => vec![find_webhook(conn, name)?],
         None => store::list(conn)?,
     };
-    let Some(mut event) = statistics::event_details(conn, event_id, now)? else { return Ok(None) };
-    let deliveries: Vec<WebhookDelivery> =
+    let Some(mut event) = details(conn, event, now)? else { return Ok(None) };
+    let deliveries: Vec<_> =
         webhooks.iter().map(|stored| webhooks::delivery(conn, stored, &event.line, now)).collect::<Result<_>>()?;
-    if let (Some(_), [delivery]) = (webhook, deliveries.as_slice()) {
-        event.line.narrow(delivery.status, delivery.attempt_count, delivery.last_error.clone());
+    if let (Some(_), [(state, delivery)]) = (webhook, deliveries.as_slice()) {
+        event.line = event.line.at_webhook(state, delivery.filtered);
         (event.failing_since, event.lease, event.lease_expires_at, event.crashes) = (None, None, None, 0);
     }
-    Ok(Some((event, deliveries)))
+    Ok(Some((event, deliveries.into_iter().map(|(_, delivery)| delivery).collect())))
 }
 
 /// Returns the failed event that blocks this one, or else the preceding event if it is still pending.
@@ -238,15 +252,17 @@ fn audit_history(conn: &Connection, event_id: &str) -> Result<Vec<AuditEntry>> {
 }
 
 /// An event's payload and headers, as stored.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(rename = "Payload")]
 pub struct EventPayload {
+    /// The stored text, with invalid UTF-8 replaced.
     pub payload: String,
     pub headers: Option<String>,
 }
 
 /// Looks up the payload and headers of an event.
-pub fn payload(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventPayload>> {
-    let found = statistics::event_details(conn, event_id, now)?;
+pub fn payload<'a>(conn: &Connection, event: impl Into<EventRef<'a>>, now: Millis) -> Result<Option<EventPayload>> {
+    let found = details(conn, event, now)?;
     Ok(found.map(|event| EventPayload { payload: event.payload_json, headers: event.headers_json }))
 }
 

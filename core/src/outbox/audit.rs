@@ -1,13 +1,15 @@
 //! The audit log, which has one row for each change made by an operator.
 
 use rusqlite::{Connection, Row};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
 /// One row of `outboxd_audit`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(rename = "Change")]
 pub struct AuditEntry {
     pub id: i64,
     /// UTC, `YYYY-MM-DD HH:MM:SS.mmm`.
@@ -15,6 +17,7 @@ pub struct AuditEntry {
     pub actor: String,
     pub verb: String,
     pub target: String,
+    /// The HTTP API omits the payloads that a discard stores.
     pub detail: String,
 }
 

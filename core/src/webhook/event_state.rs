@@ -1,6 +1,11 @@
 //! The state of one event at one webhook, derived from the webhook's position and the event's delivery row.
 
+use std::fmt;
+
+use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ValueRef};
 use rusqlite::{Connection, Row};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::rows;
@@ -49,15 +54,8 @@ impl EventState {
         matches!(self, Self::Pending(row) if row.last_error.is_some() && row.due_at.is_some())
     }
 
-    /// Returns the state in the terms of `outbox_events.status`, with `discarded` and `skipped` added.
     pub fn status(&self) -> &'static str {
-        match self {
-            Self::Unread | Self::Pending(_) | Self::Scheduled(_) => "pending",
-            Self::Failed(_) => "failed",
-            Self::Discarded => "discarded",
-            Self::Done => "published",
-            Self::Unmatched => "skipped",
-        }
+        EventStatus::from(self).as_str()
     }
 
     pub fn row(&self) -> Option<&DeliveryRow> {
@@ -68,17 +66,91 @@ impl EventState {
     }
 }
 
+/// The status of an event in the outbox or at a webhook.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum EventStatus {
+    #[default]
+    Pending,
+    Published,
+    Failed,
+    Discarded,
+    Skipped,
+}
+
+impl EventStatus {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Published => "published",
+            Self::Failed => "failed",
+            Self::Discarded => "discarded",
+            Self::Skipped => "skipped",
+        }
+    }
+
+    /// Returns the status for a person to read.
+    pub(crate) fn label(self, is_filtered: bool) -> &'static str {
+        if is_filtered { "filtered" } else { self.as_str() }
+    }
+}
+
+impl fmt::Display for EventStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl PartialEq<&str> for EventStatus {
+    fn eq(&self, other: &&str) -> bool {
+        self.as_str() == *other
+    }
+}
+
+impl FromSql for EventStatus {
+    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
+        match value.as_bytes()? {
+            b"pending" => Ok(Self::Pending),
+            b"published" => Ok(Self::Published),
+            b"failed" => Ok(Self::Failed),
+            _ => Err(FromSqlError::Other("the status of an event must be pending, published or failed".into())),
+        }
+    }
+}
+
+impl From<&EventState> for EventStatus {
+    fn from(state: &EventState) -> Self {
+        match state {
+            EventState::Unread | EventState::Pending(_) | EventState::Scheduled(_) => Self::Pending,
+            EventState::Failed(_) => Self::Failed,
+            EventState::Discarded => Self::Discarded,
+            EventState::Done => Self::Published,
+            EventState::Unmatched => Self::Skipped,
+        }
+    }
+}
+
 /// Returns the state of an event. `webhook` should come from the same snapshot.
 pub fn at(conn: &Connection, webhook: &StoredWebhook, seq: Seq, event_type: &str) -> Result<EventState> {
+    Ok(of_row(conn, webhook, seq)?.unwrap_or_else(|| without_row(webhook, seq, event_type)))
+}
+
+/// Returns the state of an event if it has a delivery row.
+pub(crate) fn of_row(conn: &Connection, webhook: &StoredWebhook, seq: Seq) -> Result<Option<EventState>> {
     const SQL: &str = "SELECT state, aggregate_type, aggregate_id, blocks, due_at, attempts, last_error, last_error_at
         FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq = ?2";
-    let stored = conn.fetch_optional(SQL, (&webhook.name, seq), read_state).step("read a delivery")?;
-    Ok(match stored {
-        Some(state) => state,
-        None if !matches_event_type(&webhook.event_types, event_type) => EventState::Unmatched,
-        None if seq > webhook.position => EventState::Unread,
-        None => EventState::Done,
-    })
+    conn.fetch_optional(SQL, (&webhook.name, seq), read_state).step("read a delivery")
+}
+
+/// Returns the state of an event that has no delivery row.
+pub(crate) fn without_row(webhook: &StoredWebhook, seq: Seq, event_type: &str) -> EventState {
+    if !matches_event_type(&webhook.event_types, event_type) {
+        EventState::Unmatched
+    } else if seq > webhook.position {
+        EventState::Unread
+    } else {
+        EventState::Done
+    }
 }
 
 fn read_state(row: &Row<'_>) -> rusqlite::Result<EventState> {

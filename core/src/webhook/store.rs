@@ -1,5 +1,6 @@
 //! The rows of `outboxd_webhooks`: registration, positions and pauses.
 
+pub(crate) mod skipped;
 mod start;
 
 use std::sync::Arc;
@@ -103,6 +104,7 @@ pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_s
 pub(super) fn delete(tx: &Transaction<'_>, name: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_webhooks WHERE name = ?1", [name]).step("remove the webhook")?;
     webhooks::resumes::delete(tx, name)?;
+    skipped::delete(tx, name)?;
     start::end(tx, name)
 }
 

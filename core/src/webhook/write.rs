@@ -3,7 +3,7 @@
 //! Operators change the same rows, so the job never overwrites: it inserts only rows that are absent, and updates only
 //! rows that are pending.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use foldhash::HashSet;
 use rusqlite::Transaction;
@@ -57,8 +57,10 @@ pub struct DeliveryResult {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The event was delivered, or no longer matches the webhook.
+    /// The event was delivered.
     Finished,
+    /// The event does not match the webhook. A new event that does not match needs no result.
+    Skipped,
     /// The event is to be read again, unchanged.
     Requeued,
     /// The request failed at `failed_at`. `attempts` is the new total, which grows only if the failure counts.
@@ -109,7 +111,7 @@ impl WriteJob {
 
     fn write_deliveries(&self, tx: &Transaction<'_>) -> Result<()> {
         const PASS_DISCARDED: &str = "DELETE FROM outboxd_webhook_deliveries
-            WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3 AND state = 'discarded'";
+            WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3 AND state = 'discarded' RETURNING seq";
         let webhook = &*self.fence.webhook;
         let mut changed_queues = HashSet::default();
         for Unfinished { seq, key, is_scheduled } in &self.unfinished {
@@ -125,16 +127,26 @@ impl WriteJob {
             self.write_result(tx, result)?;
             changed_queues.insert(&result.key);
         }
-        tx.execute_cached(PASS_DISCARDED, (webhook, self.from, self.to)).step(STEP)?;
+        let discarded = tx.fetch_all(PASS_DISCARDED, (webhook, self.from, self.to), |row| row.get(0)).step(STEP)?;
+        self.record_skipped(tx, &discarded)?;
         for key in changed_queues {
             deliveries::promote(tx, Queue { webhook, key })?;
         }
         self.outdated.iter().try_for_each(|seq| sweep::repair(tx, webhook, *seq, self.now))
     }
 
+    /// Records the events that the position passes without a result or a row, and those whose result says so.
+    fn record_skipped(&self, tx: &Transaction<'_>, discarded: &[Seq]) -> Result<()> {
+        let unfinished = self.unfinished.iter().map(|event| event.seq);
+        let mut handled: BTreeMap<Seq, bool> =
+            unfinished.chain(discarded.iter().copied()).map(|seq| (seq, false)).collect();
+        handled.extend(self.results.iter().map(|result| (result.seq, result.outcome == Outcome::Skipped)));
+        store::skipped::record(tx, &self.fence.webhook, (self.from, self.to), &handled)
+    }
+
     /// Returns false in the usual case, in which an event is finished before the position reaches it.
     fn has_row(&self, result: &DeliveryResult) -> bool {
-        result.seq <= self.from || result.outcome != Outcome::Finished
+        result.seq <= self.from || !matches!(result.outcome, Outcome::Finished | Outcome::Skipped)
     }
 
     fn write_result(&self, tx: &Transaction<'_>, result: &DeliveryResult) -> Result<()> {
@@ -151,7 +163,9 @@ impl WriteJob {
             Outcome::Failed { attempts, reason, blocks } if sweep::event_facts(tx, seq, self.now)?.is_some() => {
                 (webhook, seq, "failed", *blocks, None, attempts, reason, self.now)
             }
-            Outcome::Finished | Outcome::Failed { .. } => return deliveries::delete(tx, webhook, seq).map(drop),
+            Outcome::Finished | Outcome::Skipped | Outcome::Failed { .. } => {
+                return deliveries::delete(tx, webhook, seq).map(drop);
+            }
         };
         tx.execute_cached(UPDATE, values).map(drop).step(STEP)
     }

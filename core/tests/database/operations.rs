@@ -8,10 +8,11 @@ use outboxd_core::event::time;
 use outboxd_core::maintenance;
 use outboxd_core::maintenance::backup;
 use outboxd_core::maintenance::browse;
+use outboxd_core::maintenance::browse::{EventFilter, StatusFilter};
 use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::migrate;
 use outboxd_core::maintenance::retention::{self, RetentionClass};
-use outboxd_core::maintenance::statistics::{self, EventFilter};
+use outboxd_core::maintenance::statistics;
 use outboxd_core::maintenance::uninstall;
 use outboxd_core::outbox::{lease, operations, pause};
 use outboxd_core::schema;
@@ -236,25 +237,25 @@ fn lists_apply_every_filter() {
         UPDATE outbox_events SET status = 'pending' WHERE event_id = 'b1'",
     );
     let list = |filter: EventFilter, limit| -> Vec<String> {
-        statistics::list(&db.conn, &filter, limit).unwrap().into_iter().map(|l| l.event_id).collect()
+        browse::find(&db.conn, &filter, limit).unwrap().into_iter().map(|l| l.event_id).collect()
     };
-    let status = |s: &str| EventFilter { status: Some(s.into()), ..EventFilter::default() };
+    let status = |status| EventFilter { status: Some(status), ..EventFilter::default() };
     assert_eq!(list(EventFilter::default(), 9), ["c1", "b1", "a2", "a1"]);
     assert_eq!(list(EventFilter::default(), 2), ["c1", "b1"]);
-    assert_eq!(list(status("pending"), 9), ["a2", "b1"]);
-    assert_eq!(list(status("failed"), 9), ["a1"]);
-    assert_eq!(list(status("published"), 9), ["c1"]);
+    assert_eq!(list(status(StatusFilter::Pending), 9), ["a2", "b1"]);
+    assert_eq!(list(status(StatusFilter::Failed), 9), ["a1"]);
+    assert_eq!(list(status(StatusFilter::Published), 9), ["c1"]);
     assert_eq!(
         list(EventFilter { aggregate: Some(("asset".into(), "a".into())), ..EventFilter::default() }, 9),
         ["a2", "a1"]
     );
-    assert_eq!(list(EventFilter { event_type: Some("asset.lost".into()), ..EventFilter::default() }, 9), ["b1"]);
+    assert_eq!(list(EventFilter { event_types: vec!["asset.lost".into()], ..EventFilter::default() }, 9), ["b1"]);
     assert_eq!(list(EventFilter { created_before: Some(NOW - 75_000), ..EventFilter::default() }, 9), ["a2", "a1"]);
     assert_eq!(
         list(
             EventFilter {
-                status: Some("pending".into()),
-                event_type: Some("asset.lost".into()),
+                status: Some(StatusFilter::Pending),
+                event_types: vec!["asset.lost".into()],
                 ..EventFilter::default()
             },
             9
@@ -276,12 +277,12 @@ fn time_range_search_is_paginated() {
     // Retention and rollbacks leave gaps in `seq`.
     db.run("DELETE FROM outbox_events WHERE seq BETWEEN 120 AND 150");
     let ago = |minutes: i64| Some(NOW - minutes * MINUTE * 1_000);
-    for status in [None, Some("pending".to_owned())] {
+    for status in [None, Some(StatusFilter::Pending)] {
         let mut filter =
             EventFilter { status, created_since: ago(1_005), created_before: ago(955), ..EventFilter::default() };
         let mut pages = Vec::new();
         loop {
-            let page = statistics::list(&db.conn, &filter, 2).unwrap();
+            let page = browse::find(&db.conn, &filter, 2).unwrap();
             let Some(last) = page.last() else { break };
             filter.after = Some(last.seq);
             pages.push(page.into_iter().map(|line| line.event_id).collect::<Vec<_>>());
@@ -311,17 +312,18 @@ fn interrupted_search_finds_each_event_once_even_if_the_clock_jumped() {
     let (since, before) = (NOW - 150_000, NOW - 50_000);
     let range =
         format!("created_at >= '{}' AND created_at < '{}'", time::format_stored(since), time::format_stored(before));
-    for status in [None, Some("pending"), Some("failed"), Some("published")] {
+    for status in [None, Some(StatusFilter::Pending), Some(StatusFilter::Failed), Some(StatusFilter::Published)] {
         for aggregate in [None, Some("a")] {
-            let order = if matches!(status, Some("pending" | "failed")) { "ASC" } else { "DESC" };
+            let order =
+                if matches!(status, Some(StatusFilter::Pending | StatusFilter::Failed)) { "ASC" } else { "DESC" };
             let expected = db.text(&format!(
                 "SELECT group_concat(event_id) FROM (SELECT event_id FROM outbox_events WHERE {range} AND status LIKE '{}'
                     AND aggregate_id LIKE '{}' ORDER BY +seq {order})",
-                status.unwrap_or("%"),
+                status.map_or("%".into(), |status| format!("{status:?}")),
                 aggregate.unwrap_or("%")
             ));
             let mut filter = EventFilter {
-                status: status.map(str::to_owned),
+                status,
                 aggregate: aggregate.map(|id| ("asset".to_owned(), id.to_owned())),
                 created_since: Some(since),
                 created_before: Some(before),
@@ -343,8 +345,8 @@ fn interrupted_search_finds_each_event_once_even_if_the_clock_jumped() {
 fn event_details_include_the_lease() {
     let db = new_database();
     db.event("a1", "a", 1, 90);
-    assert_eq!(statistics::event_details(&db.conn, "nobody", NOW).unwrap(), None);
-    let event = statistics::event_details(&db.conn, "a1", NOW).unwrap().unwrap();
+    assert_eq!(browse::details(&db.conn, "nobody", NOW).unwrap(), None);
+    let event = browse::details(&db.conn, "a1", NOW).unwrap().unwrap();
     assert_eq!(
         (event.payload_json.as_str(), event.payload_is_blob, event.lease, event.crashes),
         ("{\"id\":\"a1\"}", false, None, 0)
@@ -355,7 +357,7 @@ fn event_details_include_the_lease() {
         NOW + 1_000
     ));
     db.fail("a1");
-    let event = statistics::event_details(&db.conn, "a1", NOW).unwrap().unwrap();
+    let event = browse::details(&db.conn, "a1", NOW).unwrap().unwrap();
     assert_eq!(
         (event.lease, event.lease_expires_at.as_deref(), event.crashes),
         (Some(1), Some("2026-10-07 01:20:01.000"), 2)
@@ -376,7 +378,7 @@ fn open_lease_does_not_cover_a_much_later_event() {
         NOW - 90_000,
         NOW + 1_000
     ));
-    let lease = |id| statistics::event_details(&db.conn, id, NOW).unwrap().unwrap().lease;
+    let lease = |id| browse::details(&db.conn, id, NOW).unwrap().unwrap().lease;
     assert_eq!((lease("a1"), lease("b1")), (Some(1), None));
     assert_eq!(statistics::counts(&db.conn, NOW).unwrap().leased, 1);
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outboxd_core::event::{AggregateKey, Millis, Seq, time};
-use outboxd_core::maintenance::statistics::{self, EventFilter, RETRYING};
+use outboxd_core::maintenance::browse::{EventFilter, StatusFilter};
 use outboxd_core::maintenance::{self, browse};
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::outbox::{audit, reconcile};
@@ -188,7 +188,7 @@ impl TestDb {
     fn list(&self, webhook: &str, mut filter: EventFilter) -> String {
         filter.webhook = Some(webhook.into());
         let mut found = Vec::new();
-        while let Some(line) = statistics::list(&self.conn, &filter, 1).unwrap().pop() {
+        while let Some(line) = browse::find(&self.conn, &filter, 1).unwrap().pop() {
             found.push(format!("{}:{}", line.event_id, line.status));
             filter.after = Some(line.seq);
         }
@@ -196,8 +196,8 @@ impl TestDb {
     }
 }
 
-fn with_status(status: &str) -> EventFilter {
-    EventFilter { status: Some(status.into()), ..EventFilter::default() }
+fn with_status(status: StatusFilter) -> EventFilter {
+    EventFilter { status: Some(status), ..EventFilter::default() }
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn discard_unblocks_the_aggregate_and_keeps_the_event() {
     assert_eq!(db.list("picky", EventFilter::default()), "b1:published a3:pending a2:pending a1:discarded");
     db.replay(Some("picky"), &["a1"]);
     db.write(|tx| deliveries::delete(tx, "picky", 1));
-    assert_eq!(db.list("picky", with_status("published")), "b1:published a1:published");
+    assert_eq!(db.list("picky", with_status(StatusFilter::Published)), "b1:published a1:published");
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn discard_above_the_position_is_remembered() {
     assert_eq!(result.left[0].1, "its type is not among the event_types of picky");
     assert_eq!((db.rows("picky"), db.statuses()), ("1:discarded".into(), "published pending".into()));
     assert!(db.discard("picky", &["a1"]).done.is_empty());
-    assert_eq!(db.list("picky", with_status("pending")), "");
+    assert_eq!(db.list("picky", with_status(StatusFilter::Pending)), "");
     assert_eq!(operations::replay_candidates(&db.conn, Some("picky"), &ids(&["a1", "b1"])).unwrap(), ["a1"]);
     assert!(db.replay(Some("picky"), &["a1"]).left[0].1.contains("has not reached it yet"));
 }
@@ -320,7 +320,7 @@ fn unknown_webhook_lists_the_known_ones() {
     for error in [
         db.try_write(|tx| operations::retry(tx, "ann", Some("pick"), &[], NOW)).unwrap_err(),
         db.try_write(|tx| operations::pause(tx, "ann", "pick", NOW, None)).unwrap_err(),
-        statistics::list(&db.conn, &filter, 1).unwrap_err(),
+        browse::find(&db.conn, &filter, 1).unwrap_err(),
     ] {
         assert!(matches!(&error, StoreError::NotFound(why) if why.contains("easy, picky")), "{error}");
     }
@@ -396,14 +396,14 @@ fn narrowed_list_shows_the_state_at_the_webhook() {
     let db = TestDb::with_failure(true);
     db.insert("a4", "order.paid");
     db.insert("a5", "user.created");
-    assert_eq!(db.list("picky", with_status("failed")), "a1:failed");
-    assert_eq!(db.list("picky", with_status("pending")), "a2:pending a3:pending a4:pending");
-    assert_eq!(db.list("picky", with_status("published")), "b1:published");
-    assert_eq!(db.list("easy", with_status("pending")), "a4:pending a5:pending");
+    assert_eq!(db.list("picky", with_status(StatusFilter::Failed)), "a1:failed");
+    assert_eq!(db.list("picky", with_status(StatusFilter::Pending)), "a2:pending a3:pending a4:pending");
+    assert_eq!(db.list("picky", with_status(StatusFilter::Published)), "b1:published");
+    assert_eq!(db.list("easy", with_status(StatusFilter::Pending)), "a4:pending a5:pending");
     let of_a = |filter| EventFilter { aggregate: Some(("order".into(), "a".into())), ..filter };
     assert_eq!(db.list("picky", of_a(EventFilter::default())), "a4:pending a3:pending a2:pending a1:failed");
-    assert_eq!(db.list("easy", of_a(with_status("pending"))), "a4:pending a5:pending");
-    let of_type = EventFilter { event_type: Some("user.created".into()), ..EventFilter::default() };
+    assert_eq!(db.list("easy", of_a(with_status(StatusFilter::Pending))), "a4:pending a5:pending");
+    let of_type = EventFilter { event_types: vec!["user.created".into()], ..EventFilter::default() };
     assert_eq!(db.list("easy", of_type), "a5:pending");
 
     let filter = EventFilter { webhook: Some("picky".into()), ..EventFilter::default() };
@@ -413,7 +413,7 @@ fn narrowed_list_shows_the_state_at_the_webhook() {
         (failed.waiting, failed.line.attempt_count, failed.line.last_error.as_deref()),
         (3, 3, Some("HTTP 422"))
     );
-    assert_eq!(newest.behind.as_ref().map(|b| (&*b.event_id, &*b.status)), Some(("a1", "failed")));
+    assert_eq!(newest.behind.as_ref().map(|b| (&*b.event_id, b.status.as_str())), Some(("a1", "failed")));
 }
 
 #[test]
@@ -444,7 +444,7 @@ fn retry_makes_a_refused_event_due_but_neither_its_successor_nor_a_scheduled_one
         db.write(|tx| deliveries::insert(tx, Queue { webhook: "picky", key: &key }, 3, Some(NOW + 5)));
         db.advance("picky", 3, &[1, 2]);
         db.refuse("picky", 1, 6, "HTTP 400");
-        assert_eq!(db.list("picky", with_status(RETRYING)), "a1:pending");
+        assert_eq!(db.list("picky", with_status(StatusFilter::Retrying)), "a1:pending");
         assert_eq!(db.retry(webhook, &["a1", "a2", "b1"]).done, ["a1"]);
         assert_eq!(db.text(TIMED), format!("picky 1 0 6 HTTP 400, picky 3 {} 0", NOW + 5));
         assert_eq!((db.revision("picky"), db.revision("easy"), db.last_audit().target), (1, 0, "a1".into()));
@@ -462,7 +462,7 @@ fn retry_with_a_stream_ends_every_backoff_but_no_schedule() {
          UPDATE outbox_events SET attempt_count = 2, last_error = 'rejected' WHERE event_id = 'c1';
          UPDATE outbox_events SET status = 'failed', last_error = 'too large' WHERE event_id = 'e1'",
     );
-    let retrying = statistics::list(&db.conn, &with_status(RETRYING), 9).unwrap();
+    let retrying = browse::find(&db.conn, &with_status(StatusFilter::Retrying), 9).unwrap();
     assert_eq!(Vec::from_iter(retrying.iter().map(|line| &line.event_id)), ["c1"]);
 
     let all = ids(&["a1", "b1", "c1", "d1", "e1"]);
@@ -481,7 +481,7 @@ fn list_has_the_last_response_of_every_webhook() {
         db.insert("a1", "order.paid");
         ["easy", "picky"].iter().for_each(|webhook| db.advance(webhook, 1, &[1]));
         let error =
-            |db: &TestDb, filter| statistics::list_with_all_errors(&db.conn, &filter, 1).unwrap().remove(0).last_error;
+            |db: &TestDb, filter| browse::find_with_all_errors(&db.conn, &filter, 1).unwrap().remove(0).last_error;
         assert_eq!(error(&db, EventFilter::default()), None);
         db.refuse("picky", 1, 0, "HTTP 410");
         let summary = db.text("SELECT last_error FROM outbox_events");
@@ -532,7 +532,7 @@ fn backlog_at_a_webhook_is_passed_unless_a_leader_does_that() {
     assert_eq!(db.list("picky", EventFilter::default()), "a3:pending a2:discarded a1:discarded");
     db.replay(Some("picky"), &["a1"]);
     db.write(|tx| deliveries::delete(tx, "picky", 1));
-    assert_eq!(db.list("picky", with_status("published")), "a1:published");
+    assert_eq!(db.list("picky", with_status(StatusFilter::Published)), "a1:published");
 }
 
 #[test]
@@ -560,7 +560,7 @@ fn new_webhook_is_owed_the_pending_events_and_no_others() {
          UPDATE outbox_events SET status = 'failed' WHERE event_id = 'c1'",
     );
     db.configure(&["new"]);
-    assert_eq!(db.list("new", with_status("pending")), "a1:pending c2:pending a2:pending d1:pending");
+    assert_eq!(db.list("new", with_status(StatusFilter::Pending)), "a1:pending c2:pending a2:pending d1:pending");
     assert_eq!(db.rows("new"), "1:due 4:due 5:pending");
     assert!(!db.stored("new").is_starting);
 }

@@ -4,7 +4,7 @@ use super::TimelineEntry;
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::LiveStatus;
 use outboxd_core::event::time;
-use outboxd_core::maintenance::browse::{EventOverview, WebhookDelivery};
+use outboxd_core::maintenance::browse::{EventOverview, EventStatus, WebhookDelivery};
 
 /// Returns the timeline of an event at the webhooks in `event.webhooks`, leaving out the stream.
 pub fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry> {
@@ -21,7 +21,7 @@ pub fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry
         let Some(error) = &delivery.last_error else { continue };
         let attempts = count(delivery.attempt_count.unsigned_abs(), "attempt");
         let what = match delivery.status {
-            "failed" => format!("failed permanently at {} after {attempts}", delivery.name),
+            EventStatus::Failed => format!("failed permanently at {} after {attempts}", delivery.name),
             _ => format!("request to {} failed ({attempts} so far)", delivery.name),
         };
         entries.push(entry(delivery.last_error_at.as_deref(), what, error.clone()));
@@ -30,6 +30,9 @@ pub fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry
         entries.push(entry(Some(at), "published".into(), "every webhook is done with it".into()));
     }
     entries.sort_by_key(|entry| entry.at.as_deref().and_then(time::parse));
+    for delivery in event.webhooks.iter().filter(|delivery| delivery.filtered) {
+        entries.push(entry(None, format!("filtered at {}", delivery.name), "no request was sent".into()));
+    }
     let waits = event.webhooks.iter().map(|delivery| waits_for(delivery, status)).filter(|waits| !waits.is_empty());
     entries.extend(waits.map(|waits| entry(None, "waiting".into(), waits)));
     entries
@@ -38,10 +41,10 @@ pub fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry
 /// Like [`super::waits_for`], at one webhook.
 pub fn waits_for(delivery: &WebhookDelivery, status: &LiveStatus) -> String {
     let WebhookDelivery { name, behind, .. } = delivery;
-    if delivery.status != "pending" {
+    if delivery.status != EventStatus::Pending {
         return String::new();
     }
-    if let Some(failed) = behind.as_ref().filter(|behind| behind.status == "failed") {
+    if let Some(failed) = behind.as_ref().filter(|behind| behind.status == EventStatus::Failed) {
         return format!("behind {} (failed at {name}) of the same aggregate", failed.event_id);
     }
     if !delivery.is_configured {
@@ -78,17 +81,21 @@ mod tests {
     fn reason_that_an_operator_can_act_on_comes_first() {
         let mut status = LiveStatus::default();
         (status.database.phase, status.database.relay_role) = (DatabasePhase::Running, RelayRole::Active);
-        let mut delivery =
-            WebhookDelivery { name: "crm".into(), status: "pending", is_configured: true, ..Default::default() };
+        let mut delivery = WebhookDelivery {
+            name: "crm".into(),
+            status: EventStatus::Pending,
+            is_configured: true,
+            ..Default::default()
+        };
         assert_eq!(waits_for(&delivery, &status), "to be delivered to crm");
         let outage = LiveWebhookStatus { outage: Some((0, "HTTP 503".into())), ..Default::default() };
         status.database.webhooks.insert("crm".into(), outage);
         assert_eq!(waits_for(&delivery, &status), "because webhook crm is unavailable: HTTP 503");
         delivery.is_paused = true;
         assert_eq!(waits_for(&delivery, &status), "until webhook crm is resumed");
-        delivery.behind = Some(BlockingEvent { event_id: "e1".into(), status: "failed".into() });
+        delivery.behind = Some(BlockingEvent { event_id: "e1".into(), status: EventStatus::Failed });
         assert_eq!(waits_for(&delivery, &status), "behind e1 (failed at crm) of the same aggregate");
-        delivery.status = "published";
+        delivery.status = EventStatus::Published;
         assert_eq!(waits_for(&delivery, &status), "");
     }
 }

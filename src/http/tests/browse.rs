@@ -80,7 +80,7 @@ async fn counts_of_a_large_outbox_are_bounded_and_say_so() {
     assert_eq!(counts["states"]["failed"], json!({"count": 1, "complete": true}));
     assert_eq!((&counts["types_complete"], &counts["other_types"]), (&json!(false), &json!(10)));
     let hurried = maintenance::browse::counts(&server.database(), &Default::default(), Duration::ZERO).unwrap();
-    assert!(!hurried.states["pending"].complete && hurried.states["pending"].count < 10_000, "{hurried:?}");
+    assert!(!hurried.states.pending.complete && hurried.states.pending.count < 10_000, "{hurried:?}");
 }
 
 #[tokio::test]

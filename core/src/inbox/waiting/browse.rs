@@ -2,10 +2,12 @@
 //!
 //! A row that represents a dead letter is left out everywhere, because `inbox_events` lists it.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
 use rusqlite::{Connection, Row};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use crate::event::{Millis, time};
@@ -26,6 +28,16 @@ const MAX_GROUPS: usize = 50;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct WaitingId(pub i64);
+
+impl JsonSchema for WaitingId {
+    fn schema_name() -> Cow<'static, str> {
+        "WaitingId".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({"type": "string", "pattern": "^w[0-9]+$", "examples": ["w12"]})
+    }
+}
 
 impl fmt::Display for WaitingId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -57,7 +69,7 @@ impl TryFrom<String> for WaitingId {
 }
 
 /// What an event waits for. The causes that an operator can remove come first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WaitCause {
     /// Its handler failed, or lacks a table or column.
@@ -103,11 +115,13 @@ fn age_seconds(since: Option<Millis>, now: Millis) -> Option<f64> {
 }
 
 /// The totals over all inboxes, which are cheap enough for every status.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct WaitingTotals {
+    /// The inbound events that wait in the database, for a retry or for HTTP delivery.
     #[serde(rename = "waiting")]
     pub events: u64,
+    /// Null if none waits, or if an earlier release stored the oldest.
     #[serde(rename = "oldest_waiting_age_seconds")]
     pub oldest_age_seconds: Option<f64>,
     /// Why the handler of the oldest event did not apply it. Empty if it waits for something else.
@@ -135,6 +149,7 @@ pub fn totals(conn: &Connection, now: Millis) -> Result<WaitingTotals> {
 pub struct WaitingFilter {
     /// As in [`WaitingGroup::inbox`].
     pub inbox: Option<String>,
+    /// A type, or a pattern in which `*` stands for any text.
     pub event_type: Option<String>,
     /// The whole reason.
     pub reason: Option<String>,
@@ -154,37 +169,41 @@ impl WaitingFilter {
     ) -> Result<Vec<T>> {
         let sql = format!(
             "SELECT {columns} FROM {} AS event WHERE id > ?1 AND (?2 IS NULL OR inbox = ?2)
-                AND (?3 IS NULL OR event_type = ?3) AND (?4 IS NULL OR why = ?4)
+                AND (?3 IS NULL OR event_type GLOB ?3) AND (?4 IS NULL OR why = ?4)
                 AND (?5 IS NULL OR instr(lower(why), lower(?5))) {rest}",
             events()
         );
-        let values = (self.after.0, &self.inbox, &self.event_type, &self.reason, &self.matching);
+        // GLOB has two more special characters.
+        let event_type = self.event_type.as_ref().map(|pattern| pattern.replace('[', "[[]").replace('?', "[?]"));
+        let values = (self.after.0, &self.inbox, event_type, &self.reason, &self.matching);
         conn.prepare(&sql).and_then(|mut statement| statement.query_map(values, read)?.collect()).step(STEP)
     }
 }
 
 /// Events of one inbox and type that wait for the same reason.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 pub struct WaitingGroup {
     pub events: u64,
-    /// The name under which the inbox stores its rows, which is empty for the first inbox.
+    /// The name of the inbox, or empty for the first one.
     pub inbox: String,
     pub event_type: String,
-    /// `None` if no handler is configured for the events any more.
+    /// Such as `sql (order.*)`. Null if none is configured.
     pub handler: Option<String>,
     pub cause: WaitCause,
     pub reason: String,
     /// The oldest event.
     pub first: WaitingId,
+    /// Null if an earlier release stored the event.
     pub age_seconds: Option<f64>,
 }
 
 /// The waiting events, grouped by reason.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, JsonSchema)]
+#[schemars(rename = "WaitingCounts")]
 pub struct WaitingGroups {
     /// The number of events, including those of the groups that are left out.
     pub events: u64,
-    /// Ordered by [`WaitCause`], then by size.
+    /// Up to 50 groups, ordered by cause and then by size.
     pub groups: Vec<WaitingGroup>,
 }
 
@@ -215,8 +234,9 @@ pub fn ids(conn: &Connection, filter: &WaitingFilter) -> Result<Vec<WaitingId>> 
     filter.fetch(conn, ("id", "ORDER BY id"), |row| row.get(0).map(WaitingId))
 }
 
-/// A waiting event without its headers and payload.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+/// A waiting event without its headers and payload. Times are UTC.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[schemars(rename = "WaitingEvent")]
 pub struct WaitingRow {
     pub id: WaitingId,
     pub source: Option<String>,
@@ -228,8 +248,9 @@ pub struct WaitingRow {
     pub subject: String,
     pub stream: String,
     pub stream_seq: i64,
-    /// As in [`WaitingGroup`], like the next three fields.
+    /// The name of the inbox, or empty for the first one.
     pub inbox: String,
+    /// Such as `sql (order.*)`. Null if none is configured.
     pub handler: Option<String>,
     pub cause: WaitCause,
     pub reason: String,
@@ -238,6 +259,7 @@ pub struct WaitingRow {
     /// The id of the waiting event or dead letter at the head of its aggregate, unless this event is at the head.
     pub behind: Option<String>,
     pub received_at: Option<String>,
+    /// Null if an earlier release stored the event.
     pub age_seconds: Option<f64>,
     /// When the next attempt is due, if one is scheduled.
     pub retry_at: Option<String>,

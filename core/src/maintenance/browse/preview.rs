@@ -1,6 +1,7 @@
 //! The start of an event's data, for a line in a list.
 
 use rusqlite::{Connection, Row};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::event::Seq;
@@ -15,9 +16,9 @@ const MAX_CHARS: usize = 200;
 const MAX_PAYLOAD_BYTES: i64 = 128 * 1_024;
 
 /// The start of the `data` member of a payload, or of the payload itself if it has none or is not JSON.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct PayloadPreview {
-    /// Invalid UTF-8 is replaced. `None` if the payload is too large.
+    /// Up to 200 characters, with invalid UTF-8 replaced. Null if the payload is larger than 128 KiB.
     pub text: Option<String>,
     pub truncated: bool,
     pub payload_bytes: i64,

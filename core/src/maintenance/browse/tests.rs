@@ -30,17 +30,17 @@ fn outbox() -> (tempfile::TempDir, Connection) {
 #[test]
 fn failed_event_and_blocked_events_refer_to_each_other() {
     let (_dir, conn) = outbox();
-    let filter = EventFilter { status: Some("failed".into()), ..EventFilter::default() };
+    let filter = EventFilter { status: Some(StatusFilter::Failed), ..EventFilter::default() };
     let found = list(&conn, &filter, 10, LONG_LIMIT, NOW).unwrap();
     assert_eq!(found.next, None);
     let shown: Vec<_> = found.events.iter().map(|e| (e.line.event_id.as_str(), e.waiting)).collect();
     assert_eq!(shown, [("a1", 2)]);
     let behind = |id| event(&conn, id, NOW).unwrap().unwrap().behind.map(|b| (b.event_id, b.status));
-    assert_eq!(behind("a3"), Some(("a1".into(), "failed".into())));
+    assert_eq!(behind("a3"), Some(("a1".into(), EventStatus::Failed)));
     assert_eq!((behind("a1"), behind("b1")), (None, None));
     conn.execute("UPDATE outbox_events SET holds = 0 WHERE event_id = 'a1'", []).unwrap();
     assert_eq!(list(&conn, &filter, 10, LONG_LIMIT, NOW).unwrap().events[0].waiting, 0);
-    assert_eq!(behind("a3"), Some(("a2".into(), "pending".into())));
+    assert_eq!(behind("a3"), Some(("a2".into(), EventStatus::Pending)));
 }
 
 /// Repeats a search until it is complete. Returns the event IDs and the number of searches.
@@ -69,7 +69,7 @@ fn insert_many(conn: &Connection) {
 fn search_stops_at_the_time_limit_and_resumes() {
     let (_dir, conn) = outbox();
     insert_many(&conn);
-    let filter = EventFilter { event_type: Some("asset.moved".into()), ..EventFilter::default() };
+    let filter = EventFilter { event_types: vec!["asset.moved".into()], ..EventFilter::default() };
     let ended = list(&conn, &filter, 10, Duration::ZERO, NOW).unwrap();
     assert!(
         ended.events.is_empty() && ended.next.is_some_and(|next| next.seq > 30_000),
@@ -90,7 +90,7 @@ fn failed_event_is_listed_once_its_blocked_events_are_counted() {
         UPDATE outbox_events SET status = iif(aggregate_version < 3, 'failed', 'published')",
     )
     .unwrap();
-    let filter = EventFilter { status: Some("failed".into()), ..EventFilter::default() };
+    let filter = EventFilter { status: Some(StatusFilter::Failed), ..EventFilter::default() };
     // Scanning the 20,000 later events of each aggregate exceeds the time limit.
     let (ids, searches) = search_all(&conn, filter.clone(), Duration::from_millis(1));
     assert_eq!(ids, ["n1", "n2"]);
@@ -115,4 +115,42 @@ fn only_the_payload_query_returns_payloads() {
     assert_eq!(entries, [("events discard", "a2", "made in error"), ("events retry", "a1", "1 event")]);
     let operated = event(&conn, "a1", NOW).unwrap().unwrap().operated;
     assert_eq!(operated.iter().map(|c| c.actor.as_str()).collect::<Vec<_>>(), ["uid 0"]);
+}
+
+fn ids(lines: Vec<EventSummary>) -> Vec<String> {
+    lines.into_iter().map(|line| line.event_id).collect()
+}
+
+fn of_types(patterns: &[&str]) -> EventFilter {
+    EventFilter { event_types: patterns.iter().map(|&pattern| pattern.into()).collect(), ..EventFilter::default() }
+}
+
+#[test]
+fn types_are_selected_by_patterns() {
+    let (_dir, conn) = outbox();
+    conn.execute("UPDATE outbox_events SET event_type = 'order.line.added' WHERE event_id = 'b1'", []).unwrap();
+    let found = |patterns| ids(find(&conn, &of_types(patterns), 9).unwrap());
+    assert_eq!(found(&["order.*"]), ["b1"]);
+    assert_eq!(found(&["*.moved", "order.line.added"]), ["b1", "a3", "a2", "a1"]);
+    assert_eq!(found(&["order", "Order.*", "order.%", "asset.move?"]), [""; 0]);
+    let counted = counts(&conn, &of_types(&["asset.*"]), LONG_LIMIT).unwrap();
+    assert_eq!((counted.states.pending.count, counted.states.failed.count, counted.types.len()), (2, 1, 2));
+}
+
+#[test]
+fn event_is_found_by_its_seq() {
+    let (_dir, conn) = outbox();
+    let by_seq = |seq| details(&conn, EventRef::Seq(seq), NOW).unwrap();
+    assert_eq!(by_seq(4).unwrap(), details(&conn, "b1", NOW).unwrap().unwrap());
+    assert_eq!((by_seq(5), details(&conn, "4", NOW).unwrap()), (None, None));
+}
+
+#[test]
+fn following_the_outbox_passes_events_that_do_not_match() {
+    let (_dir, conn) = outbox();
+    let of_b = EventFilter { aggregate: Some(("asset".into(), "b".into())), ..EventFilter::default() };
+    let follow = |after| newer(&conn, &of_b, after, 3).map(|(lines, last)| (ids(lines), last)).unwrap();
+    assert_eq!(follow(0), (vec![], 3));
+    assert_eq!(follow(3), (vec!["b1".to_owned()], 4));
+    assert_eq!(follow(4), (vec![], 4));
 }

@@ -1,26 +1,32 @@
 //! The state of an event at each webhook, and what it blocks or is blocked by there.
 
 use rusqlite::{Connection, Row};
+use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{BlockingEvent, MAX_BLOCKED_COUNT};
+use super::{BlockingEvent, EventSummary, MAX_BLOCKED_COUNT};
 use crate::event::{Millis, time};
-use crate::maintenance::statistics::EventSummary;
 use crate::outbox::rows::StoredText;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
-use crate::webhook::event_state::{self, EventState};
+use crate::webhook::event_state::{self, EventState, EventStatus};
 use crate::webhook::operations::{RecentDiscards, is_paused};
 use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::StoredWebhook;
+use crate::webhook::store::skipped::SkippedEvents;
 
-/// The state of an event at one webhook. Times are in UTC.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+/// The state of an event at one webhook. Times are UTC.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct WebhookDelivery {
     pub name: String,
-    /// See [`EventState::status`].
-    pub status: &'static str,
+    /// `published` means that the webhook is done with the event, and `skipped` that its type is not among the
+    /// webhook's `event_types`.
+    pub status: EventStatus,
+    /// Present, and true, if the webhook finished the event without sending it, because the `filter` or `event_types`
+    /// that it had then left the event out. The status is `published`. Earlier releases did not record this.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub filtered: bool,
     pub attempt_count: i64,
     pub last_error: Option<String>,
     pub last_error_at: Option<String>,
@@ -35,16 +41,24 @@ pub struct WebhookDelivery {
     pub is_paused: bool,
 }
 
-/// Returns the state of an event at a webhook.
+impl WebhookDelivery {
+    /// Returns the status for a person to read, which tells a filtered event from a delivered one.
+    pub fn label(&self) -> &'static str {
+        self.status.label(self.filtered)
+    }
+}
+
+/// Returns the state of an event at a webhook, and its description.
 pub(super) fn delivery(
     conn: &Connection,
     webhook: &StoredWebhook,
     line: &EventSummary,
     now: Millis,
-) -> Result<WebhookDelivery> {
+) -> Result<(EventState, WebhookDelivery)> {
     let state = event_state::at(conn, webhook, line.seq, &line.event_type)?;
     let state = RecentDiscards::read(conn, &webhook.name)?.apply(state, line.seq, &line.event_id);
-    describe(conn, webhook, line, &state, now)
+    let delivery = describe(conn, webhook, line, &state, now)?;
+    Ok((state, delivery))
 }
 
 /// Returns the number of later events that a listed event blocks at the webhook, and its state there.
@@ -73,7 +87,8 @@ fn describe(
     let is_queued = matches!(state, EventState::Unread | EventState::Pending(_));
     Ok(WebhookDelivery {
         name: webhook.name.clone(),
-        status: state.status(),
+        status: state.into(),
+        filtered: *state == EventState::Done && SkippedEvents::new(&webhook.name).contains(conn, line.seq)?,
         attempt_count: row.map_or(0, |row| row.attempts),
         last_error: row.and_then(|row| row.last_error.clone()),
         last_error_at: row.and_then(|row| row.last_error_at).map(time::format_stored),
@@ -92,13 +107,14 @@ pub(super) fn first_owed(
     now: Millis,
 ) -> Result<Option<WebhookDelivery>> {
     let states: Vec<_> = webhooks.iter().map(|webhook| listed(conn, webhook, line, now)).collect::<Result<_>>()?;
-    let owed = states.into_iter().map(|(_, delivery)| delivery).filter(|delivery| delivery.status == "pending");
+    let owed =
+        states.into_iter().map(|(_, delivery)| delivery).filter(|delivery| delivery.status == EventStatus::Pending);
     Ok(owed.min_by_key(|delivery| delivery.last_error.is_none()))
 }
 
 /// Returns the head of the event's queue, if that is an earlier event.
 fn find_blocker(conn: &Connection, webhook: &StoredWebhook, line: &EventSummary) -> Result<Option<BlockingEvent>> {
-    const SQL: &str = "SELECT e.event_id, d.state
+    const SQL: &str = "SELECT e.event_id, iif(d.state = 'failed', 'failed', 'pending')
         FROM outboxd_webhook_deliveries d INDEXED BY outboxd_webhook_queue CROSS JOIN outbox_events e ON e.seq = d.seq
         WHERE d.webhook = ?1 AND d.aggregate_type = ?2 AND d.aggregate_id = ?3 AND d.blocks = 1 AND d.seq < ?4
         ORDER BY d.seq LIMIT 1";

@@ -1,0 +1,98 @@
+//! Selects the events to list.
+
+use rusqlite::Row;
+use rusqlite::types::ValueRef;
+use serde::Deserialize;
+
+use super::summary::{CREATED_AT, EVENT_TYPE, LAST_ERROR, STATUS};
+use crate::event::{Millis, Seq};
+use crate::outbox::rows::timestamp;
+use crate::sqlite::values::text;
+use crate::webhook::event_state::{EventState, EventStatus};
+use crate::webhook::settings::matches_event_type;
+
+/// The states by which events can be selected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StatusFilter {
+    Pending,
+    Published,
+    Failed,
+    /// The pending events that have been refused and wait for a retry.
+    Retrying,
+}
+
+impl StatusFilter {
+    /// Returns whether the events are listed in queue order.
+    pub fn is_oldest_first(self) -> bool {
+        self != Self::Published
+    }
+
+    fn status(self) -> EventStatus {
+        match self {
+            Self::Pending | Self::Retrying => EventStatus::Pending,
+            Self::Published => EventStatus::Published,
+            Self::Failed => EventStatus::Failed,
+        }
+    }
+}
+
+/// Selects the events to list. An event must match every field that is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    pub status: Option<StatusFilter>,
+    /// Type and id.
+    pub aggregate: Option<(String, String)>,
+    /// Patterns for [`matches_event_type`], of which one must match. Without any, every type is selected.
+    pub event_types: Vec<String>,
+    /// Created at or after this time.
+    pub created_since: Option<Millis>,
+    /// Created before this time.
+    pub created_before: Option<Millis>,
+    /// Resumes the list after this event.
+    pub after: Option<Seq>,
+    /// Lists the events of this webhook. `status` then refers to the state there.
+    pub webhook: Option<String>,
+}
+
+impl EventFilter {
+    /// Returns whether the events are listed in queue order.
+    pub fn is_oldest_first(&self) -> bool {
+        self.status.is_some_and(StatusFilter::is_oldest_first)
+    }
+
+    pub(super) fn matches_type(&self, event_type: &str) -> bool {
+        self.event_types.is_empty() || matches_event_type(&self.event_types, event_type)
+    }
+
+    /// Tests the type and the creation time of a row.
+    pub(super) fn matches_content(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
+        if !self.event_types.is_empty() && !self.matches_type(&text(row, EVENT_TYPE)?) {
+            return Ok(false);
+        }
+        if self.created_since.is_none() && self.created_before.is_none() {
+            return Ok(true);
+        }
+        // An invalid time must not hide an event.
+        let Some(at) = timestamp(row, CREATED_AT)? else { return Ok(true) };
+        Ok(self.created_since.is_none_or(|since| at >= since) && self.created_before.is_none_or(|before| at < before))
+    }
+
+    /// Tests the status that a row has in the outbox.
+    pub(super) fn matches_stored_status(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
+        let Some(wanted) = self.status else { return Ok(true) };
+        if wanted == StatusFilter::Retrying && row.get_ref(LAST_ERROR)? == ValueRef::Null {
+            return Ok(false);
+        }
+        Ok(row.get::<_, EventStatus>(STATUS)? == wanted.status())
+    }
+
+    /// Tests the state of an event at a webhook.
+    pub(super) fn matches_state(&self, state: &EventState) -> bool {
+        match self.status {
+            None => true,
+            Some(StatusFilter::Retrying) => state.is_retrying(),
+            Some(wanted) => wanted.status() == EventStatus::from(state),
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Finds the events that match a filter.
+//!
+//! Types and times are not indexed, and times need not grow with `seq`, so a search may have to scan every event.
+//! SQLite filters only on indexed columns. The rest is filtered here, row by row, so that the position is always known.
+
+use rusqlite::types::ToSql;
+use rusqlite::{Connection, Row};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::filter::{EventFilter, StatusFilter};
+use super::summary::{COLUMNS, CREATED_AT, EventSummary, SEQ};
+use super::webhook_search::{self, WebhookView};
+use crate::event::Seq;
+use crate::outbox::rows::StoredText;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::values::text;
+
+const STEP: &str = "list the events";
+
+/// The last event that a search has read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct SearchCursor {
+    /// Pass it as `after` to continue.
+    pub seq: Seq,
+    /// UTC.
+    pub created_at: String,
+}
+
+/// Lists the events that match `filter`. Pending and failed events are listed oldest first, all others newest first.
+pub fn find(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>> {
+    search(conn, filter, limit, || false).map(|(lines, _)| lines)
+}
+
+/// Like [`find`], but `last_error` has the errors of all destinations, unless the filter names a webhook.
+pub fn find_with_all_errors(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>> {
+    let mut lines = find(conn, filter, limit)?;
+    if filter.webhook.is_none() {
+        webhook_search::add_errors(conn, &mut lines)?;
+    }
+    Ok(lines)
+}
+
+/// Reads up to `limit` events after `after`, oldest first. Returns those that match `filter`, whose own `after` is
+/// ignored, and the last `seq` that was read, which is `after` if there are no newer events.
+pub fn newer(conn: &Connection, filter: &EventFilter, after: Seq, limit: u32) -> Result<(Vec<EventSummary>, Seq)> {
+    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
+    let mut webhook = filter.webhook.as_deref().map(|name| WebhookView::read(conn, name, filter)).transpose()?;
+    let sql = format!("SELECT {COLUMNS} FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2");
+    let mut statement = conn.prepare_cached(&sql).step(STEP)?;
+    let mut rows = statement.query((after, limit)).step(STEP)?;
+    let is_of_aggregate = |line: &EventSummary| {
+        filter.aggregate.as_ref().is_none_or(|(kind, id)| *kind == line.aggregate_type && *id == line.aggregate_id)
+    };
+    let (mut lines, mut last) = (Vec::new(), after);
+    while let Some(row) = rows.next().step(STEP)? {
+        last = row.get(SEQ).step(STEP)?;
+        lines.extend(select(filter, webhook.as_mut(), row)?.filter(is_of_aggregate));
+    }
+    Ok((lines, last))
+}
+
+/// Like [`find`], but stops early when `should_stop` returns true. The cursor is `None` if there are no more events.
+/// Each call scans at least one event.
+pub(super) fn search(
+    conn: &Connection,
+    filter: &EventFilter,
+    limit: u32,
+    should_stop: impl Fn() -> bool,
+) -> Result<(Vec<EventSummary>, Option<SearchCursor>)> {
+    // A webhook's position and its deliveries must come from one snapshot.
+    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
+    let mut webhook = filter.webhook.as_deref().map(|name| WebhookView::read(conn, name, filter)).transpose()?;
+    let sources = match webhook {
+        Some(_) => webhook_search::sources(filter).iter().map(|source| (*source).to_owned()).collect(),
+        None => vec![source(filter)],
+    };
+    let cursor = filter.after.unwrap_or(if filter.is_oldest_first() { Seq::MIN } else { Seq::MAX });
+    let position = webhook.as_ref().map(WebhookView::position);
+    let aggregate = filter.aggregate.as_ref().map(|(kind, id)| StoredText::aggregate(conn, kind, id));
+    let aggregate = aggregate.transpose().step(STEP)?;
+    let mut values: Vec<&dyn ToSql> = vec![&filter.webhook, &position, &cursor];
+    values.extend(aggregate.iter().flatten().map(|text| text as &dyn ToSql));
+
+    let mut lines = Vec::new();
+    for source in sources {
+        let mut statement = conn.prepare_cached(&format!("SELECT {COLUMNS} FROM {source}")).step(STEP)?;
+        let mut rows = statement.query(values.as_slice()).step(STEP)?;
+        while let Some(row) = rows.next().step(STEP)? {
+            if lines.len() < limit as usize {
+                lines.extend(select(filter, webhook.as_mut(), row)?);
+            }
+            if lines.len() >= limit as usize || should_stop() {
+                let (seq, created_at) = (row.get(SEQ).step(STEP)?, text(row, CREATED_AT).step(STEP)?.into_owned());
+                return Ok((lines, Some(SearchCursor { seq, created_at })));
+            }
+        }
+    }
+    Ok((lines, None))
+}
+
+/// Returns the event in a row if it matches the filter, apart from the aggregate and the cursor.
+fn select(filter: &EventFilter, webhook: Option<&mut WebhookView<'_>>, row: &Row<'_>) -> Result<Option<EventSummary>> {
+    if !filter.matches_content(row).step(STEP)? {
+        return Ok(None);
+    }
+    match webhook {
+        Some(webhook) => webhook.select(filter, row),
+        None => filter.matches_stored_status(row).step(STEP)?.then(|| EventSummary::read(row)).transpose().step(STEP),
+    }
+}
+
+/// Returns the end of a query that yields candidates in list order. `?3` is the cursor, and `?4` and `?5` are the
+/// aggregate.
+fn source(filter: &EventFilter) -> String {
+    let mut from = String::from(match filter.status {
+        // The literal lets SQLite use the partial index.
+        Some(StatusFilter::Failed) => "outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'",
+        Some(StatusFilter::Pending | StatusFilter::Retrying) if filter.aggregate.is_none() => {
+            "outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'"
+        }
+        _ => "outbox_events WHERE 1",
+    });
+    let (comparison, order) = if filter.is_oldest_first() { ('>', "ASC") } else { ('<', "DESC") };
+    if filter.aggregate.is_some() {
+        from += " AND aggregate_type = ?4 AND aggregate_id = ?5";
+    }
+    if filter.status == Some(StatusFilter::Failed) || filter.aggregate.is_some() {
+        // Neither index is ordered by `seq`. Sorting only the `seq` values is faster than sorting whole rows.
+        format!("outbox_events WHERE seq IN (SELECT seq FROM {from} AND +seq {comparison} ?3) ORDER BY seq {order}")
+    } else {
+        format!("{from} AND seq {comparison} ?3 ORDER BY seq {order}")
+    }
+}
