@@ -9,7 +9,7 @@ pub mod ddl;
 pub mod dependents;
 pub mod frameworks;
 pub mod migration_tools;
-pub(crate) mod portable;
+pub mod portable;
 pub mod repair;
 mod time_triggers;
 pub mod versions;
@@ -125,7 +125,7 @@ pub(crate) fn write_meta(tx: &Transaction<'_>, source: &str, origin: &str) -> Re
 
 /// Returns an SQL script equivalent to `db init`, for teams that manage their own migrations. It needs SQLite 3.35 or
 /// later, switches the database to WAL mode, and must run only once. It includes the webhook tables, so that the daemon
-/// does not have to create them later.
+/// does not have to create them later. See also [`portable::migration_script`].
 pub fn script() -> String {
     let statement = |object: &ddl::SchemaObject| format!("{};\n\n", object.sql);
     let objects: String = ddl::objects().map(statement).collect();

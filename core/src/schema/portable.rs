@@ -1,4 +1,5 @@
-//! Keeps our table definitions parseable for ORMs that read every table in the database, not only their own.
+//! Makes our schema fit for ORMs: [`migration_script`] creates it in one of their migrations, and our table definitions
+//! are kept parseable for those that read every table in the database, not only their own.
 //!
 //! - xorm, which Gitea uses, splits `CREATE TABLE` with a regular expression that cannot match nested parentheses. It
 //!   panics if a piece ends with `DEFAULT`, so a comment separates that keyword from such an expression.
@@ -8,11 +9,14 @@
 //! time for any number of rows. See "Making Other Kinds Of Table Schema Changes" in
 //! <https://sqlite.org/lang_altertable.html>.
 
+mod migration;
+
 use rusqlite::Transaction;
 
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{normalize, tokens};
+pub use migration::{STATEMENT_SEPARATOR, migration_script};
 
 const SEPARATOR: &str = " /* expr */";
 

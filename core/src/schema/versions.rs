@@ -18,6 +18,9 @@ pub(crate) const SCHEMA_1B53C8F: i64 = 5;
 
 pub(crate) const SCHEMA_BC4FD0F: i64 = 1;
 
+/// The schema versions of earlier releases, oldest first.
+pub(super) const RELEASED: [i64; 2] = [SCHEMA_1B53C8F, SCHEMA_BC4FD0F];
+
 /// A `NOT NULL` column that schema 5 lacks.
 pub(crate) struct AddedColumn {
     pub(crate) table: &'static str,
@@ -34,7 +37,7 @@ const ADDED_COLUMNS: &[AddedColumn] = &[
 
 /// Returns true for the schema version of an earlier release.
 pub fn is_released(version: i64) -> bool {
-    [SCHEMA_1B53C8F, SCHEMA_BC4FD0F].contains(&version)
+    RELEASED.contains(&version)
 }
 
 /// Adds the columns that the tables of an earlier release lack.

@@ -4,6 +4,7 @@ mod capture;
 mod inbox_docs;
 mod lease;
 mod migrate;
+mod migration_script;
 mod model;
 mod operations;
 mod ordering;
