@@ -1,11 +1,15 @@
 //! Keeps the captures up to date with the application's migrations, and reports changes that have no event.
 //!
-//! The task reads the schema version once a second. When it has not changed for [`DEBOUNCE`], the migration is assumed
-//! to be over, and every capture whose table has changed is updated. With `capture.restore = false` the differences are
-//! only reported. If a migration tool drops outboxd's own tables, that is reported immediately, because the application
-//! cannot write to a captured table without them.
+//! The task reads the schema version once a second. When it has stopped changing, the migration is assumed to be over,
+//! and every capture whose table has changed is updated. While it keeps changing, each capture is judged on its own: it
+//! is updated if its table is the same at two checks in a row, and otherwise reported if it is wrong at both.
+//!
+//! With `capture.restore = false` the differences are only reported. If a migration tool drops outboxd's own tables,
+//! that is reported immediately, because the application cannot write to a captured table without them.
 
-use std::collections::BTreeMap;
+mod debounce;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,10 +20,11 @@ use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::humanize::{abridged, shortlist};
 use crate::telemetry::routine;
-use outboxd_core::capture::backfill::{self, missed, missed::MissedChanges};
-use outboxd_core::capture::{self, CaptureResult};
-use outboxd_core::event::Millis;
-use outboxd_core::event::time;
+use debounce::{Debounce, Due};
+use outboxd_core::capture::backfill::missed::{self, MissedChanges};
+use outboxd_core::capture::health::{self, CaptureHealth, CaptureProblem, SchemaStamp, TableDefinition};
+use outboxd_core::capture::{self, CaptureResult, sidecar};
+use outboxd_core::event::{Millis, time};
 use outboxd_core::maintenance::dropped_tables;
 use outboxd_core::schema;
 use outboxd_core::sqlite::error::{StoreError, chain};
@@ -29,12 +34,6 @@ use outboxd_core::tenants::inspect::SettledSchema;
 /// Interval between reads of the schema version.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the schema must be unchanged before it is checked. The steps of a migration are closer together than this.
-const DEBOUNCE: Duration = Duration::from_secs(3);
-
-/// A shorter [`DEBOUNCE`] for the schema found at startup, which usually follows a finished migration.
-const DEBOUNCE_AT_START: Duration = Duration::from_secs(1);
-
 /// How long missed changes raise the alert, unless their table is backfilled earlier. `status` lists the table until it
 /// is backfilled.
 const ALERT_MILLIS: Millis = 3_600_000;
@@ -43,42 +42,8 @@ const ALERT_MILLIS: Millis = 3_600_000;
 /// parse the schema again.
 const TABLES_PER_TRANSACTION: usize = 8;
 
-/// Decides when a schema version has lasted long enough to be checked.
-#[derive(Debug, Default)]
-struct Debounce {
-    version: Option<i64>,
-    due_at: Option<Instant>,
-    checked: bool,
-}
-
-impl Debounce {
-    fn is_due(&mut self, version: i64, now: Instant) -> bool {
-        match self.version.replace(version) {
-            Some(before) if before == version => {}
-            Some(_) => (self.due_at, self.checked) = (Some(now + DEBOUNCE), false),
-            None => self.due_at = Some(now + DEBOUNCE_AT_START),
-        }
-        !self.checked && self.due_at.is_some_and(|due_at| now >= due_at)
-    }
-}
-
-/// The result of the latest check. The maps are keyed by table.
-#[derive(Debug, Default)]
-struct CheckState {
-    /// When the schema was last observed to be the one that was checked.
-    checked_at: Option<Millis>,
-    /// Captures that produce no events.
-    broken: BTreeMap<String, BrokenCapture>,
-    /// Captures that differ from their tables and that the daemon does not update, with the difference.
-    drifted: BTreeMap<String, String>,
-}
-
-#[derive(Debug)]
-struct BrokenCapture {
-    reason: String,
-    /// When the capture was last known to work.
-    since: Option<Millis>,
-}
+/// The name in the audit log.
+const ACTOR: &str = "outboxd";
 
 /// Monitors the captures until the task is dropped. `may_update` is the value of `capture.restore`, and `updating` is
 /// held during each check.
@@ -88,147 +53,242 @@ pub(super) async fn run(
     settled: Option<SettledSchema>,
     updating: Arc<Mutex<()>>,
 ) {
-    let DatabaseContext { store, clock, shared_status, .. } = &context;
-    let (mut debounce, mut state) = (Debounce::default(), CheckState::default());
-    if let Some(settled) = settled {
-        (debounce.version, debounce.due_at) = (Some(settled.version), Some(Instant::now()));
-    }
+    let mut debounce = settled.map(|settled| Debounce::resume(settled, Instant::now())).unwrap_or_default();
+    let mut monitor = Monitor { context, may_update, state: CheckState::default() };
+    let mut seen = None;
     loop {
-        let now = clock.now();
+        let now = monitor.context.clock.now();
         // Other tasks report a database that cannot be read.
-        if let Ok(version) = store.read_for_monitoring(schema::cookie).await {
-            if debounce.version != Some(version) {
-                report_dropped_tables(&context).await;
+        if let Ok(stamp) = monitor.context.store.read_for_monitoring(SchemaStamp::read).await {
+            if seen.replace(stamp) != Some(stamp) {
+                monitor.handle_change().await;
             }
-            if debounce.is_due(version, Instant::now()) {
+            if let Some(due) = debounce.observe(stamp, Instant::now()) {
                 let _updating = updating.lock().await;
-                match check(&context, may_update, version, &mut state).await {
-                    Ok(Some(checked)) => (debounce.version, debounce.checked) = (Some(checked), true),
+                match monitor.check(due, stamp).await {
+                    Ok(Some(checked)) => debounce.finish(checked),
                     Ok(None) => {}
+                    Err(_) if !monitor.state.dropped_tables.is_empty() => {}
                     Err(error) => {
-                        let tenant = shared_status.tenant();
+                        let tenant = monitor.context.shared_status.tenant();
                         tracing::warn!(tenant, error = %chain(&error), "cannot check the captured tables; retrying")
                     }
                 }
             }
-            if debounce.checked {
-                state.checked_at = Some(now);
+            if debounce.is_finished() {
+                monitor.state.checked_at = Some(now);
             }
-            // Removing the capture of a dropped table does not change the schema version.
-            if !state.broken.is_empty()
-                && let Ok(captured) = store.read_for_monitoring(backfill::captured_tables).await
-            {
-                state.broken.retain(|table, _| captured.contains(table));
-            }
-            let mut missed = store.read_for_monitoring(missed::list).await.unwrap_or_default();
-            missed.retain(|missed| now - missed.to < ALERT_MILLIS);
-            let uncaptured = (describe_gaps(&state.broken, &missed), list_gaps(&state.broken, &missed));
-            let drift = (describe_drift(&state.drifted), list_drift(&state.drifted));
-            shared_status.update(|status| {
-                (status.problems.uncaptured, status.problems.uncaptured_tables) = uncaptured;
-                (status.problems.capture_drift, status.problems.drifted_tables) = drift;
-            });
+            monitor.report(now).await;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn report_dropped_tables(context: &DatabaseContext) {
-    let DatabaseContext { store, shared_status, .. } = context;
-    let Ok(missing) = store.read_for_monitoring(dropped_tables::missing_tables).await else { return };
-    let (tenant, names) = (shared_status.tenant(), missing.join(", "));
-    let dropped = if missing.is_empty() {
-        String::new()
-    } else {
-        format!("{names} were dropped, possibly by a migration; run `{init}` to recreate them", init = suggest!(DbInit))
-    };
-    let before = shared_status.update(|status| std::mem::replace(&mut status.problems.dropped, dropped.clone()));
-    if !dropped.is_empty() && dropped != before {
-        tracing::error!(
-            tenant,
-            tables = names,
-            "outboxd's tables were dropped: events are lost, and the application cannot write to captured tables; \
-             run `{init}`, which restores what it can and shows how to exclude the tables from your migration tool",
-            init = suggest!(DbInit)
-        );
-    } else if dropped.is_empty() && !before.is_empty() {
-        tracing::info!(tenant, "outboxd's tables exist again");
-    }
-}
-
-/// Updates the captures and records what remains wrong. Returns the schema version after the updates, or `None` if
-/// another process has changed the schema since `version`.
-async fn check(
-    context: &DatabaseContext,
+struct Monitor {
+    context: DatabaseContext,
     may_update: bool,
-    mut version: i64,
-    state: &mut CheckState,
-) -> Result<Option<i64>, StoreError> {
-    let DatabaseContext { store, writer, shared_status, .. } = context;
-    let (tenant, checked_at) = (shared_status.tenant(), state.checked_at);
-    let since: BTreeMap<_, _> = state.broken.iter().map(|(table, broken)| (table.clone(), broken.since)).collect();
-    let last_worked = move |table: &str| since.get(table).copied().unwrap_or(checked_at);
-    let outdated = if may_update { store.read_for_monitoring(capture::outdated).await? } else { Vec::new() };
-    for tables in outdated.chunks(TABLES_PER_TRANSACTION) {
-        let (tables, from) = (tables.to_vec(), last_worked.clone());
-        let job = move |tx: &Transaction<'_>| update_captures(tx, version, &tables, &from);
-        let Some((updated, next_version)) = writer.write(JobKind::Operate, job).await? else { return Ok(None) };
-        version = next_version;
-        for update in updated {
-            state.broken.remove(&update.table);
-            let from = last_worked(&update.table);
-            log_update(tenant, &mark_unsent_values(context, update, from).await?, from);
-        }
-    }
-    let read = move |conn: &Connection| {
-        let found = (capture::gaps(conn)?, capture::list(conn)?);
-        Ok((schema::cookie(conn)? == version).then_some(found))
-    };
-    let Some((gaps, captures)) = store.read_for_monitoring(read).await? else { return Ok(None) };
-    let broken = gaps.into_iter().filter(|gap| !gap.overtaken);
-    let broken: BTreeMap<_, _> = broken
-        .map(|gap| (gap.table.clone(), BrokenCapture { since: last_worked(&gap.table), reason: gap.description }))
-        .collect();
-    for (table, BrokenCapture { reason: why, since }) in
-        broken.iter().filter(|(table, _)| !state.broken.contains_key(*table))
-    {
-        let since = format_time(*since);
-        tracing::error!(tenant, table, since, why, "changes to a captured table produce no events");
-    }
-    let mut drifted = BTreeMap::new();
-    for capture in captures.into_iter().filter(|capture| capture.state != "ok" && !broken.contains_key(&capture.table))
-    {
-        let (table, what) = (capture.table, capture.detail);
-        if may_update && !capture.follow {
-            let message = "a captured table has changed, and its capture is not updated automatically";
-            routine!(tenant, table, what, "{message}");
-            continue;
-        }
-        if state.drifted.get(&table) != Some(&what) {
-            tracing::warn!(tenant, table, what, "a capture is out of date");
-        }
-        drifted.insert(table, what);
-    }
-    (state.broken, state.drifted) = (broken, drifted);
-    Ok(Some(version))
+    state: CheckState,
 }
 
-/// Updates captures and records their missed changes, and returns the new schema version. Does nothing if the schema
-/// has changed since `version`, because a migration may be running.
+/// The results of the latest check.
+#[derive(Debug, Default)]
+struct CheckState {
+    /// When the schema was last observed to be the one that was checked.
+    checked_at: Option<Millis>,
+    dropped_tables: Vec<&'static str>,
+    /// The problems that are reported.
+    health: CaptureHealth,
+    /// When each broken capture was last known to work, by table.
+    broken_since: BTreeMap<String, Option<Millis>>,
+    /// The tables whose captures were outdated. Empty once the schema has settled.
+    outdated: Vec<TableDefinition>,
+    /// The tables that had a problem, whether or not it is reported.
+    suspects: BTreeSet<String>,
+}
+
+impl CheckState {
+    fn last_worked(&self, table: &str) -> Option<Millis> {
+        self.broken_since.get(table).copied().unwrap_or(self.checked_at)
+    }
+
+    /// Returns the `outdated` tables whose captures may be updated now.
+    fn select_updates(&mut self, due: Due, outdated: Vec<TableDefinition>) -> Vec<TableDefinition> {
+        let before = std::mem::take(&mut self.outdated);
+        if due == Due::Settled {
+            return outdated;
+        }
+        let (stable, changing) = outdated.into_iter().partition(|table| before.contains(table));
+        self.outdated = changing;
+        stable
+    }
+
+    /// Returns the problems that are not just an intermediate state of a migration.
+    fn confirm(&mut self, due: Due, mut health: CaptureHealth) -> CaptureHealth {
+        let tables = health.broken.iter().chain(&health.drifted).map(|problem| problem.table.clone());
+        let before = std::mem::replace(&mut self.suspects, tables.collect());
+        if due == Due::Busy {
+            health.broken.retain(|problem| before.contains(&problem.table));
+            health.drifted.retain(|problem| before.contains(&problem.table));
+            health.waiting.clear();
+        }
+        health
+    }
+}
+
+impl Monitor {
+    /// Does what cannot wait for the end of a migration, and writes nothing to the database.
+    async fn handle_change(&mut self) {
+        let read = |conn: &Connection| {
+            // The next step may drop triggers that this one has created.
+            sidecar::save(conn);
+            dropped_tables::missing_tables(conn)
+        };
+        let Ok(dropped) = self.context.store.read_for_monitoring(read).await else { return };
+        if dropped == self.state.dropped_tables {
+            return;
+        }
+        let tenant = self.context.shared_status.tenant();
+        if dropped.is_empty() {
+            tracing::info!(tenant, "outboxd's tables exist again");
+        } else {
+            tracing::error!(
+                tenant,
+                tables = dropped.join(", "),
+                "outboxd's tables were dropped: events are lost, and the application cannot write to captured tables; \
+                 run `{}`, which restores what it can and shows how to exclude the tables from your migration tool",
+                suggest!(DbInit)
+            );
+        }
+        self.state.dropped_tables = dropped;
+    }
+
+    /// Updates the captures and records what remains wrong. Returns the schema after the updates, or `None` unless it
+    /// has settled.
+    async fn check(&mut self, due: Due, stamp: SchemaStamp) -> Result<Option<SchemaStamp>, StoreError> {
+        self.register().await?;
+        let mut expected = (due == Due::Settled).then_some(stamp.version);
+        if self.may_update {
+            let outdated = self.context.store.read_for_monitoring(read_outdated).await?;
+            for tables in self.state.select_updates(due, outdated).chunks(TABLES_PER_TRANSACTION) {
+                let Some(version) = self.update(tables, expected).await? else { return Ok(None) };
+                expected = expected.and(Some(version));
+            }
+        }
+        let may_update = self.may_update;
+        let read = move |conn: &Connection| Ok((health::check(conn, may_update)?, SchemaStamp::read(conn)?));
+        let (health, checked) = self.context.store.read_for_monitoring(read).await?;
+        if expected.is_some_and(|expected| expected != checked.version) {
+            return Ok(None);
+        }
+        let health = self.state.confirm(due, health);
+        self.set_health(health);
+        // If the records have changed during the check, even by our doing, another one follows.
+        Ok(expected.map(|version| SchemaStamp { version, ..stamp }))
+    }
+
+    /// Registers the captures that only have triggers. This changes no event, so `capture.restore` does not apply.
+    async fn register(&self) -> Result<(), StoreError> {
+        let DatabaseContext { store, writer, shared_status, .. } = &self.context;
+        if store.read_for_monitoring(capture::has_unregistered).await? {
+            for table in writer.write(JobKind::Operate, |tx| capture::register(tx, ACTOR)).await? {
+                tracing::info!(tenant = shared_status.tenant(), table, "a capture was registered from its triggers");
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates captures in one transaction. Returns the new schema version, or `None` if the old one was not
+    /// `expected`.
+    async fn update(&mut self, tables: &[TableDefinition], expected: Option<i64>) -> Result<Option<i64>, StoreError> {
+        let tables = Vec::from_iter(tables.iter().map(|table| (table.clone(), self.state.last_worked(&table.table))));
+        let job = move |tx: &Transaction<'_>| {
+            if expected.is_some() && expected != Some(schema::cookie(tx)?) {
+                return Ok(None);
+            }
+            Ok(Some((update_captures(tx, &tables)?, schema::cookie(tx)?)))
+        };
+        let Some((updated, version)) = self.context.writer.write(JobKind::Operate, job).await? else { return Ok(None) };
+        for (update, from) in updated {
+            self.state.broken_since.remove(&update.table);
+            self.state.health.broken.retain(|problem| problem.table != update.table);
+            let update = mark_unsent_values(&self.context, update, from).await?;
+            log_update(self.context.shared_status.tenant(), &update, from);
+        }
+        Ok(Some(version))
+    }
+
+    /// Logs the problems that are new.
+    fn set_health(&mut self, health: CaptureHealth) {
+        let (tenant, state) = (self.context.shared_status.tenant(), &mut self.state);
+        let mut broken_since = BTreeMap::new();
+        for CaptureProblem { table, fault } in &health.broken {
+            let since = state.last_worked(table);
+            if !state.broken_since.contains_key(table) {
+                let (since, why) = (format_time(since), fault.to_string());
+                tracing::error!(tenant, table, since, why, "changes to a captured table produce no events");
+            }
+            broken_since.insert(table.clone(), since);
+        }
+        for CaptureProblem { table, fault } in health.drifted.iter().filter(|new| !state.health.drifted.contains(new)) {
+            tracing::warn!(tenant, table, what = fault.with_remedy(), "a capture is out of date");
+        }
+        for CaptureProblem { table, fault } in &health.waiting {
+            let what = fault.with_remedy();
+            routine!(tenant, table, what, "a captured table has changed, and its capture is not updated automatically");
+        }
+        (state.health, state.broken_since) = (health, broken_since);
+    }
+
+    /// Copies the problems to the daemon's status.
+    async fn report(&mut self, now: Millis) {
+        let (DatabaseContext { store, shared_status, .. }, state) = (&self.context, &mut self.state);
+        // Removing a capture that has no triggers does not change the schema version.
+        if !state.health.broken.is_empty()
+            && let Ok(captured) = store.read_for_monitoring(health::tables).await
+        {
+            state.health.broken.retain(|problem| captured.contains(&problem.table));
+            state.broken_since.retain(|table, _| captured.contains(table));
+        }
+        let mut missed = store.read_for_monitoring(missed::list).await.unwrap_or_default();
+        missed.retain(|missed| now - missed.to < ALERT_MILLIS);
+        let CaptureHealth { broken, drifted, .. } = &state.health;
+        let uncaptured = (describe_gaps(broken, &missed), list_gaps(broken, &missed));
+        let drift = (describe_drift(drifted), list_drift(drifted));
+        let dropped = match &state.dropped_tables[..] {
+            [] => String::new(),
+            tables => outboxd_core::tenants::inspect::SchemaWarning::DroppedTables(tables.to_vec()).to_string(),
+        };
+        shared_status.update(|status| {
+            (status.problems.uncaptured, status.problems.uncaptured_tables) = uncaptured;
+            (status.problems.capture_drift, status.problems.drifted_tables) = drift;
+            status.problems.dropped = dropped;
+        });
+    }
+}
+
+fn read_outdated(conn: &Connection) -> Result<Vec<TableDefinition>, StoreError> {
+    capture::outdated(conn)?.iter().map(|table| TableDefinition::read(conn, table)).collect()
+}
+
+/// Updates captures and records their missed changes. Each table and each result comes with the time at which its
+/// capture last worked. A table that has changed again is left out, because a migration may be working on it.
 fn update_captures(
     tx: &Transaction<'_>,
-    version: i64,
-    tables: &[String],
-    last_worked: impl Fn(&str) -> Option<Millis>,
-) -> Result<Option<(Vec<CaptureResult>, i64)>, StoreError> {
-    if schema::cookie(tx)? != version {
-        return Ok(None);
+    tables: &[(TableDefinition, Option<Millis>)],
+) -> Result<Vec<(CaptureResult, Option<Millis>)>, StoreError> {
+    let mut updated = Vec::new();
+    for (definition, last_worked) in tables {
+        if TableDefinition::read(tx, &definition.table)? != *definition {
+            continue;
+        }
+        for update in capture::follow(tx, ACTOR, std::slice::from_ref(&definition.table))? {
+            if update.missed {
+                missed::mark(tx, &update.table, *last_worked)?;
+            }
+            updated.push((update, *last_worked));
+        }
     }
-    let updated = capture::follow(tx, "outboxd", tables)?;
-    for update in updated.iter().filter(|update| update.missed) {
-        missed::mark(tx, &update.table, last_worked(&update.table))?;
-    }
-    Ok(Some((updated, schema::cookie(tx)?)))
+    Ok(updated)
 }
 
 /// Records missed changes if an added column was written before events carried it. The search does not hold the write
@@ -270,15 +330,18 @@ fn format_time(at: Option<Millis>) -> String {
 }
 
 /// Describes the changes that have no event, in a line whose length does not depend on the number of tables.
-fn describe_gaps(broken: &BTreeMap<String, BrokenCapture>, missed: &[MissedChanges]) -> String {
+fn describe_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> String {
     let mut parts = Vec::new();
-    if let Some(first) = broken.values().next() {
+    if let Some(first) = broken.first() {
         let why = if broken.len() == 1 {
-            first.reason.clone()
+            first.fault.to_string()
         } else {
             format!("see `{list}` for the reasons", list = suggest!(CaptureList))
         };
-        parts.push(format!("changes to {} produce no events: {why}", abridged(&Vec::from_iter(broken.keys()))));
+        parts.push(format!(
+            "changes to {} produce no events: {why}",
+            abridged(&Vec::from_iter(broken.iter().map(|problem| &problem.table)))
+        ));
     }
     if let Some(to) = missed.iter().map(|missed| missed.to).max() {
         let tables = abridged(&Vec::from_iter(missed.iter().map(|missed| &missed.table)));
@@ -292,78 +355,97 @@ fn describe_gaps(broken: &BTreeMap<String, BrokenCapture>, missed: &[MissedChang
 }
 
 /// Like [`describe_gaps`], with a line for each table.
-fn list_gaps(broken: &BTreeMap<String, BrokenCapture>, missed: &[MissedChanges]) -> Vec<String> {
-    let missed = missed.iter().filter(|missed| !broken.contains_key(&missed.table));
+fn list_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> Vec<String> {
+    let missed = missed.iter().filter(|missed| broken.iter().all(|problem| problem.table != missed.table));
     let missed = missed.map(|MissedChanges { table, from, to }| {
         format!("{table}: between {} and {}", format_time(*from), time::rfc3339(*to))
     });
-    shortlist(broken.iter().map(|(table, broken)| format!("{table}: {}", broken.reason)).chain(missed))
+    shortlist(broken.iter().map(|CaptureProblem { table, fault }| format!("{table}: {fault}")).chain(missed))
 }
 
-fn describe_drift(drifted: &BTreeMap<String, String>) -> String {
-    let Some(first) = drifted.values().next() else { return String::new() };
+fn describe_drift(drifted: &[CaptureProblem]) -> String {
+    let Some(first) = drifted.first() else { return String::new() };
     let what = if drifted.len() == 1 {
-        first.clone()
+        first.fault.with_remedy()
     } else {
         format!("`{list}` shows what has changed", list = suggest!(CaptureList))
     };
-    format!("{}: {what}", abridged(&Vec::from_iter(drifted.keys())))
+    format!("{}: {what}", abridged(&Vec::from_iter(drifted.iter().map(|problem| &problem.table))))
 }
 
 /// Like [`describe_drift`], with a line for each table and without the remedy, which they share.
-fn list_drift(drifted: &BTreeMap<String, String>) -> Vec<String> {
-    let remedy = format!("; `{}` fixes it", suggest!(CaptureRefresh));
-    shortlist(drifted.iter().map(|(table, what)| format!("{table}: {}", what.trim_end_matches(&remedy))))
+fn list_drift(drifted: &[CaptureProblem]) -> Vec<String> {
+    shortlist(drifted.iter().map(|CaptureProblem { table, fault }| format!("{table}: {fault}")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::maintenance;
-    use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
+    use outboxd_core::capture::{CaptureFault, CaptureOptions};
 
-    #[test]
-    fn schema_is_checked_only_after_it_stops_changing() {
-        let (mut debounce, start) = (Debounce::default(), Instant::now());
-        let mut is_due = |version: i64, seconds: u64| {
-            let due = debounce.is_due(version, start + Duration::from_secs(seconds));
-            debounce.checked |= due;
-            due
-        };
-        assert_eq!([is_due(0, 0), is_due(0, 1), is_due(0, 2)], [false, true, false], "at startup");
-        assert_eq!([is_due(1, 10), is_due(1, 12), is_due(1, 13), is_due(1, 100)], [false, false, true, false]);
-        // Steps that are two seconds apart.
-        assert_eq!([is_due(2, 101), is_due(3, 103), is_due(4, 105), is_due(4, 107)], [false; 4]);
-        assert!(is_due(4, 108));
+    /// Creates the captured tables `a` and `b`.
+    fn set_up(tx: &Transaction<'_>) {
+        schema::create(tx, "test").unwrap();
+        for table in ["a", "b"] {
+            tx.execute_batch(&format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY)")).unwrap();
+            capture::add(tx, "test", &CaptureOptions { table: table.into(), ..Default::default() }, false).unwrap();
+        }
+    }
+
+    fn problem(table: &str) -> CaptureProblem {
+        CaptureProblem { table: table.into(), fault: CaptureFault::NoTable { table: table.into() } }
     }
 
     #[test]
-    fn nothing_is_updated_if_the_schema_has_changed_again() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("app.db");
-        maintenance::init(&path, "test", false).unwrap();
-        let mut conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
+    fn table_that_has_changed_again_is_not_updated() {
+        let mut conn = Connection::open_in_memory().unwrap();
         let tx = conn.transaction().unwrap();
-        tx.execute_batch("CREATE TABLE t (id INTEGER PRIMARY KEY)").unwrap();
-        capture::add(&tx, "test", &capture::CaptureOptions { table: "t".into(), ..Default::default() }, false).unwrap();
-        tx.execute_batch("CREATE TABLE new (id INTEGER PRIMARY KEY); DROP TABLE t").unwrap();
-        let (early, tables) = (schema::cookie(&tx).unwrap(), ["t".to_owned()]);
-        tx.execute_batch("ALTER TABLE new RENAME TO t").unwrap();
-        assert_eq!(update_captures(&tx, early, &tables, |_| None).unwrap(), None);
-        let (_, version) = update_captures(&tx, schema::cookie(&tx).unwrap(), &tables, |_| None).unwrap().unwrap();
-        assert_eq!((version, missed::list(&tx).unwrap().len()), (schema::cookie(&tx).unwrap(), 1));
+        set_up(&tx);
+        tx.execute_batch("DROP TABLE a; CREATE TABLE a (id INTEGER PRIMARY KEY)").unwrap();
+        let read = || Vec::from_iter(read_outdated(&tx).unwrap().into_iter().map(|table| (table, Some(7))));
+        let early = read();
+        tx.execute_batch("ALTER TABLE a ADD COLUMN note").unwrap();
+        assert_eq!(update_captures(&tx, &early).unwrap(), []);
+        assert_eq!(update_captures(&tx, &read()).unwrap().len(), 1);
+        assert_eq!(missed::list(&tx).unwrap()[0].from, Some(7));
+    }
+
+    #[test]
+    fn busy_schema_updates_only_tables_that_are_the_same_at_two_checks() {
+        let mut conn = Connection::open_in_memory().unwrap();
+        let tx = conn.transaction().unwrap();
+        set_up(&tx);
+        let mut state = CheckState::default();
+        let mut select = |due, sql| {
+            tx.execute_batch(sql).unwrap();
+            Vec::from_iter(state.select_updates(due, read_outdated(&tx).unwrap()).into_iter().map(|table| table.table))
+        };
+        assert_eq!(select(Due::Busy, "ALTER TABLE a ADD COLUMN x; ALTER TABLE b ADD COLUMN x"), [""; 0]);
+        assert_eq!(select(Due::Busy, "ALTER TABLE b ADD COLUMN y; CREATE TABLE other (x)"), ["a"]);
+        assert_eq!(select(Due::Settled, "ALTER TABLE b ADD COLUMN z"), ["a", "b"]);
+    }
+
+    #[test]
+    fn busy_schema_reports_only_problems_that_last_for_two_checks() {
+        let mut state = CheckState::default();
+        let mut confirm = |due, tables: &[&str]| {
+            let health = CaptureHealth { broken: tables.iter().copied().map(problem).collect(), ..Default::default() };
+            Vec::from_iter(state.confirm(due, health).broken.into_iter().map(|problem| problem.table))
+        };
+        assert_eq!(confirm(Due::Settled, &["a"]), ["a"]);
+        assert_eq!(confirm(Due::Busy, &["a", "b", "c"]), ["a"]);
+        assert_eq!(confirm(Due::Busy, &["a", "c", "d"]), ["a", "c"]);
     }
 
     #[test]
     fn gap_description_abbreviates_long_table_lists() {
         let missed = |n: i64| MissedChanges { table: format!("t{n}"), from: Some(n * 1_000), to: n * 2_000 };
         assert_eq!(
-            describe_gaps(&BTreeMap::new(), &Vec::from_iter((1..=30).map(missed))),
+            describe_gaps(&[], &Vec::from_iter((1..=30).map(missed))),
             "changes to t1, t2, t3 and 27 more from 1970-01-01T00:00:01.000Z to 1970-01-01T00:01:00.000Z may have no \
              event; run `outboxd capture backfill --missed`"
         );
-        let broken =
-            (1..=9).map(|n| (format!("t{n}"), BrokenCapture { reason: "dropped".into(), since: None })).collect();
+        let broken = Vec::from_iter((1..=9).map(|n| problem(&format!("t{n}"))));
         assert_eq!(
             describe_gaps(&broken, &[]),
             "changes to t1, t2, t3 and 6 more produce no events: see `outboxd capture list` for the reasons"

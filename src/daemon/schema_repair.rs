@@ -2,7 +2,8 @@
 //!
 //! A migration that has dropped such an object may create it again itself, and its `CREATE` statement would fail if the
 //! repair came first. A migration in one transaction is never observed in an intermediate state. For the others, the
-//! repair waits until the migration appears to be over: see [`Delay`].
+//! repair waits until the migration appears to be over: see [`Delay`]. The wait is limited, because some applications
+//! create and drop tables all the time.
 
 use std::time::{Duration, Instant};
 
@@ -26,28 +27,34 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// migration.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(5);
 
-/// How long to wait before a repair. It is due when either time has passed.
+/// How long to wait before a repair. It is due when any of these times has passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Delay {
     /// Time without a schema change.
     unchanged: Duration,
     /// Time without a schema change and without any write by another process.
     idle: Duration,
+    /// Time for which the same objects have been missing, however often the schema has changed.
+    limit: Duration,
 }
 
 impl Delay {
-    const fn seconds(unchanged: u64, idle: u64) -> Self {
-        Self { unchanged: Duration::from_secs(unchanged), idle: Duration::from_secs(idle) }
+    const fn seconds(unchanged: u64, idle: u64, limit: u64) -> Self {
+        Self {
+            unchanged: Duration::from_secs(unchanged),
+            idle: Duration::from_secs(idle),
+            limit: Duration::from_secs(limit),
+        }
     }
 
     fn for_object(object: &SchemaObject) -> Self {
         match object.kind {
             // Views are dropped before a migration and created after it, and it may copy rows for a long time in
             // between.
-            "view" => Self::seconds(60, 5),
+            "view" => Self::seconds(60, 5, 120),
             // The view is back, so the migration is over, and inserts into the view fail until it has its triggers.
-            "trigger" if object.sql.contains(" INSTEAD OF ") => Self::seconds(1, 1),
-            _ => Self::seconds(5, 5),
+            "trigger" if object.sql.contains(" INSTEAD OF ") => Self::seconds(1, 1, 10),
+            _ => Self::seconds(5, 5, 15),
         }
     }
 }
@@ -69,9 +76,10 @@ struct Timer {
 }
 
 impl Timer {
-    /// Returns `None` if nothing is missing.
-    fn start(missing: &[&SchemaObject], now: Instant) -> Option<Self> {
-        let delay = missing.iter().map(|object| Delay::for_object(object)).max()?;
+    /// Returns `None` if nothing is missing. The objects have been missing for `waited` already.
+    fn start(missing: &[&SchemaObject], waited: Duration, now: Instant) -> Option<Self> {
+        let mut delay = missing.iter().map(|object| Delay::for_object(object)).max()?;
+        delay.limit = delay.limit.saturating_sub(waited);
         Some(Self { delay, started: now, last_write: now })
     }
 
@@ -81,35 +89,52 @@ impl Timer {
         }
         // Waiting for the lock would put the repair right behind the other process's statement.
         others != OtherWriters::HoldWriteLock
-            && (now - self.started >= self.delay.unchanged || now - self.last_write >= self.delay.idle)
+            && (self.is_overdue(now)
+                || now - self.started >= self.delay.unchanged
+                || now - self.last_write >= self.delay.idle)
     }
+
+    fn is_overdue(&self, now: Instant) -> bool {
+        now - self.started >= self.delay.limit
+    }
+}
+
+/// The objects that the latest check found missing.
+#[derive(Debug)]
+struct Missing {
+    names: Vec<&'static str>,
+    /// Since when exactly these have been missing.
+    since: Instant,
+}
+
+fn names(objects: &[&SchemaObject]) -> Vec<&'static str> {
+    objects.iter().map(|object| object.name).collect()
 }
 
 /// Watches the schema until the task is dropped.
 pub(super) async fn run(context: DatabaseContext, settled: Option<SettledSchema>) {
-    let mut reported = String::new();
+    let mut known: Option<Missing> = None;
     let (mut checked, tenant) = (None, context.shared_status.tenant());
     loop {
-        match check(&context, settled, &mut checked, &mut reported).await {
+        match check(&context, settled, &mut checked, &mut known).await {
             Ok(()) => tokio::time::sleep(POLL_INTERVAL).await,
             // Other tasks report a database that cannot be read.
-            Err(_) if reported.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) if known.is_none() => tokio::time::sleep(POLL_INTERVAL).await,
             Err(error) => {
-                let error = chain(&error);
-                tracing::error!(tenant, objects = reported, error, "cannot restore schema objects; will retry");
+                let objects = known.as_ref().map(|missing| missing.names.join(", "));
+                tracing::error!(tenant, objects, error = chain(&error), "cannot restore schema objects; will retry");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-/// Repairs the current version of the schema, unless it changes first. `checked` is the last version that was complete,
-/// and `reported` is what the log last named as missing.
+/// Repairs the current version of the schema, unless it changes first. `checked` is the last version that was complete.
 async fn check(
     context: &DatabaseContext,
     settled: Option<SettledSchema>,
     checked: &mut Option<i64>,
-    reported: &mut String,
+    known: &mut Option<Missing>,
 ) -> Result<(), StoreError> {
     let DatabaseContext { store, writer, shared_status, .. } = context;
     let tenant = shared_status.tenant();
@@ -119,19 +144,24 @@ async fn check(
     }
     let missing = store.read_for_monitoring(repair::missing).await?;
     let objects = repair::describe(&missing);
-    if !objects.is_empty() && objects != *reported {
+    let settled = settled.filter(|_| checked.is_none());
+    if missing.is_empty() {
+        *known = None;
+    } else if known.as_ref().is_none_or(|known| known.names != names(&missing)) {
         tracing::warn!(
             tenant,
             objects,
             "some of outboxd's schema objects are missing; they will be restored when the migration is over"
         );
+        *known = Some(Missing { names: names(&missing), since: Instant::now() });
     }
-    *reported = objects;
-    let Some(mut timer) = Timer::start(&missing, Instant::now()) else {
+    let waited = known.as_ref().map_or(Duration::ZERO, |known| known.since.elapsed());
+    let waited = waited + settled.map_or(Duration::ZERO, |settled| settled.waited);
+    let Some(mut timer) = Timer::start(&missing, waited, Instant::now()) else {
         *checked = Some(version);
         return Ok(());
     };
-    if let Some(settled) = settled.filter(|settled| settled.version == version) {
+    if let Some(settled) = settled.filter(|settled| settled.stamp.version == version) {
         timer.delay.unchanged = timer.delay.unchanged.saturating_sub(settled.age);
     }
     while !timer.is_due(sample_other_writers(context), Instant::now()) {
@@ -142,11 +172,14 @@ async fn check(
     }
     let requested = Instant::now();
     let restore = writer.write(JobKind::Operate, move |tx| {
-        let is_safe = requested.elapsed() < MAX_LOCK_WAIT && schema::cookie(tx)? == version;
+        let is_unchanged = schema::cookie(tx)? == version
+            || timer.is_overdue(requested) && names(&repair::missing(tx)?) == names(&missing);
+        let is_safe = is_unchanged && requested.elapsed() < MAX_LOCK_WAIT;
         if is_safe { dropped_tables::restore_objects(tx, "outboxd") } else { Ok(Vec::new()) }
     });
     if !restore.await?.is_empty() {
-        tracing::info!(tenant, objects = std::mem::take(reported), "restored outboxd's schema objects");
+        *known = None;
+        tracing::info!(tenant, objects, "restored outboxd's schema objects");
     }
     Ok(())
 }
@@ -170,7 +203,7 @@ mod tests {
     /// second.
     fn due_at(missing: &[&SchemaObject], others: impl Fn(u64) -> OtherWriters) -> Option<u64> {
         let start = Instant::now();
-        let mut timer = Timer::start(missing, start)?;
+        let mut timer = Timer::start(missing, Duration::ZERO, start)?;
         (0..600).find(|second| timer.is_due(others(*second), start + Duration::from_secs(*second)))
     }
 
@@ -192,6 +225,19 @@ mod tests {
             Some(25)
         );
         assert_eq!(due_at(&missing, |_| OtherWriters::CommittedRecently), Some(60));
+    }
+
+    #[test]
+    fn schema_changes_delay_a_repair_for_a_limited_time() {
+        // Each change starts a new timer.
+        let overdue_at = |object: &SchemaObject| {
+            let now = Instant::now();
+            (0..600).find(|waited| {
+                let mut timer = Timer::start(&[object], Duration::from_secs(*waited), now).unwrap();
+                timer.is_due(OtherWriters::CommittedRecently, now)
+            })
+        };
+        assert_eq!([&EMIT_ID, &GUARD_INSERT, &EMIT_VIEW].map(overdue_at), [Some(10), Some(15), Some(120)]);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::drift::{Drift, Initiator};
 use super::spec::CaptureSpec;
 use super::triggers::{TriggerPlan, UniqueConstraint};
-use super::{find, not_captured, table};
+use super::{CaptureFault, find, not_captured, record, table};
 use crate::outbox::audit;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -41,7 +41,7 @@ pub const EXCLUSIVE_TIME_BUDGET: Duration = Duration::from_millis(50);
 const BATCH: i64 = 256;
 
 /// The suffix of the event type of backfilled events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum BackfillKind {
     /// The current state of the row, which a consumer may or may not have seen.
@@ -120,15 +120,12 @@ impl ToSql for CursorValue {
 /// Returns [`StoreError::NotFound`] if the table is not captured, and [`StoreError::Refused`] if it cannot be
 /// backfilled.
 pub fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
-    let (table, spec) = find(conn, table)?.ok_or_else(|| not_captured(table))?;
+    let (table, spec) = find(conn, table)?.ok_or_else(|| not_captured(conn, table))?;
     if schema::columns(conn, &table).step(STEP)?.is_empty() {
         return Err(StoreError::Refused(if existing_tables(conn)?.contains(&table) {
             format!("{table} was renamed; run `{refresh}` first", refresh = suggest!(CaptureRefresh))
         } else {
-            format!(
-                "there is no table {table} anymore; if it is not coming back, run `{remove}`",
-                remove = suggest!(CaptureRemove, table)
-            )
+            CaptureFault::NoTable { table }.to_string()
         }));
     }
     let plan = installed_plan(conn, &table, spec)?;
@@ -153,7 +150,7 @@ pub fn write_chunk(
     kind: BackfillKind,
     budget: Duration,
 ) -> Result<BackfillProgress> {
-    let (table, spec) = find(tx, table)?.ok_or_else(|| not_captured(table))?;
+    let (table, spec) = find(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
     let plan = installed_plan(tx, &table, spec)?;
     let (mut cursor, event_type) = (load_cursor(tx, &table, kind)?, kind.event_type(&plan));
     if cursor.is_empty() {
@@ -206,7 +203,11 @@ pub fn finished(conn: &Connection) -> Result<Vec<String>> {
 
 /// Returns the names of all captured tables in order, including those that were dropped.
 pub fn captured_tables(conn: &Connection) -> Result<Vec<String>> {
-    conn.fetch_all("SELECT table_name FROM outboxd_captures ORDER BY table_name", [], |r| r.get(0)).step(STEP)
+    let mut tables: Vec<String> =
+        conn.fetch_all("SELECT table_name FROM outboxd_captures", [], |r| r.get(0)).step(STEP)?;
+    tables.extend(record::unregistered(conn)?.into_iter().map(|(table, _)| table));
+    tables.sort();
+    Ok(tables)
 }
 
 /// Returns the names of the captured tables that exist, possibly under a new name. A renamed table keeps its triggers.

@@ -3,13 +3,13 @@
 use rusqlite::Connection;
 
 use super::columns::{self, ColumnChanges, ColumnPolicy};
+use super::fault::{CaptureFault, Difference};
 use super::installed::InstalledTriggers;
 use super::spec::{CaptureSpec, contains};
-use super::table;
 use super::triggers::{Image, TRACKER, TriggerPlan};
+use super::{record, sidecar, table};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::suggest;
 
 /// Who updates a capture. For one without `follow`, only the operator changes which columns its events have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub(super) struct Drift {
     changes: ColumnChanges,
     pub(super) newer_triggers: Vec<String>,
     table_exists: bool,
+    /// Only the sidecar file knows the capture.
+    is_lost: bool,
     initiator: Initiator,
 }
 
@@ -55,8 +57,33 @@ impl Drift {
             changes,
             newer_triggers,
             table_exists: !current.is_empty(),
+            is_lost: false,
             initiator,
         })
+    }
+
+    /// Returns the drift of every capture, including the lost ones, ordered by table.
+    pub(super) fn detect_all(conn: &Connection, initiator: Initiator) -> Result<Vec<Self>> {
+        let recorded = record::recorded(conn)?;
+        let mut all = Vec::new();
+        for (name, spec) in sidecar::lost(conn, &recorded)? {
+            all.push(Self { is_lost: true, ..Self::detect(conn, name, spec, initiator)? });
+        }
+        for (name, spec) in recorded {
+            all.push(Self::detect(conn, name, spec, initiator)?);
+        }
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
+    }
+
+    /// Returns why the capture does not match its table, if it does not.
+    pub(super) fn fault(&self, conn: &Connection) -> Result<Option<CaptureFault>> {
+        let differences = match self.try_plan(conn)? {
+            Ok(_) if self.is_lost => return Ok(Some(CaptureFault::Lost { table: self.name.clone() })),
+            Ok((_, plan)) => self.differences(&plan),
+            Err(fault) => return Ok(Some(fault)),
+        };
+        Ok((!differences.is_empty()).then_some(CaptureFault::Differs(differences)))
     }
 
     /// Returns the record and the plan for the table as it is.
@@ -64,16 +91,18 @@ impl Drift {
     /// # Errors
     /// [`StoreError::Refused`] if it can no longer be captured with these options.
     pub(super) fn plan(&self, conn: &Connection) -> Result<(CaptureSpec, TriggerPlan)> {
+        self.try_plan(conn)?.map_err(|fault| StoreError::Refused(fault.to_string()))
+    }
+
+    /// Like [`Drift::plan`], but separates a refusal, which concerns one table, from a failure of the database.
+    pub(super) fn try_plan(&self, conn: &Connection) -> Result<Result<(CaptureSpec, TriggerPlan), CaptureFault>> {
         let (name, table) = (&self.name, &self.installed.table);
         if !self.table_exists {
-            return Err(StoreError::Refused(format!(
-                "there is no table {name} anymore; if it is not coming back, run `{remove}`",
-                remove = suggest!(CaptureRemove, name)
-            )));
+            return Ok(Err(CaptureFault::NoTable { table: name.clone() }));
         }
         let why = match table::resolve(conn, table, &self.spec) {
             Err(StoreError::Refused(why)) => why,
-            other => return other,
+            other => return other.map(Ok),
         };
         // A rebuilt table may have another primary key. A key is published, so it must not be a hidden column.
         if self.spec.key_is_primary && self.installed.is_empty() {
@@ -81,14 +110,10 @@ impl Drift {
             let resolved = table::resolve(conn, table, &CaptureSpec { key: Vec::new(), ..self.spec.clone() });
             if let Some(resolved) = resolved.ok().filter(|(spec, _)| !spec.key.iter().any(|key| contains(&hidden, key)))
             {
-                return Ok(resolved);
+                return Ok(Ok(resolved));
             }
         }
-        Err(StoreError::Refused(format!(
-            "{why}; choose other options with `{add}`, or run `{remove}`",
-            add = suggest!(CaptureAdd, table, "--refresh"),
-            remove = suggest!(CaptureRemove, name)
-        )))
+        Ok(Err(CaptureFault::Rejected { name: name.clone(), table: table.clone(), why }))
     }
 
     /// Returns the columns that the capture should have published since they were added.
@@ -119,56 +144,28 @@ impl Drift {
         !has_tracker || *spec != self.recorded || !self.newer_triggers.is_empty() || !self.installed.equals(plan)
     }
 
-    /// Describes what an update changes in the events. `None` if it changes nothing there.
-    pub(super) fn describe(&self, plan: &TriggerPlan) -> Option<String> {
-        let mut parts = Vec::new();
-        if !self.installed.is_complete() {
-            parts.push("its triggers are gone, nothing is captured (was the table re-created?)".into());
-        }
-        parts.extend(self.describe_table(plan));
-        if parts.is_empty() && self.needs_triggers(plan) {
-            parts.push("its triggers do not match the table's constraints or this version of outboxd".into());
-        }
-        (!parts.is_empty()).then(|| parts.join("; "))
-    }
-
-    /// Like [`Drift::describe`], after the update.
-    pub(super) fn describe_done(&self, plan: &TriggerPlan, missed: bool) -> Option<String> {
-        let mut parts = Vec::new();
-        if !self.installed.is_complete() {
-            parts.push("triggers were missing and are back".into());
-        }
-        parts.extend(self.describe_table(plan));
-        if missed {
-            parts.push(format!(
-                "readers may have missed changes, and `{}` sends them every row",
-                suggest!(CaptureBackfill, plan.table)
-            ));
-        }
-        if parts.is_empty() && self.needs_triggers(plan) {
-            parts.push("triggers updated".into());
-        }
-        (!parts.is_empty()).then(|| parts.join("; "))
-    }
-
-    fn describe_table(&self, plan: &TriggerPlan) -> Vec<String> {
+    /// Returns what an update changes in the events.
+    pub(super) fn differences(&self, plan: &TriggerPlan) -> Vec<Difference> {
         let ColumnChanges { added, renamed, dropped, withheld } = &self.changes;
         let is_in_events = |column: &String| plan.image != Image::Key || plan.key_columns().contains(&column);
-        let renamed = renamed.iter().filter(|(_, new)| is_in_events(new)).map(|(old, new)| format!("{old} to {new}"));
-        let shown = |names: &[String]| names.iter().filter(|name| is_in_events(name)).cloned().collect();
-        let table = (!plan.table.eq_ignore_ascii_case(&self.name)).then(|| plan.table.clone());
-        let lists: [(&str, Vec<String>); 6] = [
-            ("table renamed to", table.into_iter().collect()),
-            ("columns added", shown(added)),
-            ("columns renamed", renamed.collect()),
-            ("columns dropped", shown(dropped)),
-            ("withheld as possible secrets", shown(withheld)),
-            (
-                "newer triggers that run before the capture's and can reorder or prevent events",
-                self.newer_triggers.clone(),
-            ),
+        let shown = |names: &[String]| non_empty(names.iter().filter(|name| is_in_events(name)));
+        let candidates = [
+            (!self.installed.is_complete()).then_some(Difference::MissingTriggers),
+            (!plan.table.eq_ignore_ascii_case(&self.name)).then(|| Difference::TableRenamed(plan.table.clone())),
+            shown(added).map(Difference::ColumnsAdded),
+            non_empty(renamed.iter().filter(|(_, new)| is_in_events(new))).map(Difference::ColumnsRenamed),
+            shown(dropped).map(Difference::ColumnsDropped),
+            shown(withheld).map(Difference::ColumnsWithheld),
+            non_empty(self.newer_triggers.iter()).map(Difference::NewerTriggers),
         ];
-        let lists = lists.into_iter().filter(|(_, names)| !names.is_empty());
-        lists.map(|(what, names)| format!("{what}: {}", names.join(", "))).collect()
+        let mut differences: Vec<Difference> = candidates.into_iter().flatten().collect();
+        if differences.is_empty() && self.needs_triggers(plan) {
+            differences.push(Difference::OutdatedTriggers);
+        }
+        differences
     }
+}
+
+fn non_empty<'a, T: Clone + 'a>(items: impl Iterator<Item = &'a T>) -> Option<Vec<T>> {
+    Some(items.cloned().collect::<Vec<T>>()).filter(|items| !items.is_empty())
 }

@@ -3,7 +3,6 @@
 use rusqlite::{Connection, Transaction};
 
 use super::drift::Drift;
-use super::installed::InstalledTriggers;
 use super::spec::CaptureSpec;
 use super::triggers::{self, KINDS, TRACKER, TriggerPlan};
 use super::{backfill, record, table};
@@ -24,7 +23,7 @@ pub(super) fn install(
     spec: &CaptureSpec,
     plan: &TriggerPlan,
 ) -> Result<()> {
-    check_names(tx, existing.map(|drift| drift.name.as_str()), spec, plan)?;
+    check_names(tx, existing.map(|drift| drift.name.as_str()), plan)?;
     tx.execute_batch("SAVEPOINT capture").step(STEP)?;
     match replace(tx, existing, spec, plan) {
         Ok(()) => tx.execute_batch("RELEASE capture").step(STEP),
@@ -92,7 +91,7 @@ pub(super) fn drop_triggers(tx: &Transaction<'_>, table: &str, kinds: &[&str]) -
 
 /// Checks that no other capture uses the table or the aggregate type, and that the trigger names are not taken. `own`
 /// is the name under which this capture is recorded.
-pub(super) fn check_names(conn: &Connection, own: Option<&str>, spec: &CaptureSpec, plan: &TriggerPlan) -> Result<()> {
+pub(super) fn check_names(conn: &Connection, own: Option<&str>, plan: &TriggerPlan) -> Result<()> {
     for (table, other) in record::recorded(conn)?.into_iter().filter(|(table, _)| own != Some(table)) {
         if table.eq_ignore_ascii_case(&plan.table) {
             return Err(StoreError::Refused(format!(
@@ -109,11 +108,6 @@ pub(super) fn check_names(conn: &Connection, own: Option<&str>, spec: &CaptureSp
         }
     }
     if own.is_some_and(|own| own.eq_ignore_ascii_case(&plan.table)) {
-        return Ok(());
-    }
-    // A migration of the application may have created the triggers from the output of a dry run.
-    if InstalledTriggers::read(conn, &plan.table)?.recover_spec(conn)?.is_some_and(|found| spec.has_same_events(&found))
-    {
         return Ok(());
     }
     for (name, _) in plan.triggers() {

@@ -2,11 +2,13 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `spec`, `record` | The options of a capture, and their row in `outboxd_captures` |
+//! | `spec`, `record`, `sidecar` | The options of a capture, their row in `outboxd_captures`, and its copy in a file |
 //! | `table`, `index_sql` | Turn a table's definition into a trigger plan, or reject the table |
 //! | `triggers`, `emit`, `conflicts`, `row_json`, `metadata` | Generate SQL from a plan |
 //! | `installed`, `drift`, `columns`, `secrets` | Detect schema changes and decide what to publish afterwards |
-//! | `install`, `recover` | Create the triggers, and recover a capture from them |
+//! | `fault`, `health` | Say what is wrong with a capture, and find those that need attention |
+//! | `install`, `recover` | Create the triggers, and recover a record that was lost |
+//! | `report` | The results of the commands |
 //! | `backfill` | Write an event for every existing row |
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
 //! | `overview` | Describe each capture for the dashboard |
@@ -22,6 +24,8 @@ mod columns;
 mod conflicts;
 mod drift;
 mod emit;
+mod fault;
+pub mod health;
 mod index_sql;
 mod install;
 mod installed;
@@ -31,96 +35,39 @@ pub(crate) mod published;
 pub(crate) mod reconcile;
 mod record;
 mod recover;
+mod report;
 mod row_json;
 mod secrets;
+pub mod sidecar;
 mod spec;
 pub mod table;
 pub mod triggers;
 mod warnings;
 
 use rusqlite::{Connection, Transaction};
-use serde::Serialize;
 
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
 use drift::{Drift, Initiator};
-use record::{find, not_captured, recorded};
-pub(crate) use recover::{recover_captures, upgrade_triggers};
+pub use fault::{CaptureFault, Difference};
+use record::{Record, find, not_captured, recorded};
+pub use recover::{has_unregistered, register};
+pub(crate) use recover::{lost_tables, recover_captures, restore_lost, upgrade_triggers};
+pub use report::{CaptureInfo, CaptureResult, CaptureState, DriftState};
 pub use spec::CaptureOptions;
 use spec::CaptureSpec;
 pub use table::application_tables;
 pub use triggers::Image;
 use triggers::{INBOX_APPLIES, KINDS};
 
-/// A capture as `capture list` shows it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct CaptureInfo {
-    pub table: String,
-    #[serde(rename = "type")]
-    pub aggregate_type: String,
-    pub key: Vec<String>,
-    pub image: Image,
-    pub exclude: Vec<String>,
-    pub inbound: bool,
-    /// The allow-list, or empty.
-    pub columns: Vec<String>,
-    pub withheld: Vec<String>,
-    pub follow: bool,
-    pub skip_unchanged: bool,
-    pub by_name: bool,
-    /// `ok`, or `drift` if a refresh would change the events.
-    pub state: &'static str,
-    /// What has drifted and what to do, or empty.
-    pub detail: String,
-}
-
-/// The result of adding, refreshing or removing a capture, or of a dry run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct CaptureResult {
-    pub table: String,
-    #[serde(rename = "type")]
-    pub aggregate_type: String,
-    /// `captured`, `refreshed`, `unchanged`, `skipped` or `removed`.
-    pub state: &'static str,
-    pub detail: String,
-    /// The triggers, in a dry run.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub sql: Vec<String>,
-    pub warnings: Vec<String>,
-    /// Whether row changes may have produced no event, or an incomplete one.
-    pub missed: bool,
-    /// The columns that events carry from now on, for [`has_unsent_values`].
-    #[serde(skip)]
-    added: Vec<String>,
-}
-
-impl CaptureResult {
-    fn new(table: &str, spec: &CaptureSpec, state: &'static str, detail: String) -> Self {
-        let (table, aggregate_type) = (table.into(), spec.aggregate_type.clone());
-        Self {
-            table,
-            aggregate_type,
-            state,
-            detail,
-            sql: Vec::new(),
-            warnings: Vec::new(),
-            missed: false,
-            added: Vec::new(),
-        }
-    }
-}
-
 /// A captured table whose changes may produce no events, because its triggers are missing or others run before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CaptureGap {
     pub table: String,
-    pub description: String,
+    pub fault: CaptureFault,
     /// Its triggers exist, but do not run first.
     pub overtaken: bool,
-    /// Whether [`follow`] can repair it.
-    pub fixable: bool,
 }
 
 const STEP: &str = "change what is captured";
@@ -130,6 +77,20 @@ const STEP: &str = "change what is captured";
 /// # Errors
 /// Returns [`StoreError::Refused`] with the reason, without changing anything.
 pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run: bool) -> Result<CaptureResult> {
+    let result = add_on_trial(tx, actor, options, dry_run)?;
+    if !dry_run {
+        complete_records(tx, actor)?;
+    }
+    Ok(result)
+}
+
+/// Like [`add`], for a transaction that will be rolled back. It leaves the sidecar file alone.
+pub(crate) fn add_on_trial(
+    tx: &Transaction<'_>,
+    actor: &str,
+    options: &CaptureOptions,
+    dry_run: bool,
+) -> Result<CaptureResult> {
     let columns = table::column_names(tx, &options.table)?;
     let existing = capture_of(tx, &options.table, options.follow == Some(true))?;
     let base = match &existing {
@@ -140,7 +101,7 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
     if existing.is_none() || spec.key != base.key {
         table::check_rows(tx, &plan)?;
     }
-    let mut result = CaptureResult::new(&plan.table, &spec, "captured", String::new());
+    let mut result = CaptureResult::new(&plan.table, &spec.aggregate_type, CaptureState::Captured, String::new());
     result.warnings = warnings::collect(tx, &spec, &plan);
     if let Some(drift) = &existing {
         let is_same = base.has_same_options(&spec) && spec.follow == drift.recorded.follow;
@@ -152,8 +113,13 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
         }
         let missed = drift.has_missed_changes(tx)?;
         let before = table::trigger_plan(tx, &options.table, &base).unwrap_or_else(|_| plan.clone());
-        let detail = if dry_run { drift.describe(&before) } else { drift.describe_done(&before, missed) };
-        result.state = if is_same && detail.is_none() { "unchanged" } else { "refreshed" };
+        let differences = drift.differences(&before);
+        let detail = match dry_run {
+            true if differences.is_empty() => Vec::new(),
+            true => vec![CaptureFault::Differs(differences).to_string()],
+            false => fault::describe_update(&before.table, &differences, missed),
+        };
+        result.state = if is_same && detail.is_empty() { CaptureState::Unchanged } else { CaptureState::Refreshed };
         // A list of exclusions replaces the previous one, which is easy to overlook.
         let mut exposed = plan.columns.clone();
         exposed.retain(|column| plan.image != Image::Key && !base.publishes(column));
@@ -163,9 +129,10 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
         result.detail = note_existing_events(tx, &spec.aggregate_type)?;
     }
     if dry_run {
-        install::check_names(tx, existing.as_ref().map(|drift| drift.name.as_str()), &spec, &plan)?;
-        if result.state != "unchanged" {
-            result.sql = plan.triggers().into_iter().map(|(_, sql)| sql).collect();
+        install::check_names(tx, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
+        if result.state != CaptureState::Unchanged {
+            let triggers = plan.triggers().into_iter().map(|(_, sql)| sql);
+            result.sql = triggers.chain([record::statement(&plan.table, &spec)]).collect();
         }
     } else if existing.as_ref().is_none_or(|drift| drift.needs_update(&spec, &plan)) {
         install::install(tx, existing.as_ref(), &spec, &plan)?;
@@ -173,6 +140,23 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
         audit::write(tx, actor, verb, &plan.table, &spec.to_json())?;
     }
     Ok(result)
+}
+
+/// Registers the captures that only have triggers, and copies all records to the sidecar file.
+fn complete_records(tx: &Transaction<'_>, actor: &str) -> Result<()> {
+    register(tx, actor)?;
+    sidecar::save(tx);
+    Ok(())
+}
+
+/// Like [`find`], but includes a capture that only the sidecar file knows.
+fn find_even_if_lost(conn: &Connection, table: &str) -> Result<Option<Record>> {
+    if let Some(found) = find(conn, table)? {
+        return Ok(Some(found));
+    }
+    // One record that cannot be read must not keep the other captures from being changed.
+    let Ok(recorded) = split_rejection(recorded(conn))? else { return Ok(None) };
+    Ok(sidecar::absent(conn, &recorded)?.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(table)))
 }
 
 /// Returns the capture of a table, which may still be recorded under a former name. With `follow`, columns that were
@@ -183,7 +167,7 @@ fn capture_of(conn: &Connection, table: &str, follow: bool) -> Result<Option<Dri
     let former: Option<String> =
         conn.fetch_optional(RENAMED, [&triggers::name("insert", ""), table], |r| r.get(0)).step(STEP)?;
     for name in [Some(table), former.as_deref()].into_iter().flatten() {
-        let Some((name, recorded)) = find(conn, name)? else { continue };
+        let Some((name, recorded)) = find_even_if_lost(conn, name)? else { continue };
         let assumed = CaptureSpec { follow: recorded.follow || follow, ..recorded.clone() };
         let mut drift = Drift::detect(conn, name, assumed, Initiator::Operator)?;
         drift.recorded = recorded;
@@ -210,17 +194,20 @@ fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<Strin
 /// # Errors
 /// For a named table: [`StoreError::NotFound`] if it is not captured, [`StoreError::Refused`] if it no longer can be.
 pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
-    if tables.is_empty() {
-        return update_each(tx, actor, recorded(tx)?, Initiator::Operator);
-    }
     let refresh_one = |table: &String| {
-        let drift = match find(tx, table)? {
+        let drift = match find_even_if_lost(tx, table)? {
             Some((name, recorded)) => Drift::detect(tx, name, recorded, Initiator::Operator)?,
-            None => capture_of(tx, table, false)?.ok_or_else(|| not_captured(table))?,
+            None => capture_of(tx, table, false)?.ok_or_else(|| not_captured(tx, table))?,
         };
         update(tx, actor, &drift)
     };
-    tables.iter().map(refresh_one).collect()
+    let results = if tables.is_empty() {
+        update_each(tx, actor, &health::tables(tx)?, Initiator::Operator)?
+    } else {
+        tables.iter().map(refresh_one).collect::<Result<_>>()?
+    };
+    complete_records(tx, actor)?;
+    Ok(results)
 }
 
 /// Returns the captures that [`follow`] has to update.
@@ -228,7 +215,7 @@ pub fn outdated(conn: &Connection) -> Result<Vec<String>> {
     let mut tables = Vec::new();
     for (name, recorded) in recorded(conn)? {
         let drift = Drift::detect(conn, name, recorded, Initiator::Daemon)?;
-        if split_rejection(drift.plan(conn))?.is_ok_and(|(spec, plan)| drift.needs_update(&spec, &plan)) {
+        if drift.try_plan(conn)?.is_ok_and(|(spec, plan)| drift.needs_update(&spec, &plan)) {
             tables.push(drift.name);
         }
     }
@@ -237,11 +224,12 @@ pub fn outdated(conn: &Connection) -> Result<Vec<String>> {
 
 /// Updates these captures according to their own options, and returns those whose events change.
 pub fn follow(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
-    let mut captures = recorded(tx)?;
-    captures.retain(|(name, _)| tables.contains(name));
-    let mut result = update_each(tx, actor, captures, Initiator::Daemon)?;
-    result.retain(|result| result.state == "refreshed");
-    Ok(result)
+    let captured: Vec<String> =
+        recorded(tx)?.into_iter().map(|(name, _)| name).filter(|name| tables.contains(name)).collect();
+    let mut results = update_each(tx, actor, &captured, Initiator::Daemon)?;
+    results.retain(|result| result.state == CaptureState::Refreshed);
+    complete_records(tx, actor)?;
+    Ok(results)
 }
 
 /// Returns true if a newly published column already has data, that is, differs from its default in some row. This may
@@ -253,15 +241,18 @@ pub fn has_unsent_values(conn: &Connection, result: &CaptureResult) -> Result<bo
 fn update_each(
     tx: &Transaction<'_>,
     actor: &str,
-    captures: Vec<(String, CaptureSpec)>,
+    tables: &[String],
     initiator: Initiator,
 ) -> Result<Vec<CaptureResult>> {
-    let update_one = |(name, recorded)| {
+    let update_one = |table: &String| {
+        let (name, recorded) = find_even_if_lost(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
         let drift = Drift::detect(tx, name, recorded, initiator)?;
         let result = split_rejection(update(tx, actor, &drift))?;
-        Ok(result.unwrap_or_else(|reason| CaptureResult::new(&drift.name, &drift.recorded, "skipped", reason)))
+        Ok(result.unwrap_or_else(|reason| {
+            CaptureResult::new(&drift.name, &drift.recorded.aggregate_type, CaptureState::Skipped, reason)
+        }))
     };
-    captures.into_iter().map(update_one).collect()
+    tables.iter().map(update_one).collect()
 }
 
 fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<CaptureResult> {
@@ -270,16 +261,19 @@ fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<CaptureRes
         install::install(tx, Some(drift), &spec, &plan)?;
     }
     let missed = drift.has_missed_changes(tx)?;
-    let Some(detail) = drift.describe_done(&plan, missed) else {
-        return Ok(CaptureResult::new(&plan.table, &spec, "unchanged", String::new()));
-    };
+    let differences = drift.differences(&plan);
+    let detail = fault::describe_update(&plan.table, &differences, missed).join("; ");
+    if detail.is_empty() {
+        return Ok(CaptureResult::new(&plan.table, &spec.aggregate_type, CaptureState::Unchanged, detail));
+    }
     audit::write(tx, actor, "capture refresh", &plan.table, &detail)?;
     let warnings = if spec.follow { Vec::new() } else { warnings::collect(tx, &spec, &plan) };
     Ok(CaptureResult {
         warnings,
         missed,
+        differences,
         added: drift.added().to_vec(),
-        ..CaptureResult::new(&plan.table, &spec, "refreshed", detail)
+        ..CaptureResult::new(&plan.table, &spec.aggregate_type, CaptureState::Refreshed, detail)
     })
 }
 
@@ -293,23 +287,21 @@ fn split_rejection<T>(result: Result<T>) -> Result<Result<T, String>> {
 
 /// Returns the captures that have lost triggers, or whose triggers no longer run first.
 pub fn gaps(conn: &Connection) -> Result<Vec<CaptureGap>> {
-    let mut holes = Vec::new();
-    for (name, recorded) in recorded(conn)? {
-        let drift = Drift::detect(conn, name, recorded, Initiator::Daemon)?;
+    let mut gaps = Vec::new();
+    for drift in Drift::detect_all(conn, Initiator::Daemon)? {
         let is_complete = drift.installed.is_complete();
-        if is_complete && drift.newer_triggers.is_empty() {
-            continue;
+        if (!is_complete || !drift.newer_triggers.is_empty())
+            && let Some(fault) = drift.fault(conn)?
+        {
+            gaps.push(CaptureGap { table: drift.name, fault, overtaken: is_complete });
         }
-        let planned = split_rejection(drift.plan(conn))?;
-        let fixable = planned.is_ok();
-        let description = planned.map_or_else(|reason| reason, |(_, plan)| drift.describe(&plan).unwrap_or_default());
-        holes.push(CaptureGap { table: drift.name, description, overtaken: is_complete, fixable });
     }
-    Ok(holes)
+    Ok(gaps)
 }
 
 /// Drops the triggers that write events, of all captures. The records stay, and [`follow`] restores the triggers.
 pub fn drop_triggers(tx: &Transaction<'_>, actor: &str) -> Result<()> {
+    register(tx, actor)?;
     for (table, _) in recorded(tx)? {
         install::drop_triggers(tx, &table, &KINDS)?;
         audit::write(tx, actor, "capture suspend", &table, "triggers dropped for maintenance")?;
@@ -331,7 +323,7 @@ pub fn remove(
 ) -> Result<CaptureResult> {
     const COUNT: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
     const FORGET: &str = "DELETE FROM outboxd_versions WHERE aggregate_type = ?1";
-    let (table, spec) = find(tx, table)?.ok_or_else(|| not_captured(table))?;
+    let (table, spec) = find_even_if_lost(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
     let counters: i64 = tx.query_row(COUNT, [&spec.aggregate_type], |r| r.get(0)).step(STEP)?;
     let detail = if forget_versions {
         format!("version counters removed: {counters}; a later capture begins at version 1 again")
@@ -346,20 +338,15 @@ pub fn remove(
             tx.execute(FORGET, [&spec.aggregate_type]).step(STEP)?;
         }
         audit::write(tx, actor, "capture remove", &table, &detail)?;
+        sidecar::save(tx);
     }
-    Ok(CaptureResult::new(&table, &spec, "removed", detail))
+    Ok(CaptureResult::new(&table, &spec.aggregate_type, CaptureState::Removed, detail))
 }
 
 /// Returns all captures with their drift.
 pub fn list(conn: &Connection) -> Result<Vec<CaptureInfo>> {
-    let show = |(name, recorded)| {
-        let drift = Drift::detect(conn, name, recorded, Initiator::Operator)?;
-        let detail = match split_rejection(drift.plan(conn))? {
-            Ok((_, plan)) => drift
-                .describe(&plan)
-                .map(|what| format!("{what}; `{refresh}` fixes it", refresh = suggest!(CaptureRefresh))),
-            Err(reason) => Some(reason),
-        };
+    let show = |drift: Drift| {
+        let detail = drift.fault(conn)?.map(|fault| fault.with_remedy());
         let Drift { name, spec, .. } = drift;
         Ok(CaptureInfo {
             table: name,
@@ -373,11 +360,11 @@ pub fn list(conn: &Connection) -> Result<Vec<CaptureInfo>> {
             follow: spec.follow,
             skip_unchanged: spec.skip_unchanged,
             by_name: spec.by_name,
-            state: if detail.is_some() { "drift" } else { "ok" },
+            state: if detail.is_some() { DriftState::Drift } else { DriftState::Ok },
             detail: detail.unwrap_or_default(),
         })
     };
-    recorded(conn)?.into_iter().map(show).collect()
+    Drift::detect_all(conn, Initiator::Operator)?.into_iter().map(show).collect()
 }
 
 fn withheld_from_events(spec: &CaptureSpec) -> Vec<String> {
@@ -388,8 +375,7 @@ fn withheld_from_events(spec: &CaptureSpec) -> Vec<String> {
 pub fn warnings(conn: &Connection) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     for (name, recorded) in recorded(conn)? {
-        let Ok((spec, plan)) = split_rejection(Drift::detect(conn, name, recorded, Initiator::Daemon)?.plan(conn))?
-        else {
+        let Ok((spec, plan)) = Drift::detect(conn, name, recorded, Initiator::Daemon)?.try_plan(conn)? else {
             continue;
         };
         all.extend(warnings::collect(conn, &spec, &plan).into_iter().map(|text| (plan.table.clone(), text)));

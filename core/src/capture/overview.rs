@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backfill::missed;
@@ -10,13 +11,14 @@ use super::backfill::position::BackfillPosition;
 use super::drift::{Drift, Initiator};
 use super::secrets::{extends, suggests_secret};
 use super::spec::{CaptureSpec, contains};
-use super::{Image, recorded, split_rejection};
+use super::{Image, recorded};
 use crate::sqlite::error::{Result, Step};
 
 /// A captured table.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CaptureOverview {
     pub table: String,
+    /// The aggregate type.
     #[serde(rename = "type")]
     pub aggregate_type: String,
     pub image: Image,
@@ -28,7 +30,7 @@ pub struct CaptureOverview {
 }
 
 /// A column of a captured table.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CapturedColumn {
     pub name: String,
     pub state: ColumnState,
@@ -37,7 +39,7 @@ pub struct CapturedColumn {
 }
 
 /// Whether events carry a column, or why they do not.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ColumnState {
     Key,
@@ -51,7 +53,7 @@ pub enum ColumnState {
 }
 
 /// Why a column is withheld. The record does not store this, so it is derived from the names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WithheldReason {
     SecretName,
@@ -61,7 +63,7 @@ pub enum WithheldReason {
 }
 
 /// A difference between a capture and its table.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CaptureDrift {
     pub detail: String,
     /// Whether `capture refresh` fixes it. Otherwise `detail` says what to do.
@@ -76,10 +78,9 @@ pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOvervi
     let describe = |(table, recorded): (String, CaptureSpec)| {
         let backfill = BackfillPosition::read(conn, &table, &recorded, time_limit.saturating_sub(started.elapsed()))?;
         let refreshed = Drift::detect(conn, table.clone(), recorded.clone(), Initiator::Operator)?;
-        let drift = match split_rejection(refreshed.plan(conn))? {
-            Ok((_, plan)) => refreshed.describe(&plan).map(|detail| CaptureDrift { detail, is_refreshable: true }),
-            Err(detail) => Some(CaptureDrift { detail, is_refreshable: false }),
-        };
+        let drift = refreshed
+            .fault(conn)?
+            .map(|fault| CaptureDrift { detail: fault.to_string(), is_refreshable: fault.is_refreshable() });
         // The columns are shown as they are published without an operator's refresh.
         let Drift { spec, .. } = Drift::detect(conn, table.clone(), recorded, Initiator::Daemon)?;
         Ok(CaptureOverview {

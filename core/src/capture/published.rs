@@ -29,7 +29,7 @@ impl PublishedTable {
 pub(crate) fn list(conn: &Connection, tables: &[String]) -> Result<(Vec<PublishedTable>, Vec<String>)> {
     let (mut published, mut skipped) = (Vec::<PublishedTable>::new(), Vec::new());
     for table in tables {
-        let Drift { name, recorded, .. } = capture_of(conn, table, false)?.ok_or_else(|| not_captured(table))?;
+        let Drift { name, recorded, .. } = capture_of(conn, table, false)?.ok_or_else(|| not_captured(conn, table))?;
         let table = describe(conn, &Drift::detect(conn, name, recorded, Initiator::Daemon)?)?;
         if published.iter().all(|other| other.name != table.name) {
             published.push(table);

@@ -1,40 +1,72 @@
-//! Recovers the record of a capture from its triggers, after a tool has dropped `outboxd_captures`.
+//! Restores the records of captures from their triggers or from the sidecar file, after a tool has emptied or dropped
+//! `outboxd_captures`.
 
-use rusqlite::Transaction;
+use rusqlite::{Connection, Transaction};
 
+use super::backfill::missed;
 use super::drift::{Drift, Initiator};
-use super::installed::InstalledTriggers;
+use super::record::Record;
 use super::triggers::PREFIX;
-use super::{install, record};
+use super::{install, record, sidecar};
 use crate::outbox::audit;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
 
-/// Records the captures that have triggers but no record. Returns a message for each.
-pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
-    // The trigger's name, not its table: the table may have been renamed.
-    const ORPHANS: &str = "SELECT substr(name, length(?1) + 1) AS captured FROM sqlite_master
-        WHERE type = 'trigger' AND name GLOB ?1 || '*'
-            AND lower(captured) NOT IN (SELECT lower(table_name) FROM outboxd_captures) ORDER BY 1";
-    let tables: Vec<String> =
-        tx.fetch_all(ORPHANS, [format!("{PREFIX}insert_")], |r| r.get(0)).step("read what is captured")?;
-    let mut messages = Vec::new();
-    for table in tables {
-        let Some(spec) = InstalledTriggers::read(tx, &table)?.recover_spec(tx)? else {
-            messages.push(format!(
-                "the triggers of {table} make events, but the options of its capture are lost: drop the triggers \
-                 {PREFIX}*_{table}, then run `{add}`",
-                add = suggest!(CaptureAdd, table)
-            ));
-            continue;
-        };
-        record::save(tx, None, &table, &spec)?;
-        audit::write(tx, actor, "capture add", &table, &spec.to_json())?;
-        messages.push(format!("{table} is captured as before"));
+/// Returns whether [`register`] has work to do.
+pub fn has_unregistered(conn: &Connection) -> Result<bool> {
+    Ok(!record::unregistered(conn)?.is_empty())
+}
+
+/// Stores the records of the captures that only have triggers, and returns their tables. The schema does not change.
+pub fn register(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
+    store(tx, actor, record::unregistered(tx)?)
+}
+
+fn store(tx: &Transaction<'_>, actor: &str, records: Vec<Record>) -> Result<Vec<String>> {
+    for (table, spec) in &records {
+        record::save(tx, None, table, spec)?;
+        audit::write(tx, actor, "capture add", table, &spec.to_json())?;
     }
-    upgrade_triggers(tx)?;
-    Ok(messages)
+    Ok(records.into_iter().map(|(table, _)| table).collect())
+}
+
+/// Like [`register`], with a message for each capture, including those whose triggers do not reveal their options.
+pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
+    let recovered = register(tx, actor)?.into_iter().map(|table| format!("{table} is captured as before"));
+    let unreadable = record::triggers_without_row(tx)?.into_iter().map(|table| {
+        format!(
+            "the triggers of {table} make events, but the options of its capture are lost: drop the triggers \
+             {PREFIX}*_{table}, then run `{}`",
+            suggest!(CaptureAdd, table)
+        )
+    });
+    Ok(recovered.chain(unreadable).collect())
+}
+
+/// Restores the captures that only the sidecar file knows, and returns a message for each. A table that does not exist
+/// yet gets its triggers from the daemon, like one that is being rebuilt.
+pub(crate) fn restore_lost(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
+    let tables = store(tx, actor, sidecar::absent(tx, &record::recorded(tx)?)?)?;
+    let updated = super::follow(tx, actor, &tables)?;
+    let describe = |table: &String| {
+        if updated.iter().all(|update| update.table != *table) {
+            return Ok(format!(
+                "the capture of {table} was restored, but has no triggers yet; run `{}` when the table is ready",
+                suggest!(CaptureRefresh, table)
+            ));
+        }
+        missed::mark(tx, table, None)?;
+        Ok(format!(
+            "{table} is captured as before; run `{}` to publish the rows that were written in the meantime",
+            suggest!(CaptureBackfill, table)
+        ))
+    };
+    tables.iter().map(describe).collect()
+}
+
+/// Returns the tables whose captures are lost.
+pub(crate) fn lost_tables(conn: &Connection) -> Result<Vec<String>> {
+    Ok(sidecar::lost(conn, &record::recorded(conn)?)?.into_iter().map(|(table, _)| table).collect())
 }
 
 /// Replaces the triggers of an earlier release with current ones that publish the same columns under the same names. A

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::triggers::Image;
 use crate::sqlite::error::{Result, StoreError};
+use crate::suggestion::spelling::did_you_mean;
 
 /// The options of `capture add`. An option that is left out keeps its value from the existing capture, or has its
 /// default.
@@ -162,7 +163,10 @@ impl CaptureSpec {
     fn resolve(&self, table: &str, names: &[String], dropped: &[String], purpose: &str) -> Result<Vec<String>> {
         if let Some(name) = names.iter().find(|name| !contains(&self.columns, name) && !contains(dropped, name)) {
             let columns = self.columns.join(", ");
-            return Err(StoreError::Refused(format!("{table} has no column {name} {purpose}; it has {columns}")));
+            let similar = did_you_mean(name, &self.columns);
+            return Err(StoreError::Refused(format!(
+                "{table} has no column {name} {purpose}; it has {columns}{similar}"
+            )));
         }
         Ok(self.columns.iter().filter(|column| contains(names, column)).cloned().collect())
     }
@@ -175,7 +179,7 @@ impl CaptureSpec {
     }
 
     /// Returns true if both produce the same events from the table as it is.
-    pub(super) fn has_same_events(&self, other: &Self) -> bool {
+    fn has_same_events(&self, other: &Self) -> bool {
         let options = |spec: &Self| (spec.aggregate_type.clone(), spec.key.clone(), spec.image, spec.inbound);
         let is_same = |column: &String| self.publishes(column) == other.publishes(column);
         options(self) == options(other)

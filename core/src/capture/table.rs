@@ -9,6 +9,7 @@ use crate::schema::{self, ddl, dependents};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{mentions, quote};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggestion::spelling::did_you_mean;
 
 const STEP: &str = "read the table to capture";
 
@@ -149,7 +150,8 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
     let Some((kind, found)) = conn.fetch_optional(SQL, [table], read).step(STEP)? else {
         return refused(format!(
             "there is no table {table}; give its name without a schema, and check that this is the application's \
-             database"
+             database{}",
+            did_you_mean(table, application_tables(conn)?)
         ));
     };
     let name = &found.name;
@@ -245,7 +247,8 @@ fn key<'a>(
     let mut found: Vec<&Column> = Vec::new();
     for name in requested {
         let Some(column) = columns.iter().find(|c| c.name.eq_ignore_ascii_case(name)) else {
-            return refused(format!("{table} has no column {name} for the key"));
+            let similar = did_you_mean(name, columns.iter().map(|column| &column.name));
+            return refused(format!("{table} has no column {name} for the key{similar}"));
         };
         if found.iter().any(|c| c.name == column.name) {
             return refused(format!("the column {name} is in the key twice"));

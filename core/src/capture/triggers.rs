@@ -32,7 +32,7 @@ pub(crate) struct KeyColumn {
 }
 
 /// What an event carries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Image {
     /// The row after the change, or the deleted row for a deletion.

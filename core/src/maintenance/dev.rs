@@ -76,7 +76,12 @@ pub fn survey(path: &Path, tables: &[String]) -> Result<Survey> {
             schema::create(&tx, "")?;
         }
         for table in &survey.uncaptured {
-            capture::add(&tx, "dev", &CaptureOptions { table: table.clone(), ..CaptureOptions::default() }, false)?;
+            capture::add_on_trial(
+                &tx,
+                "dev",
+                &CaptureOptions { table: table.clone(), ..CaptureOptions::default() },
+                false,
+            )?;
         }
         tx.rollback().step("roll back the trial")?;
     }

@@ -1,8 +1,10 @@
 //! Recreates our tables after they were dropped, typically by a migration tool that drops every table without a model.
 //!
-//! Our views and capture triggers survive that, so every write to a captured table fails until the tables are back. The
-//! events are lost to the database. The published ones are still in the stream, which is scanned before anything new is
-//! published, so that versions continue above them.
+//! Our views and capture triggers survive that, so every write to a captured table fails until the tables are back. If
+//! the captured tables were dropped too, their captures are restored from the sidecar file.
+//!
+//! The events are lost to the database. The published ones are still in the stream, which is scanned before anything
+//! new is published, so that versions continue above them.
 
 use std::path::Path;
 
@@ -29,12 +31,23 @@ pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
 pub(crate) fn restore_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let changes = if missing_tables(tx)?.is_empty() {
         drop_earlier_views(tx)?;
-        [portable::update_tables(tx)?, repair::create_missing(tx)?].concat()
+        [portable::update_tables(tx)?, repair::create_missing(tx)?, capture::recover_captures(tx, "db init")?].concat()
     } else {
-        [schema::repair_all(tx)?, capture::recover_captures(tx, "db init")?].concat()
+        repair(tx, "db init")?
     };
     if !changes.is_empty() {
         audit::write(tx, "db init", "restore", "schema", &changes.join("; "))?;
+    }
+    Ok(changes)
+}
+
+/// Repairs all objects that are missing or differ, and the records of the captures. Returns a message for each change.
+pub(crate) fn repair(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
+    let missing = missing_tables(tx)?;
+    let mut changes = [schema::repair_all(tx)?, capture::recover_captures(tx, actor)?].concat();
+    if missing.contains(&"outboxd_captures") {
+        capture::upgrade_triggers(tx)?;
+        changes.extend(capture::restore_lost(tx, actor)?);
     }
     Ok(changes)
 }
@@ -75,10 +88,10 @@ pub(crate) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) ->
     schema::write_meta(tx, source, "init")?;
     reconcile::mark_as_backup(tx)?;
     changes.extend(capture::recover_captures(tx, "db init")?);
+    capture::upgrade_triggers(tx)?;
+    changes.extend(capture::restore_lost(tx, "db init")?);
     changes.push(if is_dropped {
-        "unpublished events are lost; before publishing new events, outboxd scans the stream so that versions \
-         continue above those that consumers have seen"
-            .into()
+        "unpublished events are lost".into()
     } else {
         "the table outboxd_meta was empty, as after a schema-only dump; its initial rows were restored".into()
     });
@@ -127,7 +140,7 @@ mod tests {
         let captures = capture::list(conn).unwrap();
         let actual: Vec<_> =
             captures.iter().map(|c| (&c.table[..], &c.aggregate_type[..], &c.exclude[..], c.state)).collect();
-        assert_eq!(actual, [("orders", "order", &["secret".to_owned()][..], "ok")]);
+        assert_eq!(actual, [("orders", "order", &["secret".to_owned()][..], capture::DriftState::Ok)]);
         let before: i64 = conn.query_row("SELECT count(*) FROM outbox_events", [], |r| r.get(0)).unwrap();
         conn.execute_batch(ORDER).unwrap();
         let after: i64 = conn.query_row("SELECT count(*) FROM outbox_events", [], |r| r.get(0)).unwrap();

@@ -2,10 +2,14 @@
 
 use std::path::Path;
 
+use rusqlite::Connection;
+
+use crate::capture::{self, CaptureFault, sidecar};
 use crate::maintenance::{dropped_tables, upgrade};
 use crate::schema;
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::suggest;
 
 /// What [`init`] did.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,8 +22,17 @@ pub struct InitReport {
     pub created_example: bool,
     /// The source that identifies this outbox.
     pub source: String,
-    /// Notices for the operator, such as the conversion to WAL mode.
+    /// Notices for the operator, except for the conversion to WAL mode.
     pub notes: Vec<String>,
+    /// The notice that the file was converted to WAL mode, if it was.
+    pub wal_conversion: Option<String>,
+}
+
+impl InitReport {
+    /// Returns the notices for an operator to whom the conversion to WAL mode was not announced.
+    pub fn all_notes(self) -> Vec<String> {
+        self.notes.into_iter().chain(self.wal_conversion).collect()
+    }
 }
 
 /// Creates the database and our tables if they do not exist, and recreates any that were dropped. It is idempotent.
@@ -29,6 +42,7 @@ pub struct InitReport {
 /// # Errors
 /// Returns [`StoreError::Classic`], [`StoreError::Foreign`], or an error from [`connection::open`].
 pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitReport> {
+    let is_new = !path.exists();
     let mut opened = connection::open(path, Access::Create, &ConnectionSettings::default())?;
     let tx = connection::begin(&mut opened.conn, path)?;
     let (created_tables, restored) = match schema::require_current(&tx, path) {
@@ -50,6 +64,26 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
     };
     let created_example = created_example && schema::create_assets(&tx)?;
     let source = schema::meta_get(&tx, "source")?.unwrap_or_default();
+    let mut notes = Vec::from_iter(connection::file_system_warning(path));
+    let wal_conversion = opened.notes.into_iter().nth(notes.len());
+    notes.extend(if is_new { forget_earlier_captures(&tx) } else { describe_lost_captures(&tx) });
     tx.commit().step("commit the new tables")?;
-    Ok(InitReport { created_tables, restored, created_example, source, notes: opened.notes })
+    Ok(InitReport { created_tables, restored, created_example, source, notes, wal_conversion })
+}
+
+/// A database that an operator creates inherits nothing from an earlier file of that name.
+fn forget_earlier_captures(conn: &Connection) -> Vec<String> {
+    let describe = |table: String| {
+        format!(
+            "{table} was captured in an earlier database at this path; run `{}` to capture it again",
+            suggest!(CaptureAdd, table)
+        )
+    };
+    sidecar::discard(conn).into_iter().map(describe).collect()
+}
+
+/// The records of another schema version may not be readable, which is no reason to fail.
+fn describe_lost_captures(conn: &Connection) -> Vec<String> {
+    let describe = |table: String| format!("{table}: {}", CaptureFault::Lost { table: table.clone() });
+    capture::lost_tables(conn).unwrap_or_default().into_iter().map(describe).collect()
 }

@@ -12,7 +12,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture::backfill::missed;
 use crate::capture::reconcile::{self, baseline};
-use crate::capture::{self, CaptureResult};
+use crate::capture::{self, CaptureResult, Difference, sidecar};
 use crate::maintenance;
 use crate::outbox::audit;
 use crate::schema::{self, SchemaLayout};
@@ -34,10 +34,11 @@ pub struct Maintenance {
     pub actor: String,
 }
 
-/// Returns the paths of the files that maintenance may create beside a database.
+/// Returns the paths of the files that maintenance and captures may create beside a database.
 pub fn files(database: &Path) -> Vec<PathBuf> {
     let mut files = vec![lock::path(database), lock::request_path(database), baseline::path(&resolve(database))];
     files.dedup();
+    files.push(sidecar::path(&resolve(database)));
     files
 }
 
@@ -151,9 +152,9 @@ impl Maintenance {
             updated.iter().filter(|done| done.missed).try_for_each(|done| missed::mark(tx, &done.table, None))?;
             Ok(updated)
         })?;
-        for CaptureResult { table, detail, warnings, .. } in &updated {
+        for CaptureResult { table, differences, warnings, .. } in &updated {
             // Whether a backfill is needed is known only after the comparison.
-            let facts: Vec<&str> = detail.split("; ").filter(|part| !part.contains("capture backfill")).collect();
+            let facts: Vec<String> = differences.iter().map(Difference::resolved).collect();
             observer.info(&format!("{table}: {}", facts.join("; ")));
             warnings.iter().for_each(|warning| observer.warn(&format!("{table}: {warning}")));
         }
@@ -162,8 +163,8 @@ impl Maintenance {
 }
 
 fn report_gaps(conn: &Connection, observer: &dyn Observer) -> Result<()> {
-    for hole in capture::gaps(conn)? {
-        observer.warn(&format!("{} is not being captured: {}", hole.table, hole.description));
+    for gap in capture::gaps(conn)? {
+        observer.warn(&format!("{} is not being captured: {}", gap.table, gap.fault));
     }
     for missed::MissedChanges { table, .. } in missed::list(conn)? {
         observer.warn(&format!(

@@ -23,6 +23,13 @@ pub struct Framework {
     pub settings: &'static str,
 }
 
+impl Framework {
+    /// Returns true for the advice that applies to any application.
+    pub fn is_general(&self) -> bool {
+        self.signature.is_empty()
+    }
+}
+
 impl fmt::Display for Framework {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "settings for {}: {}", self.name, self.settings)

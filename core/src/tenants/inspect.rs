@@ -18,6 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rusqlite::Connection;
 
+use crate::capture::health::SchemaStamp;
 use crate::event::Millis;
 use crate::maintenance::retention::clock::ProcessTime;
 use crate::maintenance::retention::{RetentionClass, schedule};
@@ -37,6 +38,7 @@ use crate::tenants::identity;
 use crate::tenants::stamp::FileStamp;
 use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
 use crate::webhook::settings::WebhookSettings;
+pub use schema_check::SchemaWarning;
 
 /// How long to wait for a commit in progress, and then for a lock that keeps readers out.
 const COMMIT_WAIT: Duration = Duration::from_millis(10);
@@ -68,17 +70,21 @@ pub struct InspectCache {
     /// The file that was inspected. Its creation time tells it from a later file with the same inode.
     file: Option<(FileIdentity, Option<SystemTime>)>,
     schema: Option<schema_check::SchemaCheck>,
+    /// The schema for which the sidecar file of the captures was saved.
+    saved_captures: Option<SchemaStamp>,
     outbox: Option<Box<outbox::OutboxScan>>,
     webhooks: deliveries::WebhookChecks,
     stats: stats::Throttle,
 }
 
-/// A version of a schema that needs a repair, and has not changed for long enough.
+/// A version of a schema that needs a repair, and has not changed for long enough or has kept changing for too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SettledSchema {
-    pub version: i64,
+    pub stamp: SchemaStamp,
     /// For how long it has been unchanged, at least.
     pub age: Duration,
+    /// For how long it and the versions before it have needed the repair.
+    pub waited: Duration,
 }
 
 /// The result of an inspection.
@@ -244,21 +250,21 @@ impl Inspector<'_> {
             state.tasks.push((Task::Housekeeping, 0));
             return Ok(Inspection::Ready(state).into());
         }
-        let warnings = self.find_tasks(conn, &mut state)?;
+        let warnings = self.find_tasks(conn, &mut state)?.iter().map(ToString::to_string).collect();
         drop(snapshot);
         let stats = self.read_stats(conn, &state)?;
         Ok(Findings { inspection: Inspection::Ready(state), stats, warnings })
     }
 
     /// Adds the tasks to `state`, and returns the warnings.
-    fn find_tasks(&mut self, conn: &Connection, state: &mut FileState) -> Result<Vec<String>> {
+    fn find_tasks(&mut self, conn: &Connection, state: &mut FileState) -> Result<Vec<SchemaWarning>> {
         let check = self.check_schema(conn)?;
-        add_task(state, Task::Housekeeping, check.repair_at, self.now);
+        add_task(state, Task::Housekeeping, check.repair_at(), self.now);
         match self.find_work(conn, state) {
             // A missing index fails the queries that name it, until it is restored.
-            Err(StoreError::Sqlite(_)) if check.repair_at.is_some() => {}
-            Err(StoreError::Sqlite(_)) if check.has_dropped_tables => {
-                return Err(StoreError::Refused(check.warnings.join("; ")));
+            Err(StoreError::Sqlite(_)) if check.repair_at().is_some() => {}
+            Err(StoreError::Sqlite(_)) if matches!(check.warnings[..], [SchemaWarning::DroppedTables(_)]) => {
+                return Err(StoreError::Refused(check.warnings[0].to_string()));
             }
             found => found?,
         }

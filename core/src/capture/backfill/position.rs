@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rusqlite::{Connection, params_from_iter};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{BackfillKind, CursorValue, cursor_columns, finished, installed_plan, load_cursor, where_after};
@@ -16,14 +17,14 @@ use crate::sqlite::sql_text::quote;
 const STEP: &str = "read the progress of a backfill";
 
 /// The state of a table's backfill since its triggers were created.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum BackfillPosition {
     NotStarted,
     /// Running or interrupted. The database does not record which.
     Unfinished {
         kind: BackfillKind,
-        /// `None` if counting took too long.
+        /// Null if counting took too long.
         rows: Option<BackfillRows>,
         /// Without `rows`, this is estimated from the range of an integer key, and unknown for other keys.
         percent: Option<u8>,
@@ -32,7 +33,7 @@ pub enum BackfillPosition {
 }
 
 /// The rows of a table up to the cursor, and in total.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct BackfillRows {
     pub done: i64,
     pub total: i64,

@@ -1,14 +1,16 @@
 //! Finds what a migration has done to our schema objects and captures. An intact schema is checked only once.
 
+use std::fmt;
 use std::time::Duration;
 
 use rusqlite::Connection;
 
 use super::{InspectCache, Inspector, SettledSchema, last_write};
-use crate::capture;
+use crate::capture::health::{self, CaptureProblem, SchemaStamp};
+use crate::capture::{self, sidecar};
 use crate::event::Millis;
 use crate::maintenance::dropped_tables;
-use crate::schema::{self, repair};
+use crate::schema::repair;
 use crate::sqlite::error::{Result, chain};
 use crate::suggest;
 use crate::tenants::types::WithStats;
@@ -17,44 +19,88 @@ use crate::tenants::types::WithStats;
 /// next step of a migration fail.
 const DEBOUNCE: Millis = 3_000;
 
+/// How long a repair waits for a schema that keeps changing. After that, its cause is reported too.
+const MAX_WAIT: Millis = 10_000;
+
 /// The most warnings about the captures of one file.
 const MAX_WARNINGS: usize = 5;
+
+/// A problem in the schema of a file that needs an operator, but does not stop the relay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SchemaWarning {
+    DroppedTables(Vec<&'static str>),
+    /// Changes to a captured table produce no events.
+    Broken(CaptureProblem),
+    /// A capture is out of date.
+    Drifted(CaptureProblem),
+    /// The captures cannot be checked, for this reason.
+    Unreadable(String),
+}
+
+impl fmt::Display for SchemaWarning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::DroppedTables(tables) => write!(
+                f,
+                "{} were dropped, possibly by a migration; run `{}` to recreate them",
+                tables.join(", "),
+                suggest!(DbInit)
+            ),
+            Self::Broken(CaptureProblem { table, fault }) => write!(f, "changes to {table} produce no events: {fault}"),
+            Self::Drifted(CaptureProblem { table, fault }) => {
+                write!(f, "the capture of {table} is out of date: {}", fault.with_remedy())
+            }
+            Self::Unreadable(why) => write!(f, "cannot check the captured tables: {why}"),
+        }
+    }
+}
 
 /// The result of checking one version of a schema.
 #[derive(Clone, Debug)]
 pub(super) struct SchemaCheck {
-    version: i64,
+    stamp: SchemaStamp,
     updates_captures: bool,
     /// The latest time at which the schema can have changed.
     changed_at: Millis,
-    /// When the daemon should restore missing objects or update captures, if there is a need.
-    pub(super) repair_at: Option<Millis>,
-    pub(super) has_dropped_tables: bool,
-    pub(super) warnings: Vec<String>,
+    /// Since when every version of the schema has needed a repair, if this one does.
+    damaged_since: Option<Millis>,
+    pub(super) warnings: Vec<SchemaWarning>,
+}
+
+impl SchemaCheck {
+    /// Returns when the daemon should restore missing objects or update captures, if there is a need.
+    pub(super) fn repair_at(&self) -> Option<Millis> {
+        self.damaged_since.map(|since| (self.changed_at + DEBOUNCE).min(since + MAX_WAIT))
+    }
 }
 
 impl InspectCache {
     /// Returns the schema of the last inspection, if it is time to restore objects or update captures in it.
     pub fn due_repair(&self, now: Millis) -> Option<SettledSchema> {
-        let check = self.schema.as_ref().filter(|check| check.repair_at.is_some_and(|at| at <= now))?;
-        Some(SettledSchema { version: check.version, age: Duration::from_millis(now.abs_diff(check.changed_at)) })
+        let check = self.schema.as_ref().filter(|check| check.repair_at().is_some_and(|at| at <= now))?;
+        let since = |at: Millis| Duration::from_millis(now.abs_diff(at));
+        Some(SettledSchema { stamp: check.stamp, age: since(check.changed_at), waited: since(check.damaged_since?) })
     }
 }
 
 impl Inspector<'_> {
     /// Returns whether an earlier inspection has checked this version of the schema.
     pub(super) fn has_checked_schema(&self, conn: &Connection) -> Result<bool> {
-        let version = schema::cookie(conn)?;
-        Ok(self.cache.schema.as_ref().is_some_and(|known| known.version == version))
+        let stamp = SchemaStamp::read(conn)?;
+        Ok(self.cache.schema.as_ref().is_some_and(|known| known.stamp == stamp))
     }
 
     pub(super) fn check_schema(&mut self, conn: &Connection) -> Result<SchemaCheck> {
-        let (version, updates_captures) = (schema::cookie(conn)?, self.settings.updates_captures);
-        let known = self.cache.schema.as_ref().filter(|known| known.version == version);
-        // The record of a capture can be updated or removed without a change to the schema.
+        let (stamp, updates_captures) = (SchemaStamp::read(conn)?, self.settings.updates_captures);
+        // A copy of a template has no sidecar file yet. Nothing is written beside a file that is only inspected.
+        if self.is_open && self.cache.saved_captures.replace(stamp) != Some(stamp) {
+            sidecar::save(conn);
+        }
+        let known = self.cache.schema.as_ref().filter(|known| known.stamp == stamp);
+        // The record of a capture can be updated, and a lost one removed, without a change to the stamp.
         let is_final = |known: &&SchemaCheck| {
             known.updates_captures == updates_captures
-                && known.repair_at.is_none()
+                && known.damaged_since.is_none()
                 && (known.warnings.is_empty() || self.with_stats == WithStats::Never)
         };
         if let Some(known) = known.filter(is_final) {
@@ -62,52 +108,36 @@ impl Inspector<'_> {
         }
         let changed_at = known.map(|known| known.changed_at).or_else(|| last_write(self.path));
         let changed_at = changed_at.map_or(self.now, |at| at.min(self.now));
+        let since = self.cache.schema.as_ref().and_then(|earlier| earlier.damaged_since).unwrap_or(changed_at);
         let dropped = dropped_tables::missing_tables(conn)?;
         let (needs_repair, warnings) = if dropped.is_empty() {
-            let (is_outdated, warnings) = match check_captures(conn, updates_captures) {
+            let is_overdue = changed_at + DEBOUNCE > since + MAX_WAIT;
+            let (is_outdated, warnings) = match check_captures(conn, updates_captures, is_overdue) {
                 // Events can still be published if the record of a capture is invalid.
                 Err(error) if !error.is_fatal() && !error.is_outage() => {
-                    (false, vec![format!("cannot check the captured tables: {}", chain(&error))])
+                    (false, vec![SchemaWarning::Unreadable(chain(&error))])
                 }
                 checked => checked?,
             };
             (is_outdated || !repair::missing(conn)?.is_empty(), warnings)
         } else {
-            let names = dropped.join(", ");
-            (
-                false,
-                vec![format!(
-                    "{names} were dropped, possibly by a migration; run `{init}` to recreate them",
-                    init = suggest!(DbInit)
-                )],
-            )
+            (false, vec![SchemaWarning::DroppedTables(dropped)])
         };
-        let check = SchemaCheck {
-            version,
-            updates_captures,
-            changed_at,
-            repair_at: needs_repair.then_some(changed_at + DEBOUNCE),
-            has_dropped_tables: !dropped.is_empty(),
-            warnings,
-        };
+        let damaged_since = needs_repair.then_some(since);
+        let check = SchemaCheck { stamp, updates_captures, changed_at, damaged_since, warnings };
         Ok(self.cache.schema.insert(check).clone())
     }
 }
 
-/// Returns whether the daemon would update a capture, and otherwise the problems that it leaves to an operator.
-fn check_captures(conn: &Connection, may_update: bool) -> Result<(bool, Vec<String>)> {
-    if may_update && !capture::outdated(conn)?.is_empty() {
+/// Returns whether the daemon would update or register a capture, and the problems. Those are not reported while an
+/// update is pending, unless it `is_overdue`.
+fn check_captures(conn: &Connection, may_update: bool, is_overdue: bool) -> Result<(bool, Vec<SchemaWarning>)> {
+    let is_outdated = may_update && !capture::outdated(conn)?.is_empty();
+    if is_outdated && !is_overdue {
         return Ok((true, Vec::new()));
     }
-    let mut broken = capture::gaps(conn)?;
-    broken.retain(|gap| !gap.overtaken);
-    let mut drifted = capture::list(conn)?;
-    // A capture that does not follow its table is expected to differ from it.
-    drifted.retain(|capture| {
-        capture.state != "ok" && (capture.follow || !may_update) && broken.iter().all(|gap| gap.table != capture.table)
-    });
-    let broken = broken.iter().map(|gap| format!("changes to {} produce no events: {}", gap.table, gap.description));
-    let drifted =
-        drifted.iter().map(|capture| format!("the capture of {} is out of date: {}", capture.table, capture.detail));
-    Ok((false, broken.chain(drifted).take(MAX_WARNINGS).collect()))
+    let health = health::check(conn, may_update)?;
+    let broken = health.broken.into_iter().map(SchemaWarning::Broken);
+    let drifted = health.drifted.into_iter().map(SchemaWarning::Drifted);
+    Ok((is_outdated || capture::has_unregistered(conn)?, broken.chain(drifted).take(MAX_WARNINGS).collect()))
 }

@@ -1,6 +1,6 @@
 //! The contents of captured events, for every kind of table and value.
 
-use outboxd_core::capture::{self, CaptureOptions, Image};
+use outboxd_core::capture::{self, CaptureOptions, DriftState, Image};
 use outboxd_core::limits;
 use outboxd_core::schema::ddl;
 use proptest::strategy::{Strategy as _, ValueTree as _};
@@ -395,13 +395,13 @@ fn newer_application_triggers_do_not_leave_consumers_with_a_stale_row() {
     file.run(&format!("INSERT INTO t (id, n) VALUES (1, 1); {later} UPDATE t SET n = 2"));
     assert_eq!(file.data().pop().unwrap(), json!({"id": 1, "n": 2, "touched": 1}), "the last event is the row");
     let shown = file.list().remove(0);
-    assert!(shown.state == "drift" && shown.detail.contains("t_limit, t_skip, t_touch"), "{shown:?}");
+    assert!(shown.state == DriftState::Drift && shown.detail.contains("t_limit, t_skip, t_touch"), "{shown:?}");
 
     // The daemon does the same once the schema has stopped changing.
     assert!(capture::gaps(&file.conn).unwrap()[0].overtaken);
     let fixed = file.follow();
     assert!(fixed.len() == 1 && !fixed[0].missed, "{fixed:?}");
-    assert_eq!(file.list()[0].state, "ok");
+    assert_eq!(file.list()[0].state, DriftState::Ok);
     file.run("DELETE FROM outbox_events; UPDATE t SET n = 3; INSERT INTO t (id, n) VALUES (2, 7), (3, 1)");
     assert!(file.error_of("INSERT INTO t (id, n) VALUES (4, 1), (5, 8), (6, 1)").contains("too many"));
     assert_eq!(file.number("SELECT max(id) FROM t"), 5, "what RAISE(FAIL) leaves");
@@ -409,7 +409,7 @@ fn newer_application_triggers_do_not_leave_consumers_with_a_stale_row() {
     assert_eq!(file.history(), all);
     // A BEFORE trigger cannot run between the change and the capture.
     file.run("CREATE TRIGGER t_before BEFORE UPDATE ON t BEGIN SELECT 1; END; CREATE TRIGGER after UPDATE ON t BEGIN SELECT 1; END");
-    assert_eq!(file.list()[0].state, "ok");
+    assert_eq!(file.list()[0].state, DriftState::Ok);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The lifecycle of a capture: versions, drift, refresh and removal.
 
-use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, Image};
+use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, CaptureState, DriftState, Image};
 use outboxd_core::maintenance::browse;
 use outboxd_core::maintenance::{check, uninstall};
 use outboxd_core::sqlite::error::StoreError;
@@ -63,7 +63,7 @@ fn recreated_table_gets_its_triggers_back() {
     assert_eq!(capture::gaps(&file.conn).unwrap(), [], "it is still captured");
     file.run("CREATE TABLE tmp (id TEXT PRIMARY KEY, n, more); DROP TABLE t");
     let gap = capture::gaps(&file.conn).unwrap().remove(0);
-    assert!(!gap.fixable && gap.description.contains("there is no table t"), "{gap:?}");
+    assert!(gap.fault.to_string().contains("there is no table t"), "{gap:?}");
     assert_eq!(file.follow(), []);
     file.run("ALTER TABLE tmp RENAME TO t");
     let fixed = file.follow();
@@ -86,15 +86,15 @@ fn table_that_replaces_a_renamed_one_is_captured() {
     assert!(fixed.len() == 1 && fixed[0].missed, "{fixed:?}");
     file.run("INSERT INTO t VALUES ('a', 1, 2); INSERT INTO t_old VALUES ('b', 1)");
     assert_eq!(file.history(), ["t.created a 1"]);
-    assert_eq!((only(&file).table.as_str(), only(&file).state), ("t", "ok"));
+    assert_eq!((only(&file).table.as_str(), only(&file).state), ("t", DriftState::Ok));
 }
 
 #[test]
 fn drift_after_alter_table_is_shown_and_fixed() {
     let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, name TEXT, note TEXT)", &of("t"));
     let refresh = |file: &mut TestDb| file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
-    assert_eq!(only(&file).state, "ok");
-    assert_eq!(file.add(&of("t")).unwrap().state, "unchanged");
+    assert_eq!(only(&file).state, DriftState::Ok);
+    assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged);
     for (sql, detail, insert) in [
         ("ALTER TABLE t ADD COLUMN price REAL", "columns added: price", "INSERT INTO t (id, price) VALUES ('1', 2.5)"),
         (
@@ -112,11 +112,11 @@ fn drift_after_alter_table_is_shown_and_fixed() {
     ] {
         file.run(sql);
         let shown = only(&file);
-        assert!(shown.state == "drift" && shown.detail.starts_with(detail), "{sql}: {shown:?}");
+        assert!(shown.state == DriftState::Drift && shown.detail.starts_with(detail), "{sql}: {shown:?}");
         let done = refresh(&mut file);
-        assert_eq!(done[0].state, "refreshed", "{sql}: {done:?}");
-        assert_eq!((only(&file).state, only(&file).detail.as_str()), ("ok", ""), "{sql}");
-        assert_eq!(refresh(&mut file)[0].state, "unchanged");
+        assert_eq!(done[0].state, CaptureState::Refreshed, "{sql}: {done:?}");
+        assert_eq!((only(&file).state, only(&file).detail.as_str()), (DriftState::Ok, ""), "{sql}");
+        assert_eq!(refresh(&mut file)[0].state, CaptureState::Unchanged);
         file.run(insert);
     }
     assert_eq!(
@@ -129,8 +129,8 @@ fn drift_after_alter_table_is_shown_and_fixed() {
     file.add(&CaptureOptions { refresh: true, ..other }).unwrap();
     assert_eq!(only(&file).aggregate_type, "t", "options that were not given are kept");
     file.run("ALTER TABLE things DROP COLUMN note");
-    assert_eq!(refresh(&mut file)[0].state, "unchanged", "no event carried it");
-    assert_eq!(only(&file).state, "ok");
+    assert_eq!(refresh(&mut file)[0].state, CaptureState::Unchanged, "no event carried it");
+    assert_eq!(only(&file).state, DriftState::Ok);
 }
 
 #[test]
@@ -138,8 +138,8 @@ fn renamed_excluded_column_is_recorded() {
     let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, secret, total)", &of("t"));
     file.add(&CaptureOptions { exclude: Some(vec!["secret".into()]), refresh: true, ..of("t") }).unwrap();
     file.run("ALTER TABLE t RENAME COLUMN secret TO digest");
-    assert_eq!(file.add(&of("t")).unwrap().state, "unchanged");
-    assert_eq!((only(&file).state, only(&file).exclude), ("ok", vec!["digest".to_owned()]));
+    assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged);
+    assert_eq!((only(&file).state, only(&file).exclude), (DriftState::Ok, vec!["digest".to_owned()]));
 }
 
 #[test]
@@ -148,13 +148,13 @@ fn exclusions_persist_and_affect_no_other_column() {
     let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, note, total, passwordHash)", &of("t"));
     file.add(&leave_out("note")).unwrap();
     file.run("ALTER TABLE t DROP COLUMN note");
-    assert_eq!(file.add(&of("t")).unwrap().state, "unchanged", "each deployment does this");
+    assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged, "each deployment does this");
     file.run("ALTER TABLE t ADD COLUMN price");
     file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
     assert_eq!(only(&file).exclude, [""; 0]);
     // SQL names are case-insensitive.
     file.add(&leave_out("passwordhash")).unwrap();
-    assert_eq!((only(&file).state, only(&file).exclude), ("ok", vec!["passwordHash".to_owned()]));
+    assert_eq!((only(&file).state, only(&file).exclude), (DriftState::Ok, vec!["passwordHash".to_owned()]));
     file.run("ALTER TABLE t ADD COLUMN more");
     file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
     file.run("INSERT INTO t VALUES ('a', 1, 'secret', 2, 3)");
@@ -166,14 +166,14 @@ fn repeated_add_restores_lost_triggers_and_reports_it() {
     let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     file.run("DROP TABLE t; CREATE TABLE t (id TEXT PRIMARY KEY, n); INSERT INTO t VALUES ('unseen', 1)");
     let done = file.add(&of("t")).unwrap();
-    assert!(done.state == "refreshed" && done.detail.contains("`outboxd capture backfill t`"), "{done:?}");
+    assert!(done.state == CaptureState::Refreshed && done.detail.contains("`outboxd capture backfill t`"), "{done:?}");
     file.run("INSERT INTO t VALUES ('seen', 1)");
     assert_eq!(file.history(), ["t.created seen 1"]);
     // No change was missed here. The events only lacked a column.
     file.run("ALTER TABLE t ADD COLUMN note");
     let done = file.add(&of("t")).unwrap();
-    assert_eq!((done.state, done.detail.as_str()), ("refreshed", "columns added: note"));
-    assert_eq!(file.add(&of("t")).unwrap().state, "unchanged");
+    assert_eq!((done.state, done.detail.as_str()), (CaptureState::Refreshed, "columns added: note"));
+    assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn table_rebuilt_by_a_migration_is_detected() {
          INSERT INTO new_t SELECT * FROM t; DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT;",
     );
     let shown = only(&file);
-    assert!(shown.state == "drift" && shown.detail.contains("nothing is captured"), "{shown:?}");
+    assert!(shown.state == DriftState::Drift && shown.detail.contains("nothing is captured"), "{shown:?}");
     let findings = check::check(&file.path).unwrap();
     let found = findings.iter().find(|f| f.check == "captured tables").unwrap();
     assert!(found.level == check::Level::Fail && found.detail.starts_with("t: its triggers are gone"), "{found:?}");
@@ -204,19 +204,19 @@ fn table_rebuilt_by_a_migration_is_detected() {
 fn a_dry_run_shows_the_triggers_and_changes_nothing() {
     let mut file = file("CREATE TABLE t (id INTEGER PRIMARY KEY, n)");
     let done = file.change(|tx| capture::add(tx, "uid 1", &of("t"), true)).unwrap();
-    assert_eq!((done.sql.len(), file.list().len(), browse::audit_entries(&file.conn, 9).unwrap().len()), (7, 0, 0));
+    assert_eq!((done.sql.len(), file.list().len(), browse::audit_entries(&file.conn, 9).unwrap().len()), (8, 0, 0));
     for sql in &done.sql {
         file.run(sql);
     }
     file.run("INSERT INTO t VALUES (1, 1)");
     assert_eq!(file.history(), ["t.created 1 1"]);
-    // Identical triggers from an application's migration are accepted. Other objects with the same names are not.
-    assert_eq!(file.add(&of("t")).unwrap().state, "captured");
+    assert_eq!(texts(&file.conn, "SELECT table_name FROM outboxd_captures"), ["t"]);
+    assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged);
     let other = CaptureOptions { aggregate_type: Some("other".into()), ..of("t") };
+    assert!(file.add(&other).unwrap_err().to_string().contains("already captured with other options"));
+    // Other objects with the same names are not taken for a capture.
     file.change(|tx| capture::remove(tx, "uid 1", "t", false, false)).unwrap();
-    for sql in &done.sql {
-        file.run(sql);
-    }
+    file.run("CREATE TRIGGER outboxd_capture_insert_t AFTER INSERT ON t BEGIN SELECT 1; END");
     assert!(file.add(&other).unwrap_err().to_string().contains("already has an object named outboxd_capture_"));
 }
 

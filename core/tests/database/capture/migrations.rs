@@ -1,6 +1,6 @@
 //! Migrations of a captured table: they succeed, and the capture follows them without publishing a secret.
 
-use outboxd_core::capture::{self, CaptureOptions, Image};
+use outboxd_core::capture::{self, CaptureOptions, CaptureState, Image};
 use serde_json::json;
 
 use super::{TestDb, file, names, of, python};
@@ -107,7 +107,7 @@ fn a_rebuilt_table_is_captured_under_its_new_primary_key() {
 
     file.run(&rebuild("pay TEXT PRIMARY KEY, nick", "salary, nick"));
     assert_eq!(file.follow(), [], "the new key may be the excluded column");
-    assert!(!capture::gaps(&file.conn).unwrap()[0].fixable);
+    assert!(!capture::gaps(&file.conn).unwrap()[0].fault.is_refreshable());
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn an_excluded_column_that_comes_back_is_still_excluded() {
     let mut file = excluding_salary();
     file.run("ALTER TABLE t DROP COLUMN salary");
     let again = file.add(&CaptureOptions { exclude: names(&["salary"]), ..of("t") }).unwrap();
-    assert_eq!(again.state, "unchanged", "a deployment can repeat its command");
+    assert_eq!(again.state, CaptureState::Unchanged, "a deployment can repeat its command");
     file.run("ALTER TABLE t ADD COLUMN Salary; ALTER TABLE t ADD COLUMN town");
     file.follow();
     file.run("UPDATE t SET salary = 'HIDDEN'");
@@ -169,7 +169,7 @@ fn a_new_column_that_looks_like_a_secret_waits_for_a_decision() {
     file.run("ALTER TABLE t ADD phone; ALTER TABLE t ADD totp_secret; ALTER TABLE t RENAME note TO apiKey");
     assert_eq!(file.follow()[0].detail, "columns added: phone; withheld as possible secrets: apiKey, totp_secret");
     assert_eq!(file.list()[0].withheld, ["apiKey", "totp_secret"]);
-    assert_eq!(file.add(&of("t")).unwrap().state, "unchanged", "repeating the command decides nothing");
+    assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged, "repeating the command decides nothing");
     file.run("INSERT INTO t VALUES (1, 'a', 'b', 'c')");
     file.add(&CaptureOptions { include: names(&["APIKEY"]), exclude: names(&["totp_secret"]), ..of("t") }).unwrap();
     file.run("DELETE FROM t");
@@ -213,7 +213,7 @@ fn a_dropped_table_stops_no_other_capture_and_keeps_its_record() {
     file.add(&of("b")).unwrap();
     file.run("DROP TABLE a; ALTER TABLE b ADD x");
     let done = file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
-    assert_eq!([done[0].state, done[1].state], ["skipped", "refreshed"]);
+    assert_eq!([done[0].state, done[1].state], [CaptureState::Skipped, CaptureState::Refreshed]);
     assert!(done[0].detail.contains("`outboxd capture remove a`"), "{done:?}");
     file.run("CREATE TABLE a (id INTEGER PRIMARY KEY, x)");
     file.follow();

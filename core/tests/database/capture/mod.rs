@@ -7,6 +7,7 @@ mod lifecycle;
 mod migrations;
 mod random_migrations;
 mod rejections;
+mod resets;
 mod statements;
 
 use std::collections::BTreeMap;

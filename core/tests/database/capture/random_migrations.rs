@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_core::capture::{CaptureOptions, DriftState, Image};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rusqlite::Connection;
@@ -155,7 +155,7 @@ impl DatabasePair {
 
     fn follow(&mut self) {
         self.captured.follow();
-        assert_eq!(self.captured.list()[0].state, "ok");
+        assert_eq!(self.captured.list()[0].state, DriftState::Ok);
         (self.is_current, self.known) = (true, self.published_rows());
         self.renamed.clear();
         let indexes =

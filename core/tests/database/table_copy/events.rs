@@ -1,6 +1,6 @@
 //! The `capture` member of events, and events that lack it.
 
-use outboxd_core::capture::{self, CaptureOptions, Image};
+use outboxd_core::capture::{self, CaptureOptions, DriftState, Image};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use serde_json::{Value, json};
 
@@ -88,7 +88,7 @@ fn triggers_without_the_member_are_no_drift_and_are_replaced_silently() {
     source.run(include_str!("triggers_without_metadata.sql"));
     let before = source.change(FILE_CHANGES);
     assert!(before.iter().all(|event| envelope(event).get("capture").is_none()));
-    assert_eq!(capture::list(&source.conn).unwrap()[0].state, "ok");
+    assert_eq!(capture::list(&source.conn).unwrap()[0].state, DriftState::Ok);
     assert_eq!(capture::gaps(&source.conn).unwrap(), []);
     source.backfill("files");
     assert_eq!(envelope(&source.change("")[0])["capture"]["types"]["id"], "blob");

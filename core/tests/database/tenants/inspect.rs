@@ -179,6 +179,43 @@ fn migration_is_repaired_when_it_is_over_or_else_reported() {
     assert_eq!(file.state().tasks, [(Task::Housekeeping, 0)]);
 }
 
+/// Returns a tenant with the captured table `t`, which has been inspected.
+fn with_capture() -> TenantFile {
+    let mut file = TenantFile::new();
+    file.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    file.write(|tx| capture::add(tx, "ann", &CaptureOptions { table: "t".into(), ..Default::default() }, false));
+    assert_eq!(file.state().tasks, []);
+    file
+}
+
+#[test]
+fn schema_that_keeps_changing_delays_a_repair_for_a_limited_time() {
+    let mut file = with_capture();
+    file.execute("DROP TABLE t; CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    let start = file.now;
+    let mut inspect_at = |second: i64| {
+        file.now = start + second * 1_000;
+        file.execute("CREATE TABLE staging (x); DROP TABLE staging");
+        let changed_at = UNIX_EPOCH + Duration::from_millis(file.now.unsigned_abs());
+        std::fs::File::open(&file.path).unwrap().set_modified(changed_at).unwrap();
+        let is_reported = !file.inspect().warnings.is_empty();
+        (file.cache.due_repair(file.now).is_some(), is_reported)
+    };
+    assert_eq!([0, 2, 4, 6].map(&mut inspect_at), [(false, false); 4]);
+    assert_eq!([8, 10].map(&mut inspect_at), [(false, true), (true, true)]);
+}
+
+#[test]
+fn emptied_records_are_due_for_repair_and_a_lost_capture_is_reported() {
+    let mut file = with_capture();
+    file.execute("DELETE FROM outboxd_captures");
+    assert_eq!(file.state().tasks, [(Task::Housekeeping, 0)]);
+    file.execute("DROP TABLE t; CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    let findings = file.inspect();
+    assert!(format!("{}", findings.warnings[0]).contains("its capture was lost"), "{findings:?}");
+    assert_eq!(ready(findings).tasks, []);
+}
+
 #[test]
 fn only_deletable_rows_make_retention_due() {
     let mut file = TenantFile::new();

@@ -1,0 +1,119 @@
+//! What can be wrong with a capture, and its wording.
+
+use std::fmt;
+
+use crate::suggest;
+
+/// Why a capture does not match its table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CaptureFault {
+    /// An update of the capture resolves these differences.
+    Differs(Vec<Difference>),
+    /// A reset of the database has erased both its record and its triggers.
+    Lost { table: String },
+    /// The table was dropped.
+    NoTable { table: String },
+    /// The table cannot be captured with these options anymore. `name` is that of the record.
+    Rejected { name: String, table: String, why: String },
+}
+
+impl CaptureFault {
+    /// Returns true if `capture refresh` is the only remedy. The text of other faults names theirs.
+    pub fn is_refreshable(&self) -> bool {
+        matches!(self, Self::Differs(_))
+    }
+
+    /// Returns the text of the fault, always with a remedy.
+    pub fn with_remedy(&self) -> String {
+        if self.is_refreshable() {
+            format!("{self}; `{}` fixes it", suggest!(CaptureRefresh))
+        } else {
+            self.to_string()
+        }
+    }
+}
+
+impl fmt::Display for CaptureFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Differs(differences) => {
+                f.write_str(&Vec::from_iter(differences.iter().map(Difference::found)).join("; "))
+            }
+            Self::Lost { table } => write!(
+                f,
+                "its capture was lost when the database was reset or replaced; run `{}` to restore it with the same \
+                 options, or `{}`",
+                suggest!(CaptureRefresh, table),
+                suggest!(CaptureRemove, table)
+            ),
+            Self::NoTable { table } => write!(
+                f,
+                "there is no table {table} anymore; if it is not coming back, run `{}`",
+                suggest!(CaptureRemove, table)
+            ),
+            Self::Rejected { name, table, why } => write!(
+                f,
+                "{why}; choose other options with `{}`, or run `{}`",
+                suggest!(CaptureAdd, table, "--refresh"),
+                suggest!(CaptureRemove, name)
+            ),
+        }
+    }
+}
+
+/// A difference between a capture and its table that affects the events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Difference {
+    MissingTriggers,
+    TableRenamed(String),
+    ColumnsAdded(Vec<String>),
+    /// The old and the new name of each.
+    ColumnsRenamed(Vec<(String, String)>),
+    ColumnsDropped(Vec<String>),
+    ColumnsWithheld(Vec<String>),
+    /// Triggers of the application that run before those of the capture.
+    NewerTriggers(Vec<String>),
+    /// The triggers differ for none of the other reasons.
+    OutdatedTriggers,
+}
+
+impl Difference {
+    /// Describes the difference before the capture is updated.
+    fn found(&self) -> String {
+        let list = |what: &str, names: &[String]| format!("{what}: {}", names.join(", "));
+        match self {
+            Self::MissingTriggers => "its triggers are gone, nothing is captured (was the table re-created?)".into(),
+            Self::TableRenamed(table) => format!("table renamed to: {table}"),
+            Self::ColumnsAdded(columns) => list("columns added", columns),
+            Self::ColumnsRenamed(columns) => {
+                list("columns renamed", &Vec::from_iter(columns.iter().map(|(old, new)| format!("{old} to {new}"))))
+            }
+            Self::ColumnsDropped(columns) => list("columns dropped", columns),
+            Self::ColumnsWithheld(columns) => list("withheld as possible secrets", columns),
+            Self::NewerTriggers(triggers) => {
+                list("newer triggers that run before the capture's and can reorder or prevent events", triggers)
+            }
+            Self::OutdatedTriggers => {
+                "its triggers do not match the table's constraints or this version of outboxd".into()
+            }
+        }
+    }
+
+    /// Describes the difference after the capture was updated.
+    pub fn resolved(&self) -> String {
+        match self {
+            Self::MissingTriggers => "triggers were missing and are back".into(),
+            Self::OutdatedTriggers => "triggers updated".into(),
+            other => other.found(),
+        }
+    }
+}
+
+/// Describes an update of the capture of `table`. The parts are empty if it changes nothing in the events.
+pub(super) fn describe_update(table: &str, differences: &[Difference], missed: bool) -> Vec<String> {
+    let shown = differences.iter().filter(|difference| !missed || **difference != Difference::OutdatedTriggers);
+    let advice = missed.then(|| {
+        format!("readers may have missed changes, and `{}` sends them every row", suggest!(CaptureBackfill, table))
+    });
+    shown.map(Difference::resolved).chain(advice).collect()
+}

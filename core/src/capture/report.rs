@@ -1,0 +1,100 @@
+//! What the commands of `outboxd capture` return.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::fault::Difference;
+use super::triggers::Image;
+
+/// A capture as `capture list` shows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct CaptureInfo {
+    pub table: String,
+    #[serde(rename = "type")]
+    pub aggregate_type: String,
+    pub key: Vec<String>,
+    pub image: Image,
+    pub exclude: Vec<String>,
+    pub inbound: bool,
+    /// The allow-list, or empty.
+    pub columns: Vec<String>,
+    pub withheld: Vec<String>,
+    pub follow: bool,
+    pub skip_unchanged: bool,
+    pub by_name: bool,
+    pub state: DriftState,
+    /// What has drifted and what to do, or empty.
+    pub detail: String,
+}
+
+/// Whether a capture matches its table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DriftState {
+    Ok,
+    /// A refresh would change the events, or is not possible.
+    Drift,
+}
+
+impl PartialEq<&str> for DriftState {
+    fn eq(&self, other: &&str) -> bool {
+        (*self == Self::Ok) == (*other == "ok")
+    }
+}
+
+/// The result of adding, refreshing or removing a capture, or of a dry run. The daemon of an earlier release omits
+/// some fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CaptureResult {
+    pub table: String,
+    #[serde(rename = "type")]
+    pub aggregate_type: String,
+    pub state: CaptureState,
+    pub detail: String,
+    /// In a dry run, the statements that create the triggers and register the capture.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sql: Vec<String>,
+    pub warnings: Vec<String>,
+    /// Whether row changes may have produced no event, or an incomplete one.
+    pub missed: bool,
+    /// What a refresh has resolved.
+    #[serde(skip)]
+    pub differences: Vec<Difference>,
+    /// The columns that events carry from now on, for [`has_unsent_values`](super::has_unsent_values).
+    #[serde(skip)]
+    pub(super) added: Vec<String>,
+}
+
+impl CaptureResult {
+    pub(super) fn new(table: &str, aggregate_type: &str, state: CaptureState, detail: String) -> Self {
+        Self { table: table.into(), aggregate_type: aggregate_type.into(), state, detail, ..Self::default() }
+    }
+
+    /// Returns the result for a table that cannot be captured.
+    pub fn skipped(table: &str, why: String) -> Self {
+        Self::new(table, table, CaptureState::Skipped, why)
+    }
+}
+
+/// What a command did with the capture of one table.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CaptureState {
+    Captured,
+    Refreshed,
+    Unchanged,
+    Skipped,
+    Removed,
+    /// A value from a newer daemon that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for CaptureState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
