@@ -30,7 +30,7 @@ const CORE_LAYERS: Layers = &[
     ("publisher", &["backoff", "event", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "text", "webhook"]),
     ("leader", &["event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),
     ("maintenance", &["capture", "event", "example", "inbox", "jetstream", "leader", "limits", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
-    ("tenants", &["backoff", "capture", "event", "jetstream", "leader", "limits", "maintenance", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
+    ("tenants", &["backoff", "capture", "event", "jetstream", "leader", "limits", "maintenance", "outbox", "platform", "schema", "sqlite", "suggestion", "text", "webhook"]),
     ("lib", &["enqueue", "maintenance", "sqlite"]),
 ];
 

@@ -84,7 +84,10 @@ fn every_suggested_command_is_accepted_by_the_parser() {
 fn no_message_spells_out_a_command() {
     let is_spelled_out = |text: &str| {
         let text = CAUSES.iter().fold(text.to_owned(), |text, cause| text.replace(cause, ""));
-        Command::ALL.iter().any(|command| text.contains(&format!("outboxd {}", command.name())))
+        let mut rests = text.split("outboxd ").skip(1);
+        let starts_with =
+            |rest: &str, name| rest.strip_prefix(name).is_some_and(|after| !after.starts_with(char::is_alphabetic));
+        rests.any(|rest| Command::ALL.iter().any(|command| starts_with(rest, command.name())))
     };
     let mut violations = Vec::new();
     for source in product().iter().filter(|source| !source.is_in(GENERAL_TEXT.iter().copied())) {

@@ -156,18 +156,13 @@ impl<'a> Side<'a> {
     fn of_copy(conn: &'a Connection, copy: &'a TableCopy, source_name: &'a str) -> Result<Self> {
         let (table, source_column) = (copy.target.as_str(), copy.source_column.as_deref());
         let refuse = |problem: String| Err(StoreError::Refused(problem));
+        let init = suggest!(CopyInit, "SOURCE", "COPY");
         let Some(definition) = TableDefinition::read(conn, table)? else {
-            return refuse(format!(
-                "the copy has no table {table}; create it with `{init}`",
-                init = suggest!(CopyInit)
-            ));
+            return refuse(format!("the copy has no table {table}; create it with `{init}`"));
         };
         let columns: Vec<&str> = copy.source.columns.iter().map(|(_, label)| label.as_str()).collect();
         if let Some(name) = columns.iter().chain(&source_column).find(|name| definition.column(name).is_none()) {
-            return refuse(format!(
-                "the copy's table {table} has no column {name}; add it with `{init}`",
-                init = suggest!(CopyInit)
-            ));
+            return refuse(format!("the copy's table {table} has no column {name}; add it with `{init}`"));
         }
         let mut key = Self::of_source(conn, copy).key;
         let names: Vec<&str> = source_column.into_iter().chain(key.iter().map(|(at, _)| columns[*at])).collect();
