@@ -9,7 +9,8 @@
 //! - T2: A file is used by one inspection or one opening at a time.
 //! - T3: No more than the configured number of files are open.
 //! - T4: A file is not opened while another one that is present has its source.
-//! - T5: Every file with due work gets a turn, whatever the other files do.
+//! - T5: Every file with due work gets a turn, whatever the other files do. Deliveries that a webhook has refused wait
+//!   only for each other, and nothing else waits long for them.
 //! - T6: A file that nothing happens to causes no work.
 //! - T7: A file without work is closed at once unless it is busy, and is inspected until its WAL is checkpointed.
 
@@ -65,6 +66,8 @@ pub enum SchedulerInput {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseOutcome {
     Progress,
+    /// There was no progress, and a webhook is failing for this tenant. A longer turn would not have helped.
+    Refused,
     NoProgress,
     /// The file could not be opened, or failed while it was open.
     Failure,

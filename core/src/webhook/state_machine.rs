@@ -119,6 +119,13 @@ pub struct EndpointMemory {
     control: Option<Control>,
 }
 
+impl EndpointMemory {
+    /// Returns whether requests have failed since the last success.
+    pub fn is_failing(&self) -> bool {
+        self.health.has_failures()
+    }
+}
+
 /// An operation for the caller to perform.
 #[derive(Debug)]
 pub enum WebhookEffect {

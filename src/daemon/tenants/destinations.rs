@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -40,9 +40,18 @@ struct RememberedWebhook {
     /// The number of reloads before it was stored. A later reload ends its backoff.
     reloads: u64,
     memory: (Instant, EndpointMemory),
+    /// Whether [`TenantMemory::take_refusal`] has yet to report that the webhook is failing.
+    has_refused: bool,
 }
 
 impl TenantMemory {
+    /// Returns whether a webhook was failing at the end of the last opening. It is false if that opening was too short
+    /// for the webhook to start.
+    pub(super) fn take_refusal(&self) -> bool {
+        let mut webhooks = self.webhooks.lock();
+        webhooks.iter_mut().fold(false, |any, webhook| std::mem::take(&mut webhook.has_refused) | any)
+    }
+
     /// See [`ComparedMarker::record`].
     pub(super) fn record(&self, conn: &Connection) -> Result<()> {
         self.marker.record(conn)
@@ -100,7 +109,7 @@ impl SharedDestinations {
     pub(super) fn reconfigure(&self, config: &Config) {
         let webhooks = config.webhooks.iter().map(|webhook| webhook.settings()).collect();
         let _ = self.dispatcher.send(Message::Configure(webhooks));
-        let mut tenants = lock(&self.tenants);
+        let mut tenants = self.tenants.lock();
         tenants.reloads += 1;
         for (name, memory, channel) in &tenants.channels {
             channel.send_replace(self.endpoints(name, memory, tenants.reloads));
@@ -109,7 +118,7 @@ impl SharedDestinations {
 
     /// Returns the destinations for one opening of a tenant's file.
     pub(super) fn for_tenant(&self, name: &TenantName, memory: &TenantMemory) -> Destinations {
-        let mut tenants = lock(&self.tenants);
+        let mut tenants = self.tenants.lock();
         let (channel, endpoints) = watch::channel(self.endpoints(name, memory, tenants.reloads));
         tenants.channels.retain(|(.., channel)| !channel.is_closed());
         tenants.channels.push((name.clone(), memory.clone(), channel));
@@ -189,22 +198,19 @@ impl EndpointShare for TenantEndpoint {
     }
 
     fn remember(&self, origin: Instant, memory: EndpointMemory) {
-        let mut webhooks = lock(&self.memory.webhooks);
+        let mut webhooks = self.memory.webhooks.lock();
         webhooks.retain(|other| other.name != self.webhook);
         webhooks.reserve_exact(1);
         webhooks.push(RememberedWebhook {
             name: self.webhook.clone(),
             reloads: self.reloads,
+            has_refused: memory.is_failing(),
             memory: (origin, memory),
         });
     }
 
     fn recall(&self) -> Option<(Instant, EndpointMemory)> {
-        let remembered = lock(&self.memory.webhooks).extract_if(.., |other| other.name == self.webhook).next()?;
+        let remembered = self.memory.webhooks.lock().extract_if(.., |other| other.name == self.webhook).next()?;
         (remembered.reloads == self.reloads).then_some(remembered.memory)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

@@ -231,8 +231,10 @@ impl Runner {
                 tenant = &*tenant,
                 path = %self.args.settings.pattern.path(&tenant).display(),
                 pending,
-                "a tenant's file has disappeared or was replaced while it had pending events, which are not \
-                 delivered unless it is put back; this is expected only after `{remove}`", remove = suggest!(TenantsRemove, "NAME", "--force"));
+                "a tenant's file has disappeared or was replaced while it had pending events, which are not delivered \
+                 unless it is put back; this is expected only after `{}`",
+                suggest!(TenantsRemove, tenant, "--force")
+            );
         }
     }
 
@@ -257,9 +259,11 @@ impl Runner {
 
     fn on_closed(&mut self, name: TenantName, result: Result<(), StoreError>) {
         let has_progressed = self.open.remove(&name).is_some_and(|file| file.status.progress() > 0);
+        let was_refused = self.files.get(&name).is_some_and(|file| file.history.take_refusal());
         self.args.table.set_live(&name, None);
         let outcome = match result {
             Ok(()) if has_progressed => CloseOutcome::Progress,
+            Ok(()) if was_refused => CloseOutcome::Refused,
             Ok(()) => CloseOutcome::NoProgress,
             Err(error) => {
                 self.record_failure(&name, &error);

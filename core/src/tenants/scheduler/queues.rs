@@ -19,7 +19,16 @@ pub(super) enum Queue {
 #[derive(Debug, Default)]
 pub(super) struct Place {
     queue: Option<(Queue, Millis)>,
+    /// The last entry in a queue for an opening, to which the tenant returns after an inspection.
+    position: Option<(Queue, Millis)>,
     timer: Option<Millis>,
+}
+
+impl Place {
+    /// Makes the tenant wait at the end of the queue for its next opening.
+    pub(super) fn forget_position(&mut self) {
+        self.position = None;
+    }
 }
 
 /// Tenants, ordered by a monotonic time.
@@ -42,11 +51,15 @@ impl Queues {
         now: Millis,
     ) {
         if place.queue.map(|(queue, _)| queue) != queue {
-            if let Some((previous, since)) = std::mem::replace(&mut place.queue, queue.map(|queue| (queue, now))) {
+            let entry = queue.map(|queue| place.position.filter(|(last, _)| *last == queue).unwrap_or((queue, now)));
+            if let Some((previous, since)) = std::mem::replace(&mut place.queue, entry) {
                 self.waiting.entry(previous).or_default().remove(&(since, name.clone()));
             }
-            if let Some(queue) = queue {
-                self.waiting.entry(queue).or_default().insert((now, name.clone()));
+            if let Some((queue, since)) = entry {
+                self.waiting.entry(queue).or_default().insert((since, name.clone()));
+            }
+            if let Some(Queue::Opening(_)) = queue {
+                place.position = entry;
             }
         }
         if let Some(previous) = std::mem::replace(&mut place.timer, timer) {

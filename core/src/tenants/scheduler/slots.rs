@@ -1,8 +1,8 @@
 //! Shares the limited number of open files among the tenants that have work.
 //!
-//! Backlogs get an eighth of the slots and slow work a quarter, so that a tenant with a few new events normally finds a
-//! free one. An open file gives up its slot only if another is waiting: at once if it is idle, and otherwise at the end
-//! of its turn.
+//! Backlogs get an eighth of the slots, and slow work and retries a quarter each, so that a tenant with a few new events
+//! normally finds a free one. An open file gives up its slot only if another is waiting: at once if it is idle, and
+//! otherwise at the end of its turn.
 
 use super::queues::Queue;
 use super::tenant::Phase;
@@ -23,17 +23,19 @@ pub(super) enum WorkClass {
     Backlog,
     /// Housekeeping, which first waits for a migration to end, or work for which an ordinary turn was not enough.
     Slow,
+    /// Deliveries that a webhook refused in the last turn.
+    Retry,
 }
 
 impl WorkClass {
-    const ALL: [Self; 3] = [Self::Prompt, Self::Backlog, Self::Slow];
+    const ALL: [Self; 4] = [Self::Prompt, Self::Backlog, Self::Slow, Self::Retry];
 
     fn slots(self, total: usize) -> usize {
         match self {
             Self::Prompt => total,
             // A few backlogs keep the broker busy. More of them only make each one's transactions smaller.
             Self::Backlog => total.div_ceil(8),
-            Self::Slow => total.div_ceil(4),
+            Self::Slow | Self::Retry => total.div_ceil(4),
         }
     }
 
@@ -47,7 +49,7 @@ impl WorkClass {
         match self {
             Self::Prompt => 0,
             Self::Backlog => 1_000,
-            Self::Slow => 10_000,
+            Self::Slow | Self::Retry => 10_000,
         }
     }
 }

@@ -104,6 +104,8 @@ pub(super) struct Tenant {
     /// The openings in a row that left due work without any progress, and when the next one may start.
     stalls: u32,
     stalled_until: Millis,
+    /// The openings in a row that ended as [`CloseOutcome::Refused`]. They have the same delay.
+    refusals: u32,
     /// The same for openings that failed. New work does not end this delay.
     failures: u32,
     failed_until: Millis,
@@ -161,6 +163,7 @@ impl Tenant {
         let due = state.tasks.iter().filter(|(task, due)| *due <= clocks.system && !unavailable.contains(task));
         let classes = due.map(|(task, _)| match task {
             Task::Housekeeping => WorkClass::Slow,
+            Task::Deliver(_) if self.refusals > 0 => WorkClass::Retry,
             Task::Publish | Task::Deliver(_) if self.stalls > 0 => WorkClass::Slow,
             Task::Publish | Task::Deliver(_) if state.has_backlog => WorkClass::Backlog,
             Task::Publish | Task::Deliver(_) => WorkClass::Prompt,
@@ -189,8 +192,9 @@ impl Tenant {
     /// Records the start of an inspection. `could_open` means that nothing would keep the file from being opened.
     pub(super) fn start_inspection(&mut self, could_open: bool, clocks: Clocks) -> WithStats {
         (self.inspecting, self.polls.1) = (self.wanted.take(), None);
+        let is_stalled = self.stalls > 0 || self.refusals > 0;
         match self.phase {
-            Phase::Closed if could_open && self.inspecting == Some(Cause::Notified) && self.stalls == 0 => {
+            Phase::Closed if could_open && self.inspecting == Some(Cause::Notified) && !is_stalled => {
                 WithStats::UnlessDue
             }
             Phase::Closed => WithStats::Always,
@@ -217,14 +221,17 @@ impl Tenant {
         if self.state().map(work) != before {
             self.cancel_backoff();
         }
+        let has_new_events = self.state().map(|state| state.last_seq) != before.map(|(last_seq, _)| last_seq);
         // The relay often publishes a new event before an inspection finds it pending.
-        if self.state().map(|state| state.last_seq) != before.map(|(last_seq, _)| last_seq)
-            && let Phase::Open { idle_since, .. } = &mut self.phase
-        {
+        if has_new_events && let Phase::Open { idle_since, .. } = &mut self.phase {
             *idle_since = None;
         }
+        // The webhook may accept a new event. A refused backlog must not return to the slots of the others with each one.
+        if has_new_events && self.state().is_some_and(|state| !state.has_backlog) {
+            self.refusals = 0;
+        }
         if self.state().is_some_and(|state| state.tasks.iter().all(|(_, due)| *due > clocks.system)) {
-            self.stalls = 0;
+            (self.stalls, self.refusals) = (0, 0);
         }
         let is_fruitless = self.phase != Phase::Closed || self.work_class(clocks, unavailable).is_none();
         let streak = if now - self.fruitless.1 < GRACE { self.fruitless.0 } else { 0 };
@@ -259,6 +266,7 @@ impl Tenant {
     pub(super) fn open(&mut self, now: Millis) -> Option<FileState> {
         let state = self.state()?.clone();
         self.phase = Phase::Open { since: now, idle_since: None };
+        self.place.forget_position();
         if self.closed_at.is_none_or(|at| now - at >= LINGER) {
             self.active_since = now;
         }
@@ -278,14 +286,18 @@ impl Tenant {
             self.failures = self.failures.saturating_add(1);
             return;
         }
-        // A lock has a backoff of its own.
-        let could_work = self.work_class(clocks, unavailable).is_some() && self.locked_since.is_none();
         (self.failures, self.stalled_until) = (0, 0);
-        if outcome == CloseOutcome::Progress {
-            self.stalls = 0;
-        } else if could_work {
-            self.stalled_until = now + doubled(250, self.stalls, MAX_STALL_DELAY);
-            self.stalls = self.stalls.saturating_add(1);
+        self.refusals = if outcome == CloseOutcome::Refused { self.refusals.saturating_add(1) } else { 0 };
+        // A lock has a backoff of its own.
+        let class = self.work_class(clocks, unavailable).filter(|_| self.locked_since.is_none());
+        self.stalls = match class {
+            _ if outcome == CloseOutcome::Progress => 0,
+            None => self.stalls,
+            Some(WorkClass::Retry) => 0,
+            Some(_) => self.stalls.saturating_add(1),
+        };
+        if let Some(earlier) = class.and(self.stalls.max(self.refusals).checked_sub(1)) {
+            self.stalled_until = now + doubled(250, earlier, MAX_STALL_DELAY);
         }
     }
 
@@ -325,6 +337,11 @@ impl Tenant {
             if *right == SourceRight::Undecided {
                 plan.has_reached(now + MAX_POLL_INTERVAL, now);
             } else if *right == SourceRight::Granted && plan.has_reached(not_before, now) {
+                // These queues can be long, and a write may have brought work that belongs in a faster one.
+                let may_advance = class >= WorkClass::Slow && self.wanted == Some(Cause::Notified);
+                if may_advance && plan.has_reached(self.fruitless.1 + MAX_POLL_INTERVAL, now) {
+                    return Some(Queue::Inspection);
+                }
                 return Some(Queue::Opening(class));
             }
         }

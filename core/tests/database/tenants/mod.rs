@@ -4,6 +4,7 @@ mod claim;
 mod identity;
 mod inspect;
 mod model;
+mod refusals;
 mod scheduler;
 
 use std::path::PathBuf;
