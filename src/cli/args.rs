@@ -7,10 +7,12 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Subcommand, ValueEnum, ValueHint};
 
 use crate::cli::capture::CaptureCommand;
-use crate::cli::events::args::EventsCommand;
+use crate::cli::db::DbCommand;
+use crate::cli::events::EventsCommand;
 use crate::cli::inbox::InboxCommand;
-use crate::cli::render;
+use crate::cli::report::{self, Report};
 use crate::cli::webhook::WebhookCommand;
+use crate::cli::{CliError, Exit, render};
 use crate::config::value::{months_warning, parse_any_duration};
 use crate::http::Role;
 
@@ -25,11 +27,11 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Run the daemon, which publishes the outbox and consumes into the inbox
+    /// Run the daemon, which delivers the outbox's events and consumes into the inbox
     Run(crate::cli::run::RunArgs),
-    /// Set up a database for development, start a private nats-server, and print each event with its data
+    /// Set up a database for development, deliver to a webhook or a private nats-server, and print each event
     Dev(crate::cli::dev::DevArgs),
-    /// Show the state of the daemon, the NATS connection, the outbox and the inbox
+    /// Show the state of the daemon, its destinations, the outbox and the inbox
     Status {
         #[command(flatten)]
         json: JsonFlag,
@@ -71,20 +73,9 @@ pub(super) enum Command {
     #[command(subcommand)]
     Asset(AssetCommand),
     /// Pause publishing; the pause survives restarts
-    Pause {
-        /// Resume automatically after this time, such as 30m
-        #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
-        period: Option<Duration>,
-        /// Pause only this webhook
-        #[arg(long, value_name = "NAME")]
-        webhook: Option<String>,
-    },
+    Pause(crate::cli::pause::PauseArgs),
     /// Resume publishing
-    Resume {
-        /// End the pause of this webhook instead of the global pause
-        #[arg(long, value_name = "NAME")]
-        webhook: Option<String>,
-    },
+    Resume(crate::cli::pause::ResumeArgs),
     /// Reload the daemon's configuration, like SIGHUP, and print the result
     Reload {
         /// Accepted for compatibility; reload always waits for the result
@@ -94,7 +85,10 @@ pub(super) enum Command {
         json: JsonFlag,
     },
     /// Print the dashboard URL, with a key that allows retrying, discarding and pausing
-    Dashboard,
+    Dashboard {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
     /// Create and print a token for the HTTP API
     Token {
         /// Name of the client, recorded in the audit log
@@ -102,6 +96,8 @@ pub(super) enum Command {
         /// What the token allows
         #[arg(value_parser = PossibleValuesParser::new(Role::NAMES).try_map(|n| Role::from_name(&n).ok_or("unknown role")))]
         role: Role,
+        #[command(flatten)]
+        json: JsonFlag,
     },
     /// Show the audit log of operator actions, newest first
     Audit {
@@ -111,7 +107,7 @@ pub(super) enum Command {
         #[command(flatten)]
         json: JsonFlag,
     },
-    /// Check that the stream contains every published event
+    /// Check that the NATS stream contains every published event
     Verify {
         /// Only check events published since TIME: a date, a UTC timestamp, or an age such as 24h
         #[arg(long, value_name = "TIME")]
@@ -122,7 +118,7 @@ pub(super) enum Command {
         #[command(flatten)]
         json: JsonFlag,
     },
-    /// Diagnose the configuration, database, NATS and daemon, and suggest fixes
+    /// Diagnose the configuration, database, destinations and daemon, and suggest fixes
     Doctor {
         #[command(flatten)]
         json: JsonFlag,
@@ -145,6 +141,8 @@ pub(super) enum Command {
     Explain {
         /// An exit code such as 78, a JetStream error code such as 10077, an alert name, `compatibility`, or `all`
         code: String,
+        #[command(flatten)]
+        json: JsonFlag,
     },
     /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
@@ -155,7 +153,10 @@ pub(super) enum Command {
         dir: PathBuf,
     },
     /// Print the versions of outboxd and SQLite
-    Version,
+    Version {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -175,6 +176,13 @@ pub(super) struct JsonFlag {
     /// Print JSON (see docs/reference/json.md)
     #[arg(long)]
     pub(super) json: bool,
+}
+
+impl JsonFlag {
+    /// Prints a report in the chosen format, and returns its exit code.
+    pub(super) fn print(self, report: &impl Report) -> Result<Exit, CliError> {
+        report::print(report, self.json)
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -257,70 +265,6 @@ pub(super) enum Benchmark {
     Tenants,
 }
 
-#[derive(Debug, Subcommand)]
-pub(super) enum DbCommand {
-    /// Create outboxd's tables, and the database file if it does not exist
-    Init {
-        /// Database file [default: database.path]
-        #[arg(value_hint = ValueHint::FilePath)]
-        file: Option<PathBuf>,
-        /// Also create the example table `assets`
-        #[arg(long)]
-        example: bool,
-    },
-    /// Upgrade outboxd's tables, or take over an existing (classic) outbox table
-    Migrate {
-        /// Show the plan, dependent objects, unusual rows and estimated lock time without changing anything
-        #[arg(long)]
-        dry_run: bool,
-        /// With `hold`, existing failed rows block the later events of their aggregate; by default they do not
-        #[arg(long, value_name = "RULE", value_parser = ["hold"])]
-        failed: Option<String>,
-        /// With `debezium`, add a view `outbox` that accepts inserts in Debezium's layout
-        #[arg(long, value_name = "LAYOUT", value_parser = ["debezium"])]
-        compat: Option<String>,
-        #[command(flatten)]
-        json: JsonFlag,
-    },
-    /// Print the schema as SQL, for use in your own migrations
-    Schema,
-    /// Check the database's integrity, tables, triggers and indexes; exit with 1 on failure
-    Check {
-        #[command(flatten)]
-        json: JsonFlag,
-    },
-    /// Back up the database while it is in use
-    Backup {
-        /// Backup file to create; an existing file is never overwritten
-        #[arg(value_hint = ValueHint::FilePath)]
-        file: PathBuf,
-    },
-    /// Restore the database from a backup, and advance aggregate versions past those in the stream
-    Restore {
-        /// A file from `db backup`, or any other consistent copy of the database
-        #[arg(value_hint = ValueHint::FilePath)]
-        copy: PathBuf,
-    },
-    /// Give a tenant a source of its own, if its file is held because it is a copy of another tenant's
-    NewSource,
-    /// Remove old rows now, according to the [retention] settings
-    Prune {
-        #[command(flatten)]
-        json: JsonFlag,
-    },
-    /// List outboxd's objects in the database, and remove them with --yes
-    Uninstall {
-        /// Remove the listed objects
-        #[arg(long)]
-        yes: bool,
-        /// Remove them even if there are unpublished events
-        #[arg(long, requires = "yes")]
-        force: bool,
-        #[command(flatten)]
-        json: JsonFlag,
-    },
-}
-
 /// The flags shared by commands that modify the database.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct ChangeFlags {
@@ -374,7 +318,10 @@ pub(super) enum AssetCommand {
 #[derive(Debug, Subcommand)]
 pub(super) enum ConfigCommand {
     /// Validate the configuration and print each problem; exit with 78 if it is invalid
-    Check,
+    Check {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
     /// Print the effective values and their origins, with secrets masked
     Show {
         #[command(flatten)]

@@ -5,26 +5,43 @@
 
 use std::path::Path;
 
-use serde_json::json;
+use serde::Serialize;
 
-use crate::cli::{CliError, Exit, context, render};
+use crate::cli::args::AssetCommand;
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, Exit, context};
 use outboxd_core::example::assets::{self, Asset, AssetWrite};
 use outboxd_core::maintenance::direct;
 use outboxd_core::suggest;
 
-/// Runs `asset get`.
-pub fn get(path: &Path, id: &str, json: bool) -> Result<Exit, CliError> {
-    match direct::read(path, |conn| assets::get(conn, id))? {
-        Some(asset) => show(&asset, None, json),
-        None => Err(missing(path, id)),
+pub(super) fn dispatch(path: &Path, command: AssetCommand) -> Result<Exit, CliError> {
+    match command {
+        AssetCommand::Get { id, json } => json.print(&get(path, &id)?),
+        AssetCommand::Create { id, name, material, json } => json.print(&create(path, &id, &name, &material)?),
+        AssetCommand::Update { id, expected_version, name, material, json } => {
+            json.print(&update(path, &id, expected_version, &name, &material)?)
+        }
     }
 }
 
-/// Runs `asset create`.
-pub fn create(path: &Path, id: &str, name: &str, material: &str, json: bool) -> Result<Exit, CliError> {
+#[derive(Serialize)]
+struct AssetReport {
+    #[serde(flatten)]
+    asset: Asset,
+    /// The event of a write.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    event_id: Option<String>,
+}
+
+fn get(path: &Path, id: &str) -> Result<AssetReport, CliError> {
+    let asset = direct::read(path, |conn| assets::get(conn, id))?.ok_or_else(|| missing(path, id))?;
+    Ok(AssetReport { asset, event_id: None })
+}
+
+fn create(path: &Path, id: &str, name: &str, material: &str) -> Result<AssetReport, CliError> {
     let now = context::now();
     match direct::write(path, |tx| assets::create(tx, id, name, material, now))? {
-        AssetWrite::Written { asset, event_id } => show(&asset, Some(&event_id), json),
+        AssetWrite::Written { asset, event_id } => Ok(AssetReport { asset, event_id: Some(event_id) }),
         AssetWrite::Conflict { current } => {
             Err(CliError::failure(format!("asset {id} already exists at version {current}; nothing was written"))
                 .fix(suggest!(AssetUpdate, id, "--expected-version", current, "--name", "..", "--material", "..")))
@@ -33,40 +50,27 @@ pub fn create(path: &Path, id: &str, name: &str, material: &str, json: bool) -> 
     }
 }
 
-/// Runs `asset update`.
-pub fn update(path: &Path, id: &str, expected: i64, name: &str, material: &str, json: bool) -> Result<Exit, CliError> {
+fn update(path: &Path, id: &str, expected: i64, name: &str, material: &str) -> Result<AssetReport, CliError> {
     let now = context::now();
     match direct::write(path, |tx| assets::update(tx, id, expected, name, material, now))? {
-        AssetWrite::Written { asset, event_id } => show(&asset, Some(&event_id), json),
+        AssetWrite::Written { asset, event_id } => Ok(AssetReport { asset, event_id: Some(event_id) }),
         AssetWrite::Conflict { current } => Err(CliError::failure(format!(
             "version conflict: asset {id} is at version {current}, not {expected}; nothing was written"
         ))
-        .fix(format!("check its current state with `{get}` and try again", get = suggest!(AssetGet, id)))),
+        .fix(format!("check its current state with `{}` and try again", suggest!(AssetGet, id)))),
         AssetWrite::Missing => Err(missing(path, id)),
     }
 }
 
 fn missing(path: &Path, id: &str) -> CliError {
-    CliError::failure(format!("asset {id} not found in {}; nothing was written", path.display())).fix(suggest!(
-        AssetCreate,
-        id,
-        "--name",
-        "..",
-        "--material",
-        ".."
-    ))
+    let create = suggest!(AssetCreate, id, "--name", "..", "--material", "..");
+    CliError::failure(format!("asset {id} not found in {}; nothing was written", path.display())).fix(create)
 }
 
-fn show(asset: &Asset, event_id: Option<&str>, json: bool) -> Result<Exit, CliError> {
-    if json {
-        let mut value = json!(asset);
-        if let Some(event_id) = event_id {
-            value["event_id"] = event_id.into();
-        }
-        return render::json(&value);
+impl Report for AssetReport {
+    fn text(&self, out: &mut Output) {
+        let event = self.event_id.as_ref().map(|id| format!(", event {id}")).unwrap_or_default();
+        let Asset { asset_id, name, material, version, updated_at } = &self.asset;
+        out.line(format!("{asset_id}: {name} / {material}, version {version}, {updated_at}{event}"));
     }
-    let event = event_id.map(|id| format!(", event {id}")).unwrap_or_default();
-    let Asset { asset_id, name, material, version, updated_at } = asset;
-    let text = format!("{asset_id}: {name} / {material}, version {version}, {updated_at}{event}");
-    render::text(&(render::escape_control(&text) + "\n"))
 }

@@ -1,40 +1,99 @@
 //! `outboxd config check` and `config show`. Neither opens the database or contacts the daemon.
 
-use serde_json::{Value, json};
+use serde::{Serialize, Serializer};
+use serde_json::Value;
 
-use crate::cli::{CliError, Exit, render};
-use crate::config::{self, LoadOptions, LoadedConfig};
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, Exit, context};
+use crate::config::{self, EffectiveValue, LoadOptions, LoadedConfig, Problem};
 use crate::telemetry::humanize::count;
 
-/// Runs `config check`. Prints each problem as `file:line:column: message` and exits with 78 if there are errors.
-pub fn check(options: &LoadOptions) -> Result<Exit, CliError> {
-    let Some(loaded) = load(options) else { return Ok(Exit::Config) };
-    let warnings = match loaded.warnings.len() as u64 {
-        0 => String::new(),
-        number => format!(", {}", count(number, "warning")),
-    };
-    render::text(&format!("{}: ok{warnings}\n", loaded.display_path()))
+/// The result of `config check`. The exit code is 78 if there are errors.
+#[derive(Serialize)]
+pub(super) struct ConfigCheck {
+    valid: bool,
+    /// `None` if the configuration is invalid.
+    path: Option<String>,
+    errors: Vec<Remark>,
+    warnings: Vec<Remark>,
 }
 
-/// Runs `config show`, which prints the effective values and their origins as TOML or JSON.
-pub fn show(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
-    let Some(loaded) = load(options) else { return Ok(Exit::Config) };
-    if !json {
-        return render::text(&listing_text(&loaded));
-    }
-    let shown = loaded.effective_values().into_iter();
-    let rows = shown.map(|entry| json!({"key": entry.key, "value": json_value(&entry.value), "origin": entry.origin}));
-    render::json(&rows.collect())
+#[derive(Serialize)]
+struct Remark {
+    location: String,
+    message: String,
 }
 
-/// Loads the configuration as the daemon would, and prints errors and warnings to standard error.
-fn load(options: &LoadOptions) -> Option<LoadedConfig> {
-    // The lines have no prefix, so that editors can parse `file:line:column`.
-    let loaded = config::load(options).inspect_err(|problems| render::stderr(&problems.to_string())).ok()?;
-    for warning in &loaded.warnings {
-        render::stderr(&format!("{}: warning: {}", warning.location, warning.message));
+fn remarks(problems: &[Problem]) -> Vec<Remark> {
+    let remark =
+        |problem: &Problem| Remark { location: problem.location.to_string(), message: problem.message.clone() };
+    problems.iter().map(remark).collect()
+}
+
+/// The lines have no prefix, so that editors can parse `file:line:column`.
+fn note_warnings(warnings: &[Remark], out: &mut Output) {
+    out.notes(warnings.iter().map(|Remark { location, message }| format!("{location}: warning: {message}")));
+}
+
+/// Runs `config check`, which loads the configuration as the daemon would.
+pub(super) fn check(options: &LoadOptions) -> ConfigCheck {
+    match config::load(options) {
+        Ok(loaded) => ConfigCheck {
+            valid: true,
+            path: Some(loaded.display_path().to_string()),
+            errors: Vec::new(),
+            warnings: remarks(&loaded.warnings),
+        },
+        Err(problems) => ConfigCheck { valid: false, path: None, errors: remarks(&problems.0), warnings: Vec::new() },
     }
-    Some(loaded)
+}
+
+impl Report for ConfigCheck {
+    fn text(&self, out: &mut Output) {
+        out.notes(self.errors.iter().map(|Remark { location, message }| format!("{location}: {message}")));
+        note_warnings(&self.warnings, out);
+        let warnings = match self.warnings.len() as u64 {
+            0 => String::new(),
+            number => format!(", {}", count(number, "warning")),
+        };
+        out.lines(self.path.iter().map(|path| format!("{path}: ok{warnings}")));
+    }
+
+    fn exit(&self) -> Exit {
+        if self.valid { Exit::Ok } else { Exit::Config }
+    }
+}
+
+/// The effective values and their origins. The text is TOML.
+pub(super) struct ShownConfig(LoadedConfig);
+
+/// Runs `config show`.
+pub(super) fn show(options: &LoadOptions) -> Result<ShownConfig, CliError> {
+    config::load(options).map(ShownConfig).map_err(|problems| context::report_problems(&problems))
+}
+
+impl Serialize for ShownConfig {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Entry {
+            key: String,
+            value: Value,
+            origin: String,
+        }
+        let entry = |EffectiveValue { key, value, origin }| Entry { key, value: json_value(&value), origin };
+        serializer.collect_seq(self.0.effective_values().into_iter().map(entry))
+    }
+}
+
+impl Report for ShownConfig {
+    fn text(&self, out: &mut Output) {
+        self.json_notes(out);
+        out.text(listing_text(&self.0));
+    }
+
+    fn json_notes(&self, out: &mut Output) {
+        note_warnings(&remarks(&self.0.warnings), out);
+    }
 }
 
 /// Formats the configuration as TOML, with each value's origin as a comment.

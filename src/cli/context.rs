@@ -38,6 +38,8 @@ pub struct Context {
     decides_nats: bool,
     /// Whether `outboxd dev` is running on the database, and its server replaces the configured one.
     has_private_broker: bool,
+    /// Whether the command runs on the files of all tenants, and this is one of them.
+    is_one_of_many: bool,
 }
 
 impl Context {
@@ -88,6 +90,16 @@ impl Context {
         Self { config: self.config.for_tenant(name), problems, sockets, ..*self }
     }
 
+    /// Like [`Context::for_tenant`], for a command that covers all files.
+    pub(super) fn for_one_of_many(&self, name: &str) -> Self {
+        Self { is_one_of_many: true, ..self.for_tenant(name) }
+    }
+
+    /// Returns whether the command runs on other files at the same time, and so must print nothing itself.
+    pub(super) fn is_one_of_many(&self) -> bool {
+        self.is_one_of_many
+    }
+
     /// Rejects a pattern, for a command that works on one file.
     pub(super) fn require_file(self) -> Result<Self, CliError> {
         self.config.tenant_pattern().map_or(Ok(self), |pattern| Err(selection::tenant_required(&pattern)))
@@ -115,7 +127,14 @@ impl Context {
         if let Some(port) = private_port {
             config.use_private_broker(port);
         }
-        Ok(Self { config, problems, sockets, decides_nats, has_private_broker: private_port.is_some() })
+        Ok(Self {
+            config,
+            problems,
+            sockets,
+            decides_nats,
+            has_private_broker: private_port.is_some(),
+            is_one_of_many: false,
+        })
     }
 
     /// Requires a valid configuration, as operations that run without a daemon do.
@@ -182,6 +201,14 @@ impl Context {
     /// # Errors
     /// Fails if the daemon rejects the request, does not respond, or denies this user access. Callers must not fall
     /// back to the database in these cases.
+    pub fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<Option<T>, CliError> {
+        self.call_daemon(request)?.map(|(_, result)| parse_result(result)).transpose()
+    }
+
+    /// Like [`Context::ask`], but returns the exit code and the raw result.
+    ///
+    /// # Errors
+    /// See [`Context::ask`].
     pub fn call_daemon(&self, request: &Request) -> Result<Option<(Exit, Value)>, CliError> {
         match self.send(request) {
             RequestOutcome::Replied(reply) => into_result(reply).map(Some),

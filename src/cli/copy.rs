@@ -5,11 +5,11 @@
 mod report;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Subcommand, ValueHint};
 use rusqlite::Connection;
-use serde_json::json;
 
 use crate::cli::args::JsonFlag;
 use crate::cli::context::Context;
@@ -18,14 +18,14 @@ use crate::cli::progress::Progress;
 use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
 use crate::config::LoadOptions;
-use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::copy::{CopyBacklog, CopyOptions, CopyPlan, TableComparison, TableDdl};
 use outboxd_core::maintenance::{self, direct, lock};
 use outboxd_core::sqlite::connection::FileIdentity;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::identity;
-use report::CompareReport;
+use report::{CompareReport, CopyInitialized};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CopyCommand {
@@ -35,6 +35,8 @@ pub(super) enum CopyCommand {
         files: CopyFiles,
         #[command(flatten)]
         selection: CopySelection,
+        #[command(flatten)]
+        json: JsonFlag,
     },
     /// Print the SQL that creates the tables of a copy
     Schema {
@@ -92,10 +94,12 @@ pub(super) fn dispatch(load: LoadOptions, command: CopyCommand) -> Result<Exit, 
         Context::load(&load).and_then(reject_during_maintenance)
     };
     match command {
-        CopyCommand::Init { files, selection } => init(&files.source, &context(files.copy)?, selection),
+        CopyCommand::Init { files, selection, json } => {
+            json.print(&init(&files.source, &context(files.copy)?, selection)?)
+        }
         CopyCommand::Schema { source, selection } => print_schema(context(source)?.database(), selection),
         CopyCommand::Compare { files, selection, source_name, json } => {
-            compare(&files.source, &context(files.copy)?, selection, source_name, json.json)
+            json.print(&compare(&files.source, &context(files.copy)?, selection, source_name)?)
         }
     }
 }
@@ -108,6 +112,11 @@ fn open(path: &Path, fix: &str) -> Result<Connection, CliError> {
         }
         other => other.into(),
     })
+}
+
+/// Returns the target of commands about the source. The configuration and the tenant are those of the copy.
+fn source_target(source: &Path) -> Arc<Target> {
+    Arc::new(Target { database: Some(source.to_string_lossy().into_owned()), ..Target::default() })
 }
 
 fn open_source(path: &Path) -> Result<Connection, CliError> {
@@ -146,13 +155,16 @@ fn print_schema(source: &Path, selection: CopySelection) -> Result<Exit, CliErro
     render::text(&tables.into_iter().map(script).collect::<Vec<_>>().join("\n"))
 }
 
-fn init(source_path: &Path, context: &Context, selection: CopySelection) -> Result<Exit, CliError> {
-    let (source, path, options) = (open_source(source_path)?, context.database(), selection.options(Some(context)));
+fn init(source_path: &Path, context: &Context, selection: CopySelection) -> Result<CopyInitialized, CliError> {
+    let (path, options, at_source) = (context.database(), selection.options(Some(context)), source_target(source_path));
+    let source = at_source.enter(|| open_source(source_path))?;
     require_two_files(source_path, path, &options)?;
     // A request that the source refuses must not leave a new file behind.
-    generate(&source, &CopyPlan::read(&source, None, &options)?)?;
-    let mut lines = maintenance::init(path, &context.config().source, false)?.notes;
-    let tables = generate(&source, &plan(&source, Some(&direct::open(path)?), &options)?)?;
+    at_source.enter(|| generate(&source, &CopyPlan::read(&source, None, &options)?))?;
+    let mut lines = maintenance::init(path, &context.config().source, false)?.all_notes();
+    let receiver = direct::open(path)?;
+    let tables = generate(&source, &at_source.enter(|| plan(&source, Some(&receiver), &options))?)?;
+    drop(receiver);
     direct::write(path, |tx| {
         for table in &tables {
             let changes = table.apply(tx)?;
@@ -161,8 +173,7 @@ fn init(source_path: &Path, context: &Context, selection: CopySelection) -> Resu
         }
         Ok(())
     })?;
-    lines.push(format!("{}: ready to receive {}", path.display(), count(tables.len() as u64, "table")));
-    render::text(&lines.iter().map(|line| escape_control(line) + "\n").collect::<String>())
+    Ok(CopyInitialized { path: path.display().to_string(), tables: tables.len() as u64, notes: lines })
 }
 
 fn compare(
@@ -170,18 +181,16 @@ fn compare(
     context: &Context,
     selection: CopySelection,
     source_name: Option<String>,
-    as_json: bool,
-) -> Result<Exit, CliError> {
-    let (source, options) = (open_source(source_path)?, selection.options(Some(context)));
+) -> Result<CompareReport, CliError> {
+    let (options, at_source) = (selection.options(Some(context)), source_target(source_path));
+    let source = at_source.enter(|| open_source(source_path))?;
     require_two_files(source_path, context.database(), &options)?;
-    let receiver = open(
-        context.database(),
-        &format!("create the copy with `{init}`", init = suggest!(CopyInit, "SOURCE", "COPY")),
-    )?;
-    let plan = plan(&source, Some(&receiver), &options)?;
+    let init = suggest!(CopyInit, source_path.display(), context.database().display());
+    let receiver = open(context.database(), &format!("create the copy with `{init}`"))?;
+    let plan = at_source.enter(|| plan(&source, Some(&receiver), &options))?;
     let name = source_name.or(identity::tenant(&source)?).unwrap_or(identity::source(&source)?);
     let before = CopyBacklog::read(&source, &receiver)?;
-    let progress = Progress::bar("compare", plan.tables.len() as u64, "tables");
+    let progress = Progress::bar(context, "compare", plan.tables.len() as u64, "tables");
     let mut tables = Vec::new();
     for table in &plan.tables {
         progress.set_message(escape_control(&table.target));
@@ -194,7 +203,5 @@ fn compare(
     let backlog =
         if equal || before == CopyBacklog::default() { CopyBacklog::read(&source, &receiver)? } else { before };
     let source_name = plan.tables.iter().any(|table| table.source_column.is_some()).then_some(name);
-    let report = CompareReport { equal, source_name, tables, backlog };
-    let written = if as_json { render::json(&json!(report)) } else { render::text(&report.text()) };
-    render::with_exit(written, if report.equal { Exit::Ok } else { Exit::Partial })
+    Ok(CompareReport { equal, source_name, tables, backlog, at_source })
 }

@@ -9,6 +9,7 @@ Examples:
   outboxd config default > config.toml           Create a configuration file
   outboxd db init                                Create outboxd's tables in your database
   outboxd run                                    Start the daemon
+  outboxd run --database app.db --webhook URL    Post events to a URL, without a configuration
   outboxd status                                 Show the daemon's state and the backlog
   outboxd doctor                                 Diagnose problems and suggest fixes
   outboxd events list --status failed            List failed events and their errors
@@ -39,8 +40,8 @@ Exits with 69 if the database or its tables do not exist yet, and with 78 if an 
   outboxd dev --database shop.db --capture orders --capture customers
   outboxd dev --database shop.db --capture orders --webhook http://localhost:3000/events
 
-The nats-server listens on loopback, and keeps its store in FILE.outboxd.dev for the next start. It
-is found or downloaded as for `outboxd demo`, and replaces any server in the configuration.
+Without --webhook, it starts a nats-server on loopback, which keeps its store in FILE.outboxd.dev.
+The server is found or downloaded as for `outboxd demo`, and replaces any in the configuration.
 Ctrl-C stops the daemon and the server. The tables and captures stay; dev prints how to remove them.
 Exits with 78 if the database has published to another stream, and with 69 if a daemon is running.
 
@@ -54,7 +55,7 @@ Exits with 78 if the database has published to another stream, and with 69 if a 
 If no daemon is running, the statistics are read from the database. Without --check, the exit code
 is 0 in every state.
 --check reports the same result as /livez and fails only if a restart could help. The daemon counts
-as healthy while NATS is down, the disk is full or publishing is paused; `status` shows the reason.
+as healthy while a destination is down, the disk is full or publishing is paused; `status` shows why.
 
 ## tenants list
   outboxd tenants
@@ -80,7 +81,7 @@ Exits with COMMAND's exit code, with 128 plus the signal number if it was killed
 127 if it could not be started.
 
 ## pause
-  outboxd pause --for 30m                        Pause during NATS maintenance
+  outboxd pause --for 30m                        Pause during maintenance of a destination
   outboxd pause
   outboxd pause --webhook billing                Pause only this webhook
 
@@ -184,6 +185,9 @@ error leaves the database unchanged. It also recreates outboxd's missing indexes
 
 ## db schema
   outboxd db schema > outbox.sql
+  outboxd db schema --for-migration > migrations/0007_outbox.sql
+
+The plain script switches to WAL mode and has its own transaction, and must run only once.
 
 ## db check
   outboxd db check
@@ -201,9 +205,9 @@ Use `outboxd db restore` to restore it.
   outboxd db restore /var/backups/app.db
 
 Stop the application and outboxd first. The backup is not modified, and the replaced file is kept
-next to the database. Aggregate versions continue after those published since the backup, and the
-command reports how many published events the backup lacks. If NATS is unreachable, the daemon
-does this before it publishes again.
+next to the database. If there is a stream, aggregate versions continue after those published since
+the backup, and the command reports how many published events the backup lacks. If NATS is
+unreachable, the daemon does this before it publishes again.
 
 ## db new-source
   outboxd db new-source --tenant acme-copy
@@ -225,22 +229,26 @@ The daemon prunes continuously. Use this command for a database without a runnin
   outboxd events list --status failed
   outboxd events list --status pending --older-than 10m
   outboxd events list --aggregate asset/asset-042 --limit 10
+  outboxd events list --type 'order.*' --since 2h
   outboxd events list --webhook billing --status failed
   outboxd events list --json | jq -r '.[].event_id'
 
 ## events show
   outboxd events show evt-01K6W3P8Y7
+  outboxd events show --seq 42
   outboxd events show evt-01K6W3P8Y7 --webhook billing
   outboxd events show evt-01K6W3P8Y7 --json | jq -r .payload_json
 
 ## events tail
   outboxd events tail
   outboxd events tail --data
+  outboxd events tail --type 'order.*' --after 42    Resume after the last event that was printed
   outboxd events tail --json | jq .event_type
 
 ## events retry
   outboxd events retry evt-01K6W3P8Y7
   outboxd events retry --aggregate asset/asset-042 --dry-run
+  outboxd events retry --type 'order.*' --since 1d
   outboxd events retry --all
   outboxd events retry --all --webhook billing
 
@@ -249,6 +257,8 @@ attempt is due now. The later events of its aggregate follow in order. A schedul
 time. If there is a stream, an event that has failed at a webhook needs --webhook.
 
 ## events replay
+  outboxd events replay evt-01K6W3P8Y7
+  outboxd events replay --type 'order.*' --aggregate order/4711
   outboxd events replay --from 2026-12-01 --to '2026-12-01 08:30' --dry-run
   outboxd events replay --from 2h --subject 'events.asset.>'
   outboxd events replay --from 10m --as-new-msg-id
@@ -279,10 +289,12 @@ stream and all webhooks. A request to a webhook that is already in flight may st
 
 ## webhook test
   outboxd webhook test billing
+  outboxd webhook test default --database shop.db    Beside `run --webhook`
   outboxd webhook test slack --data '{"total":150}' --json
 
 The sample has the type outboxd.test and a new id. It is built, signed and sent once like a real
-event, whatever event_types and filter say. No daemon is needed, and nothing is stored.
+event, whatever event_types and filter say. Nothing is stored. No daemon is needed, except for a
+webhook that only the daemon knows; the daemon then sends the sample itself.
 Exits with 0 after a 2xx response, with 69 after 429, 503 or no response, with 1 after any other
 response, and with 78 if a file is unusable.
 
@@ -388,6 +400,7 @@ the copy's configuration, if it has any. Columns that are not published are igno
 
 ## config check
   outboxd --config new.toml config check
+  outboxd config check --json | jq '.errors[]'
 
 ## config show
   outboxd config show

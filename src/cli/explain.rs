@@ -3,9 +3,12 @@
 //! The text of `docs/reference/codes.md` and `docs/troubleshooting.md` is compiled in, so that it is available offline.
 //! `explain compatibility` prints `docs/compatibility.md`.
 
-use crate::cli::error::{CliError, Exit};
-use crate::cli::render;
+use serde::Serialize;
+
+use crate::cli::CliError;
+use crate::cli::report::{Output, Report};
 use outboxd_core::suggest;
+use outboxd_core::suggestion::spelling::did_you_mean;
 
 const PAGES: [&str; 2] = [include_str!("../../docs/reference/codes.md"), include_str!("../../docs/troubleshooting.md")];
 
@@ -34,9 +37,9 @@ impl Section {
         words.take_while(is_name)
     }
 
-    /// Formats the section for a terminal, without code fences or link targets.
+    /// Formats the body for a terminal, without code fences or link targets.
     fn text(self) -> String {
-        let mut text = format!("{}\n\n", self.heading);
+        let mut text = String::new();
         for line in self.body.lines() {
             match line.strip_prefix("$ ") {
                 Some(command) => text.push_str(&format!("    {command}\n")),
@@ -61,23 +64,52 @@ fn without_links(line: &str) -> String {
     text + rest
 }
 
-/// Prints the section for a code or an alert, or all headings if `code` is `all`.
-pub fn explain(code: &str) -> Result<Exit, CliError> {
-    if code.eq_ignore_ascii_case("all") {
-        let headings: Vec<&str> = Section::all().map(|section| section.heading).collect();
-        return render::text(&(headings.join("\n") + "\n"));
+#[derive(Debug, Serialize)]
+#[serde(transparent)]
+pub(super) struct Explanations {
+    sections: Vec<Explanation>,
+    /// Whether the text has only the headings.
+    #[serde(skip)]
+    is_index: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Explanation {
+    heading: &'static str,
+    text: String,
+}
+
+impl Report for Explanations {
+    fn text(&self, out: &mut Output) {
+        for Explanation { heading, text } in &self.sections {
+            out.text(if self.is_index { format!("{heading}\n") } else { format!("{heading}\n\n{text}") });
+        }
     }
-    if code.eq_ignore_ascii_case("compatibility") {
+}
+
+/// Returns the section for a code or an alert, or all of them if `code` is `all`.
+pub(super) fn explain(code: &str) -> Result<Explanations, CliError> {
+    let is_index = code.eq_ignore_ascii_case("all");
+    let sections = if is_index {
+        Section::all().collect()
+    } else if code.eq_ignore_ascii_case("compatibility") {
         let (heading, body) = COMPATIBILITY.trim_start_matches("# ").split_once('\n').unwrap_or_default();
-        return render::text(&Section { heading, body: body.trim() }.text());
-    }
-    let Some(section) = find(code) else {
-        return Err(CliError::usage(format!("no explanation for {code:?}")).fix(format!(
-            "list the known codes with `{explain}`; for other JetStream codes, see the event's last_error",
-            explain = suggest!(Explain, "all")
-        )));
+        vec![Section { heading, body: body.trim() }]
+    } else {
+        vec![find(code).ok_or_else(|| unknown(code))?]
     };
-    render::text(&section.text())
+    let explanation = |section: Section| Explanation { heading: section.heading, text: section.text() };
+    Ok(Explanations { sections: sections.into_iter().map(explanation).collect(), is_index })
+}
+
+fn unknown(code: &str) -> CliError {
+    // A number that is close to a known code means something else entirely.
+    let words = Section::all().flat_map(Section::names).filter(|name| name.parse::<u32>().is_err());
+    let hint = did_you_mean(code, words.chain(["all", "compatibility"]));
+    CliError::usage(format!("no explanation for {code:?}{hint}")).fix(format!(
+        "list the known codes with `{}`; for other JetStream codes, see the event's last_error",
+        suggest!(Explain, "all")
+    ))
 }
 
 fn find(code: &str) -> Option<Section> {
@@ -88,6 +120,7 @@ fn find(code: &str) -> Option<Section> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::Exit;
     use outboxd_core::jetstream::error_codes::ERROR_CODES;
 
     #[test]
@@ -134,6 +167,8 @@ mod tests {
     #[test]
     fn unknown_code_is_a_usage_error() {
         let error = explain("4711").unwrap_err();
+        assert!(!error.message.contains("did you mean"), "{error}");
+        assert!(explain("compatability").unwrap_err().message.ends_with(r#"did you mean "compatibility"?"#));
         assert_eq!(error.exit, Exit::Usage);
         assert!(error.to_string().contains("explain all"), "{error}");
     }

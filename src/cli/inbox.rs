@@ -1,81 +1,112 @@
-//! `outboxd inbox`. `list` and `show` read the database directly, and `retry` and `discard` go through [`control`].
+//! `outboxd inbox`. `list` and `show` read the database directly, and `retry` and `discard` go through
+//! [`control`](super::control).
 
 mod args;
 mod waiting;
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::cli::args::ChangeFlags;
 use crate::cli::context::Context;
-use crate::cli::render::{self, Listing, escape_control};
-use crate::cli::{CliError, Exit, control};
-use crate::control::operate;
-use crate::control::protocol::Request;
+use crate::cli::control::bulk::{BulkChange, RowsReport};
+use crate::cli::render::{self, Listing, cells};
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, Exit};
+use crate::control::operate::{self, RowState};
+use crate::control::protocol::{Request, to_json};
 pub(super) use args::InboxCommand;
 use args::{ListedState, MessageFilter, MessageId, MessageSelector, SelectedState};
-use outboxd_core::inbox::messages::{self, MessageSummary};
-use outboxd_core::inbox::waiting::browse::WaitingId;
+use outboxd_core::inbox::messages::{self, MessageDetails, MessageSummary};
+use outboxd_core::inbox::waiting::browse::{WaitingGroups, WaitingId};
 use outboxd_core::maintenance::direct::open;
+use outboxd_core::webhook::settings::matches_event_type;
 
 pub(super) fn dispatch(context: &Context, command: InboxCommand) -> Result<Exit, CliError> {
     match command {
-        InboxCommand::List { state, filter, limit, json } => list(context, state, &filter, limit, json.json),
-        InboxCommand::Show { id: MessageId::Waiting(id), json } => waiting::show(context, id, json.json),
-        InboxCommand::Show { id: MessageId::Stored(id), json } => {
-            let message = json!(messages::show(&open(context.database())?, id)?);
-            if json.json { render::json(&message) } else { render::text(&text(&message)) }
-        }
-        InboxCommand::Retry { which, change: ChangeFlags { dry_run, json } } => match select(context, which)? {
-            selection if dry_run => preview(context, &selection, "done", json.json),
-            Selection::Dead(ids) => control::bulk(context, "retry", ids, |ids| Request::InboxRetry { ids }, json.json),
-            Selection::Waiting(ids) => waiting::retry(context, ids, json.json),
-        },
-        InboxCommand::Discard { which, reason, change: ChangeFlags { dry_run, json } } => match select(context, which)?
-        {
-            selection if dry_run => preview(context, &selection, "discarded", json.json),
-            Selection::Dead(ids) => {
-                let request = |ids| Request::InboxDiscard { ids, reason: reason.clone() };
-                control::bulk(context, "discard", ids, request, json.json)
+        InboxCommand::List { state, filter, limit, json } => {
+            let stored_state = match state {
+                Some(ListedState::Waiting) => {
+                    return json.print(&waiting::list(context, &filter.for_waiting(), limit)?);
+                }
+                Some(ListedState::Dead) | None => "dead",
+                Some(ListedState::Stored) => "stored",
+                Some(ListedState::Done) => "done",
+            };
+            let mut list = MessageList { rows: find(context, stored_state, &filter, limit)?, ..MessageList::default() };
+            match state {
+                // Programs pass the IDs to `retry` and `discard`, so the array stays one of dead letters.
+                None if json.json => list.left_out = waiting::mention(context, "list them with --state waiting")?,
+                None => list.waiting = Some(waiting::groups(context, &filter.for_waiting())?),
+                Some(_) => {}
             }
-            Selection::Waiting(ids) => waiting::discard(context, ids, &reason, json.json),
-        },
-    }
-}
-
-/// Prints the messages in one state. Without a state, it prints the dead letters and a summary of the waiting events.
-fn list(
-    context: &Context,
-    state: Option<ListedState>,
-    filter: &MessageFilter,
-    limit: usize,
-    as_json: bool,
-) -> Result<Exit, CliError> {
-    let stored_state = match state {
-        Some(ListedState::Waiting) => return waiting::list(context, &filter.for_waiting(), limit, as_json),
-        Some(ListedState::Dead) | None => "dead",
-        Some(ListedState::Stored) => "stored",
-        Some(ListedState::Done) => "done",
-    };
-    let rows = find(context, stored_state, filter, limit)?;
-    if as_json {
-        // Programs pass these IDs to `retry` and `discard`, so the array stays one of dead letters.
-        if state.is_none() {
-            waiting::mention(context, "list them with --state waiting")?;
+            json.print(&list)
         }
-        return render::json(&json!(rows));
+        InboxCommand::Show { id: MessageId::Waiting(id), json } => json.print(&waiting::show(context, id)?),
+        InboxCommand::Show { id: MessageId::Stored(id), json } => {
+            json.print(&messages::show(&open(context.database())?, id)?)
+        }
+        InboxCommand::Retry { which, change } => change.json.print(&retry(context, which, change)?),
+        InboxCommand::Discard { which, reason, change } => {
+            change.json.print(&discard(context, which, &reason, change)?)
+        }
     }
-    let groups = state.is_none().then(|| waiting::groups(context, &filter.for_waiting())).transpose()?;
-    let Some(groups) = groups.filter(|groups| groups.events > 0) else { return render::list(&listing(&rows), false) };
-    if !rows.is_empty() {
-        render::list(&listing(&rows), false)?;
-        render::text("\n")?;
-    }
-    waiting::print_groups(&groups)
 }
 
-/// Builds a table with the columns that fit a terminal.
-fn listing(rows: &[MessageSummary]) -> Listing {
-    Listing::from_rows(&["id", "received_at", "subject", "event_id", "reason"], rows)
+fn retry(context: &Context, which: MessageSelector, flags: ChangeFlags) -> Result<RowsReport, CliError> {
+    let (selection, notes) = select(context, which)?;
+    let report = match selection {
+        selection if flags.dry_run => preview(context, &selection, RowState::Done),
+        Selection::Dead(ids) => BulkChange::for_rows(context, "retry", ids.len(), flags.json.json)
+            .run(&ids, |ids| Request::InboxRetry { ids }),
+        Selection::Waiting(ids) => waiting::retry(context, ids),
+    };
+    Ok(report?.with_preface(notes))
+}
+
+fn discard(
+    context: &Context,
+    which: MessageSelector,
+    reason: &str,
+    flags: ChangeFlags,
+) -> Result<RowsReport, CliError> {
+    let (selection, notes) = select(context, which)?;
+    let report = match selection {
+        selection if flags.dry_run => preview(context, &selection, RowState::Discarded),
+        Selection::Dead(ids) => BulkChange::for_rows(context, "discard", ids.len(), flags.json.json)
+            .run(&ids, |ids| Request::InboxDiscard { ids, reason: reason.to_owned() }),
+        Selection::Waiting(ids) => waiting::discard(context, ids, reason, flags.json.json),
+    };
+    Ok(report?.with_preface(notes))
+}
+
+/// The messages in one state. If none was asked for, these are the dead letters, with a summary of the waiting events.
+#[derive(Default, Serialize)]
+#[serde(transparent)]
+struct MessageList {
+    rows: Vec<MessageSummary>,
+    #[serde(skip)]
+    waiting: Option<WaitingGroups>,
+    /// The note that stands for that summary beside JSON.
+    #[serde(skip)]
+    left_out: Option<String>,
+}
+
+impl Report for MessageList {
+    /// The table has the columns that fit a terminal.
+    fn text(&self, out: &mut Output) {
+        let rows = self.rows.iter().map(|row| cells![row.id, row.received_at, row.subject, row.event_id, row.reason]);
+        let listing = Listing::of(["id", "received_at", "subject", "event_id", "reason"], rows);
+        let Some(groups) = self.waiting.as_ref().filter(|groups| groups.events > 0) else { return out.table(&listing) };
+        if !listing.is_empty() {
+            out.table(&listing);
+            out.line("");
+        }
+        waiting::describe_groups(groups, out);
+    }
+
+    fn json_notes(&self, out: &mut Output) {
+        out.notes(&self.left_out);
+    }
 }
 
 /// Returns up to `limit` rows of `inbox_events` that match the filter, oldest first.
@@ -83,7 +114,10 @@ fn find(context: &Context, state: &str, filter: &MessageFilter, limit: usize) ->
     const PAGE: usize = 1_000;
     let part = filter.matching.as_deref().unwrap_or_default().to_ascii_lowercase();
     let is_match = |row: &MessageSummary| {
-        (filter.event_type.is_none() || row.event_type == filter.event_type)
+        let has_type = |pattern| {
+            row.event_type.as_deref().is_some_and(|actual| matches_event_type(std::slice::from_ref(pattern), actual))
+        };
+        filter.event_type.as_ref().is_none_or(has_type)
             && row.reason.as_deref().unwrap_or_default().to_ascii_lowercase().contains(&part)
     };
     let (conn, mut found, mut after) = (open(context.database())?, Vec::new(), 0);
@@ -102,7 +136,8 @@ enum Selection {
     Waiting(Vec<WaitingId>),
 }
 
-fn select(context: &Context, which: MessageSelector) -> Result<Selection, CliError> {
+/// Returns the selected messages, and notes on what else might have been meant.
+fn select(context: &Context, which: MessageSelector) -> Result<(Selection, Vec<String>), CliError> {
     let MessageSelector { ids, state, filter, all: _ } = which;
     let (mut dead, mut waiting) = (Vec::new(), Vec::new());
     for id in ids {
@@ -111,54 +146,62 @@ fn select(context: &Context, which: MessageSelector) -> Result<Selection, CliErr
             MessageId::Waiting(id) => waiting.push(id),
         }
     }
-    match (dead.is_empty(), waiting.is_empty(), state) {
+    let mut notes = Vec::new();
+    let selection = match (dead.is_empty(), waiting.is_empty(), state) {
         (true, true, Some(SelectedState::Waiting)) => {
-            waiting::ids(context, &filter.for_waiting()).map(Selection::Waiting)
+            let ids = waiting::ids(context, &filter.for_waiting())?;
+            notes.extend(ids.is_empty().then(|| "no waiting events match".to_owned()));
+            Selection::Waiting(ids)
         }
         (true, true, _) => {
             dead.extend(find(context, "dead", &filter, usize::MAX)?.iter().map(|row| row.id));
-            if dead.is_empty() {
-                render::stderr("no dead letters match");
-            }
+            notes.extend(dead.is_empty().then(|| "no dead letters match".to_owned()));
             if state.is_none() {
-                waiting::mention(context, "select them with --state waiting")?;
+                notes.extend(waiting::mention(context, "select them with --state waiting")?);
             }
-            Ok(Selection::Dead(dead))
+            Selection::Dead(dead)
         }
-        (false, true, None | Some(SelectedState::Dead)) => Ok(Selection::Dead(dead)),
-        (true, false, None | Some(SelectedState::Waiting)) => Ok(Selection::Waiting(waiting)),
-        _ => Err(CliError::usage("a command takes either dead letters, such as 7, or waiting events, such as w7")
-            .fix("run it once for each kind, without --state")),
-    }
-}
-
-/// Prints what a retry or discard would do, without changing anything. `state` is the resulting state: `done` for a
-/// retry and `discarded` for a discard.
-fn preview(context: &Context, selection: &Selection, state: &str, as_json: bool) -> Result<Exit, CliError> {
-    let conn = open(context.database())?;
-    let rows = match selection {
-        Selection::Dead(ids) => operate::dry_run_dead_letters(&conn, ids, state)?,
-        Selection::Waiting(ids) => operate::waiting::dry_run(&conn, ids, state)?,
+        (false, true, None | Some(SelectedState::Dead)) => Selection::Dead(dead),
+        (true, false, None | Some(SelectedState::Waiting)) => Selection::Waiting(waiting),
+        _ => {
+            return Err(CliError::usage(
+                "a command takes either dead letters, such as 7, or waiting events, such as w7",
+            )
+            .fix("run it once for each kind, without --state"));
+        }
     };
-    control::print_results(rows, as_json)
+    Ok((selection, notes))
 }
 
-/// Formats a message with one line per column. Control characters are escaped, because the content is untrusted.
-fn text(message: &Value) -> String {
-    let mut text = String::new();
-    for (name, value) in message.as_object().into_iter().flatten() {
-        if name != "payload" && !value.is_null() {
-            text.push_str(&format!("{name:<18} {}\n", render::cell(value)));
-        }
+/// Reports what a command that puts the messages into `state` would do, without changing anything.
+fn preview(context: &Context, selection: &Selection, state: RowState) -> Result<RowsReport, CliError> {
+    let conn = open(context.database())?;
+    Ok(RowsReport::of(match selection {
+        Selection::Dead(ids) => operate::dead_letters::dry_run(&conn, ids, state)?,
+        Selection::Waiting(ids) => operate::waiting::dry_run(&conn, ids, state)?,
+    }))
+}
+
+impl Report for MessageDetails {
+    fn text(&self, out: &mut Output) {
+        describe_message(self, &self.payload, out);
     }
-    text.push_str(&format!("\n{}\n", escape_control(message["payload"].as_str().unwrap_or_default())));
-    text
+}
+
+/// Writes a line for each column of a message that has a value, and then the payload.
+fn describe_message(message: &impl Serialize, payload: &str, out: &mut Output) {
+    let columns = to_json(message);
+    let columns =
+        columns.as_object().into_iter().flatten().filter(|(name, value)| *name != "payload" && !value.is_null());
+    out.lines(columns.map(|(name, value)| format!("{name:<18} {}", render::cell(value))));
+    out.lines(["", payload]);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::inbox::messages::MessageDetails;
+    use crate::cli::report::text_of;
+    use serde_json::{Value, json};
 
     fn row() -> MessageSummary {
         MessageSummary {
@@ -182,7 +225,7 @@ mod tests {
 
     #[test]
     fn json_list_has_every_column() {
-        let value = json!([row()]);
+        let value = json!(MessageList { rows: vec![row()], ..MessageList::default() });
         let first = value[0].as_object().unwrap();
         assert_eq!(first.len(), json!(row()).as_object().unwrap().len());
         assert_eq!((&first["id"], &first["stream_seq"], &first["done_at"]), (&json!(7), &json!(9), &Value::Null));
@@ -192,8 +235,8 @@ mod tests {
     fn control_characters_in_messages_are_escaped() {
         let message =
             MessageDetails { row: row(), headers_json: None, payload: "\u{1b}]0;x\u{7}".into(), payload_bytes: 6 };
-        let text = text(&json!(message));
+        let text = text_of(&message);
         assert!(!text.contains(['\u{1b}', '\u{7}']), "{text:?}");
-        assert!(!listing(&[row()]).to_table(Some(200)).contains('\u{1b}'));
+        assert!(!text_of(&MessageList { rows: vec![row()], ..MessageList::default() }).contains('\u{1b}'));
     }
 }

@@ -52,7 +52,7 @@ pub(super) fn run(scope: &Scope, options: &MaintenanceArgs) -> Result<Exit, CliE
     let steps = Steps {
         program: &name,
         drop_triggers: options.drop_triggers,
-        terminal: Terminal::default(),
+        is_interrupted: Arc::default(),
         prepared: Mutex::default(),
     };
     let not_run =
@@ -63,13 +63,13 @@ pub(super) fn run(scope: &Scope, options: &MaintenanceArgs) -> Result<Exit, CliE
         Scope::Tenants(all) => HeldLock::Directory { _lock: all_tenants::prepare(all, &steps).map_err(not_run)? },
     };
 
-    let code = child::run(program, arguments, steps.terminal.is_interrupted.clone()).unwrap_or_else(|error| {
+    let code = child::run(program, arguments, steps.is_interrupted.clone()).unwrap_or_else(|error| {
         render::stderr(&format!("outboxd: cannot run {name}: {error}"));
         if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 }
     });
 
     let finished = match scope {
-        Scope::File(context) => steps.finish(context).map_err(CliError::from),
+        Scope::File(context) => steps.finish(context, &steps.terminal()).map_err(CliError::from),
         Scope::Tenants(all) => all_tenants::finish(all, &steps),
     };
     if let Err(error) = finished {
@@ -100,7 +100,7 @@ enum HeldLock {
 fn prepare_file(context: &Context, steps: &Steps<'_>) -> Result<ExclusiveLock, CliError> {
     tenants::check_maintenance(context.config().configured_path())?;
     let lock = ExclusiveLock::acquire(context.database())?;
-    steps.prepare(context)?;
+    steps.prepare(context, &steps.terminal())?;
     Ok(lock)
 }
 
@@ -108,13 +108,25 @@ fn prepare_file(context: &Context, steps: &Steps<'_>) -> Result<ExclusiveLock, C
 struct Steps<'a> {
     program: &'a str,
     drop_triggers: bool,
-    terminal: Terminal,
+    is_interrupted: Arc<AtomicBool>,
     prepared: Mutex<HashSet<PathBuf>>,
 }
 
 impl Steps<'_> {
-    fn prepare(&self, context: &Context) -> Result<(), StoreError> {
-        maintenance_of(context).prepare(self.program, self.drop_triggers, &self.terminal)?;
+    /// Returns an observer that prints each message at once.
+    fn terminal(&self) -> Messages<'_> {
+        Messages { is_interrupted: &self.is_interrupted, collected: None }
+    }
+
+    /// Runs a step on one of many files, and returns its messages.
+    fn collect(&self, step: impl FnOnce(&Messages<'_>) -> Result<(), StoreError>) -> Result<Vec<String>, CliError> {
+        let messages = Messages { is_interrupted: &self.is_interrupted, collected: Some(Mutex::default()) };
+        step(&messages)?;
+        Ok(messages.collected.unwrap_or_default().into_inner())
+    }
+
+    fn prepare(&self, context: &Context, messages: &Messages<'_>) -> Result<(), StoreError> {
+        maintenance_of(context).prepare(self.program, self.drop_triggers, messages)?;
         self.prepared.lock().insert(context.database().to_owned());
         Ok(())
     }
@@ -123,23 +135,23 @@ impl Steps<'_> {
         self.prepared.lock().contains(context.database())
     }
 
-    fn finish(&self, context: &Context) -> Result<(), StoreError> {
+    fn finish(&self, context: &Context, messages: &Messages<'_>) -> Result<(), StoreError> {
         let database = context.database();
         if !is_gone(database) {
-            return maintenance_of(context).finish(&self.terminal);
+            return maintenance_of(context).finish(messages);
         }
         if context.config().tenant.is_none() {
-            self.terminal.info(&format!("{} is gone, so a daemon that has served it exits", database.display()));
+            messages.info(&format!("{} is gone, so a daemon that has served it exits", database.display()));
         }
-        self.forget(database)
+        self.forget(database, messages)
     }
 
     /// Cleans up after a file that the command has removed or moved.
-    fn forget(&self, path: &Path) -> Result<(), StoreError> {
+    fn forget(&self, path: &Path, messages: &Messages<'_>) -> Result<(), StoreError> {
         // Our files are beside the target of a symbolic link.
         let database = path.read_link().map_or_else(|_| path.to_owned(), |target| parent_dir(path).join(target));
         if let Some(kept) = removal::clear_name(&database, context::now())? {
-            self.terminal.warn(&format!(
+            messages.warn(&format!(
                 "{} is gone, but its latest commits are in its WAL, which is now {}; if the file was moved, rename \
                  that to the file's new name plus -wal before the file is used, and otherwise delete it",
                 database.display(),
@@ -164,19 +176,24 @@ fn is_gone(database: &Path) -> bool {
     database.try_exists().is_ok_and(|exists| !exists)
 }
 
-/// Prints to standard error, because standard output belongs to the command.
-#[derive(Default)]
-struct Terminal {
-    is_interrupted: Arc<AtomicBool>,
+/// The messages of a step. They go to standard error, because standard output belongs to the command.
+struct Messages<'a> {
+    is_interrupted: &'a AtomicBool,
+    /// `None` if they are printed at once.
+    collected: Option<Mutex<Vec<String>>>,
 }
 
-impl Observer for Terminal {
+impl Observer for Messages<'_> {
     fn info(&self, message: &str) {
-        render::stderr(&format!("outboxd: {message}"));
+        let line = format!("outboxd: {message}");
+        match &self.collected {
+            Some(lines) => lines.lock().push(line),
+            None => render::stderr(&line),
+        }
     }
 
     fn warn(&self, message: &str) {
-        render::stderr(&format!("outboxd: warning: {message}"));
+        self.info(&format!("warning: {message}"));
     }
 
     fn check(&self) -> Result<(), StoreError> {

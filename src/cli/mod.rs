@@ -1,40 +1,44 @@
 //! The command-line interface.
 //!
-//! `args` defines the subcommands, and each group of them has a module. A subcommand is a function that returns an
-//! [`Exit`] or a [`CliError`]. All output goes through [`render`].
+//! `args` defines the subcommands, and each group of them has a module. A subcommand is a function that returns a
+//! [`Report`](report::Report) or a [`CliError`]. All output goes through [`render`].
 
+mod access;
 mod args;
-pub mod asset;
-pub mod capture;
-pub mod config;
+mod asset;
+mod audit;
+mod capture;
+mod config;
 pub mod context;
-pub mod control;
+mod control;
 mod copy;
-pub mod db;
+mod db;
 mod dev;
 pub mod doctor;
 pub mod error;
 mod event_data;
-pub mod events;
+mod events;
 mod examples;
-pub mod explain;
+mod explain;
 mod findings;
-pub mod inbox;
+mod inbox;
 #[cfg(feature = "lab")]
 mod lab;
 #[cfg(not(feature = "lab"))]
 #[path = "no_lab.rs"]
 mod lab;
 mod maintenance;
+mod pause;
 mod progress;
+mod reload;
 pub mod render;
-pub mod replay;
+mod report;
 pub mod run;
 mod shell;
 pub mod status;
 mod tenants;
 mod time_arg;
-pub mod verify;
+mod verify;
 mod webhook;
 
 use std::ffi::OsString;
@@ -42,19 +46,15 @@ use std::path::PathBuf;
 
 use clap::{Parser, ValueHint};
 
-use args::{AssetCommand, Command, ConfigCommand, DbCommand, TenantsCommand};
+use args::{Command, ConfigCommand, TenantsCommand};
 use context::Context;
 pub use error::{CliError, Exit};
-use events::args::EventsCommand;
-use tenants::selection::Presence;
-use tenants::{FileUse, Scope};
+use tenants::Scope;
 
 use crate::config::LoadOptions;
-use crate::daemon;
-use outboxd_core::maintenance::migrate::MigrateOptions;
 use outboxd_core::suggestion::Tenants;
 
-/// The transactional outbox for SQLite, delivered by NATS JetStream.
+/// The transactional outbox for SQLite, delivered to webhooks or NATS JetStream.
 #[derive(Debug, Parser)]
 #[command(name = "outboxd", version, after_help = examples::OVERVIEW, propagate_version = false, max_term_width = 100)]
 #[command(mut_subcommands = examples::add)]
@@ -120,7 +120,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     let loaded = || Context::load(&load).and_then(maintenance::reject_during_maintenance);
     match cli.command {
         Command::Tenants { command: Some(TenantsCommand::Remove(args)), json } => {
-            tenants::remove::remove(&load, &args, json.json || args.change.json.json)
+            report::print(&tenants::remove::remove(&load, &args)?, json.json || args.change.json.json)
         }
         Command::Run(_) | Command::Dev(_) | Command::Tenants { .. } if load.tenant.is_some() => Err(CliError::usage(
             "--tenant cannot be used with this command, which concerns every file that the path matches",
@@ -134,117 +134,35 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Command::Tenants { command: Some(TenantsCommand::List { json: after }), json: before } => {
             tenants::status::list(&find()?, before.json || after.json)
         }
-        // This command needs no configuration.
-        Command::Db(DbCommand::Schema) => db::schema(),
-        Command::Db(command) => dispatch_db(load, command),
-        Command::Events(command) => dispatch_events(find()?, command),
+        Command::Db(command) => db::dispatch(load, command),
+        Command::Events(command) => events::dispatch(&scope()?, command),
         Command::Webhook(command) => webhook::dispatch(&load, command),
         Command::Inbox(command) => inbox::dispatch(&available()?, command),
-        Command::Capture(command) => capture::dispatch(scope()?, command),
+        Command::Capture(command) => capture::dispatch(&scope()?, command),
         Command::Copy(command) => copy::dispatch(load, command),
         Command::Maintenance(options) => maintenance::run(&Scope::of(find()?.valid()?)?, &options),
-        Command::Asset(command) => dispatch_asset(&loaded()?, command),
-        Command::Pause { period, webhook } => match scope()? {
-            Scope::File(context) => control::pause(&context, period, webhook.as_deref()),
-            Scope::Tenants(all) => tenants::commands::pause(&all, period, webhook.as_deref()),
-        },
-        Command::Resume { webhook } => {
-            scope()?.run("resume", FileUse::Write, false, |context| control::resume(context, webhook.as_deref()))
-        }
-        Command::Reload { wait: _, json } => control::reload(find(), json.json),
-        Command::Dashboard => control::dashboard(&find()?),
-        Command::Token { name, role } => control::token(&find()?.valid()?, &name, role),
-        Command::Audit { limit, json } => events::audit(available()?.database(), limit, json.json),
-        Command::Config(ConfigCommand::Check) => config::check(&load),
-        Command::Config(ConfigCommand::Show { json }) => config::show(&load, json.json),
+        Command::Asset(command) => asset::dispatch(loaded()?.database(), command),
+        Command::Pause(args) => pause::pause(&scope()?, &args),
+        Command::Resume(args) => pause::resume(&scope()?, &args),
+        Command::Reload { wait: _, json } => json.print(&reload::reload(find())?),
+        Command::Dashboard { json } => json.print(&access::dashboard(&find()?)?),
+        Command::Token { name, role, json } => json.print(&access::token(&find()?.valid()?, name, role)?),
+        Command::Audit { limit, json } => json.print(&audit::list(&available()?, limit)?),
+        Command::Config(ConfigCommand::Check { json }) => json.print(&config::check(&load)),
+        Command::Config(ConfigCommand::Show { json }) => json.print(&config::show(&load)?),
         Command::Config(ConfigCommand::Schema) => render::json(&crate::config::schema()),
         Command::Config(ConfigCommand::Default) => render::text(&crate::config::default_file()),
         Command::Verify { since, repair, json } => match Scope::available(find()?.valid()?)? {
-            Scope::File(context) => verify::verify(&context, since, repair, json.json),
+            Scope::File(context) => json.print(&verify::verify(&context, since, repair)?),
             Scope::Tenants(all) => verify::all_tenants::verify(&all, since, repair, json.json),
         },
         Command::Doctor { json } => doctor::doctor(&load, json.json),
         Command::Demo { fast, keep } => lab::demo(fast, keep),
         Command::Bench(options) => lab::bench(options),
-        Command::Explain { code } => explain::explain(&code),
+        Command::Explain { code, json } => json.print(&explain::explain(&code)?),
         Command::Completions { shell } => shell::completions(shell),
         Command::Man { dir } => shell::man(&dir),
-        Command::Version => shell::version(),
-    }
-}
-
-fn dispatch_db(mut load: LoadOptions, command: DbCommand) -> Result<Exit, CliError> {
-    if let DbCommand::Init { file: Some(file), .. } = &command {
-        load.database = Some(file.clone());
-    }
-    let creates_file = matches!(command, DbCommand::Init { .. } | DbCommand::Restore { .. });
-    let context =
-        Context::load_with(&load, if creates_file { Presence::Optional } else { Presence::Required })?.valid()?;
-    match command {
-        DbCommand::Init { file: _, example } => {
-            Scope::of(context)?.run("init", FileUse::Initialize, false, |context| db::init(context, example))
-        }
-        DbCommand::Migrate { dry_run, failed, compat, json } => {
-            let options = MigrateOptions {
-                failed_hold: failed.is_some(),
-                debezium: compat.is_some(),
-                source: context.config().source.clone(),
-                actor: context::actor(),
-            };
-            let migrate = |context: &Context| db::migrate(context.database(), &options, dry_run, json.json);
-            Scope::of(context)?.run("migrate", if dry_run { FileUse::Read } else { FileUse::Write }, json.json, migrate)
-        }
-        DbCommand::Schema => db::schema(),
-        DbCommand::Check { json } => match Scope::of(context)? {
-            Scope::File(context) => db::check(context.database(), json.json),
-            Scope::Tenants(all) => tenants::commands::check(&all, json.json),
-        },
-        DbCommand::Backup { file } => db::backup(context.require_file()?.database(), &file),
-        DbCommand::Restore { copy } => db::restore(&context.require_file()?, &copy),
-        DbCommand::NewSource => tenants::identity::new_source(&context.require_file()?),
-        DbCommand::Prune { json } => match Scope::of(context)? {
-            Scope::File(context) => {
-                db::prune(context.database(), daemon::retention_policy(context.config()), json.json)
-            }
-            Scope::Tenants(all) => tenants::commands::prune(&all, json.json),
-        },
-        DbCommand::Uninstall { yes, force, json } => db::uninstall(&context.require_file()?, yes, force, json.json),
-    }
-}
-
-fn dispatch_events(context: Context, command: EventsCommand) -> Result<Exit, CliError> {
-    let context = match (Scope::available(context)?, &command) {
-        (Scope::File(context), _) => context,
-        (Scope::Tenants(all), EventsCommand::List { options, json }) => {
-            return tenants::commands::list_events(&all, options, json.json);
-        }
-        (Scope::Tenants(all), EventsCommand::Retry { which, change }) if which.is_for_all_tenants() => {
-            let retry = |context: &Context| events::change::retry(context, which, *change);
-            return all.repeat("retry", FileUse::Write, change.json.json, retry);
-        }
-        (Scope::Tenants(all), _) => return Err(tenants::selection::tenant_required(all.pattern())),
-    };
-    let (context, path) = (&*context, context.database());
-    match command {
-        EventsCommand::List { options, json } => events::list(path, &options, context::now(), json.json),
-        EventsCommand::Show { id, webhook, json } => {
-            events::show(path, &id, webhook.as_deref(), context::now(), json.json)
-        }
-        EventsCommand::Tail { data, json } => events::tail(path, data, json),
-        EventsCommand::Retry { which, change } => events::change::retry(context, &which, change),
-        EventsCommand::Discard(options) => events::change::discard(context, &options),
-        EventsCommand::Replay(options) => replay::replay(context, &options),
-    }
-}
-
-fn dispatch_asset(context: &Context, command: AssetCommand) -> Result<Exit, CliError> {
-    let path = context.database();
-    match command {
-        AssetCommand::Get { id, json } => asset::get(path, &id, json.json),
-        AssetCommand::Create { id, name, material, json } => asset::create(path, &id, &name, &material, json.json),
-        AssetCommand::Update { id, expected_version, name, material, json } => {
-            asset::update(path, &id, expected_version, &name, &material, json.json)
-        }
+        Command::Version { json } => json.print(&shell::versions()),
     }
 }
 
@@ -256,5 +174,26 @@ mod tests {
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    /// Returns the names of the subcommands that lack `--json`.
+    fn without_json(command: &clap::Command, name: &str) -> Vec<String> {
+        if command.has_subcommands() {
+            let below = |sub: &clap::Command| without_json(sub, format!("{name} {}", sub.get_name()).trim_start());
+            return command.get_subcommands().flat_map(below).collect();
+        }
+        let has_json = command.get_arguments().any(|argument| argument.get_long() == Some("json"));
+        if has_json { Vec::new() } else { vec![name.to_owned()] }
+    }
+
+    #[test]
+    fn every_command_that_reports_something_has_json() {
+        let run_other_programs = ["run", "dev", "demo", "maintenance"];
+        let write_files = ["db schema", "copy schema", "config schema", "config default", "completions", "man"];
+        let (mut found, mut exempt) =
+            (without_json(&Cli::command(), ""), [&run_other_programs[..], &write_files].concat());
+        found.sort();
+        exempt.sort_unstable();
+        assert_eq!(found, exempt);
     }
 }

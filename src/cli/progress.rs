@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
+use crate::cli::context::Context;
 use crate::cli::render;
 
 /// Work of at least this many steps is announced with a line before the first step.
@@ -19,7 +20,12 @@ const MAX_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A progress indicator that is cleared when dropped.
 #[derive(Clone, Debug)]
-pub(super) struct Progress(ProgressBar, Option<LineReporter>);
+pub(super) struct Progress {
+    bar: ProgressBar,
+    lines: Option<LineReporter>,
+    /// A command for all tenants has one indicator for them all, and none for each file.
+    is_silent: bool,
+}
 
 /// Reports progress as lines, for log files.
 #[derive(Clone, Debug)]
@@ -48,67 +54,68 @@ impl LineReporter {
 
 impl Progress {
     /// Creates a bar for `total` steps, counted in `unit`, such as `rows`.
-    pub(super) fn bar(label: &str, total: u64, unit: &str) -> Self {
+    pub(super) fn bar(context: &Context, label: &str, total: u64, unit: &str) -> Self {
         let style =
             format!("{label} {{bar:30}} {{human_pos}}/{{human_len}} {unit}, {{per_sec:.0}}, {{eta}} left {{msg}}");
-        Self::with_template(Some(total), &style)
+        Self::with_template(context, Some(total), &style)
     }
 
     /// Creates a spinner for work of unknown length, such as a long SQL statement.
-    pub(super) fn spinner(label: &str) -> Self {
-        let bar = Self::with_template(None, &format!("{label} {{spinner}} {{elapsed}} {{msg}}"));
-        if !bar.0.is_hidden() {
-            bar.0.enable_steady_tick(Duration::from_millis(200));
+    pub(super) fn spinner(context: &Context, label: &str) -> Self {
+        let spinner = Self::with_template(context, None, &format!("{label} {{spinner}} {{elapsed}} {{msg}}"));
+        if !spinner.bar.is_hidden() {
+            spinner.bar.enable_steady_tick(Duration::from_millis(200));
         }
-        bar
+        spinner
     }
 
-    fn with_template(total: Option<u64>, template: &str) -> Self {
-        // Nothing is drawn if standard error is not a terminal. A command for all tenants has one bar for them all.
-        let target =
-            if render::is_recording() { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(10) };
+    fn with_template(context: &Context, total: Option<u64>, template: &str) -> Self {
+        // Nothing is drawn if standard error is not a terminal.
+        let is_silent = context.is_one_of_many();
+        let target = if is_silent { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr_with_hz(10) };
         let bar = ProgressBar::with_draw_target(total, target);
         // An invalid template falls back to the default style instead of failing the command.
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
         }
-        Self(bar, None)
+        Self { bar, lines: None, is_silent }
     }
 
     /// Prints occasional lines if standard error is not a terminal.
     pub(super) fn or_lines(mut self, label: &'static str, unit: &'static str) -> Self {
-        if self.0.is_hidden() && !render::is_recording() {
+        if self.bar.is_hidden() && !self.is_silent {
             let lines = LineReporter { label, unit, due: Cell::new(FIRST_INTERVAL) };
-            if self.0.length() >= Some(ANNOUNCE_THRESHOLD) {
-                lines.print(&self.0);
+            if self.bar.length() >= Some(ANNOUNCE_THRESHOLD) {
+                lines.print(&self.bar);
             }
-            self.1 = Some(lines);
+            self.lines = Some(lines);
         }
         self
     }
 
     pub(super) fn advance(&self, steps: u64) {
-        self.0.inc(steps);
-        if let Some(lines) = self.1.as_ref().filter(|lines| lines.is_due(self.0.elapsed())) {
-            lines.print(&self.0);
+        self.bar.inc(steps);
+        if let Some(lines) = self.lines.as_ref().filter(|lines| lines.is_due(self.bar.elapsed())) {
+            lines.print(&self.bar);
         }
     }
 
     /// Sets the text that follows the counters.
     pub(super) fn set_message(&self, message: String) {
-        self.0.set_message(message);
+        self.bar.set_message(message);
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        self.0.finish_and_clear();
+        self.bar.finish_and_clear();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::LoadOptions;
 
     #[test]
     fn interval_between_lines_grows() {
@@ -125,10 +132,12 @@ mod tests {
         ] {
             assert!(ProgressStyle::with_template(template).is_ok(), "{template}");
         }
-        let bar = Progress::bar("verify", 3, "rows");
+        let options = LoadOptions { text: Some("[database]\npath = 'app.db'".into()), ..LoadOptions::default() };
+        let context = Context::load_quietly(&options).unwrap();
+        let bar = Progress::bar(&context, "verify", 3, "rows");
         bar.advance(2);
         bar.set_message("1 missing".into());
-        assert_eq!(bar.0.position(), 2);
-        Progress::spinner("copy").set_message("half".into());
+        assert_eq!(bar.bar.position(), 2);
+        Progress::spinner(&context, "copy").set_message("half".into());
     }
 }

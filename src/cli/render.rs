@@ -1,6 +1,5 @@
 //! Output of the command line: text, tables and JSON.
 
-use std::cell::RefCell;
 use std::io::{self, IsTerminal, Write};
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
@@ -8,44 +7,54 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::error::{CliError, Exit};
+use crate::cli::report::Output;
+use crate::control::protocol::to_json;
 pub use crate::telemetry::humanize::{bytes, duration};
 use crate::telemetry::logging::is_bidi_control;
 
 /// The minimum width of the last column, in characters.
 const MIN_LAST_COLUMN_WIDTH: usize = 20;
 
-/// A table with named columns. Every row has one value per column.
-#[derive(Clone, Debug, Default, PartialEq)]
+/// Formats each value with [`cell`], for a row of a [`Listing`].
+macro_rules! cells {
+    ($($value:expr),* $(,)?) => {
+        [$($crate::cli::render::cell(&$value)),*]
+    };
+}
+pub(super) use cells;
+
+/// A table with named columns.
+#[derive(Clone, Debug, PartialEq)]
 pub struct Listing {
-    pub columns: Vec<&'static str>,
-    pub rows: Vec<Vec<Value>>,
+    columns: Vec<&'static str>,
+    rows: Vec<Vec<String>>,
 }
 
 impl Listing {
-    pub fn new(columns: &[&'static str]) -> Self {
-        Self { columns: columns.to_vec(), rows: Vec::new() }
+    /// Builds a table. Control characters in the cells are escaped.
+    pub fn of<const N: usize>(columns: [&'static str; N], rows: impl IntoIterator<Item = [String; N]>) -> Self {
+        let escape = |row: [String; N]| row.iter().map(|cell| escape_control(cell)).collect();
+        Self { columns: columns.into(), rows: rows.into_iter().map(escape).collect() }
     }
 
     /// Builds a table from the fields of `rows` that are named in `columns`.
     pub fn from_rows(columns: &[&'static str], rows: &[impl Serialize]) -> Self {
-        let mut listing = Self::new(columns);
-        for row in rows {
-            let fields = serde_json::json!(row);
-            listing.push_row(columns.iter().map(|column| fields[*column].clone()).collect());
+        let row = |fields: Value| columns.iter().map(|column| cell(&fields[*column])).collect();
+        Self { columns: columns.into(), rows: rows.iter().map(to_json).map(row).collect() }
+    }
+
+    /// Adds a first column that names the tenant of each row, unless there are no tenants.
+    pub fn with_tenants<'a>(mut self, tenants: impl IntoIterator<Item = &'a str>) -> Self {
+        let mut tenants = tenants.into_iter().peekable();
+        if tenants.peek().is_some() {
+            self.columns.insert(0, "tenant");
         }
-        listing
+        self.rows.iter_mut().zip(tenants).for_each(|(row, tenant)| row.insert(0, escape_control(tenant)));
+        self
     }
 
-    /// Adds a row, which must have one value per column.
-    pub fn push_row(&mut self, values: Vec<Value>) {
-        debug_assert_eq!(values.len(), self.columns.len());
-        self.rows.push(values);
-    }
-
-    /// Returns the rows as an array of objects keyed by column name.
-    pub fn to_json(&self) -> Value {
-        let object = |row: &Vec<Value>| self.columns.iter().copied().zip(row.iter().cloned()).collect::<Value>();
-        self.rows.iter().map(object).collect()
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
     }
 
     /// Formats the rows as aligned columns, wrapped to `width` if it is given.
@@ -58,7 +67,7 @@ impl Listing {
             table.set_width(width);
         }
         for row in &self.rows {
-            table.add_row(row.iter().map(cell));
+            table.add_row(row);
         }
         // An ID that spans two lines cannot be copied, so only the last column, which holds free text, is wrapped.
         let leading_columns = self.columns.len().saturating_sub(1);
@@ -76,18 +85,26 @@ impl Listing {
 
 /// Formats a value for a table cell. Strings are unquoted and escaped, arrays are joined with commas, and null is
 /// empty.
-pub fn cell(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => escape_control(text),
-        Value::Array(values) => values.iter().map(cell).collect::<Vec<_>>().join(", "),
-        Value::Bool(_) | Value::Number(_) | Value::Object(_) => escape_control(&value.to_string()),
+pub fn cell(value: &(impl Serialize + ?Sized)) -> String {
+    fn format(value: &Value) -> String {
+        match value {
+            Value::Null => String::new(),
+            Value::String(text) => escape_control(text),
+            Value::Array(values) => values.iter().map(format).collect::<Vec<_>>().join(", "),
+            Value::Bool(_) | Value::Number(_) | Value::Object(_) => escape_control(&value.to_string()),
+        }
     }
+    format(&to_json(value))
 }
 
 /// Escapes control and bidirectional formatting characters, so that event data cannot manipulate the terminal.
 pub fn escape_control(text: &str) -> String {
     escaped(text, |_| false)
+}
+
+/// Like [`escape_control`], but keeps newlines and tabs.
+pub(super) fn escape_note(text: &str) -> String {
+    escaped(text, |c| matches!(c, '\n' | '\t'))
 }
 
 fn escaped(text: &str, is_kept: impl Fn(char) -> bool) -> String {
@@ -99,31 +116,32 @@ fn escaped(text: &str, is_kept: impl Fn(char) -> bool) -> String {
     output
 }
 
-/// Writes a list to standard output.
-pub fn list(listing: &Listing, json: bool) -> Result<Exit, CliError> {
-    if json {
-        return self::json(&listing.to_json());
-    }
-    if listing.rows.is_empty() {
-        stderr("none");
-        return Ok(Exit::Ok);
-    }
-    let width = io::stdout().is_terminal().then(terminal_width).flatten();
-    text(&listing.to_table(width))
+/// Writes a table to standard output.
+pub fn table(listing: &Listing) -> Result<Exit, CliError> {
+    let mut out = Output::default();
+    out.table(listing);
+    out.print()
+}
+
+/// Like [`table`].
+pub fn list(listing: &Listing, _json: bool) -> Result<Exit, CliError> {
+    table(listing)
+}
+
+/// Formats a value as indented JSON with sorted keys.
+pub(super) fn pretty(value: &(impl Serialize + ?Sized)) -> String {
+    format!("{:#}\n", to_json(value))
 }
 
 /// Writes a value to standard output as indented JSON.
-pub fn json(value: &Value) -> Result<Exit, CliError> {
-    text(&format!("{value:#}\n"))
+pub fn json(value: &impl Serialize) -> Result<Exit, CliError> {
+    text(&pretty(value))
 }
 
 /// Writes text to standard output verbatim. Unlike `println!`, it does not panic on a closed pipe.
 ///
 /// Like the other writers in this module, it returns [`Exit::Ok`], because most subcommands end by printing.
 pub fn text(text: &str) -> Result<Exit, CliError> {
-    if with_recording(|recording| recording.stdout += text) {
-        return Ok(Exit::Ok);
-    }
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()?;
@@ -138,10 +156,7 @@ pub fn with_exit(written: Result<Exit, CliError>, exit: Exit) -> Result<Exit, Cl
 /// Writes a line to standard error, escaping control characters other than newline and tab. Write errors are ignored,
 /// since there is nowhere to report them.
 pub fn stderr(text: &str) {
-    let text = escaped(text, |c| matches!(c, '\n' | '\t'));
-    if with_recording(|recording| recording.stderr.extend([&text, "\n"])) {
-        return;
-    }
+    let text = escape_note(text);
     if cfg!(test) {
         // The test harness captures only the macro, which would panic on a closed pipe in production.
         eprintln!("{text}");
@@ -150,35 +165,11 @@ pub fn stderr(text: &str) {
     }
 }
 
-/// What a command has printed for one of many tenants.
-#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Recording {
-    pub stdout: String,
-    pub stderr: String,
-}
-
-thread_local! {
-    static RECORDING: RefCell<Option<Recording>> = const { RefCell::new(None) };
-}
-
-/// Runs `command`, and returns what it writes through this module instead of printing it.
-pub fn record<T>(command: impl FnOnce() -> T) -> (T, Recording) {
-    RECORDING.set(Some(Recording::default()));
-    (command(), RECORDING.take().unwrap_or_default())
-}
-
-/// Returns whether this thread is within [`record`].
-pub fn is_recording() -> bool {
-    with_recording(|_| {})
-}
-
-/// Calls `write` and returns true if this thread is recording.
-fn with_recording(write: impl FnOnce(&mut Recording)) -> bool {
-    RECORDING.with_borrow_mut(|recording| recording.as_mut().map(write).is_some())
-}
-
-/// Returns the width of the terminal on standard output.
-fn terminal_width() -> Option<u16> {
+/// Returns the width of standard output, if it is a terminal.
+pub(super) fn terminal_width() -> Option<u16> {
+    if !io::stdout().is_terminal() {
+        return None;
+    }
     if let Some(columns) = std::env::var("COLUMNS").ok().and_then(|c| c.parse().ok()) {
         return Some(columns);
     }
@@ -188,22 +179,10 @@ fn terminal_width() -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn listing() -> Listing {
-        let mut listing = Listing::new(&["seq", "event_id", "last_error"]);
-        listing.push_row(vec![json!(7), json!("evt-7"), Value::Null]);
-        listing.push_row(vec![json!(12), json!("evt-12"), json!("too large\u{1b}[2J")]);
-        listing
-    }
-
-    #[test]
-    fn json_is_an_array_of_objects_with_the_column_names() {
-        assert_eq!(
-            listing().to_json(),
-            json!([{"seq": 7, "event_id": "evt-7", "last_error": null},
-                   {"seq": 12, "event_id": "evt-12", "last_error": "too large\u{1b}[2J"}])
-        );
+        let rows = [cells![7, "evt-7", None::<&str>], ["12", "evt-12", "too large\u{1b}[2J"].map(String::from)];
+        Listing::of(["seq", "event_id", "last_error"], rows)
     }
 
     #[test]
@@ -222,14 +201,8 @@ mod tests {
     }
 
     #[test]
-    fn empty_list_is_an_empty_array() {
-        assert_eq!(Listing::new(&["id"]).to_json(), json!([]));
-    }
-
-    #[test]
     fn narrow_terminal_wraps_and_does_not_overflow() {
-        let mut listing = Listing::new(&["id", "payload"]);
-        listing.push_row(vec![json!(1), json!("word ".repeat(40))]);
+        let listing = Listing::of(["id", "payload"], [cells![1, "word ".repeat(40)]]);
         let table = listing.to_table(Some(40));
         assert!(table.lines().all(|l| l.chars().count() <= 40), "{table}");
     }
@@ -237,8 +210,7 @@ mod tests {
     #[test]
     fn only_the_last_column_wraps() {
         let id = "01a282b5-2466-734d-8250-a56c336a89c5";
-        let mut listing = Listing::new(&["event_id", "last_error"]);
-        listing.push_row(vec![json!(id), json!("word ".repeat(40))]);
+        let listing = Listing::of(["event_id", "last_error"], [cells![id, "word ".repeat(40)]]);
         let table = listing.to_table(Some(70));
         assert!(table.lines().nth(1).is_some_and(|line| line.starts_with(id)), "{table}");
         assert!(table.lines().all(|l| l.chars().count() <= 70), "{table}");

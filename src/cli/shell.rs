@@ -3,8 +3,10 @@
 use std::path::Path;
 
 use clap::CommandFactory;
+use serde::Serialize;
 
 use crate::cli::error::{CliError, Exit};
+use crate::cli::report::{Output, Report};
 use crate::cli::{Cli, render};
 
 /// Prints the completion script of a shell.
@@ -25,8 +27,20 @@ pub(super) fn man(dir: &Path) -> Result<Exit, CliError> {
     Ok(Exit::Ok)
 }
 
-/// Prints the versions to include in a bug report.
-pub(super) fn version() -> Result<Exit, CliError> {
-    let sqlite = rusqlite::version();
-    render::text(&format!("outboxd {}\nsqlite {sqlite} (bundled)\n", env!("CARGO_PKG_VERSION")))
+/// The versions to include in a bug report.
+#[derive(Serialize)]
+pub(super) struct Versions {
+    outboxd: &'static str,
+    sqlite: &'static str,
+}
+
+pub(super) fn versions() -> Versions {
+    Versions { outboxd: env!("CARGO_PKG_VERSION"), sqlite: rusqlite::version() }
+}
+
+impl Report for Versions {
+    fn text(&self, out: &mut Output) {
+        out.line(format!("outboxd {}", self.outboxd));
+        out.line(format!("sqlite {} (bundled)", self.sqlite));
+    }
 }

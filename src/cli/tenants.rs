@@ -2,11 +2,11 @@
 //!
 //! With `--tenant`, the [`Context`] is that of one file, and commands run as they do on any database. Without it, a
 //! command that covers all files gets a [`TenantSet`]. [`TenantSet::visit`] runs a job on each file, and
-//! [`TenantSet::repeat`] runs a whole single-file command on each and merges the output.
+//! [`TenantSet::repeat`] runs a whole single-file command on each and merges the reports.
 
 pub(super) mod commands;
 pub(super) mod findings;
-mod groups;
+pub(super) mod groups;
 pub(super) mod identity;
 pub(super) mod remove;
 mod repeat;
@@ -18,18 +18,19 @@ use std::io::ErrorKind;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 
+use crate::cli::args::JsonFlag;
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
-use crate::cli::render::{self, Recording};
+use crate::cli::report::Report;
 use crate::cli::{CliError, Exit, maintenance};
 use outboxd_core::maintenance::lock;
 use outboxd_core::suggest;
-use outboxd_core::suggestion::Target;
+use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_core::tenants::claim::FileClaim;
 use outboxd_core::tenants::inspect::{self, Findings, InspectCache, InspectSettings};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
-pub(super) use summary::Summary;
+pub(super) use summary::{FileError, OfTenant, Summary};
 
 /// The number of files that are worked on at once. Most of the time is spent waiting for syncs and locks.
 const WORKERS: usize = 8;
@@ -56,17 +57,17 @@ impl Scope {
         maintenance::reject_during_maintenance(context).and_then(Self::of)
     }
 
-    /// Runs a command on the file, or [repeats](TenantSet::repeat) it for each tenant.
-    pub(super) fn run(
+    /// Runs a command on the file and prints its report, or [repeats](TenantSet::repeat) it for each tenant.
+    pub(super) fn run<R: Report + Send>(
         &self,
         label: &'static str,
         file_use: FileUse,
-        json: bool,
-        command: impl Fn(&Context) -> Result<Exit, CliError> + Sync,
+        json: JsonFlag,
+        command: impl Fn(&Context) -> Result<R, CliError> + Sync,
     ) -> Result<Exit, CliError> {
         match self {
-            Self::File(context) => command(context),
-            Self::Tenants(tenants) => tenants.repeat(label, file_use, json, command),
+            Self::File(context) => json.print(&command(context)?),
+            Self::Tenants(tenants) => tenants.repeat(label, file_use, json.json, command),
         }
     }
 }
@@ -88,9 +89,17 @@ pub(super) struct TenantSet {
     settings: InspectSettings,
 }
 
+/// Whom the commands address that a job's messages suggest.
+#[derive(Clone, Copy)]
+enum Audience {
+    EachTenant,
+    /// The messages are printed once for all tenants that have them.
+    AllTenants,
+}
+
 /// What became of one file.
 enum Visit<T> {
-    Done(T, Recording),
+    Done(T),
     Failed(CliError),
     Uninitialized,
     Removed,
@@ -107,10 +116,8 @@ impl TenantSet {
         let names = pattern.list().map_err(|error| {
             let fix = match error.kind() {
                 ErrorKind::NotFound => {
-                    format!(
-                        "create the first file with `{init}`, or correct database.path",
-                        init = suggest!(DbInit, "--tenant", "NAME")
-                    )
+                    let init = suggest!(DbInit, "--tenant", "NAME");
+                    format!("create the first file with `{init}`, or correct database.path")
                 }
                 _ => "run the command as root or as the owner of the directory, or correct database.path".into(),
             };
@@ -138,32 +145,37 @@ impl TenantSet {
     }
 
     /// Runs `job` on each file, and passes each result to `collect`, in no particular order. An error affects only its
-    /// own file. What a job prints is dropped.
+    /// own file. A job must print nothing.
     pub(super) fn visit<T: Send>(
         &self,
         label: &'static str,
         file_use: FileUse,
         job: impl Fn(&Context) -> Result<T, CliError> + Sync,
-        mut collect: impl FnMut(TenantName, T),
+        collect: impl FnMut(TenantName, T),
     ) -> Summary<'_> {
-        self.visit_recording(label, file_use, job, |name, value, _| collect(name, value))
+        self.visit_for(Audience::EachTenant, label, file_use, job, collect)
     }
 
-    fn visit_recording<T: Send>(
+    fn visit_for<T: Send>(
         &self,
+        audience: Audience,
         label: &'static str,
         file_use: FileUse,
         job: impl Fn(&Context) -> Result<T, CliError> + Sync,
-        mut collect: impl FnMut(TenantName, T, Recording),
+        mut collect: impl FnMut(TenantName, T),
     ) -> Summary<'_> {
         let mut summary = Summary::new(&self.pattern);
         let visit = |name: &TenantName| {
-            Target::for_tenant(name).enter(|| self.visit_file(name, file_use, &job)).unwrap_or_else(Visit::Failed)
+            let target = match audience {
+                Audience::AllTenants if self.len() > 1 => Target::for_tenants(Tenants::All),
+                Audience::AllTenants | Audience::EachTenant => Target::for_tenant(name),
+            };
+            target.enter(|| self.visit_file(name, file_use, &job)).unwrap_or_else(Visit::Failed)
         };
         self.in_parallel(label, visit, |name, visit| match visit {
-            Visit::Done(value, recording) => {
+            Visit::Done(value) => {
                 summary.done += 1;
-                collect(name, value, recording);
+                collect(name, value);
             }
             Visit::Failed(error) => drop(summary.failed.insert(name, error)),
             Visit::Uninitialized => drop(summary.skipped.insert(name)),
@@ -184,13 +196,13 @@ impl TenantSet {
             Inspection::Uninitialized if file_use != FileUse::Initialize => return Ok(Visit::Uninitialized),
             _ => {}
         }
-        let context = self.context.for_tenant(name);
+        let context = self.context.for_one_of_many(name);
         lock::check(context.database())?;
         // Its end closes the descriptors that would otherwise be kept for as long as the file exists.
         let claim = FileClaim::acquire(context.database())?;
-        let (result, recording) = render::record(|| job(&context));
+        let result = job(&context);
         claim.release(file_use != FileUse::Read);
-        Ok(Visit::Done(result?, recording))
+        Ok(Visit::Done(result?))
     }
 
     /// Reads a file as the daemon does, without changing it.
@@ -206,7 +218,7 @@ impl TenantSet {
         job: impl Fn(&TenantName) -> T + Sync,
         mut collect: impl FnMut(TenantName, T),
     ) {
-        let progress = Progress::bar(label, self.names.len() as u64, "tenants");
+        let progress = Progress::bar(&self.context, label, self.names.len() as u64, "tenants");
         let (next, (results, received)) = (AtomicUsize::new(0), mpsc::sync_channel(WORKERS));
         std::thread::scope(|scope| {
             for results in vec![results; WORKERS] {

@@ -7,17 +7,19 @@ pub(super) mod all_tenants;
 mod streams;
 
 use std::collections::HashMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rusqlite::Connection;
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
-use crate::cli::render::{self, Listing};
+use crate::cli::render::{self, Listing, cells};
+use crate::cli::report::{Output, Report};
+use crate::cli::tenants::{FileError, OfTenant};
 use crate::cli::{CliError, Exit, control, time_arg};
+use crate::control::operate::{RowOutcome, Tally};
 use crate::control::protocol::Request;
 use crate::nats::read::verify::{PublishedEvent, VerifyResult};
 use crate::telemetry::humanize::{count, count_with};
@@ -50,13 +52,20 @@ struct Mismatch {
     event_id: String,
     stream: String,
     stream_seq: u64,
-    /// `missing`, `moved` or `differs`.
-    finding: &'static str,
+    finding: MismatchKind,
     detail: String,
 }
 
-#[derive(Clone, Debug, Default, Serialize)]
-struct VerifyReport {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum MismatchKind {
+    Missing,
+    Moved,
+    Differs,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct VerifyReport {
     checked: u64,
     held: u64,
     missing: u64,
@@ -67,48 +76,36 @@ struct VerifyReport {
     repaired: u64,
     rows: Vec<Mismatch>,
     seconds: f64,
+    rows_per_second: f64,
+    /// Set if all tenants are verified.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    errors: Option<Vec<OfTenant<FileError>>>,
+    #[serde(skip)]
+    is_repair: bool,
+    #[serde(skip)]
+    lacks_stream: bool,
 }
 
 /// Runs `verify`. Exits with 0 if the stream has every event, 3 if any is missing, moved or different, and 69 if the
 /// stream cannot be read.
-pub fn verify(context: &Context, since: Option<String>, repair: bool, as_json: bool) -> Result<Exit, CliError> {
+pub(super) fn verify(context: &Context, since: Option<String>, repair: bool) -> Result<VerifyReport, CliError> {
     let now = context::now();
     let since = since.map(|text| time_arg::parse_time(&text, now)).transpose()?;
     let conn = direct::open(context.database())?;
     let (total, unproven) = replay::count_published(&conn)?;
     if !context.uses_nats() {
-        return without_stream(total, as_json);
+        // That is an error only if rows refer to a stream.
+        let report = VerifyReport { lacks_stream: true, ..VerifyReport::default() };
+        return if total > 0 { Err(nats_disabled(total)) } else { Ok(report) };
     }
     let streams = Mutex::new(Streams::new(context.config())?);
-    let report = Verification::new(context, &conn, &streams)?.run(&conn, (total, unproven), since, repair, now)?;
-    let exit = if report.rows.is_empty() { Exit::Ok } else { Exit::Partial };
-    render::with_exit(show(&report, repair, as_json), exit)
-}
-
-fn lock<'a, 'c>(streams: &'a Mutex<Streams<'c>>) -> MutexGuard<'a, Streams<'c>> {
-    streams.lock()
+    Verification::new(context, &conn, &streams)?.run(&conn, (total, unproven), since, repair, now)
 }
 
 fn nats_disabled(published: u64) -> CliError {
     let events = count(published, "event");
     let message = format!("NATS is not enabled, so {events} published to a stream cannot be compared");
     CliError::unavailable(message).fix("run the command again with OUTBOXD_NATS_ENABLED=true")
-}
-
-/// Reports that there is no stream. That is an error only if `published` rows refer to one.
-fn without_stream(published: u64, as_json: bool) -> Result<Exit, CliError> {
-    if published > 0 {
-        return Err(nats_disabled(published));
-    }
-    let text = format!(
-        "there is no stream to compare with; `{status}` shows the deliveries to webhooks",
-        status = suggest!(Status)
-    );
-    if as_json {
-        render::stderr(&text);
-        return show(&VerifyReport::default(), false, true);
-    }
-    render::text(&format!("{text}\n"))
 }
 
 /// Creates a single-threaded runtime. The server is the bottleneck, so one thread is enough.
@@ -144,7 +141,7 @@ struct Verification<'a, 'c> {
 impl<'a, 'c> Verification<'a, 'c> {
     fn new(context: &'a Context, conn: &Connection, streams: &'a Mutex<Streams<'c>>) -> Result<Self, CliError> {
         let (source, used) = (context.source(conn)?, subjects::read(conn)?);
-        lock(streams).connect()?;
+        streams.lock().connect()?;
         let current = context.config().relay.template();
         let former =
             used.iter().filter_map(|text| SubjectTemplate::parse(text).ok()).filter(|template| *template != current);
@@ -162,7 +159,7 @@ impl<'a, 'c> Verification<'a, 'c> {
         now: Millis,
     ) -> Result<VerifyReport, CliError> {
         let started = Instant::now();
-        let progress = Progress::bar("verify", total, "rows");
+        let progress = Progress::bar(self.context, "verify", total, "rows");
         let mut page = PAGE;
         loop {
             let rows = replay::read_verifiable(conn, since, page)?;
@@ -173,7 +170,7 @@ impl<'a, 'c> Verification<'a, 'c> {
             progress.advance(rows.len() as u64);
             progress.set_message(format!("{} missing", self.report.missing));
         }
-        Ok(VerifyReport { unproven, seconds: started.elapsed().as_secs_f64(), ..self.report })
+        Ok(VerifyReport { unproven, is_repair: repair, ..self.report }.timed(started.elapsed()))
     }
 
     /// Compares a page of rows with their streams and returns one result per row, in order.
@@ -185,7 +182,7 @@ impl<'a, 'c> Verification<'a, 'c> {
         let mut results = vec![VerifyResult::Expired; rows.len()];
         for (stream, indexes) in by_stream {
             let claims: Vec<PublishedEvent> = indexes.iter().map(|i| self.claim(&rows[*i])).collect();
-            let held = lock(self.streams).verify(stream, &claims)?;
+            let held = self.streams.lock().verify(stream, &claims)?;
             for (index, held) in indexes.into_iter().zip(held) {
                 results[index] = held;
             }
@@ -236,16 +233,16 @@ impl<'a, 'c> Verification<'a, 'c> {
                     continue;
                 }
                 VerifyResult::Moved(at) => {
-                    (&mut self.report.moved, "moved", format!("found at stream sequence {at}"), Some(at))
+                    (&mut self.report.moved, MismatchKind::Moved, format!("found at stream sequence {at}"), Some(at))
                 }
-                VerifyResult::Differs(detail) => (&mut self.report.differs, "differs", detail, None),
-                VerifyResult::Missing(detail) => (&mut self.report.missing, "missing", detail, None),
+                VerifyResult::Differs(detail) => (&mut self.report.differs, MismatchKind::Differs, detail, None),
+                VerifyResult::Missing(detail) => (&mut self.report.missing, MismatchKind::Missing, detail, None),
             };
             *count += 1;
             let stream = self.stream_of(row).to_owned();
             let stream_seq = row.stream_seq.unwrap_or(0);
             // Events of another stream must not be republished to the configured one.
-            if finding != "differs" && stream == self.context.config().stream.name {
+            if finding != MismatchKind::Differs && stream == self.context.config().stream.name {
                 let new_id = found_at.is_none() && self.is_in_duplicate_window(&stream, row, now);
                 missing.push(MissingEvent { event_id: row.event_id.clone(), stream_seq, new_id, found_at });
             }
@@ -263,46 +260,60 @@ impl<'a, 'c> Verification<'a, 'c> {
             }
         }
         if repair && !missing.is_empty() {
-            let (_, result) = control::change(self.context, &Request::EventsRepair { rows: missing })?;
-            let repaired = result.as_array().into_iter().flatten().filter(|row| row["state"] == "repaired");
-            self.report.repaired += repaired.count() as u64;
+            let rows: Vec<RowOutcome> = control::change(self.context, &Request::EventsRepair { rows: missing })?;
+            self.report.repaired += Tally::of_rows(&rows).changed as u64;
         }
         Ok(())
     }
 
     /// Returns whether the stream may still drop this event's ID as a duplicate.
     fn is_in_duplicate_window(&self, stream: &str, row: &OutboxRecord, now: Millis) -> bool {
-        let window = lock(self.streams).duplicate_window(stream);
+        let window = self.streams.lock().duplicate_window(stream);
         let until = Millis::try_from(window.as_millis()).unwrap_or(Millis::MAX).saturating_add(DUPLICATE_WINDOW_MARGIN);
         row.published_at.as_deref().and_then(time::parse).is_none_or(|at| now < at.saturating_add(until))
     }
 }
 
 impl VerifyReport {
-    fn rows_per_second(&self) -> f64 {
-        if self.seconds > 0.0 { self.checked as f64 / self.seconds } else { 0.0 }
-    }
-
-    fn to_json(&self) -> Value {
-        let mut value = json!(self);
-        value["rows_per_second"] = self.rows_per_second().into();
-        value
+    fn timed(self, elapsed: Duration) -> Self {
+        let seconds = elapsed.as_secs_f64();
+        Self { seconds, rows_per_second: if seconds > 0.0 { self.checked as f64 / seconds } else { 0.0 }, ..self }
     }
 }
 
-fn show(report: &VerifyReport, repair: bool, as_json: bool) -> Result<Exit, CliError> {
-    if as_json {
-        return render::json(&report.to_json());
+impl Report for VerifyReport {
+    fn text(&self, out: &mut Output) {
+        if self.lacks_stream {
+            return out.line(no_stream());
+        }
+        if !self.rows.is_empty() {
+            let rows = self
+                .rows
+                .iter()
+                .map(|row| cells![row.seq, row.event_id, row.stream, row.stream_seq, row.finding, row.detail]);
+            let listing = Listing::of(["seq", "event_id", "stream", "stream_seq", "finding", "detail"], rows);
+            out.table(&listing.with_tenants(self.rows.iter().filter_map(|row| row.tenant.as_deref())));
+        }
+        out.text(summary(self));
     }
-    if let Some(first) = report.rows.first() {
-        let columns = ["tenant", "seq", "event_id", "stream", "stream_seq", "finding", "detail"];
-        render::list(&Listing::from_rows(&columns[usize::from(first.tenant.is_none())..], &report.rows), false)?;
+
+    fn json_notes(&self, out: &mut Output) {
+        out.notes(self.lacks_stream.then(no_stream));
     }
-    render::text(&summary(report, report.rows_per_second(), repair))
+
+    fn exit(&self) -> Exit {
+        if self.rows.is_empty() { Exit::Ok } else { Exit::Partial }
+    }
 }
 
-fn summary(report: &VerifyReport, rate: f64, repair: bool) -> String {
-    let VerifyReport { checked, held, missing, moved, differs, expired, unproven, repaired, rows, seconds } = report;
+fn no_stream() -> String {
+    format!("there is no stream to compare with; `{}` shows the deliveries to webhooks", suggest!(Status))
+}
+
+fn summary(report: &VerifyReport) -> String {
+    let VerifyReport { checked, held, missing, moved, differs, expired, unproven, repaired, rows, seconds, .. } =
+        report;
+    let rate = report.rows_per_second;
     let (wrong, listed, took) = (missing + moved + differs, rows.len(), render::duration(*seconds));
     let (checked, held) = (count(*checked, "row"), count_with(*held, "is", "are"));
     let mut lines = vec![format!("{checked} compared in {took} ({rate:.0} per second): {held} in the stream")];
@@ -320,13 +331,13 @@ fn summary(report: &VerifyReport, rate: f64, repair: bool) -> String {
     if wrong > listed as u64 {
         lines.push(format!("only the first {listed} are listed"));
     }
-    if repair && wrong > 0 {
+    if report.is_repair && wrong > 0 {
         lines.push(format!(
             "{repaired} repaired: missing events are pending again and will be published after later events of their \
              aggregate; verify again when nothing is pending"
         ));
     } else if missing + moved > 0 {
-        lines.push(format!("run `{verify}` to republish the missing events", verify = suggest!(Verify, "--repair")));
+        lines.push(format!("run `{}` to republish the missing events", suggest!(Verify, "--repair")));
     }
     lines.join("\n") + "\n"
 }
@@ -337,13 +348,14 @@ mod tests {
 
     #[test]
     fn summary_lists_only_nonzero_counts_and_the_next_step() {
-        let mut report = VerifyReport { checked: 10, held: 10, seconds: 2.0, ..VerifyReport::default() };
-        assert_eq!(summary(&report, 5.0, false), "10 rows compared in 2s (5 per second): 10 are in the stream\n");
+        let mut report =
+            VerifyReport { checked: 10, held: 10, ..VerifyReport::default() }.timed(Duration::from_secs(2));
+        assert_eq!(summary(&report), "10 rows compared in 2s (5 per second): 10 are in the stream\n");
         (report.held, report.missing, report.expired) = (7, 1, 2);
-        let text = summary(&report, 5.0, false);
+        let text = summary(&report);
         assert!(text.contains("1 is missing") && text.contains("verify --repair"), "{text}");
-        report.repaired = 1;
-        let text = summary(&report, 5.0, true);
+        (report.repaired, report.is_repair) = (1, true);
+        let text = summary(&report);
         assert!(text.contains("1 repaired") && !text.contains("outboxd verify --repair"), "{text}");
     }
 }

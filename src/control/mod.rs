@@ -16,6 +16,7 @@ pub mod stats;
 pub mod status;
 pub mod tenants;
 pub mod timeline;
+pub mod webhook_test;
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +25,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use rusqlite::Transaction;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::config::KeyChange;
@@ -33,6 +33,7 @@ use crate::limits;
 use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus, SharedStatus};
+use operate::Outcome;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::maintenance::statistics::DatabaseStats;
@@ -42,7 +43,7 @@ use protocol::Request;
 use status::Status;
 
 /// An operator's write transaction. Its result becomes the body of the reply.
-type OperatorJob = Box<dyn FnMut(&Transaction<'_>) -> Result<Value, StoreError> + Send>;
+type OperatorJob = Box<dyn FnMut(&Transaction<'_>) -> Result<Outcome, StoreError> + Send>;
 
 /// Reads the database statistics on a read connection.
 pub type StatsReader = Arc<dyn Fn() -> BoxFuture<'static, Result<DatabaseStats, StoreError>> + Send + Sync>;
@@ -87,6 +88,12 @@ pub enum ReloadOutcome {
     /// A value from a newer daemon that this version does not know.
     #[serde(other)]
     Unknown,
+}
+
+impl ReloadOutcome {
+    pub fn exit_code(self) -> u8 {
+        if self == Self::Rejected { 78 } else { 0 }
+    }
 }
 
 impl fmt::Display for ReloadOutcome {
@@ -180,11 +187,11 @@ impl Services {
         }
     }
 
-    /// Builds the transaction for one part of a request. It fails without writing if it starts after `expires_at`.
-    pub(crate) fn job(&self, part: &Request, actor: &str, expires_at: Millis) -> OperatorJob {
+    /// Builds the transaction for a request. It fails without writing if it starts after `expires_at`.
+    pub(crate) fn job(&self, request: &Request, actor: &str, expires_at: Millis) -> OperatorJob {
         // Fetch the handlers for each job, because a reload may have changed them.
         let (clock, inboxes) = (self.clock.clone(), self.database.inboxes.borrow().clone());
-        let (request, actor) = (part.clone(), actor.to_owned());
+        let (request, actor) = (request.clone(), actor.to_owned());
         Box::new(move |tx| {
             let now = clock.now();
             if now > expires_at {
@@ -196,7 +203,7 @@ impl Services {
     }
 
     /// Notifies the main loop of a completed request and, for a pause, waits until it has taken effect.
-    pub(crate) async fn finish_request(&self, request: &Request, result: &mut Value) {
+    pub(crate) async fn finish_request(&self, request: &Request, outcome: &mut Outcome) {
         // A lost notification is harmless: the change is stored in the database, which the daemon also reads at
         // startup.
         if let Some(control) = operate::notification(request)
@@ -204,8 +211,8 @@ impl Services {
         {
             tracing::debug!("the daemon is busy; it will see the change at its next check");
         }
-        if operate::is_pause(request) {
-            result["obeyed"] = self.wait_for_pause(request).await.into();
+        if let Outcome::Paused(paused) = outcome {
+            paused.obeyed = self.wait_for_pause(request).await;
         }
     }
 

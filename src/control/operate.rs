@@ -4,23 +4,27 @@
 //! and its audit row are written in the same transaction.
 
 mod captures;
+pub mod dead_letters;
+mod outcome;
+pub mod series;
 pub mod waiting;
 mod webhooks;
 
 use rusqlite::{Connection, Transaction};
-use serde_json::{Value, json};
 
 use crate::control::ControlMsg;
-use crate::control::protocol::{Fault, Reply, Request, WebhookAction};
+use crate::control::protocol::{Fault, Request};
 use crate::control::status::PauseEnd;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
-use outboxd_core::inbox::messages;
+use outboxd_core::outbox::pause;
 use outboxd_core::outbox::replay::{self, ReplaySettings};
-use outboxd_core::outbox::{audit, operations, pause};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_core::webhook::{operations as webhook_operations, store};
+pub use outcome::{
+    BackfillStep, Outcome, OutcomeKind, Paused, Resumed, RowId, RowOutcome, RowState, Tally, WebhookRemoved,
+};
 
 /// Returns the message for the main loop after `request`, if the daemon would otherwise notice the change late.
 pub(super) fn notification(request: &Request) -> Option<ControlMsg> {
@@ -34,11 +38,6 @@ pub(super) fn notification(request: &Request) -> Option<ControlMsg> {
     }
 }
 
-/// Returns whether the request is a pause, whose reply waits for [`pause_has_taken_effect`].
-pub fn is_pause(request: &Request) -> bool {
-    matches!(request, Request::Pause { .. } | Request::Webhook { action: WebhookAction::Pause { .. }, .. })
-}
-
 /// Returns whether the pause that `request` began has taken effect.
 ///
 /// # Errors
@@ -50,64 +49,41 @@ pub fn pause_has_taken_effect(conn: &Connection, request: &Request, now: Millis)
     }
 }
 
-/// Splits a request into parts that each run in their own transaction.
-///
-/// Each dead letter is retried separately, because a handler can take seconds and can roll back the whole transaction.
-pub fn split_request(request: &Request) -> Vec<Request> {
-    match request {
-        Request::InboxRetry { ids } if ids.len() > 1 => {
-            ids.iter().map(|id| Request::InboxRetry { ids: vec![*id] }).collect()
-        }
-        request => vec![request.clone()],
-    }
-}
-
-/// Merges the result of one part into `all`.
-///
-/// A dead letter is reported as `left` if its handler rolled back the transaction, or if it cannot be retried after
-/// others already were.
-///
-/// # Errors
-/// Returns the part's error if the request cannot continue.
-pub fn merge_result(all: &mut Value, part: &Request, result: Result<Value>) -> Result<()> {
-    let result = match (part, result) {
-        (Request::InboxRetry { ids }, Err(error)) if all.is_array() || matches!(error, StoreError::Refused(_)) => {
-            ids.iter().map(|id| json!({"id": id, "state": "left", "detail": chain(&error)})).collect()
-        }
-        (_, result) => result?,
-    };
-    match (all, result) {
-        (Value::Array(all), Value::Array(mut more)) => all.append(&mut more),
-        (all, result) => *all = result,
-    }
-    Ok(())
-}
-
-/// Executes a request in `tx` and returns the result as JSON. `inboxes` provides the handlers for retried messages.
+/// Executes a request in `tx`. `inboxes` provides the handlers for retried messages.
 ///
 /// # Errors
 /// Returns [`StoreError::Refused`] or [`StoreError::NotFound`] with a message for the operator. Nothing is written in
 /// that case.
-pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor: &str, now: Millis) -> Result<Value> {
-    match request {
+pub fn execute(
+    tx: &Transaction<'_>,
+    request: &Request,
+    inboxes: &Inboxes,
+    actor: &str,
+    now: Millis,
+) -> Result<Outcome> {
+    Ok(match request {
         Request::Status
         | Request::TenantStatus { .. }
         | Request::Tenants { .. }
         | Request::Health
         | Request::Reload
-        | Request::Dashboard => Err(StoreError::Refused("this request does not change the database".into())),
-        Request::Pause { for_ms } => {
-            let length = for_ms.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
-            Ok(json!({"paused_until": PauseEnd::new(pause::begin(tx, actor, now, length)?.until)}))
+        | Request::Dashboard
+        | Request::WebhookTest { .. } => {
+            return Err(StoreError::Refused("this request does not change the database".into()));
         }
-        Request::Resume => webhooks::mention_pauses(tx, json!({"was_paused": pause::resume(tx, actor)?}), now),
-        Request::Webhook { name, action } => webhooks::execute(tx, name, action, actor, now),
+        Request::Pause { for_ms } => paused(pause::begin(tx, actor, now, for_ms.map(millis))?.until),
+        Request::Resume => {
+            let was_paused = pause::resume(tx, actor)?;
+            let paused_webhooks = webhook_operations::paused(tx, now)?;
+            Outcome::Resumed(Resumed { was_paused, paused_webhooks, relay_paused: None })
+        }
+        Request::Webhook { name, action } => webhooks::execute(tx, name, action, actor, now)?,
         // Without a stream, these commands act on every webhook concerned.
         Request::EventsRetry { ids, dry_run } if store::is_summarizing(tx)? => {
-            webhooks::retry(tx, actor, None, ids, *dry_run, now)
+            webhooks::retry(tx, actor, None, ids, *dry_run, now)?
         }
         Request::EventsReplay { ids, dry_run, .. } if store::is_summarizing(tx)? => {
-            webhooks::replay(tx, actor, None, ids, *dry_run, now)
+            webhooks::replay(tx, actor, None, ids, *dry_run, now)?
         }
         Request::EventsRetry { ids, dry_run } => {
             let changed = if *dry_run {
@@ -115,7 +91,9 @@ pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
             } else {
                 webhook_operations::retry_with_stream(tx, actor, ids, now)?
             };
-            webhooks::mention_failures(tx, row_results(changed, "pending", *dry_run)).map(Value::from)
+            let mut rows = RowOutcome::list(changed, RowState::Pending, *dry_run);
+            webhooks::mention_failures(tx, &mut rows)?;
+            Outcome::Rows(rows)
         }
         Request::EventsDiscard { ids, reason, even_if_stored, is_backlog, dry_run } => {
             let changed = if *dry_run {
@@ -125,101 +103,61 @@ pub fn execute(tx: &Transaction<'_>, request: &Request, inboxes: &Inboxes, actor
             } else {
                 webhook_operations::discard_everywhere(tx, actor, ids, reason, *even_if_stored)?
             };
-            let (deleted, mut rows) = (changed.done.len(), row_results(changed, "discarded", *dry_run));
-            let left = webhooks::mention_failures(tx, rows.split_off(deleted))?;
-            Ok(rows.into_iter().chain(left).collect())
+            let deleted = changed.done.len();
+            let mut rows = RowOutcome::list(changed, RowState::Discarded, *dry_run);
+            webhooks::mention_failures(tx, &mut rows[deleted..])?;
+            Outcome::Rows(rows)
         }
         Request::EventsReplay { ids, new_id, window_ms, dry_run } => {
-            let window = i64::try_from(*window_ms).unwrap_or(i64::MAX);
-            let manner = ReplaySettings { new_id: *new_id, window, now };
+            let manner = ReplaySettings { new_id: *new_id, window: millis(*window_ms), now };
             let changed =
                 if *dry_run { replay::would_replay(tx, ids, manner)? } else { replay::replay(tx, actor, ids, manner)? };
-            webhooks::mention_failures(tx, row_results(changed, "pending", *dry_run)).map(Value::from)
+            let mut rows = RowOutcome::list(changed, RowState::Pending, *dry_run);
+            webhooks::mention_failures(tx, &mut rows)?;
+            Outcome::Rows(rows)
         }
-        Request::EventsRepair { rows: missing } => {
-            Ok(row_results(replay::repair(tx, actor, missing)?, "repaired", false).into())
+        Request::EventsRepair { rows } => {
+            Outcome::Rows(RowOutcome::list(replay::repair(tx, actor, rows)?, RowState::Repaired, false))
         }
-        Request::InboxRetry { ids } => {
-            if inboxes.is_empty() {
-                let why = "the inbox has no handlers in this configuration; add [[inbox.handler]]";
-                return Err(StoreError::NotFound(why.into()));
-            }
-            // This wraps the whole list, because an error that escapes from it must abort the transaction.
-            capture::suppressed(tx, || {
-                for_each_dead_letter(tx, ids, |id| {
-                    let retried = messages::retry(tx, inboxes, id, now)?;
-                    let outcome = format!("{}: {}", retried.state, retried.detail);
-                    audit::write(tx, actor, "inbox retry", &id.to_string(), &outcome)?;
-                    Ok(json!(retried))
-                })
-            })
+        Request::InboxRetry { ids } => Outcome::Rows(dead_letters::retry(tx, inboxes, actor, ids, now)?),
+        Request::InboxDiscard { ids, reason } => Outcome::Rows(dead_letters::discard(tx, actor, ids, reason)?),
+        Request::WaitingRetry { ids } => Outcome::Rows(waiting::retry(tx, inboxes, actor, ids, now)?),
+        Request::WaitingDiscard { ids, reason } => {
+            Outcome::Rows(waiting::discard(tx, inboxes, actor, ids, reason, now)?)
         }
-        Request::InboxDiscard { ids, reason } => for_each_dead_letter(tx, ids, |id| {
-            let message = messages::discard(tx, id)?;
-            // The audit row keeps the discarded message, including its payload.
-            let detail = json!({"reason": reason, "message": message}).to_string();
-            audit::write(tx, actor, "inbox discard", &id.to_string(), &detail)?;
-            Ok(json!({"id": id, "state": "discarded", "detail": reason}))
-        }),
-        Request::WaitingRetry { ids } => waiting::retry(tx, inboxes, actor, ids, now),
-        Request::WaitingDiscard { ids, reason } => waiting::discard(tx, inboxes, actor, (ids, reason), now),
         Request::CaptureAdd { definition, dry_run, skip_refused } => {
-            captures::add(tx, actor, definition, *dry_run, *skip_refused)
+            Outcome::Captures(vec![captures::add(tx, actor, definition, *dry_run, *skip_refused)?])
         }
-        Request::CaptureRefresh { tables } => captures::refresh(tx, actor, tables),
-        Request::CaptureBackfill { table, kind, idle } => captures::backfill(tx, actor, table, *kind, *idle),
+        Request::CaptureRefresh { tables } => Outcome::Captures(captures::refresh(tx, actor, tables)?),
+        Request::CaptureBackfill { table, kind, idle } => {
+            Outcome::Backfill(captures::backfill(tx, actor, table, *kind, *idle)?)
+        }
         Request::CaptureRemove { table, forget_versions, dry_run } => {
-            Ok(json!([capture::remove(tx, actor, table, *forget_versions, *dry_run)?]))
+            Outcome::Captures(vec![capture::remove(tx, actor, table, *forget_versions, *dry_run)?])
         }
-    }
+    })
 }
 
-/// Applies `change` to each dead letter. One that is missing or rejected is reported as `left`, and the others proceed.
-fn for_each_dead_letter(tx: &Transaction<'_>, ids: &[i64], change: impl Fn(i64) -> Result<Value>) -> Result<Value> {
-    let changed = ids.iter().map(|id| match change(*id) {
-        // If a handler has rolled back the transaction, nothing was changed and the error is returned.
-        Err(error @ (StoreError::NotFound(_) | StoreError::Refused(_))) if !tx.is_autocommit() => {
-            Ok(json!({"id": id, "state": "left", "detail": chain(&error)}))
-        }
-        result => result,
-    });
-    changed.collect()
+fn millis(duration: u64) -> Millis {
+    Millis::try_from(duration).unwrap_or(Millis::MAX)
 }
 
-/// Builds one JSON result per row. Changed rows get `state`, and the others get `left`.
-fn row_results(changed: operations::OperationResult<impl serde::Serialize>, state: &str, dry_run: bool) -> Vec<Value> {
-    let detail = if dry_run { "dry run, nothing was changed" } else { "" };
-    let done = changed.done.into_iter().map(|id| json!({"id": id, "state": state, "detail": detail}));
-    let left = changed.left.into_iter().map(|(id, why)| json!({"id": id, "state": "left", "detail": why}));
-    done.chain(left).collect()
+/// A pause is obeyed only after its transaction has committed, so the caller sets that field.
+fn paused(until: Millis) -> Outcome {
+    Outcome::Paused(Paused { paused_until: PauseEnd::new(until), obeyed: false })
 }
 
-/// Returns what retrying (`state` is `done`) or discarding (`discarded`) dead letters would do.
+/// Returns the outcome of a request whose transaction has failed, if it has one: a dead letter whose handler has
+/// rolled back the transaction is left as it is.
 ///
 /// # Errors
-/// Fails if the database cannot be read.
-pub fn dry_run_dead_letters(conn: &Connection, ids: &[i64], state: &str) -> Result<Vec<Value>> {
-    Ok(row_results(operations::select_dead_letters(conn, ids)?, state, true))
-}
-
-/// Wraps a result in a reply with the [`exit_code`] of its rows.
-pub fn reply(result: Value) -> Reply {
-    let rows = result.as_array().map(Vec::as_slice).unwrap_or_default();
-    let exit = exit_code(rows.len(), rows.iter().filter(|row| is_unchanged(row)).count());
-    Reply::with_exit(exit, result)
-}
-
-/// Returns whether the result for a row says that the change was not made.
-pub fn is_unchanged(row: &Value) -> bool {
-    matches!(row["state"].as_str(), Some("left" | "dead" | "skipped"))
-}
-
-/// Returns 0 if all rows were changed, 3 if some were and 1 if none was.
-pub fn exit_code(rows: usize, unchanged: usize) -> u8 {
-    match unchanged {
-        0 => 0,
-        _ if unchanged == rows => 1,
-        _ => 3,
+/// Returns any other error unchanged.
+pub fn after_rollback(request: &Request, error: StoreError) -> Result<Outcome> {
+    match (request, &error) {
+        (Request::InboxRetry { ids }, StoreError::Refused(_)) => {
+            Ok(Outcome::Rows(ids.iter().map(|id| RowOutcome::left(*id, chain(&error))).collect()))
+        }
+        _ => Err(error),
     }
 }
 
@@ -232,19 +170,4 @@ pub fn to_fault(error: &StoreError) -> Fault {
         _ => 1,
     };
     Fault { exit, what: chain(error), fix: None }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn exit_code_distinguishes_all_some_and_none() {
-        let exit = |states: &[&str]| reply(states.iter().map(|s| json!({"state": s})).collect()).exit;
-        assert_eq!(exit(&["pending", "pending"]), 0);
-        assert_eq!(exit(&["pending", "left"]), 3);
-        assert_eq!(exit(&["left", "dead"]), 1);
-        assert_eq!(exit(&[]), 0);
-        assert_eq!(reply(json!({"paused_until": "x"})).exit, 0);
-    }
 }

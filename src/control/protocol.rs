@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::control::webhook_test::Sample;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::waiting::browse::WaitingId;
@@ -71,6 +72,11 @@ pub enum Request {
     Reload,
     /// Issues a dashboard key.
     Dashboard,
+    /// Sends a sample event to one of the daemon's webhooks, whose URL and secrets stay in the daemon.
+    WebhookTest {
+        name: String,
+        sample: Sample,
+    },
     Pause {
         /// The duration in milliseconds, or `None` to pause until `resume`.
         for_ms: Option<u64>,
@@ -211,6 +217,8 @@ impl Request {
                 Duration::from_secs(10)
             }
             Request::Reload => Duration::from_secs(60),
+            // The webhook's own timeout normally ends the request first.
+            Request::WebhookTest { .. } => Duration::from_secs(300),
             Request::Pause { .. }
             | Request::Resume
             | Request::EventsRetry { .. }
@@ -242,6 +250,13 @@ pub struct Reply {
     pub error: Option<Fault>,
 }
 
+/// The result of [`Request::Dashboard`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DashboardAccess {
+    pub address: String,
+    pub key: String,
+}
+
 /// An error for the user: what went wrong and, optionally, how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
@@ -260,23 +275,33 @@ impl Fault {
     pub fn unavailable(what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self::new(69, what, fix)
     }
+
+    /// Returns whether the request itself was at fault, so that others may still succeed.
+    pub fn is_rejection(&self) -> bool {
+        self.exit == 1
+    }
 }
 
 impl Reply {
     /// Creates a successful reply.
-    pub fn ok(result: Value) -> Self {
-        Self { v: VERSION, exit: 0, result, error: None }
+    pub fn ok(result: impl Serialize) -> Self {
+        Self::with_exit(0, result)
     }
 
     /// Creates a reply with a result and an explicit exit code, for example after a partial success.
-    pub fn with_exit(exit: u8, result: Value) -> Self {
-        Self { v: VERSION, exit, result, error: None }
+    pub fn with_exit(exit: u8, result: impl Serialize) -> Self {
+        Self { v: VERSION, exit, result: to_json(&result), error: None }
     }
 
     /// Creates an error reply.
     pub fn failed(fault: Fault) -> Self {
         Self { v: VERSION, exit: fault.exit, result: Value::Null, error: Some(fault) }
     }
+}
+
+/// Serializes one of our own types. The keys of its objects come out sorted.
+pub fn to_json(value: &(impl Serialize + ?Sized)) -> Value {
+    serde_json::to_value(value).expect("our types have string keys and infallible serializers")
 }
 
 /// Serializes a value as one line of JSON, including the newline.

@@ -8,15 +8,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::UNIX_PREFIX;
-use crate::control::operate;
-use crate::control::protocol::{Fault, Reply, Request, RequestEnvelope};
+use crate::control::operate::series::{self, FrontEnd};
+use crate::control::operate::{self, Outcome, OutcomeKind};
+use crate::control::protocol::{DashboardAccess, Fault, Reply, Request, RequestEnvelope};
 use crate::control::socket::{self, RequestHandler, SocketListener};
-use crate::control::{ControlMsg, ReloadOutcome, Services};
+use crate::control::webhook_test::{self, Sample, WebhookTester};
+use crate::control::{ControlMsg, Services};
 use crate::database::writer::JobKind;
 use crate::limits;
 use outboxd_core::event::Millis;
@@ -32,9 +33,15 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// Serves the control socket until `stop` is cancelled. A failure to bind is shown in the status and retried every
 /// second.
-pub async fn run(services: Services, candidates: Vec<PathBuf>, database: PathBuf, stop: CancellationToken) {
+pub async fn run(
+    services: Services,
+    webhooks: watch::Receiver<Vec<WebhookTester>>,
+    candidates: Vec<PathBuf>,
+    database: PathBuf,
+    stop: CancellationToken,
+) {
     let path = socket::choose(&candidates).to_path_buf();
-    let handler = Arc::new(ControlHandler { services: services.clone(), database: database.clone() });
+    let handler = Arc::new(ControlHandler { services: services.clone(), webhooks, database: database.clone() });
     while !stop.is_cancelled() {
         match SocketListener::bind(&path, socket_mode(&database), &services.sockets) {
             Ok(listener) => {
@@ -94,12 +101,13 @@ fn dashboard_url(listen: &str) -> String {
 }
 
 fn reply(result: Result<impl serde::Serialize, StoreError>) -> Reply {
-    result.map_or_else(|error| Reply::failed(operate::to_fault(&error)), |value| Reply::ok(json!(value)))
+    result.map_or_else(|error| Reply::failed(operate::to_fault(&error)), Reply::ok)
 }
 
 /// Handles the requests that arrive on the control socket.
 struct ControlHandler {
     services: Services,
+    webhooks: watch::Receiver<Vec<WebhookTester>>,
     database: PathBuf,
 }
 
@@ -121,22 +129,23 @@ impl ControlHandler {
         match &envelope.request {
             Request::Status => {
                 let status = self.services.status().await;
-                Reply::ok(json!(status.unwrap_or_else(|error| self.services.status_without_stats(&error))))
+                Reply::ok(status.unwrap_or_else(|error| self.services.status_without_stats(&error)))
             }
             Request::TenantStatus { name } => reply(self.services.tenant_status(name)),
             Request::Tenants { search, offset, limit } => {
                 let (limit, now) = ((*limit).min(limits::HTTP_LIST_ROWS as usize), self.services.clock.now());
                 reply(self.services.require_tenants().map(|all| all.table.list(search, *offset, limit, now)))
             }
-            Request::Health => Reply::ok(json!(self.services.health())),
+            Request::Health => Reply::ok(self.services.health()),
             Request::Reload => self.reload().await,
             Request::Dashboard => self.dashboard(&actor),
+            Request::WebhookTest { name, sample } => self.test_webhook(name, sample).await,
             _ if self.services.tenants.is_some() => Reply::failed(Fault::new(
                 1,
                 "this daemon serves one file per tenant, and the request names none; nothing was written",
                 "run the command with the daemon's configuration and --tenant NAME",
             )),
-            request => self.execute(request, &actor, envelope.expires_at).await,
+            request => self.execute(request, actor, envelope.expires_at).await,
         }
     }
 
@@ -147,14 +156,11 @@ impl ControlHandler {
             return Reply::failed(busy());
         }
         match tokio::time::timeout(RELOAD_TIMEOUT, reloaded_rx).await {
-            Ok(Ok(reloaded)) => {
-                let exit = if reloaded.result == ReloadOutcome::Rejected { 78 } else { 0 };
-                Reply::with_exit(exit, json!(reloaded))
-            }
+            Ok(Ok(reloaded)) => Reply::with_exit(reloaded.result.exit_code(), reloaded),
             Ok(Err(_)) => Reply::failed(busy()),
             Err(_) => Reply::failed(Fault::unavailable(
                 format!("the reload is still in progress after {} s", RELOAD_TIMEOUT.as_secs()),
-                format!("check config.last_reload in `{status}`", status = suggest!(Status)),
+                format!("check config.last_reload in `{}`", suggest!(Status)),
             )),
         }
     }
@@ -166,7 +172,7 @@ impl ControlHandler {
             let (what, fix) = match status.http.problem.as_str() {
                 "" => (
                     "HTTP is disabled in the configuration".to_owned(),
-                    format!("set http.listen, then run `{reload}`", reload = suggest!(Reload)),
+                    format!("set http.listen, then run `{}`", suggest!(Reload)),
                 ),
                 problem => (
                     format!("the HTTP server is not listening: {problem}"),
@@ -176,7 +182,7 @@ impl ControlHandler {
             return Reply::failed(Fault::unavailable(what, fix));
         }
         match self.services.keys.issue(actor) {
-            Ok(key) => Reply::ok(json!({"address": dashboard_url(&status.http.listen), "key": key})),
+            Ok(key) => Reply::ok(DashboardAccess { address: dashboard_url(&status.http.listen), key }),
             Err(error) => Reply::failed(Fault::new(
                 70,
                 format!("cannot generate a dashboard key: {error}"),
@@ -185,20 +191,59 @@ impl ControlHandler {
         }
     }
 
-    async fn execute(&self, request: &Request, actor: &str, expires_at: Millis) -> Reply {
-        let mut result = Value::Null;
-        for part in operate::split_request(request) {
-            let job = self.services.job(&part, actor, expires_at);
-            let part_result = match self.services.database.ingest.check_available() {
-                Ok(()) => self.services.database.writer.write(JobKind::Operate, job).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = operate::merge_result(&mut result, &part, part_result) {
-                return Reply::failed(operate::to_fault(&error));
-            }
+    async fn test_webhook(&self, name: &str, sample: &Sample) -> Reply {
+        let webhooks = self.webhooks.borrow().clone();
+        let result = match webhooks.iter().find(|webhook| webhook.name() == name) {
+            Some(webhook) => webhook.send(sample, self.services.clock.now()).await,
+            None => Err(webhook_test::unknown(name, &Vec::from_iter(webhooks.iter().map(WebhookTester::name)))),
+        };
+        result.map_or_else(Reply::failed, Reply::ok)
+    }
+
+    /// Runs one transaction, except for dead letters. The client drives the other series itself, which keeps each
+    /// request within its timeout.
+    async fn execute(&self, request: &Request, actor: String, expires_at: Millis) -> Reply {
+        let mut front = SocketFrontEnd { services: self.services.clone(), actor, expires_at };
+        let outcome = match request {
+            Request::InboxRetry { ids } => series::retry_dead_letters(&mut front, ids).await.map(Outcome::Rows),
+            _ => front.execute(request).await,
+        };
+        match outcome {
+            Ok(outcome) => Reply::with_exit(outcome.exit_code(), outcome),
+            Err(error) => Reply::failed(operate::to_fault(&error)),
         }
-        self.services.finish_request(request, &mut result).await;
-        operate::reply(result)
+    }
+}
+
+/// Hands transactions to the writer, past the limits on HTTP requests.
+struct SocketFrontEnd {
+    services: Services,
+    actor: String,
+    expires_at: Millis,
+}
+
+impl SocketFrontEnd {
+    async fn execute(&self, request: &Request) -> Result<Outcome, StoreError> {
+        let (database, job) = (&self.services.database, self.services.job(request, &self.actor, self.expires_at));
+        let written = match database.ingest.check_available() {
+            Ok(()) => database.writer.write(JobKind::Operate, job).await,
+            Err(error) => Err(error),
+        };
+        let mut outcome = written.or_else(|error| operate::after_rollback(request, error))?;
+        self.services.finish_request(request, &mut outcome).await;
+        Ok(outcome)
+    }
+}
+
+impl FrontEnd for SocketFrontEnd {
+    type Error = StoreError;
+
+    async fn run_one<T: OutcomeKind>(&mut self, request: &Request) -> Result<T, StoreError> {
+        T::from_outcome(self.execute(request).await?)
+    }
+
+    fn fault(error: &StoreError) -> Fault {
+        operate::to_fault(error)
     }
 }
 

@@ -96,7 +96,13 @@ impl Startup {
         let (http_settings, settings_rx) = watch::channel(http_settings(&config));
         let http = tokio::spawn(http::run(services.clone(), settings_rx, stop_listeners.clone()));
         let sockets = control::socket::candidates(config.admin.socket.as_deref(), path);
-        tokio::spawn(control::server::run(services.clone(), sockets, path.to_owned(), stop_listeners.clone()));
+        tokio::spawn(control::server::run(
+            services.clone(),
+            webhooks.testers(),
+            sockets,
+            path.to_owned(),
+            stop_listeners.clone(),
+        ));
 
         notifier.ready(&services.shared_status().snapshot().summary());
         tokio::spawn(notifier.clone().run_watchdog(services.shared_status()));

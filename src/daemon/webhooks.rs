@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::config::{Config, ReloadPlan, Webhook};
+use crate::control::webhook_test::WebhookTester;
 use crate::daemon::{StartError, exit, fail};
 use crate::database::pool::Store;
 use crate::http_client::{ClientOptions, HttpClient};
@@ -26,19 +27,25 @@ use outboxd_core::webhook::store::is_summarizing;
 type Clients = BTreeMap<String, Arc<HttpClient>>;
 
 /// Clients that have been built and checked, but are not in use yet.
-pub(super) struct PreparedClients(Clients);
+pub(super) struct PreparedClients(Clients, Vec<WebhookTester>);
 
 /// The clients in use, and the channel through which the relay receives them.
 pub(super) struct WebhookClients {
     clients: Clients,
     endpoints: watch::Sender<WebhookEndpoints>,
+    testers: watch::Sender<Vec<WebhookTester>>,
     status: SharedDatabaseStatus,
 }
 
 impl WebhookClients {
     /// Builds the clients of the initial configuration. This reads their files, but does not use the network.
     pub(super) fn start(config: &Config, status: SharedDatabaseStatus) -> Result<Self, StartError> {
-        let mut this = Self { clients: Clients::new(), endpoints: watch::Sender::default(), status };
+        let mut this = Self {
+            clients: Clients::new(),
+            endpoints: watch::Sender::default(),
+            testers: watch::Sender::default(),
+            status,
+        };
         let prepared = this.prepare(config, &ReloadPlan::default());
         this.install(prepared.map_err(|why| fail(exit::CONFIGURATION, "cannot start", &why))?);
         Ok(this)
@@ -48,19 +55,27 @@ impl WebhookClients {
         self.endpoints.subscribe()
     }
 
+    /// Returns the webhooks for `outboxd webhook test`.
+    pub(super) fn testers(&self) -> watch::Receiver<Vec<WebhookTester>> {
+        self.testers.subscribe()
+    }
+
     /// Builds the clients of `config`. A webhook that `plan` does not affect keeps its client, and so its connections.
     ///
     /// # Errors
     /// Describes every webhook whose client cannot be built.
     pub(super) fn prepare(&self, config: &Config, plan: &ReloadPlan) -> Result<PreparedClients, String> {
-        let (mut clients, mut problems) = (Clients::new(), Vec::new());
+        let (mut clients, mut testers, mut problems) = (Clients::new(), Vec::new(), Vec::new());
         for webhook in config.webhooks.iter().filter(|_| config.relay.enabled) {
             match self.client_for(webhook, plan) {
-                Ok(client) => drop(clients.insert(webhook.name.clone(), client)),
+                Ok(client) => {
+                    testers.push(WebhookTester::new(webhook, client.origin(), client.clone()));
+                    clients.insert(webhook.name.clone(), client);
+                }
                 Err(problem) => problems.push(problem),
             }
         }
-        if problems.is_empty() { Ok(PreparedClients(clients)) } else { Err(problems.join("; ")) }
+        if problems.is_empty() { Ok(PreparedClients(clients, testers)) } else { Err(problems.join("; ")) }
     }
 
     fn client_for(&self, webhook: &Webhook, plan: &ReloadPlan) -> Result<Arc<HttpClient>, String> {
@@ -79,9 +94,10 @@ impl WebhookClients {
     }
 
     /// Puts the clients into use. Call this before the relay receives the settings that refer to them.
-    pub(super) fn install(&mut self, PreparedClients(clients): PreparedClients) {
+    pub(super) fn install(&mut self, PreparedClients(clients, testers): PreparedClients) {
         let endpoints = clients.iter().map(|(name, client)| (name.clone(), client.clone() as Arc<dyn WebhookEndpoint>));
         self.endpoints.send_replace(endpoints.collect());
+        self.testers.send_replace(testers);
         let urls = clients.iter().map(|(name, client)| (name.clone(), client.origin())).collect();
         self.status.update(|status| status.webhook_urls = urls);
         self.clients = clients;

@@ -7,22 +7,24 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
-use serde::Deserialize;
-use serde_json::{Value, json};
-use tokio::time::Instant;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use crate::control::ingest::{BytesPermit, IngestError, WhenBusy};
-use crate::control::operate;
-use crate::control::protocol::{Request, WebhookAction};
+use crate::control::Services;
+use crate::control::ingest::{IngestError, WhenBusy};
+use crate::control::operate::series::{self, FrontEnd};
+use crate::control::operate::{self, OutcomeKind, Paused, Resumed, RowOutcome, WebhookRemoved};
+use crate::control::protocol::{Fault, Request, WebhookAction};
 use crate::database::writer::JobKind;
+use crate::http::AppState;
 use crate::http::body::{self, MediaType};
 use crate::http::events::ingest_problem;
 use crate::http::problem::{Problem, bad_request};
-use crate::http::{AppState, RouteResult, json_response, waiting};
+use crate::http::response::{Json, JsonResult};
 use crate::limits;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::waiting::browse::WaitingId;
-use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::removal::{self, RemovalStep};
 
 /// The caller's name for the audit log. The authorization middleware adds it to the request.
@@ -115,70 +117,93 @@ fn unprocessable(detail: String) -> Problem {
     Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
 }
 
+/// The result, per item if the request has `ids`.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub(super) enum OperateResponse {
+    Items(Vec<RowOutcome>),
+    Paused(Paused),
+    Resumed(Resumed),
+    Removed(WebhookRemoved),
+}
+
 pub(super) async fn post(
     State(app): State<AppState>,
     Extension(actor): Extension<AuditActor>,
     headers: HeaderMap,
     body: Body,
-) -> RouteResult {
+) -> JsonResult<OperateResponse> {
     if let Err(problem) = MediaType::from_headers(&headers, &[MediaType::Json]) {
         return Err(body::linger(body.into_data_stream(), problem).await);
     }
     let (bytes, reservation) = body::read(&app.services.database.ingest, body, MAX_BODY_BYTES).await?;
-    let result = execute(&app, &bytes, reservation, actor).await?;
-    Ok(json_response(StatusCode::OK, &result))
+    let request = OperateCommand::parse(&bytes)?;
+    // A long series must not hold memory that ingest needs, and waits for its turn instead of failing halfway.
+    let is_long =
+        matches!(request, Request::WaitingRetry { .. } | Request::Webhook { action: WebhookAction::Remove(_), .. });
+    let (_reservation, when_busy) = if is_long {
+        drop((bytes, reservation));
+        (None, WhenBusy::Wait)
+    } else {
+        (Some(reservation), WhenBusy::Reject)
+    };
+    let mut front = HttpFrontEnd { services: app.services.clone(), actor, when_busy };
+    execute(&mut front, &request).await.map(Json::new).map_err(|error| ingest_problem(&app, &error))
 }
 
-async fn execute(app: &AppState, bytes: &[u8], reservation: BytesPermit, actor: AuditActor) -> Result<Value, Problem> {
-    let services = &app.services;
-    let request = OperateCommand::parse(bytes)?;
-    if let Request::Webhook { name, action: WebhookAction::Remove(_) } = &request {
-        drop(reservation);
-        return remove_webhook(app, name, &actor).await;
-    }
-    if let Request::WaitingRetry { ids } = &request {
-        drop(reservation);
-        let mut result = waiting::retry(app, ids.clone(), &actor.0).await?;
-        services.finish_request(&request, &mut result).await;
-        return Ok(result);
-    }
-    let mut result = Value::Null;
-    for part in operate::split_request(&request) {
-        let job = services.job(&part, &actor.0, Millis::MAX);
-        let part_result = match services.database.ingest.write(JobKind::Operate, None, WhenBusy::Reject, job).await {
-            Err(IngestError::Store(error)) => Err(error),
-            // Earlier parts are already committed, so the response must still report them.
-            Err(error) if result.is_array() => Err(StoreError::Refused(error.to_string())),
-            part_result => Ok(part_result.map_err(|error| ingest_problem(app, &error))?),
-        };
-        operate::merge_result(&mut result, &part, part_result).map_err(|error| Problem::from_store_error(&error))?;
-    }
-    drop(reservation);
-    services.finish_request(&request, &mut result).await;
-    Ok(result)
+async fn execute(front: &mut HttpFrontEnd, request: &Request) -> Result<OperateResponse, IngestError> {
+    Ok(match request {
+        Request::Webhook { name, action: WebhookAction::Remove(_) } => {
+            OperateResponse::Removed(remove_webhook(front, name).await?)
+        }
+        Request::Pause { .. } | Request::Webhook { action: WebhookAction::Pause { .. }, .. } => {
+            OperateResponse::Paused(front.run_one(request).await?)
+        }
+        Request::Resume | Request::Webhook { action: WebhookAction::Resume {}, .. } => {
+            OperateResponse::Resumed(front.run_one(request).await?)
+        }
+        Request::WaitingRetry { ids } => OperateResponse::Items(series::retry_waiting(front, ids.clone(), drop).await?),
+        Request::InboxRetry { ids } => OperateResponse::Items(series::retry_dead_letters(front, ids).await?),
+        _ => OperateResponse::Items(front.run_one(request).await?),
+    })
 }
 
-/// Removes a webhook in as many transactions as that takes.
-async fn remove_webhook(app: &AppState, name: &str, actor: &AuditActor) -> Result<Value, Problem> {
-    let (ingest, to_problem) = (&app.services.database.ingest, |error: IngestError| ingest_problem(app, &error));
+async fn remove_webhook(front: &mut HttpFrontEnd, name: &str) -> Result<WebhookRemoved, IngestError> {
     let webhook = name.to_owned();
     let count = move |conn: &_| {
         removal::find_removable(conn, &webhook, false)?;
         removal::count_unfinished(conn, &webhook)
     };
-    let unfinished = ingest.read_for_monitoring(count).await.map_err(to_problem)?;
-    let mut step = RemovalStep { given_up: Some(unfinished), ..RemovalStep::default() };
-    loop {
-        let started = Instant::now();
-        let job = app.services.job(&WebhookAction::Remove(step).at(name), &actor.0, Millis::MAX);
-        if ingest.write(JobKind::Operate, None, WhenBusy::Wait, job).await.map_err(to_problem)?["removed"] == true {
-            return Ok(
-                json!({"name": name, "pending": unfinished.pending, "failed": unfinished.failed, "removed": true}),
-            );
+    let unfinished = front.services.database.ingest.read_for_monitoring(count).await?;
+    series::remove_webhook(front, name, RemovalStep { given_up: Some(unfinished), ..RemovalStep::default() }).await?;
+    Ok(WebhookRemoved::new(name, unfinished, true))
+}
+
+/// Runs transactions within the limits on HTTP requests.
+struct HttpFrontEnd {
+    services: Services,
+    actor: AuditActor,
+    when_busy: WhenBusy,
+}
+
+impl FrontEnd for HttpFrontEnd {
+    type Error = IngestError;
+
+    async fn run_one<T: OutcomeKind>(&mut self, request: &Request) -> Result<T, IngestError> {
+        let job = self.services.job(request, &self.actor.0, Millis::MAX);
+        let mut outcome = match self.services.database.ingest.write(JobKind::Operate, None, self.when_busy, job).await {
+            Err(IngestError::Store(error)) => operate::after_rollback(request, error)?,
+            written => written?,
+        };
+        self.services.finish_request(request, &mut outcome).await;
+        Ok(T::from_outcome(outcome)?)
+    }
+
+    fn fault(error: &IngestError) -> Fault {
+        match error {
+            IngestError::Store(error) => operate::to_fault(error),
+            unavailable => Fault::unavailable(unavailable.to_string(), "try again"),
         }
-        step.given_up = None;
-        // Leave the write lock to the application for at least half of the time.
-        tokio::time::sleep(started.elapsed()).await;
     }
 }
 

@@ -4,17 +4,16 @@ use std::time::Instant;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Extension, Path, Query, State};
-use axum::response::IntoResponse;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::control::history::{HistoryRange, Sample};
 use crate::control::timeline::{TimelineEntry, timeline, waits_for, webhooks};
+use crate::http::AppState;
 use crate::http::events::ingest_problem;
 use crate::http::problem::{Problem, bad_request};
 use crate::http::response::{Json, JsonResult};
 use crate::http::routes::Caller;
-use crate::http::{AppState, RouteResult};
 use crate::limits;
 use crate::telemetry::recent_log;
 use outboxd_core::event::time;
@@ -338,13 +337,6 @@ pub(super) async fn read<T: Send + 'static>(
         job(conn).map(|found| Json::read_in(started.elapsed(), found))
     };
     app.services.database.ingest.read_for_monitoring(timed).await.map_err(|error| ingest_problem(app, &error))
-}
-
-pub(super) async fn read_json<T: Serialize + Send + 'static>(
-    app: &AppState,
-    job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Send + 'static,
-) -> RouteResult {
-    read(app, job).await.map(IntoResponse::into_response)
 }
 
 pub(super) fn row_limit(limit: Option<u32>) -> Result<u32, Problem> {

@@ -20,6 +20,7 @@ use crate::inbox::handlers::{HandlerContext, HandlerError};
 use crate::inbox::identity::{InboundEvent, identify};
 use crate::inbox::position;
 use crate::inbox::types::Disposition;
+use crate::inbox::waiting::operations::RetryState;
 use crate::inbox::waiting::{self, WaitState};
 use crate::jetstream::inbound::{InboundHeaders, InboundMessage};
 use crate::limits;
@@ -288,8 +289,8 @@ fn not_found(id: i64) -> StoreError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DeadLetterRetry {
     pub id: i64,
-    /// `done` or `dead`.
-    pub state: &'static str,
+    /// [`RetryState::Done`] or [`RetryState::Dead`].
+    pub state: RetryState,
     /// A description of the result for the operator.
     pub detail: String,
 }
@@ -321,20 +322,20 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
     if is_emptied {
         let seq = message.stream_seq;
         let detail = format!("its content was not stored; it was message {seq} of stream {stream}");
-        return Ok(DeadLetterRetry { id, state: "dead", detail });
+        return Ok(DeadLetterRetry { id, state: RetryState::Dead, detail });
     }
     match reapply(tx, inbox, id, (&stream, &message), now)? {
         Ok(detail) => {
             const DONE: &str = "UPDATE inbox_events SET state = 'done', done_at = ?2 WHERE id = ?1";
             tx.execute(DONE, (id, time::format_stored(now))).step("update a dead letter")?;
             waiting::unblock(tx, id)?;
-            Ok(DeadLetterRetry { id, state: "done", detail })
+            Ok(DeadLetterRetry { id, state: RetryState::Done, detail })
         }
         Err(reason) => {
             let reason = text::sanitize_reason(&reason);
             const DEAD: &str = "UPDATE inbox_events SET reason = ?2 WHERE id = ?1";
             tx.execute(DEAD, (id, &reason)).step("update a dead letter")?;
-            Ok(DeadLetterRetry { id, state: "dead", detail: reason })
+            Ok(DeadLetterRetry { id, state: RetryState::Dead, detail: reason })
         }
     }
 }

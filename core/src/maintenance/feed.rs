@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::{Connection, Row};
 
-use crate::event::{Millis, Seq};
-use crate::maintenance::statistics::{self, EventDetails};
+use crate::event::Seq;
 use crate::outbox::generation::highest_seq;
 use crate::schema::webhooks::{self, SUMMARY_MARKER};
 use crate::sqlite::error::{Result, Step};
@@ -62,14 +61,6 @@ impl Feed {
         }
         *self = Self { after: highest, unfinished, errors };
         Ok(changes)
-    }
-}
-
-/// Reads an event that a poll has reported. Returns `None` if it is gone, as a discarded event is.
-pub fn event(conn: &Connection, seq: Seq, now: Millis) -> Result<Option<EventDetails>> {
-    match statistics::list_after(conn, seq.saturating_sub(1), 1)?.first() {
-        Some(line) if line.seq == seq => statistics::event_details(conn, &line.event_id, now),
-        Some(_) | None => Ok(None),
     }
 }
 

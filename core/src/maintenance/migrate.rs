@@ -12,7 +12,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::maintenance::classic::{self, ConversionPlan};
-use crate::maintenance::upgrade;
+use crate::maintenance::{dropped_tables, upgrade};
 use crate::outbox::audit;
 use crate::schema::versions;
 use crate::schema::{self, SchemaLayout, ddl, repair};
@@ -105,7 +105,9 @@ pub fn migrate_with_progress(
             migration.changes.extend(classic::run(&tx, &plan, options, progress)?);
             migration.plan = Some(plan);
         }
-        SchemaLayout::Ours { version: ddl::VERSION } => migration.changes.extend(schema::repair_all(&tx)?),
+        SchemaLayout::Ours { version: ddl::VERSION } => {
+            migration.changes.extend(dropped_tables::repair(&tx, &options.actor)?)
+        }
         SchemaLayout::Ours { .. } | SchemaLayout::Empty | SchemaLayout::Foreign { .. } => {
             schema::require_current(&tx, path)?
         }

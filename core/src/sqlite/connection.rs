@@ -97,6 +97,8 @@ pub(crate) fn may_checkpoint(path: &Path) -> bool {
 pub struct OpenedConnection {
     pub conn: Connection,
     pub notes: Vec<String>,
+    /// The one of `notes` that reports the conversion to WAL mode, if there was one.
+    pub wal_conversion: Option<String>,
 }
 
 /// Identifies a file by device and inode.
@@ -144,15 +146,17 @@ const WAL_CAVEATS: &str = "WAL mode is stored in the file. While the daemon runs
 pub fn open(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<OpenedConnection> {
     let existed = FileIdentity::from_path(path);
     let conn = open_without_conversion(path, access, settings)?;
-    let mut notes = Vec::from_iter(file_system_warning(path));
-    if access != Access::Read && ensure_wal_mode(&conn, path).map_err(|e| e.with_path(path))? && existed.is_some() {
-        notes.push(format!(
+    let is_converted =
+        access != Access::Read && ensure_wal_mode(&conn, path).map_err(|e| e.with_path(path))? && existed.is_some();
+    let wal_conversion = is_converted.then(|| {
+        format!(
             "{} was in rollback-journal mode and is now in WAL mode; transactions over ATTACHed databases are now \
              atomic only within each file",
             path.display()
-        ));
-    }
-    Ok(OpenedConnection { conn, notes })
+        )
+    });
+    let notes = file_system_warning(path).into_iter().chain(wal_conversion.clone()).collect();
+    Ok(OpenedConnection { conn, notes, wal_conversion })
 }
 
 /// Returns a notice for the user if [`open`] would convert the file to WAL mode.

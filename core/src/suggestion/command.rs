@@ -9,7 +9,8 @@ pub(super) enum Reach {
     Daemon,
     /// All tenants, unless `--tenant` is given.
     AnyFiles,
-    /// One file, so it needs `--tenant` if there are tenants.
+    /// One file, so it needs `--tenant` if there are tenants. This includes a command that could cover all tenants, but
+    /// would harm those that a message is not about.
     OneFile,
 }
 
@@ -49,7 +50,7 @@ commands! {
     CaptureBackfill = "capture backfill", AnyFiles;
     CaptureList = "capture list", AnyFiles;
     CaptureRefresh = "capture refresh", AnyFiles;
-    CaptureRemove = "capture remove", AnyFiles;
+    CaptureRemove = "capture remove", OneFile;
     ConfigCheck = "config check", Daemon;
     ConfigDefault = "config default", Nothing;
     CopyInit = "copy init", Nothing;
@@ -68,6 +69,7 @@ commands! {
     EventsList = "events list", AnyFiles;
     EventsReplay = "events replay", OneFile;
     EventsRetry = "events retry", OneFile;
+    EventsShow = "events show", OneFile;
     EventsTail = "events tail", OneFile;
     Explain = "explain", Nothing;
     InboxDiscard = "inbox discard", OneFile;

@@ -8,7 +8,7 @@ use crate::cli::args::{ChangeFlags, JsonFlag};
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::{CaptureOptions, Image};
 
-#[derive(Clone, Debug, Subcommand)]
+#[derive(Debug, Subcommand)]
 pub(in crate::cli) enum CaptureCommand {
     /// Capture a table's changes as TYPE.created, TYPE.updated and TYPE.deleted events
     #[command(override_usage = "outboxd capture add [OPTIONS] <TABLE|--all>")]
@@ -20,7 +20,7 @@ pub(in crate::cli) enum CaptureCommand {
         #[arg(long, conflicts_with_all = ["table", "key", "aggregate_type", "exclude", "columns", "all_columns", "include"])]
         all: bool,
         /// Also emit events for the existing rows, unless a backfill has already done so
-        #[arg(long, conflicts_with_all = ["dry_run", "json"])]
+        #[arg(long, conflicts_with = "dry_run")]
         backfill: bool,
         #[command(flatten)]
         options: AddOptions,

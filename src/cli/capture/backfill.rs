@@ -4,13 +4,14 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use serde::Serialize;
-use serde_json::json;
 
-use crate::cli::context::{self, Context};
+use crate::cli::context::Context;
 use crate::cli::control::Session;
 use crate::cli::progress::Progress;
-use crate::cli::render::{self, escape_control};
+use crate::cli::render::escape_control;
+use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
+use crate::control::operate::BackfillStep;
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::capture;
@@ -19,34 +20,40 @@ use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::StoreError;
 
 /// Backfills one table.
-pub fn backfill_table(
+pub(super) fn backfill_table(
     context: &Context,
     table: &str,
     kind: BackfillKind,
     dry_run: bool,
-    as_json: bool,
-) -> Result<Exit, CliError> {
+) -> Result<TableReport, CliError> {
     let mut result = direct::read(context.database(), |conn| backfill::remaining(conn, table, kind))?;
     if !dry_run {
         Backfill::new(context, kind, result.rows)
             .run(&mut result)
             .map_err(|error| with_resume_hint(error, result.rows))?;
     }
-    if as_json {
-        return render::json(&json!(result));
+    Ok(TableReport { result, dry_run })
+}
+
+#[derive(Serialize)]
+pub(super) struct TableReport {
+    #[serde(flatten)]
+    result: BackfillProgress,
+    #[serde(skip)]
+    dry_run: bool,
+}
+
+impl Report for TableReport {
+    fn text(&self, out: &mut Output) {
+        let BackfillProgress { table, event_type, rows, .. } = &self.result;
+        let events = count(rows.unsigned_abs(), "event");
+        out.line(format!("{table}: {} {events} {event_type}", created_label(self.dry_run)));
     }
-    let events = count(result.rows.unsigned_abs(), "event");
-    render::text(&format!(
-        "{}: {} {events} {}\n",
-        escape_control(&result.table),
-        created_label(dry_run),
-        escape_control(&result.event_type)
-    ))
 }
 
 /// The tables to backfill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TableSelection<'a> {
+pub(super) enum TableSelection<'a> {
     All,
     Missed,
     /// Those without a finished backfill, or with missed changes since. With a name, only that table.
@@ -55,29 +62,45 @@ pub enum TableSelection<'a> {
 
 /// The result for one of several tables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct TableResult {
+pub(super) struct TableResult {
     #[serde(flatten)]
-    pub result: BackfillProgress,
-    pub skipped: bool,
+    result: BackfillProgress,
+    skipped: bool,
     /// Why the table was skipped.
-    pub detail: String,
+    detail: String,
 }
 
-/// Backfills several tables and prints a summary. Exits with 3 if it skipped a table that still exists.
-pub fn backfill_tables(
+#[derive(Serialize)]
+#[serde(transparent)]
+pub(super) struct TablesReport {
+    tables: Vec<TableResult>,
+    /// The text if no table was selected.
+    #[serde(skip)]
+    if_empty: &'static str,
+    #[serde(skip)]
+    dry_run: bool,
+    /// Whether a table that still exists was skipped.
+    #[serde(skip)]
+    is_partial: bool,
+}
+
+/// Backfills several tables.
+pub(super) fn backfill_tables(
     context: &Context,
     which: TableSelection<'_>,
     kind: BackfillKind,
     dry_run: bool,
-    as_json: bool,
-) -> Result<Exit, CliError> {
+) -> Result<TablesReport, CliError> {
     let tables = direct::read(context.database(), |conn| select(conn, which))?;
     let outcomes = run(context, &tables, kind, dry_run)?;
     let existing = direct::read(context.database(), backfill::existing_tables)?;
     let is_partial = outcomes.iter().any(|outcome| outcome.skipped && existing.contains(&outcome.result.table));
-    let written =
-        if as_json { render::json(&json!(outcomes)) } else { render::text(&summary(&outcomes, which, dry_run)) };
-    render::with_exit(written, if is_partial { Exit::Partial } else { Exit::Ok })
+    let if_empty = match which {
+        TableSelection::All => "no tables are captured",
+        TableSelection::Missed => "no table has missed changes",
+        TableSelection::Incomplete(_) => "no table needs a backfill",
+    };
+    Ok(TablesReport { tables: outcomes, if_empty, dry_run, is_partial })
 }
 
 fn select(conn: &Connection, which: TableSelection<'_>) -> Result<Vec<String>, StoreError> {
@@ -102,12 +125,7 @@ fn select(conn: &Connection, which: TableSelection<'_>) -> Result<Vec<String>, S
 ///
 /// # Errors
 /// Fails if the database or the daemon is unavailable.
-pub fn run(
-    context: &Context,
-    tables: &[String],
-    kind: BackfillKind,
-    dry_run: bool,
-) -> Result<Vec<TableResult>, CliError> {
+fn run(context: &Context, tables: &[String], kind: BackfillKind, dry_run: bool) -> Result<Vec<TableResult>, CliError> {
     let conn = direct::open(context.database())?;
     let mut outcomes = Vec::new();
     for table in tables {
@@ -155,21 +173,31 @@ fn created_label(dry_run: bool) -> &'static str {
     if dry_run { "would create" } else { "created" }
 }
 
-fn summary(outcomes: &[TableResult], which: TableSelection<'_>, dry_run: bool) -> String {
-    match (outcomes, which) {
-        ([], TableSelection::All) => return "no tables are captured\n".into(),
-        ([], TableSelection::Missed) => return "no table has missed changes\n".into(),
-        ([], TableSelection::Incomplete(_)) => return "no table needs a backfill\n".into(),
-        _ => {}
+impl TablesReport {
+    pub(super) fn find(&self, table: &str) -> Option<&TableResult> {
+        self.tables.iter().find(|outcome| outcome.result.table == table)
     }
-    let (skipped, done): (Vec<_>, Vec<_>) = outcomes.iter().partition(|outcome| outcome.skipped);
-    let line = |outcome: &&TableResult| {
-        format!("{}: skipped; {}\n", escape_control(&outcome.result.table), escape_control(&outcome.detail))
-    };
-    let reasons: String = skipped.iter().map(line).collect();
-    let events = count(outcomes.iter().map(|outcome| outcome.result.rows.unsigned_abs()).sum(), "event");
-    let skipped = if skipped.is_empty() { String::new() } else { format!("; {} skipped", skipped.len()) };
-    format!("{reasons}{} {events} for {}{skipped}\n", created_label(dry_run), count(done.len() as u64, "table"))
+}
+
+impl Report for TablesReport {
+    fn text(&self, out: &mut Output) {
+        if self.tables.is_empty() {
+            return out.line(self.if_empty);
+        }
+        let (skipped, done): (Vec<_>, Vec<_>) = self.tables.iter().partition(|outcome| outcome.skipped);
+        out.lines(skipped.iter().map(|outcome| format!("{}: skipped; {}", outcome.result.table, outcome.detail)));
+        let events = count(self.tables.iter().map(|outcome| outcome.result.rows.unsigned_abs()).sum(), "event");
+        let skipped = if skipped.is_empty() { String::new() } else { format!("; {} skipped", skipped.len()) };
+        out.line(format!(
+            "{} {events} for {}{skipped}",
+            created_label(self.dry_run),
+            count(done.len() as u64, "table")
+        ));
+    }
+
+    fn exit(&self) -> Exit {
+        if self.is_partial { Exit::Partial } else { Exit::Ok }
+    }
 }
 
 /// Sends the requests of a backfill.
@@ -184,7 +212,7 @@ struct Backfill<'a> {
 
 impl<'a> Backfill<'a> {
     fn new(context: &'a Context, kind: BackfillKind, rows: i64) -> Self {
-        let progress = Progress::bar("backfill", rows.unsigned_abs(), "rows").or_lines("backfill", "rows");
+        let progress = Progress::bar(context, "backfill", rows.unsigned_abs(), "rows").or_lines("backfill", "rows");
         Self { session: Session::new(context), kind, progress, pacer: Pacer::default(), events: 0 }
     }
 
@@ -195,9 +223,8 @@ impl<'a> Backfill<'a> {
             let started = Instant::now();
             let idle = self.pacer.is_idle(started);
             let request = Request::CaptureBackfill { table: result.table.clone(), kind: self.kind, idle };
-            let (_, reply) = self.session.change(&request)?;
-            self.pacer.observe(reply["data_version"].as_i64(), reply["alone"] == true, Instant::now());
-            let slice: BackfillProgress = context::parse_result(reply)?;
+            let BackfillStep { progress: slice, data_version, alone } = self.session.change(&request)?;
+            self.pacer.observe(data_version, alone, Instant::now());
             self.progress.advance(slice.rows.unsigned_abs());
             self.events += slice.rows;
             *result = BackfillProgress { rows: result.rows + slice.rows, ..slice };

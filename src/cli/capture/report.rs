@@ -1,90 +1,154 @@
-//! The text output of `capture add`, `refresh`, `remove` and `list`.
+//! The reports of `capture add`, `refresh`, `remove` and `list`.
 
-use serde::Deserialize;
-use serde_json::json;
+use serde::{Serialize, Serializer};
 
-use crate::cli::render::{self, Listing, escape_control};
-use outboxd_core::capture::CaptureInfo;
+use super::backfill::{TableResult, TablesReport};
+use crate::cli::Exit;
+use crate::cli::render::{Listing, cells, escape_control};
+use crate::cli::report::{Output, Report};
+use crate::control::operate::Tally;
+use crate::telemetry::humanize::count;
+use outboxd_core::capture::{CaptureInfo, CaptureResult, CaptureState};
 use outboxd_core::suggest;
 
-/// What a request did with one table. The daemon of an earlier release omits some fields.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct CaptureReport {
-    table: String,
-    #[serde(rename = "type")]
-    aggregate_type: String,
-    pub(super) state: String,
-    pub(super) detail: String,
-    pub(super) sql: Vec<String>,
-    warnings: Vec<String>,
-    pub(super) missed: bool,
+/// What a command did with each table. The text of a dry run of `add` is an SQL script.
+#[derive(Default, Serialize)]
+#[serde(transparent)]
+pub(in crate::cli) struct CaptureReport {
+    pub(super) tables: Vec<CaptureResult>,
+    #[serde(skip)]
+    pub(super) dry_run: bool,
+    /// Whether this is `add --all`, which has totals, and for which skipping a table is not a failure.
+    #[serde(skip)]
+    pub(super) covers_all: bool,
+    /// What the application's migration tools need.
+    #[serde(skip)]
+    pub(super) advice: Vec<String>,
+}
+
+impl Report for CaptureReport {
+    fn text(&self, out: &mut Output) {
+        if self.covers_all {
+            self.summarize(out)
+        } else {
+            self.describe_each(out)
+        }
+        out.lines(&self.advice);
+        for CaptureResult { table, warnings, .. } in &self.tables {
+            out.notes(warnings.iter().map(|warning| escape_control(&format!("outboxd: warning: {table}: {warning}"))));
+        }
+    }
+
+    fn exit(&self) -> Exit {
+        if self.covers_all { Exit::Ok } else { Exit::from_code(Tally::of_captures(&self.tables).exit_code()) }
+    }
+}
+
+/// Returns the prefix of a line that is not SQL.
+fn comment_prefix(in_script: bool) -> &'static str {
+    if in_script { "-- " } else { "" }
 }
 
 impl CaptureReport {
-    /// Returns the prefix of a line that is not SQL.
-    pub(super) fn comment_prefix(in_script: bool) -> &'static str {
-        if in_script { "-- " } else { "" }
+    fn would_be(&self) -> &'static str {
+        if self.dry_run { "would be " } else { "" }
     }
 
-    /// Returns one line, followed by the triggers of a dry run.
-    pub(super) fn text(&self, dry_run: bool, in_script: bool) -> String {
-        let would = if dry_run { "would be " } else { "" };
-        let what = match self.state.as_str() {
+    /// Writes one line, followed by the statements of a dry run.
+    fn describe(&self, table: &CaptureResult, in_script: bool, out: &mut Output) {
+        let would = self.would_be();
+        let what = match table.state {
             // Only the capture is removed, not the table.
-            "removed" => format!("capture {would}removed"),
-            "skipped" => format!("{would}skipped"),
-            state => format!("{would}{state} as {}", self.aggregate_type),
+            CaptureState::Removed => format!("capture {would}removed"),
+            CaptureState::Skipped => format!("{would}skipped"),
+            state => format!("{would}{state} as {}", table.aggregate_type),
         };
-        let separator = if self.detail.is_empty() { "" } else { "; " };
-        let line = escape_control(&format!("{}: {what}{separator}{}", self.table, self.detail));
-        let script: String = self.sql.iter().map(|statement| format!("{statement};\n")).collect();
-        format!("{}{line}\n{script}", Self::comment_prefix(in_script))
+        let separator = if table.detail.is_empty() { "" } else { "; " };
+        out.line(format!("{}{}: {what}{separator}{}", comment_prefix(in_script), table.table, table.detail));
+        // Tools that run one statement at a time can split the script at its blank lines.
+        let end = if self.covers_all && !table.sql.is_empty() { "\n" } else { "" };
+        out.text(Vec::from_iter(table.sql.iter().map(|statement| format!("{statement};\n"))).join("\n") + end);
     }
-}
 
-pub(super) fn text(reports: &[CaptureReport], dry_run: bool) -> String {
-    if reports.is_empty() {
-        return "no tables are captured\n".into();
-    }
-    let mut text: String = reports.iter().map(|report| report.text(dry_run, !report.sql.is_empty())).collect();
-    if !dry_run && reports.iter().filter(|report| report.missed).count() > 1 {
-        text.push_str(&format!("`{}` backfills all of these tables\n", suggest!(CaptureBackfill, "--missed")));
-    }
-    text
-}
-
-/// Prints the warnings to standard error.
-pub(super) fn warn(reports: &[CaptureReport]) {
-    for CaptureReport { table, warnings, .. } in reports {
-        for warning in warnings {
-            render::stderr(&escape_control(&format!("outboxd: warning: {table}: {warning}")));
+    fn describe_each(&self, out: &mut Output) {
+        if self.tables.is_empty() {
+            out.line("no tables are captured");
+        }
+        self.tables.iter().for_each(|table| self.describe(table, !table.sql.is_empty(), out));
+        if !self.dry_run && self.tables.iter().filter(|table| table.missed).count() > 1 {
+            out.line(format!("`{}` backfills all of these tables", suggest!(CaptureBackfill, "--missed")));
         }
     }
-}
 
-/// Returns the table of `capture list`. It shows only the options that differ from the defaults.
-pub(super) fn listing(captures: &[CaptureInfo]) -> Listing {
-    let mut listing = Listing::new(&["table", "type", "key", "image", "options", "state", "detail"]);
-    for capture in captures {
-        let CaptureInfo { table, aggregate_type, key, image, state, detail, withheld, .. } = capture;
-        let withheld = (!withheld.is_empty()).then(|| format!("withheld: {}", withheld.join(", ")));
-        let detail: Vec<String> =
-            withheld.into_iter().chain([detail.clone()]).filter(|part| !part.is_empty()).collect();
-        let (options, detail) = (options(capture), detail.join("; "));
-        listing.push_row(vec![
-            json!(table),
-            json!(aggregate_type),
-            json!(key),
-            json!(image),
-            json!(options),
-            json!(state),
-            json!(detail),
-        ]);
+    /// Lists the tables that have a remark, followed by the totals.
+    fn summarize(&self, out: &mut Output) {
+        let prefix = comment_prefix(self.dry_run);
+        if self.tables.is_empty() {
+            return out.line(format!("{prefix}the database has no application tables"));
+        }
+        let scripts = self.tables.iter().filter(|table| !table.sql.is_empty());
+        let remarks = self.tables.iter().filter(|table| table.sql.is_empty() && !table.detail.is_empty());
+        scripts.chain(remarks).for_each(|table| self.describe(table, self.dry_run, out));
+        let states = [CaptureState::Captured, CaptureState::Refreshed, CaptureState::Unchanged, CaptureState::Skipped];
+        let totals = states.into_iter().filter_map(|state| {
+            let tables = self.tables.iter().filter(|table| table.state == state).count();
+            (tables > 0).then(|| format!("{tables} {}{state}", self.would_be()))
+        });
+        let tables = count(self.tables.len() as u64, "table");
+        out.line(format!("{prefix}{tables}: {}", Vec::from_iter(totals).join(", ")));
     }
-    listing
 }
 
+/// The report of `capture add --backfill`.
+pub(super) struct BackfilledCaptures {
+    pub(super) added: CaptureReport,
+    /// `None` if adding has failed.
+    pub(super) backfilled: Option<TablesReport>,
+}
+
+impl Serialize for BackfilledCaptures {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Table<'a> {
+            #[serde(flatten)]
+            capture: &'a CaptureResult,
+            backfill: Option<&'a TableResult>,
+        }
+        serializer.collect_seq(self.added.tables.iter().map(|capture| Table {
+            capture,
+            backfill: self.backfilled.as_ref().and_then(|report| report.find(&capture.table)),
+        }))
+    }
+}
+
+impl Report for BackfilledCaptures {
+    fn text(&self, out: &mut Output) {
+        self.added.text(out);
+        self.backfilled.iter().for_each(|report| report.text(out));
+    }
+
+    fn exit(&self) -> Exit {
+        self.backfilled.as_ref().map_or_else(|| self.added.exit(), Report::exit)
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct CaptureList(pub(super) Vec<CaptureInfo>);
+
+impl Report for CaptureList {
+    fn text(&self, out: &mut Output) {
+        let rows = self.0.iter().map(|capture| {
+            let CaptureInfo { table, aggregate_type, key, image, state, detail, withheld, .. } = capture;
+            let withheld = (!withheld.is_empty()).then(|| format!("withheld: {}", withheld.join(", ")));
+            let remarks = withheld.into_iter().chain([detail.clone()]).filter(|remark| !remark.is_empty());
+            let remarks = Vec::from_iter(remarks).join("; ");
+            cells![table, aggregate_type, key, image, options(capture), state, remarks]
+        });
+        out.table(&Listing::of(["table", "type", "key", "image", "options", "state", "detail"], rows));
+    }
+}
+
+/// Returns the options that differ from the defaults.
 fn options(capture: &CaptureInfo) -> String {
     let lists = [("--columns", &capture.columns), ("--exclude", &capture.exclude)];
     let lists = lists.into_iter().filter(|(_, columns)| !columns.is_empty());
@@ -100,16 +164,20 @@ fn options(capture: &CaptureInfo) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::cli::report::text_of;
 
     #[test]
     fn result_is_one_line_and_dry_run_is_a_script() {
-        let text = |result, dry_run| text(&serde_json::from_value::<Vec<CaptureReport>>(result).unwrap(), dry_run);
+        let text = |result, dry_run| {
+            text_of(&CaptureReport { tables: serde_json::from_value(result).unwrap(), dry_run, ..Default::default() })
+        };
         let done = json!([{"table": "orders", "type": "order", "state": "captured", "detail": ""}]);
         assert_eq!(text(done, false), "orders: captured as order\n");
-        let dry =
-            json!([{"table": "o", "type": "o", "state": "captured", "detail": "why", "sql": ["CREATE TRIGGER x"]}]);
-        assert_eq!(text(dry, true), "-- o: would be captured as o; why\nCREATE TRIGGER x;\n");
+        let dry = json!([{"table": "o", "type": "o", "state": "captured", "detail": "why", "sql": ["A", "B"]}]);
+        assert_eq!(text(dry, true), "-- o: would be captured as o; why\nA;\n\nB;\n");
         assert_eq!(text(json!([]), false), "no tables are captured\n");
     }
 }

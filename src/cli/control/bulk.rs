@@ -1,15 +1,16 @@
-//! Applies a change to many rows, in many short transactions, and prints the result for each row.
+//! Applies a change to many rows, in many short transactions, and reports the result for each row.
 
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde::Serialize;
 
 use super::Session;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::progress::Progress;
-use crate::cli::render::{self, Listing, cell};
-use crate::control::operate;
+use crate::cli::render::{self, Listing, cells};
+use crate::cli::report::{self, Output, Report};
+use crate::control::operate::{RowOutcome, RowState, Tally};
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::count_with;
 
@@ -19,24 +20,20 @@ const ROWS_PER_REQUEST: usize = 250;
 /// The number of rows printed as text. JSON output has all rows.
 const MAX_PRINTED_ROWS: usize = 50;
 
-const COLUMNS: [&str; 3] = ["id", "state", "detail"];
+/// The longest pause between two requests. SQLite's busy handler tries again at least this often.
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 
-/// Applies a change to the rows with these IDs. See [`BulkChange`].
-pub fn bulk<I: Clone>(
-    context: &Context,
-    action: &str,
-    ids: Vec<I>,
-    request: impl Fn(Vec<I>) -> Request,
-    json: bool,
-) -> Result<Exit, CliError> {
-    BulkChange::for_rows(context, action, ids.len(), json).run(&ids, request)
+/// Returns a progress bar, if the rows are many.
+pub(in crate::cli) fn progress_bar(context: &Context, action: &str, rows: usize) -> Option<Progress> {
+    (rows > ROWS_PER_REQUEST).then(|| Progress::bar(context, action, rows as u64, "rows"))
 }
 
-/// A change whose memory does not grow with the number of rows.
+/// A change whose memory does not grow with the number of rows, unless their JSON is merged with that of other files.
 pub(in crate::cli) struct BulkChange<'a> {
+    context: &'a Context,
     session: Session<'a>,
     progress: Option<Progress>,
-    results: Results,
+    report: RowsReport,
     /// How long the last request took.
     busy_for: Duration,
     omits_unchanged: bool,
@@ -44,18 +41,19 @@ pub(in crate::cli) struct BulkChange<'a> {
 
 impl<'a> BulkChange<'a> {
     pub(in crate::cli) fn new(context: &'a Context, progress: Option<Progress>, json: bool) -> Self {
-        Self {
-            session: Session::new(context),
-            progress,
-            results: Results::new(json),
-            busy_for: Duration::ZERO,
-            omits_unchanged: false,
-        }
+        let keep = match (json, context.is_one_of_many()) {
+            (false, _) => Keep::First,
+            (true, false) => Keep::None,
+            (true, true) => Keep::All,
+        };
+        let report = RowsReport { keep, ..RowsReport::default() };
+        let session = Session::new(context);
+        Self { context, session, progress, report, busy_for: Duration::ZERO, omits_unchanged: false }
     }
 
-    /// Creates a change of a known number of rows, with a progress bar if they are many.
+    /// Creates a change of a known number of rows.
     pub(in crate::cli) fn for_rows(context: &'a Context, action: &str, rows: usize, json: bool) -> Self {
-        Self::new(context, (rows > ROWS_PER_REQUEST).then(|| Progress::bar(action, rows as u64, "rows")), json)
+        Self::new(context, progress_bar(context, action, rows), json)
     }
 
     /// Leaves out the rows that stay unchanged. Use this if that can only mean that they no longer match a selector.
@@ -63,12 +61,12 @@ impl<'a> BulkChange<'a> {
         Self { omits_unchanged, ..self }
     }
 
-    /// Changes these rows and completes the output.
+    /// Changes these rows and no others.
     pub(in crate::cli) fn run<I: Clone>(
         mut self,
         ids: &[I],
         request: impl Fn(Vec<I>) -> Request,
-    ) -> Result<Exit, CliError> {
+    ) -> Result<RowsReport, CliError> {
         let outcome = self.apply(ids, request);
         self.finish(outcome)
     }
@@ -85,11 +83,14 @@ impl<'a> BulkChange<'a> {
             // Leave the write lock to the application for at least half of the time.
             std::thread::sleep(self.busy_for);
             let started = Instant::now();
-            let (_, result) = self.session.change(&request(chunk.to_vec()))?;
+            let mut rows: Vec<RowOutcome> = self.session.change(&request(chunk.to_vec()))?;
             self.busy_for = started.elapsed().min(MAX_PAUSE);
-            let mut rows = if let Value::Array(rows) = result { rows } else { Vec::new() };
-            rows.retain(|row| !(self.omits_unchanged && operate::is_unchanged(row)));
-            self.results.add(&rows)?;
+            rows.retain(|row| !(self.omits_unchanged && row.state.is_unchanged()));
+            if self.report.keep == Keep::None {
+                // A closed pipe does not stop the change.
+                render::with_exit(render::text(&json_elements(self.report.len(), &rows)), Exit::Ok)?;
+            }
+            self.report.add(rows);
             if let Some(progress) = &self.progress {
                 progress.advance(chunk.len() as u64);
             }
@@ -97,20 +98,25 @@ impl<'a> BulkChange<'a> {
         Ok(())
     }
 
-    /// Completes the output. Exits with 0 if all rows were changed, 3 if some were, and 1 if none were.
-    pub(in crate::cli) fn finish(self, outcome: Result<(), CliError>) -> Result<Exit, CliError> {
+    /// Returns the report. After an error, it prints the rows that were processed until then.
+    pub(in crate::cli) fn finish(self, outcome: Result<(), CliError>) -> Result<RowsReport, CliError> {
         drop(self.progress);
-        let done = self.results.count;
-        match outcome {
-            Ok(()) => self.results.finish(),
-            Err(error) if done == 0 => Err(error),
-            Err(error) => self.results.finish().and(Err(after_rows(error, done))),
+        let Err(error) = outcome else { return Ok(self.report) };
+        if self.report.len() > 0 && !self.context.is_one_of_many() {
+            report::print(&self.report, self.report.keep != Keep::First)?;
         }
+        Err(after_rows(error, self.report.len()))
     }
 }
 
-/// The longest pause between two requests. SQLite's busy handler tries again at least this often.
-const MAX_PAUSE: Duration = Duration::from_millis(100);
+/// Formats rows as the elements of an indented array that has `earlier` elements so far.
+fn json_elements(earlier: usize, rows: &[RowOutcome]) -> String {
+    let element = |(index, row): (usize, &RowOutcome)| {
+        let object = render::pretty(row).trim_end().replace('\n', "\n  ");
+        format!("{}\n  {object}", if earlier + index == 0 { '[' } else { ',' })
+    };
+    rows.iter().enumerate().map(element).collect()
+}
 
 /// Adds to an error how many rows were processed before it.
 pub(in crate::cli) fn after_rows(error: CliError, done: usize) -> CliError {
@@ -123,69 +129,96 @@ pub(in crate::cli) fn after_rows(error: CliError, done: usize) -> CliError {
     }
 }
 
-/// Prints the per-row results of a bulk change and returns the corresponding exit code.
-pub fn print_results(rows: Vec<Value>, json: bool) -> Result<Exit, CliError> {
-    let mut results = Results::new(json);
-    results.add(&rows)?;
-    results.finish()
+/// The rows that a report holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Keep {
+    #[default]
+    All,
+    /// Those that are printed as text.
+    First,
+    /// They are printed as JSON as they arrive.
+    None,
 }
 
-/// The results so far. JSON is printed as it arrives, and text at the end.
-#[derive(Default)]
-struct Results {
-    json: bool,
-    count: usize,
-    unchanged: usize,
-    /// The first rows.
-    shown: Vec<Value>,
+/// The result for each row. The exit code is 0 if all rows were changed, 3 if some were, and 1 if none was.
+#[derive(Debug, Default, Serialize)]
+#[serde(transparent)]
+pub(in crate::cli) struct RowsReport {
+    rows: Vec<RowOutcome>,
+    #[serde(skip)]
+    keep: Keep,
     /// The number of rows in each state, in order of first appearance.
-    states: Vec<(String, usize)>,
+    #[serde(skip)]
+    states: Vec<(RowState, usize)>,
+    /// Notes on the selection, which precede the rows.
+    #[serde(skip)]
+    preface: Vec<String>,
+    #[serde(skip)]
+    closing: Vec<String>,
 }
 
-impl Results {
-    fn new(json: bool) -> Self {
-        Self { json, ..Self::default() }
+impl RowsReport {
+    pub(in crate::cli) fn of(rows: Vec<RowOutcome>) -> Self {
+        let mut report = Self::default();
+        report.add(rows);
+        report
     }
 
-    fn add(&mut self, rows: &[Value]) -> Result<(), CliError> {
-        if self.json {
-            let objects = Listing::from_rows(&COLUMNS, rows).to_json();
-            let mut text = String::new();
-            for (index, object) in objects.as_array().into_iter().flatten().enumerate() {
-                text += if self.count + index == 0 { "[" } else { "," };
-                text += &format!("\n{object:#}").replace('\n', "\n  ");
-            }
-            // A closed pipe does not stop the change.
-            render::with_exit(render::text(&text), Exit::Ok)?;
-        }
-        self.count += rows.len();
-        self.unchanged += rows.iter().filter(|row| operate::is_unchanged(row)).count();
-        self.shown.extend(rows.iter().take(MAX_PRINTED_ROWS - self.shown.len()).cloned());
-        for state in rows.iter().map(|row| cell(&row["state"])) {
-            match self.states.iter_mut().find(|(known, _)| *known == state) {
+    pub(in crate::cli) fn with_preface(self, preface: Vec<String>) -> Self {
+        Self { preface, ..self }
+    }
+
+    pub(in crate::cli) fn with_closing(self, closing: Vec<String>) -> Self {
+        Self { closing, ..self }
+    }
+
+    pub(in crate::cli) fn len(&self) -> usize {
+        self.states.iter().map(|(_, rows)| rows).sum()
+    }
+
+    fn add(&mut self, rows: Vec<RowOutcome>) {
+        for row in &rows {
+            match self.states.iter_mut().find(|(known, _)| *known == row.state) {
                 Some((_, count)) => *count += 1,
-                None => self.states.push((state, 1)),
+                None => self.states.push((row.state, 1)),
             }
         }
-        Ok(())
+        let room = match self.keep {
+            Keep::All => usize::MAX,
+            Keep::First => MAX_PRINTED_ROWS - self.rows.len(),
+            Keep::None => 0,
+        };
+        self.rows.extend(rows.into_iter().take(room));
     }
 
     /// Returns the number of rows by state, such as `3 pending, 1 left`.
-    fn tally(&self) -> String {
-        let counts: Vec<String> = self.states.iter().map(|(state, count)| format!("{count} {state}")).collect();
-        counts.join(", ")
+    fn totals(&self) -> String {
+        Vec::from_iter(self.states.iter().map(|(state, count)| format!("{count} {state}"))).join(", ")
+    }
+}
+
+impl Report for RowsReport {
+    fn text(&self, out: &mut Output) {
+        out.notes(&self.preface);
+        let rows = self.rows.iter().take(MAX_PRINTED_ROWS).map(|row| cells![row.id, row.state, row.detail]);
+        // The notes explain an empty selection.
+        if self.len() > 0 {
+            out.table(&Listing::of(["id", "state", "detail"], rows));
+            out.note(self.totals());
+        }
+        out.notes(&self.closing);
     }
 
-    fn finish(self) -> Result<Exit, CliError> {
-        let written = if self.json && self.count > 0 {
-            render::text("\n]\n")
-        } else {
-            render::list(&Listing::from_rows(&COLUMNS, &self.shown), self.json)
-        };
-        if !self.json && self.count > 0 {
-            render::stderr(&self.tally());
-        }
-        render::with_exit(written, Exit::from_code(operate::exit_code(self.count, self.unchanged)))
+    fn json_notes(&self, out: &mut Output) {
+        out.notes(self.preface.iter().chain(&self.closing));
+    }
+
+    fn json(&self) -> String {
+        if self.keep == Keep::None && self.len() > 0 { "\n]\n".into() } else { render::pretty(self) }
+    }
+
+    fn exit(&self) -> Exit {
+        Exit::from_code(Tally::of_states(self.states.iter().copied()).exit_code())
     }
 }
 
@@ -193,13 +226,25 @@ impl Results {
 mod tests {
     use super::*;
 
+    fn rows() -> Vec<RowOutcome> {
+        let row = |state| RowOutcome { id: 1.into(), state, detail: "a\nb".into() };
+        [RowState::Pending, RowState::Left, RowState::Pending].map(row).into()
+    }
+
     #[test]
     fn all_rows_are_counted_but_only_the_first_are_kept() {
-        let mut results = Results::new(false);
-        for _ in 0..100 {
-            results.add(&["pending", "left", "pending"].map(|state| serde_json::json!({"state": state}))).unwrap();
-        }
-        assert_eq!(results.tally(), "200 pending, 100 left");
-        assert_eq!((results.unchanged, results.shown.len()), (100, MAX_PRINTED_ROWS));
+        let mut report = RowsReport { keep: Keep::First, ..RowsReport::default() };
+        (0..100).for_each(|_| report.add(rows()));
+        assert_eq!(report.totals(), "200 pending, 100 left");
+        assert_eq!((report.exit(), report.rows.len()), (Exit::Partial, MAX_PRINTED_ROWS));
+    }
+
+    #[test]
+    fn json_is_the_same_whether_or_not_it_is_printed_in_parts() {
+        let mut report = RowsReport { keep: Keep::None, ..RowsReport::default() };
+        assert_eq!(report.json(), "[]\n");
+        report.add([rows(), rows()].concat());
+        let parts = json_elements(0, &rows()) + &json_elements(3, &rows()) + &report.json();
+        assert_eq!(parts, RowsReport::of([rows(), rows()].concat()).json());
     }
 }

@@ -1,11 +1,32 @@
-//! The output of `copy compare`.
+//! The reports of `copy init` and `copy compare`.
+
+use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::cli::render::{Listing, escape_control};
+use crate::cli::Exit;
+use crate::cli::render::{Listing, cells};
+use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::copy::{CopyBacklog, DifferenceKind, RowDifference, TableComparison, ValueDifference};
 use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
+
+#[derive(Debug, Serialize)]
+pub(super) struct CopyInitialized {
+    pub(super) path: String,
+    /// The number of tables that it can receive.
+    pub(super) tables: u64,
+    /// What was changed.
+    pub(super) notes: Vec<String>,
+}
+
+impl Report for CopyInitialized {
+    fn text(&self, out: &mut Output) {
+        out.lines(&self.notes);
+        out.line(format!("{}: ready to receive {}", self.path, count(self.tables, "table")));
+    }
+}
 
 #[derive(Debug, Serialize)]
 pub(super) struct CompareReport {
@@ -14,17 +35,28 @@ pub(super) struct CompareReport {
     pub(super) source_name: Option<String>,
     pub(super) tables: Vec<TableComparison>,
     pub(super) backlog: CopyBacklog,
+    /// The target of the commands that concern the source.
+    #[serde(skip)]
+    pub(super) at_source: Arc<Target>,
+}
+
+impl Report for CompareReport {
+    fn text(&self, out: &mut Output) {
+        let compared = self.tables.iter().filter(|table| table.problem.is_none());
+        let rows = compared.map(|table| cells![table.table, table.rows, table.missing, table.extra, table.different]);
+        let listing = Listing::of(["table", "rows", "missing", "extra", "different"], rows);
+        if !listing.is_empty() {
+            out.text(listing.to_table(None));
+        }
+        out.lines(self.tables.iter().flat_map(details).chain([self.summary()]).chain(self.advice()));
+    }
+
+    fn exit(&self) -> Exit {
+        if self.equal { Exit::Ok } else { Exit::Partial }
+    }
 }
 
 impl CompareReport {
-    pub(super) fn text(&self) -> String {
-        let compared: Vec<_> = self.tables.iter().filter(|table| table.problem.is_none()).collect();
-        let listing = Listing::from_rows(&["table", "rows", "missing", "extra", "different"], &compared);
-        let listing = if compared.is_empty() { String::new() } else { listing.to_table(None) };
-        let lines = self.tables.iter().flat_map(details).chain([self.summary()]).chain(self.advice());
-        listing + &lines.map(|line| escape_control(&line) + "\n").collect::<String>()
-    }
-
     fn summary(&self) -> String {
         let tables = count(self.tables.len() as u64, "table");
         let source = self.source_name.as_ref().map(|name| format!(" for the source {name}")).unwrap_or_default();
@@ -39,12 +71,14 @@ impl CompareReport {
     /// Lists the events that the copy has not applied. If there are none, says how to repair the differences.
     fn advice(&self) -> Vec<String> {
         let CopyBacklog { pending, failed, in_stream, waiting, dead } = self.backlog;
+        let list_failed = suggest!(EventsList, "--status", "failed").render(&self.at_source);
+        let (backfill, inbox) = (suggest!(CaptureBackfill, "TABLE").render(&self.at_source), suggest!(InboxList));
         let places = [
             (pending, "pending in the source; is its daemon running?".into()),
-            (failed, format!("failed in the source; see `{list}`", list = suggest!(EventsList, "--status", "failed"))),
+            (failed, format!("failed in the source; see `{list_failed}`")),
             (in_stream, "in the stream, not yet received by the copy; is its daemon running?".into()),
-            (waiting, format!("waiting in the copy; see `{list}`", list = suggest!(InboxList))),
-            (dead, format!("in the copy's dead letters; see `{list}`", list = suggest!(InboxList))),
+            (waiting, format!("waiting in the copy; see `{inbox}`")),
+            (dead, format!("in the copy's dead letters; see `{inbox}`")),
         ];
         let behind = places.into_iter().filter(|(events, _)| *events > 0);
         let lines: Vec<String> = behind.map(|(events, place)| format!("{} {place}", count(events, "event"))).collect();
@@ -59,10 +93,7 @@ impl CompareReport {
             ),
             (
                 any(|table| table.missing + table.different > 0),
-                format!(
-                    "to resend the rows of a table, run `{backfill}` on the source",
-                    backfill = suggest!(CaptureBackfill, "TABLE")
-                ),
+                format!("to resend the rows of a table, run `{backfill}` on the source"),
             ),
             (any(|table| table.extra > 0), "a backfill does not remove extra rows; delete them from the copy".into()),
         ];

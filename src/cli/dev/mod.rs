@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::cli::context::{self, Context};
 use crate::cli::lab::PrivateServer;
-use crate::cli::{CliError, Exit, control, maintenance, render, run, verify};
+use crate::cli::{CliError, Exit, access, maintenance, render, run, verify};
 use crate::config::{self, LoadOptions, LoadedConfig, UNIX_PREFIX};
 use crate::daemon::RunOptions;
 use crate::daemon::embedded::{self, EmbeddedDaemon};
@@ -141,9 +141,9 @@ fn dashboard_link(context: &Context) -> Result<String, CliError> {
     const RETRY_INTERVAL: Duration = Duration::from_millis(20);
     let deadline = std::time::Instant::now() + LISTEN_TIMEOUT;
     loop {
-        match control::dashboard_link(context) {
+        match access::dashboard(context) {
             Err(_) if std::time::Instant::now() < deadline => std::thread::sleep(RETRY_INTERVAL),
-            result => return result,
+            result => return result.map(|link| link.url),
         }
     }
 }

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use crate::cli::{CliError, Exit, context, event_data, render};
+use outboxd_core::maintenance::browse::{self, EventDetails, EventSummary};
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::feed::{self, Feed, Outcome};
+use outboxd_core::maintenance::feed::{Feed, Outcome};
 use outboxd_core::maintenance::lock::{self, SharedLock};
-use outboxd_core::maintenance::statistics::{EventDetails, EventSummary};
 use outboxd_core::sqlite::error::{StoreError, chain};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -101,7 +101,8 @@ fn poll(database: &Path, reader: &mut Option<(Connection, SharedLock)>, feed: &m
         }
     };
     for (seq, outcomes) in feed.poll(conn)? {
-        let Some(event) = feed::event(conn, seq, context::now())? else { continue };
+        // A discarded event is gone.
+        let Some(event) = browse::details(conn, seq, context::now())? else { continue };
         for outcome in &outcomes {
             render::text(&format_line(&event, outcome)).map_err(PollError::Output)?;
         }

@@ -3,13 +3,15 @@
 use std::path::Path;
 
 use crate::cli::context::Context;
+use crate::cli::db::advice::{self, ApplicationAdvice};
 use crate::cli::dev::undo::{relative, shell_path};
-use crate::cli::{CliError, Exit, capture, db, render};
+use crate::cli::report::{self, Output};
+use crate::cli::{CliError, Exit, capture, render};
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
+use outboxd_core::capture::CaptureOptions;
 use outboxd_core::maintenance::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
-use outboxd_core::sqlite::connection;
 use outboxd_core::suggest;
 
 /// Makes every check that can refuse the database, without changing anything.
@@ -69,34 +71,39 @@ pub(super) fn already_running(database: &Path) -> CliError {
 /// Does the work of `db init` and `capture add`, and returns everything that `dev` has ever added to the database.
 pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, CliError> {
     let (database, config) = (context.database(), context.config());
-    let wal_notice = connection::wal_conversion_notice(database)?;
-    if let Some(notice) = &wal_notice {
-        print(&format!("{notice}\n"))?;
-    }
-    let report = maintenance::init(database, &config.source, false)?;
+    let wal_notice = advice::wal_notice(database)?;
+    print(|out| out.lines(&wal_notice))?;
+    let done = maintenance::init(database, &config.source, false)?;
     let webhooks = config.webhooks.iter().map(|webhook| webhook.name.clone());
     let new = Additions {
-        tables: report.created_tables,
+        tables: done.created_tables,
         wal_mode: wal_notice.is_some(),
         captures: survey.uncaptured.iter().cloned().collect(),
         webhooks: webhooks.filter(|name| !survey.webhooks.contains(name)).collect(),
     };
     let additions = dev::record_start(database, new, config.nats.enabled)?;
-    print(&report.restored.iter().map(|line| format!("{line}\n")).collect::<String>())?;
-    if report.created_tables {
-        let advice = db::migration_tools(database)? + &db::application_advice(database)?;
-        print(&format!("{}: created outboxd's tables\n{advice}", shell_path(database)))?;
+    print(|out| out.lines(&done.restored))?;
+    if done.created_tables {
+        let (tools, settings) = (advice::migration_tools(database)?, ApplicationAdvice::read(database)?);
+        print(|out| {
+            out.line(format!("{}: created outboxd's tables", shell_path(database)));
+            out.lines(tools);
+            settings.text(out);
+        })?;
     }
     for table in survey.uncaptured {
-        capture::add_with_defaults(context, table)?;
+        report::print(&capture::add(context, CaptureOptions { table, ..CaptureOptions::default() }, false)?, false)?;
     }
     if direct::read(database, outboxd_core::capture::list)?.is_empty() {
-        print("no table is captured, so only custom events appear; add --capture TABLE to see a table's changes\n")?;
+        let hint = "no table is captured, so only custom events appear; add --capture TABLE to see a table's changes";
+        print(|out| out.line(hint))?;
     }
     Ok(additions)
 }
 
 /// A closed output must not leave the database half prepared.
-fn print(text: &str) -> Result<Exit, CliError> {
-    render::with_exit(render::text(text), Exit::Ok)
+fn print(write: impl FnOnce(&mut Output)) -> Result<Exit, CliError> {
+    let mut out = Output::default();
+    write(&mut out);
+    render::with_exit(out.print(), Exit::Ok)
 }

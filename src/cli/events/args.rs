@@ -2,131 +2,162 @@
 
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Subcommand, ValueEnum};
 
 use crate::cli::args::{ChangeFlags, JsonFlag, parse_duration};
+use outboxd_core::event::Seq;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum EventsCommand {
     /// List events, newest first (oldest first for pending and failed events)
-    List {
-        #[command(flatten)]
-        options: ListOptions,
-        #[command(flatten)]
-        json: JsonFlag,
-    },
+    List(ListOptions),
     /// Show all details of an event
-    Show {
-        /// Event ID
-        id: String,
-        /// Show the status, attempts and error at this webhook
-        #[arg(long, value_name = "NAME")]
-        webhook: Option<String>,
-        #[command(flatten)]
-        json: JsonFlag,
-    },
+    #[command(override_usage = "outboxd events show [OPTIONS] <ID|--seq <SEQ>>")]
+    Show(ShowOptions),
     /// Print new events as they are committed, until interrupted
-    Tail {
-        /// Also print each event's data; long data is shortened, except with --json
-        #[arg(long)]
-        data: bool,
-        /// Print one JSON object per line
-        #[arg(long)]
-        json: bool,
-    },
+    Tail(TailOptions),
     /// Retry failed events, and make events that wait for a retry due now
+    #[command(group = required_selection(), override_usage = "outboxd events retry [OPTIONS] <IDS...|SELECTORS>")]
     Retry {
         #[command(flatten)]
-        which: EventSelector,
-        #[command(flatten)]
         change: ChangeFlags,
+        #[command(flatten)]
+        which: EventSelector,
     },
-    /// Republish published events; they enter the stream after later events of their aggregate
+    /// Send published events again; they arrive after later events of their aggregate
+    #[command(group = required_selection(), override_usage = "outboxd events replay [OPTIONS] <IDS...|SELECTORS>")]
     Replay(ReplayOptions),
     /// Remove failed or pending events, and record them in the audit log
+    #[command(group = required_selection(), override_usage = "outboxd events discard [OPTIONS] <IDS...|SELECTORS>")]
     Discard(DiscardOptions),
 }
 
-#[derive(Clone, Debug, clap::Args)]
-pub(in crate::cli) struct DiscardOptions {
-    #[command(flatten)]
-    pub(in crate::cli) which: EventSelector,
-    /// Select pending events instead of failed ones, including scheduled ones; their payloads are not kept
-    #[arg(long, conflicts_with = "ids")]
-    pub(in crate::cli) pending: bool,
-    /// Reason for the audit log; optional for failed events given by ID
-    #[arg(long)]
-    pub(in crate::cli) reason: Option<String>,
-    /// Also discard events that are or may be in the stream, to free their ID or version
-    #[arg(long, conflicts_with = "webhook")]
-    pub(in crate::cli) even_if_stored: bool,
-    #[command(flatten)]
-    pub(in crate::cli) change: ChangeFlags,
-}
-
-/// The filters of `events list`.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ListOptions {
     /// Only list events with this status
-    #[arg(long, value_parser = ["pending", "published", "failed"])]
-    pub(in crate::cli) status: Option<String>,
-    /// Only list events of this aggregate, such as asset/asset-042
-    #[arg(long, value_name = "TYPE/ID")]
-    pub(in crate::cli) aggregate: Option<String>,
-    /// Only list events of this type
-    #[arg(long = "type", value_name = "TYPE")]
-    pub(in crate::cli) event_type: Option<String>,
-    /// Only list events older than this, such as 10m
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub(in crate::cli) older_than: Option<Duration>,
-    /// List the events of this webhook, with their status and error there
-    #[arg(long, value_name = "NAME")]
-    pub(in crate::cli) webhook: Option<String>,
+    #[arg(long, value_enum)]
+    pub(super) status: Option<ListedStatus>,
     /// Maximum number of events to show
     #[arg(long, default_value_t = 100)]
-    pub(in crate::cli) limit: u32,
+    pub(super) limit: u32,
+    #[command(flatten)]
+    pub(super) json: JsonFlag,
+    #[command(flatten)]
+    pub(super) which: EventSelector,
 }
 
-#[derive(Clone, Debug, clap::Args)]
-pub(in crate::cli) struct ReplayOptions {
-    /// Replay events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)
-    #[arg(long, value_name = "TIME")]
-    pub(in crate::cli) from: String,
-    /// Replay events created at or before TIME: as for --from, but a date means the end of the day
-    #[arg(long, value_name = "TIME")]
-    pub(in crate::cli) to: Option<String>,
-    /// Only replay events whose subject matches, such as 'events.asset.>'
-    #[arg(long, value_name = "PATTERN")]
-    pub(in crate::cli) subject: Option<String>,
-    /// Use a new Nats-Msg-Id to bypass the stream's duplicate window; ce-id is unchanged
-    #[arg(long)]
-    pub(in crate::cli) as_new_msg_id: bool,
-    /// Send the events to this webhook only
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum ListedStatus {
+    Pending,
+    Published,
+    Failed,
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ShowOptions {
+    /// Event ID
+    #[arg(required_unless_present = "seq")]
+    pub(super) id: Option<String>,
+    /// Show the event with this number, as `events list` and `events tail` print it
+    #[arg(long, conflicts_with = "id")]
+    pub(super) seq: Option<Seq>,
+    /// Show the status, attempts and error at this webhook
     #[arg(long, value_name = "NAME")]
-    pub(in crate::cli) webhook: Option<String>,
+    pub(super) webhook: Option<String>,
     #[command(flatten)]
-    pub(in crate::cli) change: ChangeFlags,
+    pub(super) json: JsonFlag,
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct TailOptions {
+    /// Start after the event with this number instead of the newest; 0 prints all events
+    #[arg(long, value_name = "SEQ", value_parser = clap::value_parser!(Seq).range(0..))]
+    pub(super) after: Option<Seq>,
+    /// Also print each event's data; long data is shortened, except with --json
+    #[arg(long)]
+    pub(super) data: bool,
+    /// Print one JSON object per line
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) matching: EventMatch,
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct DiscardOptions {
+    /// Select pending events instead of failed ones, including scheduled ones; their payloads are not kept
+    #[arg(long, conflicts_with = "ids")]
+    pub(super) pending: bool,
+    /// Reason for the audit log; optional for failed events given by ID
+    #[arg(long)]
+    pub(super) reason: Option<String>,
+    /// Also discard events that are or may be in the stream, to free their ID or version
+    #[arg(long, conflicts_with = "webhook")]
+    pub(super) even_if_stored: bool,
+    #[command(flatten)]
+    pub(super) change: ChangeFlags,
+    #[command(flatten)]
+    pub(super) which: EventSelector,
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ReplayOptions {
+    /// Use a new Nats-Msg-Id to bypass a stream's duplicate window; ce-id is unchanged
+    #[arg(long)]
+    pub(super) as_new_msg_id: bool,
+    #[command(flatten)]
+    pub(super) change: ChangeFlags,
+    #[command(flatten)]
+    pub(super) which: EventSelector,
+}
+
+/// The heading of the selectors in the help.
+const HEADING: &str = "Selectors";
+
+/// The arguments that select events in place of their IDs.
+const SELECTORS: [&str; 7] = ["aggregate", "event_types", "subject", "from", "to", "older_than", "all"];
+
+/// A command that changes events must be told which.
+fn required_selection() -> ArgGroup {
+    ArgGroup::new("selection").arg("ids").args(SELECTORS).required(true).multiple(true)
 }
 
 /// Selects events by ID, or by a filter among those that the command is for.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(in crate::cli) struct EventSelector {
     /// Event IDs
-    #[arg(required_unless_present_any = ["aggregate", "event_type", "older_than", "all"])]
-    pub(in crate::cli) ids: Vec<String>,
-    /// Select the events of this aggregate
-    #[arg(long, value_name = "TYPE/ID", conflicts_with = "ids")]
-    pub(in crate::cli) aggregate: Option<String>,
-    /// Select the events of this type
-    #[arg(long = "type", value_name = "TYPE", conflicts_with = "ids")]
-    pub(in crate::cli) event_type: Option<String>,
-    /// Select the events older than this, such as 1h
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "ids")]
-    pub(in crate::cli) older_than: Option<Duration>,
-    /// Select all events: failed and retrying ones for retry, failed or --pending ones for discard
-    #[arg(long, conflicts_with = "ids")]
-    pub(in crate::cli) all: bool,
-    /// Act on this webhook only
+    #[arg(conflicts_with_all = SELECTORS)]
+    pub(super) ids: Vec<String>,
+    #[command(flatten)]
+    pub(super) matching: EventMatch,
+    /// Events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)
+    #[arg(long, visible_alias = "since", value_name = "TIME", help_heading = HEADING)]
+    pub(super) from: Option<String>,
+    /// Events created at or before TIME: as for --from, but a date means the end of the day
+    #[arg(long, value_name = "TIME", help_heading = HEADING)]
+    pub(super) to: Option<String>,
+    /// Events older than this, such as 1h
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = HEADING)]
+    pub(super) older_than: Option<Duration>,
+    /// All events that the command is for
+    #[arg(long, help_heading = HEADING)]
+    pub(super) all: bool,
+}
+
+/// The selectors that also apply to events that do not exist yet.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(super) struct EventMatch {
+    /// Events of this aggregate, such as asset/asset-042
+    #[arg(long, value_name = "TYPE/ID", help_heading = HEADING)]
+    pub(super) aggregate: Option<String>,
+    /// Events of this type, in which * stands for any text, such as 'order.*'; can be repeated
+    #[arg(long = "type", value_name = "TYPE", help_heading = HEADING)]
+    pub(super) event_types: Vec<String>,
+    /// Events whose NATS subject matches, such as 'events.asset.>'
+    #[arg(long, value_name = "PATTERN", value_parser = NonEmptyStringValueParser::new(), help_heading = HEADING)]
+    pub(super) subject: Option<String>,
+    /// Work on this webhook only, with the status that events have there
     #[arg(long, value_name = "NAME")]
-    pub(in crate::cli) webhook: Option<String>,
+    pub(super) webhook: Option<String>,
 }

@@ -1,54 +1,53 @@
-//! `outboxd events retry` and `outboxd events discard`, and the events that their selectors stand for.
+//! `outboxd events retry` and `outboxd events discard`.
 
 use std::collections::BTreeMap;
 
 use rusqlite::Connection;
 
-use super::args::{DiscardOptions, EventSelector, ListOptions};
+use super::args::{DiscardOptions, EventSelector};
+use super::selection::EventReader;
+use crate::cli::CliError;
 use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
-use crate::cli::control::{self, BulkChange};
+use crate::cli::control::bulk::{BulkChange, RowsReport};
 use crate::cli::progress::Progress;
-use crate::cli::{CliError, Exit, render};
 use crate::control::protocol::Request;
 use outboxd_core::event::Seq;
-use outboxd_core::maintenance::statistics::{self, EventFilter, EventSummary, RETRYING};
-use outboxd_core::maintenance::{browse, direct};
-use outboxd_core::outbox::generation::highest_seq;
+use outboxd_core::maintenance::browse::{self, EventFilter, EventStatus, StatusFilter};
+use outboxd_core::maintenance::direct;
 use outboxd_core::suggest;
 use outboxd_core::webhook::{operations, store};
-
-/// The number of events that are read at once. No snapshot is held in between, so that the WAL can be reset.
-const PAGE: u32 = 10_000;
 
 /// The IDs of events in commit order.
 type SelectedIds = BTreeMap<Seq, String>;
 
-impl EventSelector {
-    /// Returns whether the selection means the same in every tenant's file: a webhook's endpoint is shared by all.
-    pub(in crate::cli) fn is_for_all_tenants(&self) -> bool {
-        self.webhook.is_some() && self.ids.is_empty()
-    }
+/// The IDs to change, and notes on what else might have been meant.
+type Selection = (Vec<String>, Vec<String>);
 
-    fn filter(&self, status: &str) -> Result<EventFilter, CliError> {
-        let Self { aggregate, event_type, older_than, webhook, .. } = self.clone();
-        let options = ListOptions { aggregate, event_type, older_than, webhook, ..ListOptions::default() };
-        Ok(EventFilter { status: Some(status.into()), ..options.filter(context::now())? })
-    }
-}
-
-/// Runs `events retry`.
-pub(in crate::cli) fn retry(context: &Context, which: &EventSelector, flags: ChangeFlags) -> Result<Exit, CliError> {
-    let ids = if which.ids.is_empty() { select_for_retry(context, which)? } else { which.ids.clone() };
-    let request = |ids| Request::EventsRetry { ids, dry_run: flags.dry_run }.narrowed(which.webhook.as_deref());
+/// Runs `events retry`. `filter` is that of `which`.
+pub(super) fn retry(
+    context: &Context,
+    which: &EventSelector,
+    filter: &EventFilter,
+    flags: ChangeFlags,
+) -> Result<RowsReport, CliError> {
+    let (ids, mut notes) = match which.ids.as_slice() {
+        [] => select_for_retry(&EventReader::open(context, &which.matching)?, filter)?,
+        ids => (ids.to_vec(), Vec::new()),
+    };
+    let request = |ids| Request::EventsRetry { ids, dry_run: flags.dry_run }.narrowed(which.webhook());
     // A selected event that was waiting for its retry may be delivered before this command gets to it.
-    BulkChange::for_rows(context, "retry", ids.len(), flags.json.json)
-        .omit_unchanged(which.ids.is_empty())
-        .run(&ids, request)
+    let change =
+        BulkChange::for_rows(context, "retry", ids.len(), flags.json.json).omit_unchanged(which.ids.is_empty());
+    let report = change.run(&ids, request)?;
+    if report.len() == 0 && !ids.is_empty() {
+        notes.push("the selected events no longer need a retry".into());
+    }
+    Ok(report.with_preface(notes))
 }
 
 /// Runs `events discard`.
-pub(in crate::cli) fn discard(context: &Context, options: &DiscardOptions) -> Result<Exit, CliError> {
+pub(super) fn discard(context: &Context, options: &DiscardOptions) -> Result<RowsReport, CliError> {
     let DiscardOptions { ref which, pending: is_backlog, even_if_stored, change, .. } = *options;
     let reason = options.reason.clone().map_or_else(|| default_reason(context, which), Ok)?;
     let request = |ids| Request::EventsDiscard {
@@ -58,119 +57,128 @@ pub(in crate::cli) fn discard(context: &Context, options: &DiscardOptions) -> Re
         is_backlog,
         dry_run: change.dry_run,
     };
+    let filter = which.filter()?;
     if is_backlog {
-        return discard_backlog(context, options, request);
+        return discard_backlog(context, options, &with_status(&filter, StatusFilter::Pending), request);
     }
-    let ids = if which.ids.is_empty() { select_for_discard(context, which)? } else { which.ids.clone() };
-    control::bulk(context, "discard", ids, |ids| request(ids).narrowed(which.webhook.as_deref()), change.json.json)
+    let (ids, notes) = match which.ids.as_slice() {
+        [] => select_for_discard(&EventReader::open(context, &which.matching)?, &filter)?,
+        ids => (ids.to_vec(), Vec::new()),
+    };
+    let change = BulkChange::for_rows(context, "discard", ids.len(), change.json.json);
+    Ok(change.run(&ids, |ids| request(ids).narrowed(which.webhook()))?.with_preface(notes))
+}
+
+fn with_status(filter: &EventFilter, status: StatusFilter) -> EventFilter {
+    EventFilter { status: Some(status), ..filter.clone() }
 }
 
 /// Selects the failed and the retrying events.
 ///
 /// Without a stream, an event that has failed at one webhook is pending for as long as another is owed it, so the
 /// webhooks are asked too.
-fn select_for_retry(context: &Context, which: &EventSelector) -> Result<Vec<String>, CliError> {
-    let (failed, retrying) = (which.filter("failed")?, which.filter(RETRYING)?);
-    let conn = direct::open(context.database())?;
-    let is_summarizing = store::is_summarizing(&conn)?;
-    let mut ids = select(&conn, &failed)?;
-    if which.webhook.is_some() || !is_summarizing {
-        ids.extend(select(&conn, &retrying)?);
+fn select_for_retry(reader: &EventReader<'_>, filter: &EventFilter) -> Result<Selection, CliError> {
+    let (failed, retrying) = (with_status(filter, StatusFilter::Failed), with_status(filter, StatusFilter::Retrying));
+    let is_summarizing = store::is_summarizing(&reader.conn)?;
+    let mut ids = select(reader, &failed)?;
+    if filter.webhook.is_some() || !is_summarizing {
+        ids.extend(select(reader, &retrying)?);
     }
-    for filter in at_each_webhook(&conn, &retrying)? {
-        ids.extend(select(&conn, &filter)?);
+    for filter in at_each_webhook(&reader.conn, &retrying)? {
+        ids.extend(select(reader, &filter)?);
     }
     if is_summarizing {
-        for filter in at_each_webhook(&conn, &failed)? {
-            ids.extend(select(&conn, &filter)?);
+        for filter in at_each_webhook(&reader.conn, &failed)? {
+            ids.extend(select(reader, &filter)?);
         }
     }
-    if ids.is_empty() {
-        render::stderr("no failed events match, and none that wait for a retry");
-    }
-    mention_other_failures(&conn, &failed, &ids)?;
-    Ok(ids.into_values().collect())
+    annotate(reader, ids, &failed, "no failed events match, and none that wait for a retry")
 }
 
 /// Selects the failed events. One that has failed only at some webhooks would be deleted for the others as well.
-fn select_for_discard(context: &Context, which: &EventSelector) -> Result<Vec<String>, CliError> {
-    let (failed, conn) = (which.filter("failed")?, direct::open(context.database())?);
-    let ids = select(&conn, &failed)?;
-    if ids.is_empty() {
-        render::stderr("no failed events match; --pending selects the pending ones");
-    }
-    mention_other_failures(&conn, &failed, &ids)?;
-    Ok(ids.into_values().collect())
+fn select_for_discard(reader: &EventReader<'_>, filter: &EventFilter) -> Result<Selection, CliError> {
+    let failed = with_status(filter, StatusFilter::Failed);
+    annotate(reader, select(reader, &failed)?, &failed, "no failed events match; --pending selects the pending ones")
 }
 
-fn mention_other_failures(conn: &Connection, failed: &EventFilter, selected: &SelectedIds) -> Result<(), CliError> {
-    for filter in at_each_webhook(conn, failed)? {
-        if select(conn, &filter)?.keys().any(|seq| !selected.contains_key(seq)) {
+/// Adds the notes to a selection: that it is empty, and which webhooks have other `failed` events.
+fn annotate(
+    reader: &EventReader<'_>,
+    selected: SelectedIds,
+    failed: &EventFilter,
+    if_empty: &str,
+) -> Result<Selection, CliError> {
+    let mut notes = Vec::new();
+    if selected.is_empty() {
+        notes.push(if_empty.to_owned());
+        notes.extend(reader.misspelled_types()?);
+    }
+    for filter in at_each_webhook(&reader.conn, failed)? {
+        if select(reader, &filter)?.keys().any(|seq| !selected.contains_key(seq)) {
             let name = filter.webhook.unwrap_or_default();
-            render::stderr(&format!(
-                "events that have failed only at webhook {name} are not selected; use --webhook {name}"
-            ));
+            notes
+                .push(format!("events that have failed only at webhook {name} are not selected; use --webhook {name}"));
         }
     }
-    Ok(())
+    Ok((selected.into_values().collect(), notes))
 }
 
-/// Discards the pending events that match and exist now, one page at a time.
+/// Discards the `pending` events that exist now, one page at a time.
 fn discard_backlog(
     context: &Context,
     options: &DiscardOptions,
+    pending: &EventFilter,
     request: impl Fn(Vec<String>) -> Request,
-) -> Result<Exit, CliError> {
-    let (filter, conn) = (options.which.filter("pending")?, direct::open(context.database())?);
-    let has_stream = !store::is_summarizing(&conn)?;
+) -> Result<RowsReport, CliError> {
+    let reader = EventReader::open(context, &options.which.matching)?;
+    let has_stream = !store::is_summarizing(&reader.conn)?;
     // The events of the only destination are deleted at once, because nothing else needs them.
-    let is_shared = has_stream || store::list(&conn)?.len() > 1;
-    let webhook = filter.webhook.as_deref().filter(|_| is_shared);
-    let progress = Progress::spinner("discard");
+    let is_shared = has_stream || store::list(&reader.conn)?.len() > 1;
+    let webhook = pending.webhook.as_deref().filter(|_| is_shared);
+    let progress = Progress::spinner(context, "discard");
     let mut change = BulkChange::new(context, Some(progress.clone()), options.change.json.json);
     let mut total = 0;
-    let outcome = for_each_page(&conn, &filter, |events| {
+    let outcome = reader.for_each_page(pending, |events| {
         total += events.len();
         let ids = Vec::from_iter(events.into_iter().map(|event| event.event_id));
         change.apply(&ids, |ids| request(ids).narrowed(webhook))?;
         progress.set_message(format!("{total} events"));
         Ok(())
     });
-    let exit = change.finish(outcome)?;
+    let report = change.finish(outcome)?;
+    let mut notes = Vec::new();
     if total == 0 {
-        render::stderr("no pending events match");
+        notes.push("no pending events match".to_owned());
+        notes.extend(reader.misspelled_types()?);
     }
     match webhook {
-        Some(name) if total > 0 => mention_retention(&conn, name)?,
-        None if has_stream && !options.change.dry_run => mention_other_backlogs(&conn, &filter)?,
+        Some(name) if total > 0 => notes.push(retention_note(&reader.conn, name)?),
+        None if has_stream && !options.change.dry_run => notes.extend(other_backlogs(&reader, pending)?),
         _ => {}
     }
-    Ok(exit)
+    Ok(report.with_closing(notes))
 }
 
-fn mention_retention(conn: &Connection, name: &str) -> Result<(), CliError> {
+fn retention_note(conn: &Connection, name: &str) -> Result<String, CliError> {
     let is_paused = operations::paused(conn, context::now())?.iter().any(|paused| paused == name);
-    let condition = if is_paused {
-        format!(", after `{resume}`", resume = suggest!(Resume, "--webhook", name))
-    } else {
-        String::new()
-    };
-    render::stderr(&format!(
+    let condition =
+        if is_paused { format!(", after `{}`", suggest!(Resume, "--webhook", name)) } else { String::new() };
+    Ok(format!(
         "retention removes the events once the other destinations are done with them{condition}; without --webhook, \
          pending events are deleted at once, for every destination"
-    ));
-    Ok(())
+    ))
 }
 
 /// Names the webhooks that are owed events which are no longer pending in the stream.
-fn mention_other_backlogs(conn: &Connection, pending: &EventFilter) -> Result<(), CliError> {
-    for filter in at_each_webhook(conn, pending)? {
-        if !statistics::list(conn, &filter, 1)?.is_empty() {
+fn other_backlogs(reader: &EventReader<'_>, pending: &EventFilter) -> Result<Vec<String>, CliError> {
+    let mut notes = Vec::new();
+    for filter in at_each_webhook(&reader.conn, pending)? {
+        if !reader.first(&filter, 1)?.is_empty() {
             let name = filter.webhook.unwrap_or_default();
-            render::stderr(&format!("webhook {name} has other pending events; use --webhook {name} to select them"));
+            notes.push(format!("webhook {name} has other pending events; use --webhook {name} to select them"));
         }
     }
-    Ok(())
+    Ok(notes)
 }
 
 /// Returns the filter narrowed to each webhook, or nothing if it is narrowed already.
@@ -179,31 +187,13 @@ fn at_each_webhook(conn: &Connection, filter: &EventFilter) -> Result<Vec<EventF
     Ok(webhooks.into_iter().map(|webhook| EventFilter { webhook: Some(webhook.name), ..filter.clone() }).collect())
 }
 
-fn select(conn: &Connection, filter: &EventFilter) -> Result<SelectedIds, CliError> {
+fn select(reader: &EventReader<'_>, filter: &EventFilter) -> Result<SelectedIds, CliError> {
     let mut ids = SelectedIds::new();
-    for_each_page(conn, filter, |events| {
+    reader.for_each_page(filter, |events| {
         ids.extend(events.into_iter().map(|event| (event.seq, event.event_id)));
         Ok(())
     })?;
     Ok(ids)
-}
-
-/// Visits the matching events oldest first, apart from those that are committed during the call.
-fn for_each_page(
-    conn: &Connection,
-    filter: &EventFilter,
-    mut visit: impl FnMut(Vec<EventSummary>) -> Result<(), CliError>,
-) -> Result<(), CliError> {
-    let (mut filter, end) = (filter.clone(), highest_seq(conn)?);
-    loop {
-        let mut events = statistics::list(conn, &filter, PAGE)?;
-        events.retain(|event| event.seq <= end);
-        filter.after = events.get(PAGE as usize - 1).map(|last| last.seq);
-        visit(events)?;
-        if filter.after.is_none() {
-            return Ok(());
-        }
-    }
 }
 
 /// Returns the default reason for a discard without `--reason`. For a failed event, the audit log keeps its error as
@@ -215,8 +205,8 @@ fn default_reason(context: &Context, which: &EventSelector) -> Result<String, Cl
     let conn = direct::open(context.database())?;
     let mut all_failed = !which.ids.is_empty();
     for id in &which.ids {
-        let event = browse::details_at(&conn, id, which.webhook.as_deref(), context::now())?;
-        all_failed &= event.is_some_and(|(event, _)| event.line.status == "failed");
+        let event = browse::details_at(&conn, id, which.webhook(), context::now())?;
+        all_failed &= event.is_some_and(|(event, _)| event.line.status == EventStatus::Failed);
     }
     if !all_failed {
         let message = "a reason is required, except for failed events given by ID";

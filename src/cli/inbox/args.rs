@@ -83,7 +83,7 @@ impl FromStr for MessageId {
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(in crate::cli) struct MessageFilter {
-    /// Select the messages of this event type
+    /// Select the messages of this event type, in which * stands for any text
     #[arg(long = "type", value_name = "TYPE")]
     pub(super) event_type: Option<String>,
     /// Select the messages whose reason contains this text

@@ -1,23 +1,21 @@
 //! The parts of `outboxd inbox` that show and change waiting events.
 
 use rusqlite::Connection;
-use serde_json::json;
+use serde::Serialize;
 
+use crate::cli::CliError;
 use crate::cli::context::{self, Context};
+use crate::cli::control::bulk::{self, BulkChange, RowsReport};
 use crate::cli::control::{self, Session};
-use crate::cli::progress::Progress;
-use crate::cli::render::{self, Listing, duration};
-use crate::cli::{CliError, Exit};
-use crate::control::operate::waiting::RetryPlan;
+use crate::cli::render::{Listing, cells, duration};
+use crate::cli::report::{Output, Report};
+use crate::control::operate::series;
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::count;
 use outboxd_core::inbox::apply::Inboxes;
-use outboxd_core::inbox::waiting::browse::{self, WaitingFilter, WaitingGroups, WaitingId};
+use outboxd_core::inbox::waiting::browse::{self, WaitingDetails, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
 use outboxd_core::maintenance::direct;
 use outboxd_core::suggest;
-
-/// A retry of more events than this shows its progress.
-const PROGRESS_FROM: usize = 250;
 
 fn open(context: &Context) -> Result<(Connection, Inboxes), CliError> {
     let conn = direct::open(context.database())?;
@@ -33,32 +31,42 @@ fn handler(description: Option<&str>) -> &str {
     description.unwrap_or("none")
 }
 
-/// Prints the selected events, oldest first.
-pub(super) fn list(context: &Context, filter: &WaitingFilter, limit: usize, as_json: bool) -> Result<Exit, CliError> {
+#[derive(Serialize)]
+#[serde(transparent)]
+pub(super) struct WaitingList {
+    rows: Vec<WaitingRow>,
+    #[serde(skip)]
+    is_truncated: bool,
+}
+
+/// Lists the selected events, oldest first.
+pub(super) fn list(context: &Context, filter: &WaitingFilter, limit: usize) -> Result<WaitingList, CliError> {
     let (conn, inboxes) = open(context)?;
     let mut rows = browse::list(&conn, &inboxes, filter, limit.saturating_add(1), context::now())?;
-    if rows.len() > limit {
-        rows.truncate(limit);
-        render::stderr(&format!(
-            "only the oldest {limit} are shown; raise --limit, or narrow with --type or --matching"
-        ));
+    let is_truncated = rows.len() > limit;
+    rows.truncate(limit);
+    Ok(WaitingList { rows, is_truncated })
+}
+
+impl Report for WaitingList {
+    fn text(&self, out: &mut Output) {
+        self.json_notes(out);
+        let rows = self.rows.iter().map(|row| {
+            let reason =
+                row.behind.as_ref().map_or_else(|| row.reason.clone(), |head| format!("{} ({head})", row.reason));
+            let aggregate = row.aggregate_type.as_ref().zip(row.aggregate_id.as_ref());
+            let aggregate = aggregate.map(|(kind, id)| format!("{kind}/{id}"));
+            cells![row.id, age(row.age_seconds), row.event_type, aggregate, handler(row.handler.as_deref()), reason]
+        });
+        out.table(&Listing::of(["id", "age", "type", "aggregate", "handler", "reason"], rows));
     }
-    if as_json {
-        return render::json(&json!(rows));
+
+    fn json_notes(&self, out: &mut Output) {
+        if self.is_truncated {
+            let shown = self.rows.len();
+            out.note(format!("only the oldest {shown} are shown; raise --limit, or narrow with --type or --matching"));
+        }
     }
-    let mut listing = Listing::new(&["id", "age", "type", "aggregate", "handler", "reason"]);
-    for row in rows {
-        let reason = row.behind.map_or_else(|| row.reason.clone(), |head| format!("{} ({head})", row.reason));
-        listing.push_row(vec![
-            json!(row.id),
-            json!(age(row.age_seconds)),
-            json!(row.event_type),
-            json!(row.aggregate_type.zip(row.aggregate_id).map(|(kind, id)| format!("{kind}/{id}"))),
-            json!(handler(row.handler.as_deref())),
-            json!(reason),
-        ]);
-    }
-    render::list(&listing, false)
 }
 
 pub(super) fn groups(context: &Context, filter: &WaitingFilter) -> Result<WaitingGroups, CliError> {
@@ -66,82 +74,65 @@ pub(super) fn groups(context: &Context, filter: &WaitingFilter) -> Result<Waitin
     Ok(browse::groups(&conn, &inboxes, filter, context::now())?)
 }
 
-/// Prints one line for each type and reason.
-pub(super) fn print_groups(WaitingGroups { events, groups }: &WaitingGroups) -> Result<Exit, CliError> {
-    let mut listing = Listing::new(&["waiting", "first", "age", "type", "handler", "reason"]);
-    for group in groups {
-        listing.push_row(vec![
-            json!(group.events),
-            json!(group.first),
-            json!(age(group.age_seconds)),
-            json!(group.event_type),
-            json!(handler(group.handler.as_deref())),
-            json!(group.reason),
-        ]);
-    }
-    let written = render::list(&listing, false);
+/// Writes one line for each type and reason.
+pub(super) fn describe_groups(WaitingGroups { events, groups }: &WaitingGroups, out: &mut Output) {
+    let rows = groups.iter().map(|group| {
+        let handler = handler(group.handler.as_deref());
+        cells![group.events, group.first, age(group.age_seconds), group.event_type, handler, group.reason]
+    });
+    out.table(&Listing::of(["waiting", "first", "age", "type", "handler", "reason"], rows));
     let others = events - groups.iter().map(|group| group.events).sum::<u64>();
     if others > 0 {
-        render::stderr(&format!("and {} in other groups", count(others, "event")));
+        out.note(format!("and {} in other groups", count(others, "event")));
     }
-    render::stderr(&format!(
-        "{}; list them with `{list}`, and retry or discard them by ID or with `--state waiting --all`",
+    out.note(format!(
+        "{}; list them with `{}`, and retry or discard them by ID or with `--state waiting --all`",
         count(*events, "waiting event"),
-        list = suggest!(InboxList, "--state", "waiting")
+        suggest!(InboxList, "--state", "waiting")
     ));
-    written
 }
 
-/// Tells a user who has asked for dead letters that events are waiting, if any are.
-pub(super) fn mention(context: &Context, how: &str) -> Result<(), CliError> {
+/// Returns a note for a user who has asked for dead letters, if events are waiting.
+pub(super) fn mention(context: &Context, how: &str) -> Result<Option<String>, CliError> {
     let events = direct::read(context.database(), |conn| browse::totals(conn, context::now()))?.events;
-    if events > 0 {
-        render::stderr(&format!("not included: {}; {how}", count(events, "waiting event")));
-    }
-    Ok(())
+    Ok((events > 0).then(|| format!("not included: {}; {how}", count(events, "waiting event"))))
 }
 
-pub(super) fn show(context: &Context, id: WaitingId, as_json: bool) -> Result<Exit, CliError> {
+pub(super) fn show(context: &Context, id: WaitingId) -> Result<WaitingDetails, CliError> {
     let (conn, inboxes) = open(context)?;
-    let event = json!(browse::show(&conn, &inboxes, id, context::now())?);
-    if as_json { render::json(&event) } else { render::text(&super::text(&event)) }
+    Ok(browse::show(&conn, &inboxes, id, context::now())?)
+}
+
+impl Report for WaitingDetails {
+    fn text(&self, out: &mut Output) {
+        super::describe_message(self, &self.payload, out);
+    }
 }
 
 /// Returns the IDs of the selected events, oldest first.
 pub(super) fn ids(context: &Context, filter: &WaitingFilter) -> Result<Vec<WaitingId>, CliError> {
-    let ids = direct::read(context.database(), |conn| browse::ids(conn, filter))?;
-    if ids.is_empty() {
-        render::stderr("no waiting events match");
-    }
-    Ok(ids)
+    Ok(direct::read(context.database(), |conn| browse::ids(conn, filter))?)
 }
 
-pub(super) fn retry(context: &Context, ids: Vec<WaitingId>, as_json: bool) -> Result<Exit, CliError> {
-    let progress = (ids.len() > PROGRESS_FROM).then(|| Progress::bar("retry", ids.len() as u64, "rows"));
-    let (mut plan, mut session) = (RetryPlan::new(ids), Session::new(context));
-    while let Some(request) = plan.next_request() {
-        let before = plan.finished();
-        plan.record(match session.change(&request) {
-            Ok((_, rows)) => Ok(rows),
-            Err(error) if error.exit == Exit::Failure => Err(error.message),
-            Err(error) => return Err(control::after_rows(error, before)),
-        });
-        if let Some(progress) = &progress {
-            progress.advance((plan.finished() - before) as u64);
-        }
-    }
-    drop(progress);
-    control::print_results(plan.into_rows(), as_json)
+pub(super) fn retry(context: &Context, ids: Vec<WaitingId>) -> Result<RowsReport, CliError> {
+    let (progress, mut finished) = (bulk::progress_bar(context, "retry", ids.len()), 0);
+    let advance = |rows: usize| {
+        finished += rows;
+        progress.iter().for_each(|progress| progress.advance(rows as u64));
+    };
+    let rows = control::drive(series::retry_waiting(&mut Session::new(context), ids, advance));
+    rows.map(RowsReport::of).map_err(|error| bulk::after_rows(error, finished))
 }
 
 pub(super) fn discard(
     context: &Context,
     mut ids: Vec<WaitingId>,
     reason: &str,
-    as_json: bool,
-) -> Result<Exit, CliError> {
+    json: bool,
+) -> Result<RowsReport, CliError> {
     // Newest first. Otherwise the daemon could apply an event between two transactions, once its predecessor is gone.
     ids.sort_unstable_by(|a, b| b.cmp(a));
     ids.dedup();
-    control::bulk(context, "discard", ids, |ids| Request::WaitingDiscard { ids, reason: reason.to_owned() }, as_json)
+    let request = |ids| Request::WaitingDiscard { ids, reason: reason.to_owned() };
+    BulkChange::for_rows(context, "discard", ids.len(), json).run(&ids, request)
 }

@@ -7,6 +7,8 @@ use crate::cli::context::Context;
 use crate::cli::tenants::{FileUse, TenantSet};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
+use crate::control::status::Status;
+use crate::telemetry::shared_status::DaemonState;
 use outboxd_core::maintenance::lock::{DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::Observer;
 use outboxd_core::sqlite::error::{StoreError, chain};
@@ -21,12 +23,14 @@ pub(super) fn prepare(tenants: &TenantSet, steps: &Steps<'_>) -> Result<Director
     wait_for_daemon(tenants.context())?;
     let exit = tenants.repeat_step("prepare", "prepared", FileUse::Write, |context| {
         let _lock = ExclusiveLock::acquire(context.database())?;
-        match steps.prepare(context) {
-            // No daemon serves such a file, and it must not keep all other tenants from being migrated.
-            Err(error) if is_skipped(&error) => steps.terminal.warn(&chain(&error)),
-            prepared => prepared?,
-        }
-        Ok(())
+        steps.collect(|messages| {
+            match steps.prepare(context, messages) {
+                // No daemon serves such a file, and it must not keep all other tenants from being migrated.
+                Err(error) if is_skipped(&error) => messages.warn(&chain(&error)),
+                prepared => prepared?,
+            }
+            Ok(())
+        })
     })?;
     if exit == Exit::Ok {
         return Ok(lock);
@@ -41,15 +45,17 @@ pub(super) fn prepare(tenants: &TenantSet, steps: &Steps<'_>) -> Result<Director
 pub(super) fn finish(tenants: &TenantSet, steps: &Steps<'_>) -> Result<(), CliError> {
     // A file that has lost our tables is not skipped.
     let exit = tenants.repeat_step("finish", "finished", FileUse::Initialize, |context| {
-        match steps.finish(context) {
-            // An earlier maintenance has left the file like this, and this one has skipped it.
-            Err(error) if is_skipped(&error) && !steps.has_prepared(context) => steps.terminal.warn(&chain(&error)),
-            finished => finished?,
-        }
-        Ok(())
+        steps.collect(|messages| {
+            match steps.finish(context, messages) {
+                // An earlier maintenance has left the file like this, and this one has skipped it.
+                Err(error) if is_skipped(&error) && !steps.has_prepared(context) => messages.warn(&chain(&error)),
+                finished => finished?,
+            }
+            Ok(())
+        })
     })?;
     let paths = tenants.names().iter().map(|name| tenants.pattern().path(name));
-    paths.filter(|path| is_gone(path)).try_for_each(|path| steps.forget(&path))?;
+    paths.filter(|path| is_gone(path)).try_for_each(|path| steps.forget(&path, &steps.terminal()))?;
     if exit == Exit::Ok { Ok(()) } else { Err(CliError::failure("see the errors above")) }
 }
 
@@ -61,8 +67,8 @@ fn is_skipped(error: &StoreError) -> bool {
 fn wait_for_daemon(context: &Context) -> Result<(), CliError> {
     let started = Instant::now();
     // The locks work even if this user may not ask the daemon.
-    while let Ok(Some((_, status))) = context.call_daemon(&Request::Status)
-        && status["state"] != "maintenance"
+    while let Ok(Some(status)) = context.ask::<Status>(&Request::Status)
+        && status.state != DaemonState::Maintenance
     {
         if started.elapsed() > NOTICE_TIMEOUT {
             let message = "the daemon does not respond to a maintenance of all tenants, probably because it is of an \

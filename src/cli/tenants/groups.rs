@@ -39,6 +39,16 @@ impl<K: Ord> Groups<K> {
     }
 }
 
+/// Replaces a tenant's path with the pattern, so that a text can stand for several files.
+pub(super) fn with_pattern(text: &str, pattern: &TenantPattern, name: &str) -> String {
+    text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string())
+}
+
+/// Returns a key that is equal for messages that differ only in their tenant. It is for comparing, not for printing.
+pub(super) fn key(text: &str, pattern: &TenantPattern, name: &str) -> String {
+    with_pattern(text, pattern, name).replace(&shell::option("--tenant", name), "")
+}
+
 /// Replaces a tenant's path with the pattern and its `--tenant` with a placeholder, so that the messages of different
 /// files can be equal.
 pub(super) fn generalize(text: &str, pattern: &TenantPattern, name: &str) -> String {
@@ -57,7 +67,7 @@ fn option(name: &str) -> String {
 }
 
 /// Lists tenants that have a problem, such as `a, b and 12 more`.
-pub(super) fn list(names: &[TenantName]) -> String {
+pub(in crate::cli) fn list(names: &[TenantName]) -> String {
     let shown = escape_control(&names[..MAX_NAMES.min(names.len())].join(", "));
     if names.len() > MAX_NAMES { format!("{shown} and {} more", names.len() - MAX_NAMES) } else { shown }
 }

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use rusqlite::Connection;
+use serde::Serialize;
 
 use super::selection;
+use crate::cli::CliError;
 use crate::cli::context::{self, Context};
-use crate::cli::render::{self, escape_control};
-use crate::cli::{CliError, Exit};
+use crate::cli::report::{Output, Report};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::ExclusiveLock;
 use outboxd_core::sqlite::error::StoreError;
@@ -49,23 +50,37 @@ impl Sources {
     }
 }
 
+#[derive(Serialize)]
+pub(in crate::cli) struct NewSource {
+    path: String,
+    source: String,
+    previous_source: String,
+}
+
+impl Report for NewSource {
+    fn text(&self, out: &mut Output) {
+        let Self { path, source, previous_source } = self;
+        out.line(format!("{path}: the source is now {source} instead of {previous_source}"));
+        out.line(
+            "its pending events are published under the new source, even if the file that it was copied from has \
+             published them too",
+        );
+    }
+}
+
 /// Runs `db new-source`.
-pub(in crate::cli) fn new_source(context: &Context) -> Result<Exit, CliError> {
+pub(in crate::cli) fn new_source(context: &Context) -> Result<NewSource, CliError> {
     let Some(name) = &context.config().tenant else {
         let error = selection::no_tenants(context.config());
         return Err(error.fix("to give a single database another source, set `source` in the configuration"));
     };
     let path = context.database();
     // This fails before a file without our tables is changed in any way.
-    let old = direct::read(path, identity::source)?;
+    let previous_source = direct::read(path, identity::source)?;
     // A relay keeps its source for as long as it has the file open.
     let _lock = ExclusiveLock::acquire(path)?;
-    let new = direct::write(path, |tx| identity::assign_new_source(tx, name, &context::actor()))?;
-    let (path, old) = (path.display(), escape_control(&old));
-    render::text(&format!(
-        "{path}: the source is now {new} instead of {old}\nits pending events are published under the new source, \
-         even if the file that it was copied from has published them too\n"
-    ))
+    let source = direct::write(path, |tx| identity::assign_new_source(tx, name, &context::actor()))?;
+    Ok(NewSource { path: path.display().to_string(), source, previous_source })
 }
 
 /// How a tenant's backup relates to what the tenant has published.

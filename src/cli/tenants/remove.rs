@@ -5,16 +5,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::ValueHint;
-use serde_json::json;
+use serde::Serialize;
 
 use super::selection::{self, Presence};
 use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
-use crate::cli::{CliError, Exit, maintenance, render};
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, maintenance, render};
 use crate::config::LoadOptions;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
+use crate::control::status::{Status, TenantState};
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::lock::ExclusiveLock;
 use outboxd_core::maintenance::session;
@@ -42,7 +44,7 @@ pub(in crate::cli) struct RemoveArgs {
     pub(in crate::cli) change: ChangeFlags,
 }
 
-pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs, json: bool) -> Result<Exit, CliError> {
+pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs) -> Result<TenantRemoved, CliError> {
     let name = args.name.as_str();
     if load.tenant.as_ref().is_some_and(|other| other != name) {
         return Err(CliError::usage("--tenant names another tenant than NAME").fix("leave out --tenant"));
@@ -73,7 +75,9 @@ pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs, json: bool) 
         let _lock = ExclusiveLock::acquire(context.database())?;
         files.remove(args.force)?;
     }
-    report(args, &listed, &kept, lost, json)
+    let [files, kept] = [listed, kept].map(|paths| paths.iter().map(|path| path.display().to_string()).collect());
+    let Undelivered { pending, failed } = lost;
+    Ok(TenantRemoved { name: name.into(), files, kept, pending, failed, removed: !args.change.dry_run })
 }
 
 fn confirm(args: &RemoveArgs, files: &[PathBuf]) -> Result<(), CliError> {
@@ -114,7 +118,7 @@ fn wait_for_recovery(context: &Context) -> Result<(), CliError> {
 
 /// Waits for as long as a daemon makes progress, and fails unless it delivers everything.
 fn wait_for_delivery(context: &Context) -> Result<(), CliError> {
-    let progress = Progress::spinner("deliver");
+    let progress = Progress::spinner(context, "deliver");
     let (mut fewest, mut progressed_at) = (u64::MAX, Instant::now());
     loop {
         let Undelivered { pending, failed } = Undelivered::of(context.database())?;
@@ -147,33 +151,34 @@ fn wait_for_delivery(context: &Context) -> Result<(), CliError> {
 fn wait_for_close(context: &Context) {
     let started = Instant::now();
     while started.elapsed() < CLOSE_TIMEOUT
-        && let Ok(Some((_, status))) = context.call_daemon(&context.status_request())
-        && status["tenant"]["state"] == "active"
+        && let Ok(Some(status)) = context.ask::<Status>(&context.status_request())
+        && status.tenant.is_some_and(|tenant| tenant.state == TenantState::Active)
     {
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn report(
-    args: &RemoveArgs,
-    files: &[PathBuf],
-    kept: &[PathBuf],
-    Undelivered { pending, failed }: Undelivered,
-    json: bool,
-) -> Result<Exit, CliError> {
-    let is_removed = !args.change.dry_run;
-    let [files, kept] = [files, kept].map(|paths| Vec::from_iter(paths.iter().map(|path| path.display().to_string())));
-    if json {
-        return render::json(&json!({
-            "name": args.name, "files": files, "kept": kept, "pending": pending, "failed": failed, "removed": is_removed,
-        }));
+#[derive(Serialize)]
+pub(in crate::cli) struct TenantRemoved {
+    name: String,
+    files: Vec<String>,
+    kept: Vec<String>,
+    /// The events that are given up.
+    pending: u64,
+    failed: u64,
+    /// False for a dry run.
+    removed: bool,
+}
+
+impl Report for TenantRemoved {
+    fn text(&self, out: &mut Output) {
+        let Self { files, kept, pending, failed, removed, .. } = self;
+        let action = if *removed { "removed" } else { "would remove" };
+        out.lines(files.iter().map(|file| format!("{action}: {file}")));
+        out.lines(kept.iter().map(|file| format!("kept: {file}")));
+        if pending + failed > 0 {
+            let outcome = if *removed { "gave up" } else { "not delivered yet:" };
+            out.line(format!("{outcome} {pending} pending and {failed} failed events"));
+        }
     }
-    let action = if is_removed { "removed" } else { "would remove" };
-    let mut lines = Vec::from_iter(files.iter().map(|file| format!("{action}: {file}")));
-    lines.extend(kept.iter().map(|file| format!("kept: {file}")));
-    if pending + failed > 0 {
-        let outcome = if is_removed { "gave up" } else { "not delivered yet:" };
-        lines.push(format!("{outcome} {pending} pending and {failed} failed events"));
-    }
-    render::text(&lines.iter().map(|line| render::escape_control(line) + "\n").collect::<String>())
 }

@@ -1,102 +1,124 @@
-//! Runs a single-file command on every tenant, and merges what it prints.
+//! Runs a single-file command on every tenant, and merges the reports.
+
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 
 use super::groups::{self, Groups};
-use super::{FileUse, TenantSet};
+use super::{Audience, FileUse, TenantSet};
 use crate::cli::context::Context;
-use crate::cli::render::{self, Recording, escape_control};
+use crate::cli::render::{self, escape_control};
+use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
+use crate::control::protocol::to_json;
 use crate::telemetry::humanize::{abridged, count};
+use outboxd_core::suggestion::Target;
+use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
 impl TenantSet {
-    /// Runs `command` on each file. Text that several files have in common is printed once. If the command prints
-    /// `json`, the result is one array of all files' objects, each with its `tenant`.
-    pub(in crate::cli) fn repeat(
+    /// Runs `command` on each file. Text that several files have in common is printed once. With `json`, the result is
+    /// one array of all files' objects, each with its `tenant`.
+    pub(in crate::cli) fn repeat<R: Report + Send>(
         &self,
         label: &'static str,
         file_use: FileUse,
         json: bool,
-        command: impl Fn(&Context) -> Result<Exit, CliError> + Sync,
+        command: impl Fn(&Context) -> Result<R, CliError> + Sync,
     ) -> Result<Exit, CliError> {
-        let (mut complete, mut incomplete) = (Groups::default(), Groups::default());
+        let audience = if json { Audience::EachTenant } else { Audience::AllTenants };
+        let render: fn(&R, &mut Output) = if json { R::json_notes } else { R::text };
+        let [mut complete, mut incomplete] = [(); 2].map(|()| Merged::new(&self.pattern, render));
         let (mut objects, mut incomplete_count) = (Vec::new(), 0);
-        let mut summary = self.visit_recording(label, file_use, command, |name, exit, mut recording| {
+        let mut summary = self.visit_for(audience, label, file_use, command, |name, report| {
             if json {
-                objects.extend(tag_objects(&std::mem::take(&mut recording.stdout), &name));
+                objects.extend(elements(to_json(&report)).into_iter().map(|object| (name.clone(), object)));
             }
-            let [stdout, stderr] =
-                [&recording.stdout, &recording.stderr].map(|text| groups::generalize(text, &self.pattern, &name));
-            incomplete_count += usize::from(exit != Exit::Ok);
-            if exit == Exit::Ok { &mut complete } else { &mut incomplete }.add(Recording { stdout, stderr }, name);
+            let is_complete = report.exit() == Exit::Ok;
+            incomplete_count += usize::from(!is_complete);
+            if is_complete { &mut complete } else { &mut incomplete }.add(name, report);
         });
         summary.incomplete = incomplete_count;
-        let text = self.describe(complete, json) + &self.describe(incomplete, json);
-        if !json {
-            render::with_exit(render::text(&text), Exit::Ok)?;
-            return summary.finish("done");
+        let flags = if json { "--tenant" } else { "--tenant or --json" };
+        let text = complete.describe(flags) + &incomplete.describe(flags);
+        if json {
+            print_as_note(&text);
+            return summary.finish_json(objects, "done");
         }
-        if !text.is_empty() {
-            render::stderr(text.trim_end());
-        }
-        objects.extend(summary.errors_json());
-        objects.sort_by(|a, b| a["tenant"].as_str().cmp(&b["tenant"].as_str()));
-        summary.finish_after(render::json(&Value::Array(objects)), "done")
+        render::with_exit(render::text(&text), Exit::Ok)?;
+        summary.finish("done")
     }
 
-    /// Like [`repeat`](Self::repeat), for a step of a longer command. Everything goes to standard error, and `done` says
-    /// what was done, such as `prepared`.
+    /// Like [`repeat`](Self::repeat), for a step of a longer command, which returns its notes. Everything goes to
+    /// standard error, and `done` says what was done, such as `prepared`.
     pub(in crate::cli) fn repeat_step(
         &self,
         label: &'static str,
         done: &str,
         file_use: FileUse,
-        step: impl Fn(&Context) -> Result<(), CliError> + Sync,
+        step: impl Fn(&Context) -> Result<Vec<String>, CliError> + Sync,
     ) -> Result<Exit, CliError> {
-        let mut outputs = Groups::default();
-        let summary = self.visit_recording(label, file_use, step, |name, (), recording| {
-            let stderr = groups::generalize(&recording.stderr, &self.pattern, &name);
-            outputs.add(Recording { stderr, ..recording }, name);
-        });
-        let text = self.describe(outputs, true);
-        if !text.is_empty() {
-            render::stderr(text.trim_end());
-        }
+        let mut merged = Merged::new(&self.pattern, |notes: &Vec<String>, out| out.notes(notes));
+        let summary =
+            self.visit_for(Audience::AllTenants, label, file_use, step, |name, notes| merged.add(name, notes));
+        print_as_note(&merged.describe("--tenant"));
         summary.finish_after(Ok(Exit::Ok), done)
-    }
-
-    /// Returns each output below the names of the tenants that have it.
-    fn describe(&self, outputs: Groups<Recording>, json: bool) -> String {
-        let (common, others) = outputs.most_common();
-        let mut text = String::new();
-        for (Recording { stdout, stderr }, names) in common {
-            let output = stdout + &stderr;
-            let output = match names.as_slice() {
-                _ if output.is_empty() => continue,
-                [name] => groups::specialize(&output, &self.pattern, name),
-                _ => output,
-            };
-            text += &format!("{}:\n", escape_control(&abridged(&names)));
-            text.extend(output.lines().map(|line| format!("  {line}\n")));
-        }
-        if !others.is_empty() {
-            let flags = if json { "--tenant" } else { "--tenant or --json" };
-            let (tenants, names) = (count(others.len() as u64, "tenant"), escape_control(&abridged(&others)));
-            text += &format!("other output for {tenants} ({names}) is only shown with {flags}\n");
-        }
-        text
     }
 }
 
-/// Parses a JSON object or an array of objects, and adds the tenant to each.
-fn tag_objects(output: &str, tenant: &TenantName) -> Vec<Value> {
-    let mut objects = match serde_json::from_str(output) {
-        Ok(Value::Array(objects)) => objects,
-        other => Vec::from_iter(other),
-    };
-    for object in objects.iter_mut().filter_map(Value::as_object_mut) {
-        object.insert("tenant".into(), (**tenant).into());
+fn print_as_note(text: &str) {
+    if !text.is_empty() {
+        render::stderr(text.trim_end());
     }
-    objects
+}
+
+/// Returns the elements of an array, or else the value itself.
+fn elements(value: Value) -> Vec<Value> {
+    if let Value::Array(elements) = value { elements } else { vec![value] }
+}
+
+/// The reports of many tenants, grouped by their text.
+struct Merged<'a, R> {
+    pattern: &'a TenantPattern,
+    render: fn(&R, &mut Output),
+    groups: Groups<String>,
+    /// One report of each group.
+    reports: BTreeMap<String, R>,
+}
+
+impl<'a, R> Merged<'a, R> {
+    fn new(pattern: &'a TenantPattern, render: fn(&R, &mut Output)) -> Self {
+        Self { pattern, render, groups: Groups::default(), reports: BTreeMap::new() }
+    }
+
+    fn add(&mut self, name: TenantName, report: R) {
+        let text = groups::with_pattern(&text(self.render, &report), self.pattern, &name);
+        self.reports.entry(text.clone()).or_insert(report);
+        self.groups.add(text, name);
+    }
+
+    /// Returns each text below the names of the tenants that have it. `flags` are those that show the rarest texts.
+    fn describe(self, flags: &str) -> String {
+        let (common, others) = self.groups.most_common();
+        let mut description = String::new();
+        for (shared, names) in common.into_iter().filter(|(text, _)| !text.is_empty()) {
+            let output = match names.as_slice() {
+                [name] => Target::for_tenant(name).enter(|| text(self.render, &self.reports[&shared])),
+                _ => shared,
+            };
+            description += &format!("{}:\n", escape_control(&abridged(&names)));
+            description.extend(output.lines().map(|line| format!("  {line}\n")));
+        }
+        if !others.is_empty() {
+            let (tenants, names) = (count(others.len() as u64, "tenant"), escape_control(&abridged(&others)));
+            description += &format!("other output for {tenants} ({names}) is only shown with {flags}\n");
+        }
+        description
+    }
+}
+
+fn text<R>(render: fn(&R, &mut Output), report: &R) -> String {
+    let mut out = Output::default();
+    render(report, &mut out);
+    out.into_string()
 }

@@ -11,11 +11,8 @@ use crate::telemetry::humanize::abridged;
 use outboxd_core::sqlite::connection::parent_dir;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
+use outboxd_core::suggestion::spelling::did_you_mean;
 use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::TenantName;
-
-/// The number of similar names that an error suggests.
-const MAX_SUGGESTIONS: usize = 3;
 
 /// Whether the tenant's file must exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,33 +47,10 @@ pub(in crate::cli) fn check(config: &Config, name: &str, presence: Presence) -> 
     if presence == Presence::Optional || !is_missing {
         return Ok(());
     }
-    let names = pattern.list().unwrap_or_default();
-    let suggestion = match similar_names(name, &names).as_slice() {
-        [] => String::new(),
-        similar => format!("; did you mean {}?", similar.join(" or ")),
-    };
-    let message = format!("there is no tenant {name:?}, because {} does not exist{suggestion}", path.display());
-    Err(CliError::unavailable(message).fix(format!(
-        "list the tenants with `{tenants}`, or create this one with `{init}`",
-        tenants = suggest!(Tenants),
-        init = suggest!(DbInit).render(&Target::for_tenant(name))
-    )))
-}
-
-/// Returns the closest names, quoted. They are misspellings of `name`, or one contains the other, as `acme.db` does.
-fn similar_names(name: &str, names: &[TenantName]) -> Vec<String> {
-    let name = name.to_lowercase();
-    let limit = (name.chars().count() / 3).max(1);
-    let rank = |candidate: &TenantName| {
-        let lowercase = candidate.to_lowercase();
-        let distance = strsim::osa_distance(&name, &lowercase);
-        let overlaps = |long: &str, short: &str| short.len() > 2 && long.contains(short);
-        let is_similar = distance <= limit || overlaps(&name, &lowercase) || overlaps(&lowercase, &name);
-        is_similar.then(|| (distance, format!("{candidate:?}")))
-    };
-    let mut ranked: Vec<(usize, String)> = names.iter().filter_map(rank).collect();
-    ranked.sort();
-    ranked.into_iter().take(MAX_SUGGESTIONS).map(|(_, name)| name).collect()
+    let hint = did_you_mean(name, pattern.list().unwrap_or_default());
+    let message = format!("there is no tenant {name:?}, because {} does not exist{hint}", path.display());
+    let (list, init) = (suggest!(Tenants), suggest!(DbInit).render(&Target::for_tenant(name)));
+    Err(CliError::unavailable(message).fix(format!("list the tenants with `{list}`, or create this one with `{init}`")))
 }
 
 /// Returns the error of a command that works on one file, but was given only the pattern.
@@ -84,7 +58,7 @@ pub(in crate::cli) fn tenant_required(pattern: &TenantPattern) -> CliError {
     let names = pattern.list().unwrap_or_default();
     let known = if names.is_empty() { String::new() } else { format!(" ({})", abridged(&names)) };
     CliError::usage(format!("this command needs --tenant, because it works on one file and {pattern} is a pattern"))
-        .fix(format!("add --tenant NAME; `{tenants}` lists the names{known}", tenants = suggest!(Tenants)))
+        .fix(format!("add --tenant NAME; `{}` lists the names{known}", suggest!(Tenants)))
 }
 
 /// Creates the missing directories of a tenant's file.
@@ -117,18 +91,4 @@ fn create_like_parent(directory: &Path) -> io::Result<()> {
     let _ = lchown(directory, Some(parent.uid()), Some(parent.gid()))
         .or_else(|_| lchown(directory, None, Some(parent.gid())));
     fs::set_permissions(directory, parent.permissions())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn misspelled_and_partial_names_are_suggested_closest_first() {
-        let names = ["acme", "acme-europe", "a", "globex"].map(TenantName::from);
-        assert_eq!(similar_names("ACME", &names), ["\"acme\"", "\"acme-europe\""]);
-        assert_eq!(similar_names("golbex", &names), ["\"globex\""]);
-        assert_eq!(similar_names("globex.db", &names), ["\"globex\""]);
-        assert_eq!(similar_names("initech", &names), [""; 0]);
-    }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::groups::{self, Groups};
 use crate::cli::render::{self, escape_control};
@@ -11,6 +11,20 @@ use crate::telemetry::humanize::{abridged, count};
 use outboxd_core::suggest;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
+
+/// An object of the JSON for all tenants.
+#[derive(Debug, Serialize)]
+pub(in crate::cli) struct OfTenant<T> {
+    pub(in crate::cli) tenant: String,
+    #[serde(flatten)]
+    pub(in crate::cli) object: T,
+}
+
+/// Why a file failed.
+#[derive(Debug, Serialize)]
+pub(in crate::cli) struct FileError {
+    error: String,
+}
 
 /// What became of the tenants' files.
 pub(in crate::cli) struct Summary<'a> {
@@ -41,10 +55,36 @@ impl<'a> Summary<'a> {
         render::with_exit(written, self.exit())
     }
 
-    /// Returns an object with `tenant` and `error` for each file that failed.
-    pub(in crate::cli) fn errors_json(&self) -> Vec<Value> {
-        let object = |(name, error): (&TenantName, &CliError)| json!({"tenant": &**name, "error": error.message});
-        self.failed.iter().map(object).collect()
+    /// Like [`Self::finish_after`] for one JSON array of `objects` and the errors, by tenant.
+    pub(in crate::cli) fn finish_json<T: Serialize>(
+        &self,
+        objects: Vec<(TenantName, T)>,
+        verb: &str,
+    ) -> Result<Exit, CliError> {
+        #[derive(Serialize)]
+        #[serde(untagged)]
+        enum Entry<T> {
+            Done(T),
+            Failed(FileError),
+        }
+        let done = objects
+            .into_iter()
+            .map(|(name, object)| OfTenant { tenant: name.to_string(), object: Entry::Done(object) });
+        let failed = self
+            .errors()
+            .into_iter()
+            .map(|OfTenant { tenant, object }| OfTenant { tenant, object: Entry::Failed(object) });
+        let mut entries = Vec::from_iter(done.chain(failed));
+        entries.sort_by(|a, b| a.tenant.cmp(&b.tenant));
+        self.finish_after(render::json(&entries), verb)
+    }
+
+    pub(in crate::cli) fn errors(&self) -> Vec<OfTenant<FileError>> {
+        let entry = |(name, error): (&TenantName, &CliError)| OfTenant {
+            tenant: name.to_string(),
+            object: FileError { error: error.message.clone() },
+        };
+        self.failed.iter().map(entry).collect()
     }
 
     /// Returns 0 if every file succeeded and 3 if some did. If all failed in the same way, their code is kept.
@@ -62,11 +102,8 @@ impl<'a> Summary<'a> {
     pub(in crate::cli) fn totals(&self, verb: &str) -> String {
         let total = self.done + self.failed.len() + self.skipped.len();
         if total == 0 {
-            return format!(
-                "no file matches {}; create one with `{init}`",
-                self.pattern,
-                init = suggest!(DbInit, "--tenant", "NAME")
-            );
+            let init = suggest!(DbInit, "--tenant", "NAME");
+            return format!("no file matches {}; create one with `{init}`", self.pattern);
         }
         let mut parts = vec![format!("{} {verb}", self.done - self.incomplete)];
         parts.extend((self.incomplete > 0).then(|| format!("{} incomplete", self.incomplete)));
@@ -81,7 +118,7 @@ impl<'a> Summary<'a> {
     fn print_errors(&self) {
         let mut errors = Groups::default();
         for (name, error) in &self.failed {
-            errors.add(groups::generalize(&error.to_string(), self.pattern, name), name.clone());
+            errors.add(groups::key(&error.to_string(), self.pattern, name), name.clone());
         }
         let (common, others) = errors.most_common();
         for (_, names) in common {

@@ -7,7 +7,7 @@ use super::streams::Streams;
 use super::{MAX_LISTED_ROWS, Mismatch, Verification, VerifyReport};
 use crate::cli::context::{self, Context};
 use crate::cli::tenants::{FileUse, TenantSet};
-use crate::cli::{CliError, Exit, render, time_arg};
+use crate::cli::{CliError, Exit, report, time_arg};
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::replay;
 
@@ -33,29 +33,28 @@ pub(in crate::cli) fn verify(
         }
         Verification::new(context, &conn, &streams)?.run(&conn, (total, unproven), since, repair, now)
     };
-    let (mut all, mut mismatched) = (VerifyReport::default(), 0);
+    let (mut all, mut mismatched) = (VerifyReport { is_repair: repair, ..VerifyReport::default() }, 0);
     let file_use = if repair { FileUse::Write } else { FileUse::Read };
     let mut summary = tenants.visit("verify", file_use, job, |name, report| {
         mismatched += usize::from(!report.rows.is_empty());
         all.add(&name, report);
     });
-    (all.seconds, summary.incomplete) = (started.elapsed().as_secs_f64(), mismatched);
-    if let Some(error) = super::lock(&streams).failure() {
+    summary.incomplete = mismatched;
+    if let Some(error) = streams.lock().failure() {
         return Err(error);
     }
+    let all = VerifyReport { errors: Some(summary.errors()), ..all.timed(started.elapsed()) };
     if as_json {
-        let mut report = all.to_json();
-        report["errors"] = summary.errors_json().into();
-        return summary.finish_after(render::json(&report), "verified");
+        return summary.finish_after(report::print(&all, true), "verified");
     }
-    render::with_exit(super::show(&all, repair, false), Exit::Ok)?;
+    report::print(&all, false)?;
     summary.finish("verified")
 }
 
 impl VerifyReport {
     /// Adds the report of a tenant.
     fn add(&mut self, tenant: &str, other: Self) {
-        let Self { checked, held, missing, moved, differs, expired, unproven, repaired, rows, seconds: _ } = other;
+        let Self { checked, held, missing, moved, differs, expired, unproven, repaired, rows, .. } = other;
         self.checked += checked;
         self.held += held;
         self.missing += missing;

@@ -1,28 +1,27 @@
 //! `outboxd webhook list`, which shows the webhooks of `outboxd status` as a table.
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::cli::context::Context;
-use crate::cli::render::{self, Listing};
-use crate::cli::{CliError, Exit, status};
+use crate::cli::render::{self, Listing, cells};
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, status};
 use crate::control::status::WebhookStatus;
 
-pub(super) fn list(context: &Context, json: bool) -> Result<Exit, CliError> {
-    let webhooks = status::read(context)?.0.webhooks;
-    if json {
-        return render::json(&json!(webhooks));
-    }
-    let rows: Vec<Value> = webhooks.iter().map(table_row).collect();
-    render::list(
-        &Listing::from_rows(&["name", "url", "state", "pending", "failed", "oldest", "last_error"], &rows),
-        false,
-    )
+#[derive(Serialize)]
+pub(super) struct WebhookList(Vec<WebhookStatus>);
+
+pub(super) fn list(context: &Context) -> Result<WebhookList, CliError> {
+    Ok(WebhookList(status::read(context)?.0.webhooks))
 }
 
-fn table_row(webhook: &WebhookStatus) -> Value {
-    let mut row = json!(webhook);
-    if webhook.backlog.pending > webhook.backlog.scheduled {
-        row["oldest"] = render::duration(webhook.backlog.oldest_pending_age_seconds).into();
+impl Report for WebhookList {
+    fn text(&self, out: &mut Output) {
+        let rows = self.0.iter().map(|WebhookStatus { name, url, state, backlog, last_error, .. }| {
+            let has_due_events = backlog.pending > backlog.scheduled;
+            let oldest = has_due_events.then(|| render::duration(backlog.oldest_pending_age_seconds));
+            cells![name, url, state, backlog.pending, backlog.failed, oldest, last_error]
+        });
+        out.table(&Listing::of(["name", "url", "state", "pending", "failed", "oldest", "last_error"], rows));
     }
-    row
 }

@@ -32,9 +32,9 @@ pub(super) enum WebhookCommand {
 pub(super) fn dispatch(load: &LoadOptions, command: WebhookCommand) -> Result<Exit, CliError> {
     match command {
         WebhookCommand::List { json } => {
-            list::list(&Context::load_any(load).and_then(maintenance::reject_during_maintenance)?, json.json)
+            json.print(&list::list(&Context::load_any(load).and_then(maintenance::reject_during_maintenance)?)?)
         }
-        WebhookCommand::Test(args) => test::test(&Context::load_any(load)?.valid()?, &args),
-        WebhookCommand::Remove { name, change } => remove::remove(load, &name, change),
+        WebhookCommand::Test(args) => args.json.print(&test::test(&Context::load_any(load)?.valid()?, &args)?),
+        WebhookCommand::Remove { name, change } => change.json.print(&remove::remove(load, &name, change.dry_run)?),
     }
 }

@@ -1,21 +1,19 @@
 //! `outboxd webhook remove`.
 
-use std::time::Instant;
-
-use serde_json::json;
-
-use crate::cli::args::ChangeFlags;
 use crate::cli::context::Context;
-use crate::cli::control::Session;
+use crate::cli::control::{self, Session};
 use crate::cli::progress::Progress;
-use crate::cli::{CliError, Exit, maintenance, render};
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, maintenance};
 use crate::config::{self, LoadOptions};
-use crate::control::protocol::{Request, WebhookAction};
+use crate::control::operate::{WebhookRemoved, series};
+use crate::control::protocol::Request;
+use crate::control::status::Status;
 use outboxd_core::maintenance::direct;
 use outboxd_core::suggest;
-use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
+use outboxd_core::webhook::removal::{self, RemovalStep};
 
-pub(super) fn remove(load: &LoadOptions, name: &str, flags: ChangeFlags) -> Result<Exit, CliError> {
+pub(super) fn remove(load: &LoadOptions, name: &str, dry_run: bool) -> Result<WebhookRemoved, CliError> {
     let load = &allow_no_destination(load);
     let context = &Context::load_lenient(load).and_then(maintenance::reject_during_maintenance)?;
     let (webhooks, uses_nats) = (&context.config().webhooks, context.uses_nats());
@@ -26,18 +24,14 @@ pub(super) fn remove(load: &LoadOptions, name: &str, flags: ChangeFlags) -> Resu
     let is_last_destination = webhooks.is_empty() && !uses_nats;
     // The daemon has a tenant's file open only at times, so the file does not show whether it still has the webhook.
     if context.config().tenant.is_some()
-        && let Some((_, status)) = context.call_daemon(&Request::Status)?
-        && status["webhooks"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .any(|webhook| webhook["name"] == name && webhook["url"] != "")
+        && let Some(status) = context.ask::<Status>(&Request::Status)?
+        && status.webhooks.iter().any(|webhook| webhook.name == name && !webhook.url.is_empty())
     {
         return Err(CliError::failure(format!("the running daemon still has the webhook {name}; nothing was changed"))
             .fix(if is_last_destination {
                 "stop the daemon, and try again".into()
             } else {
-                format!("run `{reload}`, and try again", reload = suggest!(Reload))
+                format!("run `{}`, and try again", suggest!(Reload))
             }));
     }
     // Without a valid file, nothing shows that the next daemon will start without this webhook. But the webhook of
@@ -48,16 +42,20 @@ pub(super) fn remove(load: &LoadOptions, name: &str, flags: ChangeFlags) -> Resu
         removal::find_removable(conn, name, is_unconfigured)?;
         removal::count_unfinished(conn, name)
     })?;
-    if !flags.dry_run {
-        run_steps(context, name, RemovalStep { given_up: Some(unfinished), is_unconfigured, is_last_destination })?;
+    if !dry_run {
+        let step = RemovalStep { given_up: Some(unfinished), is_unconfigured, is_last_destination };
+        let _progress = Progress::spinner(context, "remove");
+        control::drive(series::remove_webhook(&mut Session::new(context), name, step))?;
     }
-    let UnfinishedCounts { pending, failed } = unfinished;
-    if flags.json.json {
-        return render::json(&json!({"name": name, "pending": pending, "failed": failed, "removed": !flags.dry_run}));
+    Ok(WebhookRemoved::new(name, unfinished, !dry_run))
+}
+
+impl Report for WebhookRemoved {
+    fn text(&self, out: &mut Output) {
+        let Self { name, pending, failed, removed } = self;
+        let (removed, gave_up) = if *removed { ("removed", "gave up") } else { ("would remove", "give up") };
+        out.line(format!("{removed} webhook {name} and {gave_up} {pending} pending and {failed} failed events"));
     }
-    let (removed, gave_up) = if flags.dry_run { ("would remove", "give up") } else { ("removed", "gave up") };
-    let name = render::escape_control(name);
-    render::text(&format!("{removed} webhook {name} and {gave_up} {pending} pending and {failed} failed events\n"))
 }
 
 /// A relay without a destination is invalid, which is what remains when the only webhook is deleted from the file. This
@@ -66,18 +64,4 @@ fn allow_no_destination(load: &LoadOptions) -> LoadOptions {
     let mut without_relay = load.clone();
     without_relay.environment.push(("OUTBOXD_RELAY_ENABLED".into(), "false".into()));
     if config::load(load).is_err() && config::load(&without_relay).is_ok() { without_relay } else { load.clone() }
-}
-
-fn run_steps(context: &Context, name: &str, mut step: RemovalStep) -> Result<(), CliError> {
-    let (mut session, _progress) = (Session::new(context), Progress::spinner("remove"));
-    loop {
-        let started = Instant::now();
-        let (_, result) = session.change(&WebhookAction::Remove(step).at(name))?;
-        if result["removed"] == true {
-            return Ok(());
-        }
-        step.given_up = None;
-        // Leave the write lock to the application for at least half of the time.
-        std::thread::sleep(started.elapsed());
-    }
 }

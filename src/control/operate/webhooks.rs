@@ -2,11 +2,10 @@
 //! event commands.
 
 use rusqlite::{Connection, Transaction};
-use serde_json::{Value, json};
 
-use super::row_results;
+use super::outcome::RemovalProgress;
+use super::{Outcome, Resumed, RowOutcome, RowState, millis, paused};
 use crate::control::protocol::WebhookAction;
-use crate::control::status::PauseEnd;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::error::Result;
@@ -18,7 +17,7 @@ pub(super) fn execute(
     action: &WebhookAction,
     actor: &str,
     now: Millis,
-) -> Result<Value> {
+) -> Result<Outcome> {
     match action {
         WebhookAction::Retry { ids, dry_run } => retry(tx, actor, Some(name), ids, *dry_run, now),
         WebhookAction::Replay { ids, dry_run } => replay(tx, actor, Some(name), ids, *dry_run, now),
@@ -30,18 +29,17 @@ pub(super) fn execute(
             } else {
                 operations::discard(tx, actor, name, ids, reason, now)?
             };
-            Ok(row_results(changed, "discarded", *dry_run).into())
+            Ok(Outcome::Rows(RowOutcome::list(changed, RowState::Discarded, *dry_run)))
         }
-        WebhookAction::Pause { for_ms } => {
-            let length = for_ms.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
-            Ok(json!({"paused_until": PauseEnd::new(operations::pause(tx, actor, name, now, length)?)}))
-        }
+        WebhookAction::Pause { for_ms } => operations::pause(tx, actor, name, now, for_ms.map(millis)).map(paused),
         WebhookAction::Resume {} => {
             let was_paused = operations::resume(tx, actor, name, now)?;
             let relay_paused = pause::read(tx)?.is_some_and(|pause| pause.ends_at(now).is_some());
-            Ok(json!({"was_paused": was_paused, "relay_paused": relay_paused}))
+            Ok(Outcome::Resumed(Resumed { was_paused, paused_webhooks: Vec::new(), relay_paused: Some(relay_paused) }))
         }
-        WebhookAction::Remove(step) => Ok(json!({"removed": removal::remove_step(tx, actor, name, *step, now)?})),
+        WebhookAction::Remove(step) => {
+            Ok(Outcome::Removal(RemovalProgress { removed: removal::remove_step(tx, actor, name, *step, now)? }))
+        }
     }
 }
 
@@ -52,13 +50,13 @@ pub(super) fn retry(
     ids: &[String],
     dry_run: bool,
     now: Millis,
-) -> Result<Value> {
+) -> Result<Outcome> {
     let changed = if dry_run {
         operations::would_retry(tx, webhook, ids)?
     } else {
         operations::retry(tx, actor, webhook, ids, now)?
     };
-    Ok(row_results(changed, "pending", dry_run).into())
+    Ok(Outcome::Rows(RowOutcome::list(changed, RowState::Pending, dry_run)))
 }
 
 pub(super) fn replay(
@@ -68,36 +66,23 @@ pub(super) fn replay(
     ids: &[String],
     dry_run: bool,
     now: Millis,
-) -> Result<Value> {
+) -> Result<Outcome> {
     let changed = if dry_run {
         operations::would_replay(tx, webhook, ids)?
     } else {
         operations::replay(tx, actor, webhook, ids, now)?
     };
-    Ok(row_results(changed, "pending", dry_run).into())
+    Ok(Outcome::Rows(RowOutcome::list(changed, RowState::Pending, dry_run)))
 }
 
 /// Adds a hint to the result of each event that has failed at a webhook, which the command has not changed.
-pub(super) fn mention_failures(conn: &Connection, mut rows: Vec<Value>) -> Result<Vec<Value>> {
-    let ids: Vec<&str> = rows.iter().map(|row| row["id"].as_str().unwrap_or_default()).collect();
-    let failures = operations::failed_at(conn, &ids)?;
+pub(super) fn mention_failures(conn: &Connection, rows: &mut [RowOutcome]) -> Result<()> {
+    let ids = Vec::from_iter(rows.iter().map(|row| row.id.to_string()));
+    let failures = operations::failed_at(conn, &Vec::from_iter(ids.iter().map(String::as_str)))?;
     for (row, names) in rows.iter_mut().zip(failures) {
         let Some(first) = names.first() else { continue };
-        let hint = format!("it has failed at {}, where it needs --webhook {first}", names.join(", "));
-        row["detail"] = match row["detail"].as_str().unwrap_or_default() {
-            "" => hint,
-            detail => format!("{detail}; {hint}"),
-        }
-        .into();
+        let separator = if row.detail.is_empty() { "" } else { "; " };
+        row.detail += &format!("{separator}it has failed at {}, where it needs --webhook {first}", names.join(", "));
     }
-    Ok(rows)
-}
-
-/// Adds the webhooks that have a pause of their own to the result of `resume`.
-pub(super) fn mention_pauses(conn: &Connection, mut result: Value, now: Millis) -> Result<Value> {
-    let paused = operations::paused(conn, now)?;
-    if !paused.is_empty() {
-        result["paused_webhooks"] = paused.into();
-    }
-    Ok(result)
+    Ok(())
 }

@@ -8,6 +8,7 @@ use rusqlite::Connection;
 use super::*;
 use crate::example::assets;
 use crate::inbox::types::{HandlerRetryPolicy, InboxPosition, MAX_RETRY_DELAY};
+use crate::inbox::waiting::operations::RetryState;
 use crate::inbox::{handlers, messages, position};
 use crate::maintenance;
 use crate::maintenance::statistics;
@@ -441,7 +442,7 @@ fn dead_letter_blocks_its_aggregate_until_resolved() {
     fixture.conn.execute_batch("DROP TABLE stock; CREATE TABLE stock (id TEXT PRIMARY KEY, n INTEGER)").unwrap();
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
     let tx = fixture.conn.transaction().unwrap();
-    assert_eq!(messages::retry(&tx, &inboxes, 1, NOW).unwrap().state, "done");
+    assert_eq!(messages::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Done);
     messages::discard(&tx, 2).unwrap();
     tx.commit().unwrap();
     assert_eq!(fixture.after(Duration::ZERO), [const { Disposition::Applied }; 4]);
@@ -666,10 +667,10 @@ fn dead_letters_are_listed_shown_retried_and_discarded() {
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
     let tx = fixture.conn.transaction().unwrap();
     let still = messages::retry(&tx, &inboxes, first, NOW).unwrap();
-    assert_eq!(still.state, "dead");
-    assert_eq!(messages::retry(&tx, &inboxes, second, NOW).unwrap().state, "dead");
+    assert_eq!(still.state, RetryState::Dead);
+    assert_eq!(messages::retry(&tx, &inboxes, second, NOW).unwrap().state, RetryState::Dead);
     tx.execute_batch("DROP TABLE stock; CREATE TABLE stock (id, n)").unwrap();
-    assert_eq!(messages::retry(&tx, &inboxes, first, NOW).unwrap().state, "done");
+    assert_eq!(messages::retry(&tx, &inboxes, first, NOW).unwrap().state, RetryState::Done);
     assert!(matches!(messages::retry(&tx, &inboxes, first, NOW), Err(StoreError::Refused(_))));
     assert!(matches!(messages::discard(&tx, first), Err(StoreError::Refused(_))));
     assert_eq!(messages::discard(&tx, second).unwrap().payload, "x");
@@ -694,7 +695,7 @@ fn stale_dead_letter_stays_dead_after_a_retry() {
     let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
     assert_eq!(
         (retried.state, retried.detail.as_str()),
-        ("dead", "a newer version has already been applied; discard this one")
+        (RetryState::Dead, "a newer version has already been applied; discard this one")
     );
 }
 
@@ -745,7 +746,7 @@ fn retry_that_changes_nothing_is_done() {
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
     let tx = fixture.conn.transaction().unwrap();
     let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
-    assert_eq!((retried.state, retried.detail.as_str()), ("done", "applied; there was nothing to change"));
+    assert_eq!((retried.state, retried.detail.as_str()), (RetryState::Done, "applied; there was nothing to change"));
     tx.commit().unwrap();
     assert_eq!(fixture.apply(vec![event(2, "a", 1)]), [Disposition::Duplicate], "it is recorded");
 }
@@ -859,7 +860,10 @@ fn retried_dead_letter_is_delivered_before_the_events_it_blocked() {
     let tx = fixture.conn.transaction().unwrap();
     let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
     tx.commit().unwrap();
-    assert_eq!((retried.state, retried.detail.as_str()), ("done", "it will be posted to the application again"));
+    assert_eq!(
+        (retried.state, retried.detail.as_str()),
+        (RetryState::Done, "it will be posted to the application again")
+    );
     assert_eq!(fixture.events_to_post(), "e-a-1");
     fixture.complete_delivery("e-a-1", Ok(()));
     assert_eq!(fixture.events_to_post(), "e-a-2");
@@ -880,7 +884,7 @@ fn dead_letter_of_a_removed_inbox_moves_with_its_blocked_events() {
     fixture.apply(vec![event(3, "a", 3)]);
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(left))]);
     let tx = fixture.conn.transaction().unwrap();
-    assert_eq!(messages::retry(&tx, &inboxes, 1, NOW).unwrap().state, "done");
+    assert_eq!(messages::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Done);
     tx.commit().unwrap();
     for next in ["e-a-1", "e-a-2", "e-a-3"] {
         assert_eq!(fixture.events_to_post(), next);
@@ -905,7 +909,7 @@ fn empty_message_is_not_mistaken_for_an_emptied_dead_letter() {
     assert!(matches!(fixture.apply(vec![raw(1, b"")])[..], [Disposition::Dead(_)]));
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
     let retried = messages::retry(&fixture.conn.transaction().unwrap(), &inboxes, 1, NOW).unwrap();
-    assert_eq!(retried.state, "dead");
+    assert_eq!(retried.state, RetryState::Dead);
     assert!(retried.detail.starts_with("no identity"), "{retried:?}");
 }
 

@@ -1,0 +1,84 @@
+//! The arguments of `outboxd db`.
+
+use std::path::PathBuf;
+
+use clap::{Subcommand, ValueHint};
+
+use crate::cli::args::JsonFlag;
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum DbCommand {
+    /// Create outboxd's tables, and the database file if it does not exist
+    Init {
+        /// Database file [default: database.path]
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: Option<PathBuf>,
+        /// Also create the example table `assets`
+        #[arg(long)]
+        example: bool,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Upgrade outboxd's tables, or take over an existing (classic) outbox table
+    Migrate {
+        /// Show the plan, dependent objects, unusual rows and estimated lock time without changing anything
+        #[arg(long)]
+        dry_run: bool,
+        /// With `hold`, existing failed rows block the later events of their aggregate; by default they do not
+        #[arg(long, value_name = "RULE", value_parser = ["hold"])]
+        failed: Option<String>,
+        /// With `debezium`, add a view `outbox` that accepts inserts in Debezium's layout
+        #[arg(long, value_name = "LAYOUT", value_parser = ["debezium"])]
+        compat: Option<String>,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Print the schema as SQL, for use in your own migrations
+    Schema {
+        /// Print SQL that runs inside a migration's transaction, any number of times
+        #[arg(long)]
+        for_migration: bool,
+    },
+    /// Check the database's integrity, tables, triggers and indexes; exit with 1 on failure
+    Check {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Back up the database while it is in use
+    Backup {
+        /// Backup file to create; an existing file is never overwritten
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Restore the database from a backup, and advance aggregate versions past those already published
+    Restore {
+        /// A file from `db backup`, or any other consistent copy of the database
+        #[arg(value_hint = ValueHint::FilePath)]
+        copy: PathBuf,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Give a tenant a source of its own, if its file is held because it is a copy of another tenant's
+    NewSource {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// Remove old rows now, according to the [retention] settings
+    Prune {
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+    /// List outboxd's objects in the database, and remove them with --yes
+    Uninstall {
+        /// Remove the listed objects
+        #[arg(long)]
+        yes: bool,
+        /// Remove them even if there are unpublished events
+        #[arg(long, requires = "yes")]
+        force: bool,
+        #[command(flatten)]
+        json: JsonFlag,
+    },
+}

@@ -1,0 +1,132 @@
+//! `outboxd db backup` and `outboxd db restore`.
+
+use std::path::Path;
+
+use serde::Serialize;
+
+use crate::cli::context::{self, Context};
+use crate::cli::doctor::processes;
+use crate::cli::progress::Progress;
+use crate::cli::report::{Output, Report};
+use crate::cli::tenants::identity::{self, RestoredSource};
+use crate::cli::tenants::selection;
+use crate::cli::{CliError, render, verify};
+use crate::control::protocol::Request;
+use crate::control::status::Status;
+use crate::daemon::restore_gate;
+use crate::telemetry::humanize::count;
+use outboxd_core::maintenance::backup::{self, BackupReport};
+use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::restore::PreparedRestore;
+use outboxd_core::suggest;
+
+#[derive(Serialize)]
+pub(super) struct BackedUp {
+    file: String,
+    bytes: u64,
+    events: u64,
+    notes: Vec<String>,
+}
+
+pub(super) fn backup(context: &Context, file: &Path) -> Result<BackedUp, CliError> {
+    let _progress = Progress::spinner(context, "backup");
+    let BackupReport { file, bytes, events, notes } = backup::backup(context.database(), file)?;
+    Ok(BackedUp { file: file.display().to_string(), bytes, events, notes })
+}
+
+impl Report for BackedUp {
+    fn text(&self, out: &mut Output) {
+        let (size, events) = (render::bytes(self.bytes), count(self.events, "event"));
+        out.line(format!("{}: {size} with {events}, verified", self.file));
+        out.lines(&self.notes);
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct Restored {
+    path: String,
+    backup: String,
+    events: u64,
+    notes: Vec<String>,
+    /// Where the replaced file was saved.
+    previous_file: Option<String>,
+    /// The result of the comparison with the stream, if there is one.
+    comparison: Option<String>,
+    /// The other tenant whose source the backup has.
+    source_of_tenant: Option<String>,
+}
+
+/// Runs `db restore`. The backup is reconciled with the stream, if there is one, before it replaces the database.
+pub(super) fn restore(context: &Context, copy: &Path) -> Result<Restored, CliError> {
+    let path = context.database();
+    if copy.try_exists().is_ok_and(|exists| !exists) {
+        let message = format!("there is no backup at {}; nothing was changed", copy.display());
+        return Err(CliError::unavailable(message).fix("pass the path of an existing backup"));
+    }
+    let _lock = super::exclude_daemon(context)?;
+    // A tenant's daemon only looks at the file to find out that it is locked.
+    let processes = processes::list(path, daemon_pid(context));
+    if let Some(process) = processes.first() {
+        let message = format!("{process} has {} open; nothing was changed", path.display());
+        return Err(CliError::failure(message).fix("stop every process that uses the database and try again"));
+    }
+    let tenant = context.config().tenant.as_deref();
+    if tenant.is_some() {
+        selection::create_directories(path)?;
+    }
+    let progress = Progress::spinner(context, "restore");
+    progress.set_message("copying".into());
+    let candidate = PreparedRestore::prepare(path, copy)?;
+    let (events, notes) = (candidate.events, candidate.notes.clone());
+    let source = tenant.map_or(Ok(RestoredSource::Known), |name| identity::keep_source(name, path, &candidate.file))?;
+    let has_published = !matches!(source, RestoredSource::Unused);
+    let comparison = (has_published && context.uses_nats_with(&[path, &candidate.file])).then(|| {
+        progress.set_message("comparing with the stream".into());
+        compare_with_stream(context, &candidate.file)
+    });
+    let comparison = comparison.transpose()?;
+    let kept = candidate.install(context::now())?;
+    Ok(Restored {
+        path: path.display().to_string(),
+        backup: copy.display().to_string(),
+        events,
+        notes,
+        previous_file: kept.map(|kept| kept.display().to_string()),
+        comparison,
+        source_of_tenant: if let RestoredSource::Foreign(other) = source { Some(other.to_string()) } else { None },
+    })
+}
+
+impl Report for Restored {
+    fn text(&self, out: &mut Output) {
+        out.line(format!("{}: restored from {} with {}", self.path, self.backup, count(self.events, "event")));
+        out.lines(&self.notes);
+        out.lines(self.previous_file.iter().map(|file| format!("the previous file was saved as {file}")));
+        out.lines(&self.comparison);
+        if let Some(other) = &self.source_of_tenant {
+            out.line(format!(
+                "the backup has the source of tenant {other}; if that tenant still has a file, nothing is published \
+                 from this one until you run `{}`",
+                suggest!(DbNewSource)
+            ));
+        }
+    }
+}
+
+fn daemon_pid(context: &Context) -> Option<u32> {
+    context.ask::<Status>(&Request::Status).ok()??.pid
+}
+
+/// Reconciles a restored file with the stream, and describes the result.
+fn compare_with_stream(context: &Context, file: &Path) -> Result<String, CliError> {
+    let source = direct::read(file, |conn| context.source(conn))?;
+    let compared =
+        verify::runtime()?.block_on(restore_gate::compare_file(context.config(), file, &source, &context::actor()));
+    Ok(match compared {
+        Ok(None) => "nothing was published since the backup was made".into(),
+        Ok(Some(lost)) => format!("{lost}; new events continue with higher versions"),
+        Err(reason) => {
+            format!("not yet compared with the stream ({reason}); the daemon does this before it publishes anything")
+        }
+    })
+}

@@ -1,0 +1,236 @@
+//! `outboxd db migrate`.
+
+use serde::{Serialize, Serializer};
+
+use super::advice::{self, ApplicationAdvice};
+use crate::cli::args::JsonFlag;
+use crate::cli::context::Context;
+use crate::cli::progress::Progress;
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, render};
+use crate::telemetry::humanize::{count, count_with};
+use outboxd_core::maintenance::classic::ConversionPlan;
+use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
+use outboxd_core::schema::{SchemaLayout, ddl};
+use outboxd_core::sqlite::connection;
+
+pub(super) struct Migrated {
+    migration: MigrationReport,
+    dry_run: bool,
+    wal_notice: Option<String>,
+    /// A takeover replaces `db init` for this database, so it has the same advice.
+    advice: Option<ApplicationAdvice>,
+    /// The duration would keep the texts of different tenants from being merged.
+    shows_lock_duration: bool,
+}
+
+pub(super) fn migrate(
+    context: &Context,
+    options: &MigrateOptions,
+    dry_run: bool,
+    json: JsonFlag,
+) -> Result<Migrated, CliError> {
+    let path = context.database();
+    let wal_notice = if dry_run { None } else { connection::wal_conversion_notice(path)? };
+    let wal_notice = advice::announce(context, json, wal_notice)?;
+    let progress = Progress::spinner(context, if dry_run { "plan" } else { "migrate" });
+    let migration = if dry_run {
+        migrate::dry_run(path, options)?
+    } else {
+        migrate::migrate_with_progress(path, options, &|step| progress.set_message(step))?
+    };
+    let advice = migration.plan.is_some().then(|| ApplicationAdvice::read(path)).transpose()?;
+    Ok(Migrated { migration, dry_run, wal_notice, advice, shows_lock_duration: !context.is_one_of_many() })
+}
+
+impl Report for Migrated {
+    fn text(&self, out: &mut Output) {
+        let (migration, path) = (&self.migration, self.migration.path.display());
+        out.lines(&self.wal_notice);
+        match (&migration.plan, &migration.from) {
+            (Some(plan), _) if self.dry_run => out.lines(plan_lines(&path.to_string(), plan)),
+            (None, SchemaLayout::Ours { version }) if self.dry_run && *version < ddl::VERSION => {
+                out.line(format!("{path}: schema version {version} would be upgraded to {}", ddl::VERSION));
+            }
+            _ if !migration.repairs.is_empty() => {
+                out.lines(migration.repairs.iter().map(|repair| format!("{path}: {repair}")));
+            }
+            _ if migration.changes.is_empty() => {
+                out.line(format!("{path}: up to date at schema version {}, nothing to do", ddl::VERSION));
+            }
+            _ => {
+                out.lines(migration.changes.iter().map(|change| format!("{path}: {change}")));
+                if let Some(locked) = migration.lock_duration.filter(|_| self.shows_lock_duration) {
+                    out.line(format!("the write lock was held for {}", render::duration(locked.as_secs_f64())));
+                }
+            }
+        }
+        out.lines(migration.plan.iter().flat_map(|plan| &plan.warnings).map(|warning| format!("warning: {warning}")));
+        out.lines(&migration.notes);
+        self.advice.iter().for_each(|advice| advice.text(out));
+    }
+}
+
+fn plan_lines(path: &str, plan: &ConversionPlan) -> Vec<String> {
+    let ConversionPlan { rows, pending, published, failed, .. } = plan;
+    let counts = format!("{pending} pending, {published} published, {failed} failed");
+    let mut lines = vec![
+        format!(
+            "{path}: a classic outbox with {} ({counts}) in {}",
+            count(*rows, "row"),
+            render::bytes(plan.file_bytes)
+        ),
+        "nothing was changed; run without --dry-run to take it over in one transaction".into(),
+    ];
+    if let Some(estimate) = plan.estimate {
+        lines.push(format!(
+            "writers would be blocked for about {} (estimated from a sample in memory; longer on a slow disk)",
+            render::duration(estimate.as_secs_f64())
+        ));
+    }
+    let (row_has, pending_row_has) = (["row has", "rows have"], ["pending row has", "pending rows have"]);
+    for (rows, [singular, plural], what) in [
+        (
+            plan.held_aggregates,
+            ["aggregate has", "aggregates have"],
+            "a failed row before pending ones, which --failed hold would block",
+        ),
+        (
+            plan.reordered_aggregates,
+            ["aggregate was", "aggregates were"],
+            "not inserted in version order; seq will follow the versions",
+        ),
+        (plan.times_rewritten, row_has, "a timestamp in another format; it will be normalized"),
+        (plan.times_unreadable, row_has, "a timestamp that cannot be parsed"),
+        (
+            plan.invalid_available_at,
+            pending_row_has,
+            "an available_at that cannot be parsed, and will be marked failed",
+        ),
+        (
+            plan.unpublishable,
+            ["pending row", "pending rows"],
+            "can never be published, and will be marked failed with the reason",
+        ),
+        (plan.not_json, row_has, "a payload that is not JSON; it will be kept unchanged"),
+    ] {
+        if rows > 0 {
+            lines.push(format!("{} {what}", count_with(rows, singular, plural)));
+        }
+    }
+    const SHOWN: usize = 10;
+    let shown = plan.anomalies.iter().take(SHOWN);
+    lines.extend(shown.map(|(id, what)| format!("  row {id}: {what}")));
+    if plan.anomalies.len() > SHOWN {
+        lines.push("  use --json to list up to 100 of them".into());
+    }
+    let dependents = &plan.dependents;
+    lines.extend(
+        dependents.indexes.iter().filter(|(n, _)| n != "idx_outbox_delivery").map(|(n, _)| format!("kept: index {n}")),
+    );
+    lines.extend(dependents.triggers.iter().map(|(n, _)| format!("kept: trigger {n}")));
+    lines.extend(dependents.outer_triggers.iter().map(|(n, t)| format!("kept and tested: trigger {n} on {t}")));
+    lines.extend(dependents.views.iter().map(|n| format!("kept and tested: view {n}")));
+    lines.extend(
+        dependents.references.iter().map(|r| format!("kept and tested: reference from {} ({})", r.table, r.column)),
+    );
+    lines.extend(plan.extra_columns.iter().map(|c| format!("kept: column {c}")));
+    lines
+}
+
+impl Serialize for Migrated {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let migration = &self.migration;
+        let json = MigrationJson {
+            path: migration.path.display().to_string(),
+            dry_run: self.dry_run,
+            done: &migration.changes,
+            notes: migration.repairs.iter().chain(&migration.notes).collect(),
+            locked_seconds: migration.lock_duration.map(|duration| duration.as_secs_f64()),
+            plan: migration.plan.as_ref().map(PlanJson::new),
+        };
+        json.serialize(serializer)
+    }
+}
+
+#[derive(Serialize)]
+struct MigrationJson<'a> {
+    path: String,
+    dry_run: bool,
+    done: &'a [String],
+    notes: Vec<&'a String>,
+    locked_seconds: Option<f64>,
+    plan: Option<PlanJson<'a>>,
+}
+
+/// A [`ConversionPlan`] under its released names.
+#[derive(Serialize)]
+struct PlanJson<'a> {
+    rows: u64,
+    pending: u64,
+    published: u64,
+    failed: u64,
+    file_bytes: u64,
+    held_aggregates: u64,
+    reordered_aggregates: u64,
+    times_rewritten: u64,
+    times_unreadable: u64,
+    unscheduled: u64,
+    withdrawn: u64,
+    not_json: u64,
+    odd: Vec<Anomaly<'a>>,
+    indexes: Vec<&'a String>,
+    triggers: Vec<&'a String>,
+    outer_triggers: Vec<&'a String>,
+    views: &'a [String],
+    references: Vec<Reference<'a>>,
+    columns: &'a [String],
+    warnings: &'a [String],
+    estimated_seconds: Option<f64>,
+}
+
+#[derive(Serialize)]
+struct Anomaly<'a> {
+    event_id: &'a str,
+    what: &'a str,
+}
+
+#[derive(Serialize)]
+struct Reference<'a> {
+    table: &'a str,
+    column: &'a str,
+}
+
+impl<'a> PlanJson<'a> {
+    fn new(plan: &'a ConversionPlan) -> Self {
+        let names = |objects: &'a [(String, String)]| objects.iter().map(|(name, _)| name).collect();
+        let dependents = &plan.dependents;
+        Self {
+            rows: plan.rows,
+            pending: plan.pending,
+            published: plan.published,
+            failed: plan.failed,
+            file_bytes: plan.file_bytes,
+            held_aggregates: plan.held_aggregates,
+            reordered_aggregates: plan.reordered_aggregates,
+            times_rewritten: plan.times_rewritten,
+            times_unreadable: plan.times_unreadable,
+            unscheduled: plan.invalid_available_at,
+            withdrawn: plan.unpublishable,
+            not_json: plan.not_json,
+            odd: plan.anomalies.iter().map(|(event_id, what)| Anomaly { event_id, what }).collect(),
+            indexes: names(&dependents.indexes),
+            triggers: names(&dependents.triggers),
+            outer_triggers: names(&dependents.outer_triggers),
+            views: &dependents.views,
+            references: dependents
+                .references
+                .iter()
+                .map(|r| Reference { table: &r.table, column: &r.column })
+                .collect(),
+            columns: &plan.extra_columns,
+            warnings: &plan.warnings,
+            estimated_seconds: plan.estimate.map(|estimate| estimate.as_secs_f64()),
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! `outboxd db prune`, which applies retention once.
+
+use serde::Serialize;
+
+use crate::cli::CliError;
+use crate::cli::context::{self, Context};
+use crate::cli::render::{Listing, cells};
+use crate::cli::report::{Output, Report};
+use crate::daemon;
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::retention;
+
+#[derive(Default, Serialize)]
+pub(in crate::cli) struct PruneReport(Vec<PrunedTable>);
+
+#[derive(Serialize)]
+struct PrunedTable {
+    table: &'static str,
+    removed: u64,
+}
+
+/// Removes the expired rows. After each transaction it sleeps at least as long as it held the lock.
+pub(in crate::cli) fn prune(context: &Context) -> Result<PruneReport, CliError> {
+    let now = context::now();
+    let mut before = Vec::new();
+    for (class, kept) in daemon::retention_policy(context.config()) {
+        if !kept.is_zero() {
+            before.push((class, now.saturating_sub(Millis::try_from(kept.as_millis()).unwrap_or(Millis::MAX))));
+        }
+    }
+    let removed = retention::prune(context.database(), &before, &context::actor(), std::thread::sleep)?;
+    Ok(PruneReport(removed.into_iter().map(|(table, removed)| PrunedTable { table, removed }).collect()))
+}
+
+impl PruneReport {
+    /// Adds the rows that were removed from another file.
+    pub(in crate::cli) fn add(&mut self, other: Self) {
+        for pruned in other.0 {
+            match self.0.iter_mut().find(|total| total.table == pruned.table) {
+                Some(total) => total.removed += pruned.removed,
+                None => self.0.push(pruned),
+            }
+        }
+    }
+
+    pub(in crate::cli) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl Report for PruneReport {
+    fn text(&self, out: &mut Output) {
+        out.table(&Listing::of(["table", "removed"], self.0.iter().map(|pruned| cells![pruned.table, pruned.removed])));
+    }
+}

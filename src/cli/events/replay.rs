@@ -1,0 +1,114 @@
+//! `outboxd events replay`: sends published events again.
+//!
+//! The stream would drop events within its duplicate window, so the command queries the window first and skips those
+//! events. Webhooks have no such window.
+
+use std::time::Duration;
+
+use super::args::ReplayOptions;
+use super::selection::EventReader;
+use crate::cli::context::Context;
+use crate::cli::control::bulk::{BulkChange, RowsReport};
+use crate::cli::report::Report;
+use crate::cli::{CliError, Exit, render, verify};
+use crate::control::protocol::Request;
+use crate::nats::inspector::Inspector;
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::browse::EventFilter;
+use outboxd_core::outbox::replay::{self, OutboxRecord, PageRequest};
+use outboxd_core::webhook::settings::matches_event_type;
+use outboxd_core::webhook::{operations, store};
+
+/// The timeout for querying the stream's duplicate window.
+const STREAM_INFO_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The server expires message IDs on a timer, so they can outlive the window.
+const DUPLICATE_WINDOW_MARGIN: Duration = Duration::from_secs(5);
+
+const PAGE: PageRequest = PageRequest { after: 0, rows: 5_000, bytes: usize::MAX };
+
+/// Runs `events replay`.
+pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<RowsReport, CliError> {
+    let (which, dry_run, json) = (&options.which, options.change.dry_run, options.change.json.json);
+    let filter = which.filter()?;
+    let reader = EventReader::open(context, &which.matching)?;
+    let to_webhooks = which.webhook().is_some() || store::is_summarizing(&reader.conn)?;
+    let mut notes = Vec::new();
+    if to_webhooks && options.as_new_msg_id {
+        notes.push("--as-new-msg-id has no effect on webhooks, where an event always has the same webhook-id".into());
+    }
+    let ids = if which.ids.is_empty() { select(&reader, &filter, to_webhooks)? } else { which.ids.clone() };
+    if ids.is_empty() {
+        notes.push("no published events match; events older than retention.published have been removed".into());
+        notes.extend(reader.misspelled_types()?);
+    }
+    drop(reader);
+    let window = if options.as_new_msg_id || ids.is_empty() || to_webhooks || !context.config().nats.enabled {
+        Duration::ZERO
+    } else {
+        duplicate_window(context)? + DUPLICATE_WINDOW_MARGIN
+    };
+    let window_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
+    let request = |ids| {
+        Request::EventsReplay { ids, new_id: options.as_new_msg_id, window_ms, dry_run }.narrowed(which.webhook())
+    };
+    let report = BulkChange::for_rows(context, "replay", ids.len(), json).run(&ids, request)?.with_preface(notes);
+    if dry_run || json || report.exit() == Exit::Failure {
+        return Ok(report);
+    }
+    let order = if to_webhooks {
+        "replayed events arrive after later events of their aggregate; a receiver that deduplicates by webhook-id \
+         ignores those that it has already processed"
+    } else {
+        "replayed events enter the stream after later events of their aggregate; consumers can recognize them by ce-id \
+         and version"
+    };
+    Ok(report.with_closing(vec![order.into()]))
+}
+
+/// Returns the IDs of the matching events in outbox order.
+fn select(reader: &EventReader<'_>, filter: &EventFilter, to_webhooks: bool) -> Result<Vec<String>, CliError> {
+    let (conn, webhook) = (&reader.conn, filter.webhook.as_deref());
+    if let Some(name) = webhook {
+        operations::find_webhook(conn, name)?;
+    }
+    let read = if to_webhooks { replay::read_created_between } else { replay::read_replayable };
+    let (from, to) = (filter.created_since.unwrap_or(Millis::MIN), filter.created_before.map(|end| end - 1));
+    let is_match = |event: &OutboxRecord| {
+        filter.aggregate.as_ref().is_none_or(|(kind, id)| *kind == event.aggregate_type && *id == event.aggregate_id)
+            && (filter.event_types.is_empty() || matches_event_type(&filter.event_types, &event.event_type))
+            && reader.has_subject(event)
+    };
+    let (mut ids, mut page) = (Vec::new(), PAGE);
+    loop {
+        let events = read(conn, from, to, page)?;
+        let Some(last) = events.last() else { return Ok(ids) };
+        page.after = last.seq;
+        let matching: Vec<String> = events.into_iter().filter(is_match).map(|event| event.event_id).collect();
+        ids.extend(if to_webhooks { operations::replay_candidates(conn, webhook, &matching)? } else { matching });
+    }
+}
+
+/// Returns the stream's duplicate window, or the configured one if the stream cannot be queried.
+fn duplicate_window(context: &Context) -> Result<Duration, CliError> {
+    let config = context.config();
+    let query = async {
+        let inspector = Inspector::connect(&config.nats).await.map_err(|e| e.to_string())?;
+        let found = inspector.verifier(&config.stream.name, &config.stream.domain).await.map_err(|e| e.to_string())?;
+        Ok::<_, String>(found.map(|verifier| verifier.duplicate_window()))
+    };
+    let result = verify::runtime()?.block_on(async { tokio::time::timeout(STREAM_INFO_TIMEOUT, query).await });
+    let reason = match result {
+        Ok(Ok(Some(window))) => return Ok(window),
+        // A missing stream is recreated with no message IDs to deduplicate against.
+        Ok(Ok(None)) => return Ok(Duration::ZERO),
+        Ok(Err(reason)) => reason,
+        Err(_) => format!("no response within {} s", STREAM_INFO_TIMEOUT.as_secs()),
+    };
+    let window = config.stream.duplicate_window;
+    render::stderr(&format!(
+        "cannot query the stream's duplicate window ({reason}); using the configured value of {}",
+        humantime::format_duration(window)
+    ));
+    Ok(window)
+}

@@ -1,0 +1,90 @@
+//! `outboxd reload`.
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::cli::context::Context;
+use crate::cli::render::escape_control;
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, Exit};
+use crate::config::KeyChange;
+use crate::control::protocol::Request;
+use crate::control::{ReloadOutcome, ReloadResult};
+use outboxd_core::suggest;
+
+/// Runs `reload`. The daemon replies once the reload has finished, so `--wait` has no effect.
+pub(super) fn reload(context: Result<Context, CliError>) -> Result<ReloadResult, CliError> {
+    context.inspect_err(|_| signal_main_process())?.ask(&Request::Reload)?.ok_or_else(|| {
+        let check = suggest!(ConfigCheck);
+        CliError::unavailable("no daemon is running on this database, so there is nothing to reload")
+            .fix(format!("the daemon reads the configuration when it starts; validate it with `{check}`"))
+    })
+}
+
+/// Sends SIGHUP to `$MAINPID`, which systemd sets for `ExecReload=`.
+///
+/// The daemon's socket is unknown if the configuration cannot be read. The signal makes the daemon read the same file,
+/// so that the error also appears in its status and log.
+fn signal_main_process() {
+    let main_pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok());
+    if let Some(pid) = main_pid.and_then(Pid::from_raw) {
+        // The command fails whether or not the signal is delivered.
+        let _ = kill_process(pid, Signal::HUP);
+    }
+}
+
+impl Report for ReloadResult {
+    fn text(&self, out: &mut Output) {
+        let Self { result, generation, digest, message, changed } = self;
+        let mut lines = vec![match result {
+            ReloadOutcome::Rejected => format!("reload rejected, generation {generation} remains active"),
+            other => format!("reload {other}: generation {generation}, digest {digest}"),
+        }];
+        lines.extend(message.lines().map(|line| format!("  {line}")));
+        for KeyChange { key, old, new, class } in changed {
+            lines.push(format!("  {key}: {old} -> {new} ({})", class.as_str()));
+        }
+        if self.exit() == Exit::Ok {
+            out.lines(lines)
+        } else {
+            out.notes(lines.iter().map(|line| escape_control(line)))
+        }
+    }
+
+    fn exit(&self) -> Exit {
+        Exit::from_code(self.result.exit_code())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::report::text_of;
+    use crate::config::keys::ReloadClass;
+
+    #[test]
+    fn rejected_reload_shows_the_active_generation_and_all_problems() {
+        let reloaded = ReloadResult {
+            result: ReloadOutcome::Rejected,
+            generation: 3,
+            message: "config.toml:4:1: unknown key \"batchh\"\nconfig.toml:9:1: lease is 0s".into(),
+            ..ReloadResult::default()
+        };
+        let text = text_of(&reloaded);
+        assert_eq!(text.lines().count(), 3, "{text}");
+        assert!(text.starts_with("reload rejected, generation 3 remains active\n"), "{text}");
+    }
+
+    #[test]
+    fn accepted_reload_shows_the_changes() {
+        let changed =
+            KeyChange { key: "relay.batch".into(), old: "512".into(), new: "64".into(), class: ReloadClass::Hot };
+        let reloaded = ReloadResult {
+            result: ReloadOutcome::Ok,
+            generation: 2,
+            digest: "ab".into(),
+            changed: vec![changed],
+            ..ReloadResult::default()
+        };
+        assert_eq!(text_of(&reloaded), "reload ok: generation 2, digest ab\n  relay.batch: 512 -> 64 (hot)\n");
+    }
+}

@@ -1,0 +1,81 @@
+//! Operator commands on the inbox's dead letters.
+
+use rusqlite::{Connection, Transaction};
+use serde::Serialize;
+
+use super::{RowOutcome, RowState};
+use crate::control::protocol;
+use outboxd_core::capture;
+use outboxd_core::event::Millis;
+use outboxd_core::inbox::apply::Inboxes;
+use outboxd_core::inbox::messages;
+use outboxd_core::outbox::{audit, operations};
+use outboxd_core::sqlite::error::{Result, StoreError, chain};
+
+pub(super) fn retry(
+    tx: &Transaction<'_>,
+    inboxes: &Inboxes,
+    actor: &str,
+    ids: &[i64],
+    now: Millis,
+) -> Result<Vec<RowOutcome>> {
+    if inboxes.is_empty() {
+        let why = "the inbox has no handlers in this configuration; add [[inbox.handler]]";
+        return Err(StoreError::NotFound(why.into()));
+    }
+    let retry_one = |id| {
+        let retried = messages::retry(tx, inboxes, id, now)?;
+        audit_retry(tx, actor, RowOutcome::new(id, retried.state.into(), retried.detail))
+    };
+    // This wraps the whole list, because an error that escapes from it must abort the transaction.
+    capture::suppressed(tx, || for_each(tx, ids, retry_one))
+}
+
+pub(super) fn discard(tx: &Transaction<'_>, actor: &str, ids: &[i64], reason: &str) -> Result<Vec<RowOutcome>> {
+    for_each(tx, ids, |id| {
+        audit_discard(tx, actor, RowOutcome::new(id, RowState::Discarded, reason), &messages::discard(tx, id)?)
+    })
+}
+
+/// Applies `change` to each dead letter. One that is missing or rejected is left, and the others proceed.
+fn for_each(tx: &Transaction<'_>, ids: &[i64], change: impl Fn(i64) -> Result<RowOutcome>) -> Result<Vec<RowOutcome>> {
+    let changed = ids.iter().map(|id| match change(*id) {
+        // If a handler has rolled back the transaction, nothing was changed and the error is returned.
+        Err(error @ (StoreError::NotFound(_) | StoreError::Refused(_))) if !tx.is_autocommit() => {
+            Ok(RowOutcome::left(*id, chain(&error)))
+        }
+        result => result,
+    });
+    changed.collect()
+}
+
+/// Returns what a command that puts dead letters into `state` would do.
+///
+/// # Errors
+/// Fails if the database cannot be read.
+pub fn dry_run(conn: &Connection, ids: &[i64], state: RowState) -> Result<Vec<RowOutcome>> {
+    Ok(RowOutcome::list(operations::select_dead_letters(conn, ids)?, state, true))
+}
+
+/// Records the retry of an inbound message, and returns its row.
+pub(super) fn audit_retry(tx: &Transaction<'_>, actor: &str, row: RowOutcome) -> Result<RowOutcome> {
+    audit::write(tx, actor, "inbox retry", &row.id.to_string(), &format!("{}: {}", row.state, row.detail))?;
+    Ok(row)
+}
+
+/// Records a discarded message, including its payload, and returns its row, whose detail is the reason.
+pub(super) fn audit_discard(
+    tx: &Transaction<'_>,
+    actor: &str,
+    row: RowOutcome,
+    message: &impl Serialize,
+) -> Result<RowOutcome> {
+    #[derive(Serialize)]
+    struct Detail<'a, M> {
+        reason: &'a str,
+        message: M,
+    }
+    let detail = protocol::to_json(&Detail { reason: &row.detail, message });
+    audit::write(tx, actor, "inbox discard", &row.id.to_string(), &detail.to_string())?;
+    Ok(row)
+}
