@@ -196,6 +196,30 @@ groups:
             webhook test {{ $labels.webhook }}` sends a sample and explains the response.
           runbook_url: docs/troubleshooting.md#outboxdwebhookunavailable
 
+      - alert: OutboxdWebhookRejecting
+        expr: outboxd_problems{kind="webhook_rejecting"} > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: a webhook on {{ $labels.instance }} rejects events and accepts none
+          description: >-
+            The events use up their attempts and will fail. `outboxd status` names the webhook and shows its response.
+            Check its secret and its body with `outboxd webhook test NAME`.
+          runbook_url: docs/troubleshooting.md#outboxdwebhookrejecting
+
+      - alert: OutboxdEventsRetrying
+        expr: >-
+          outboxd_problems{kind=~"events_retrying|webhook_retrying"} > 0
+          unless on (job, instance) outboxd_problems{kind="webhook_rejecting"} > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: rejected events on {{ $labels.instance }} are waiting for a retry
+          description: >-
+            They block the later events of their aggregates, and no other alert counts either as late. `outboxd status`
+            shows the destination and the reason.
+          runbook_url: docs/troubleshooting.md#outboxdeventsretrying
+
       - alert: OutboxdWebhookGone
         expr: >-
           outboxd_webhook_gone == 1
@@ -342,6 +366,16 @@ groups:
             `outboxd capture backfill --missed` to publish their current rows.
           runbook_url: docs/troubleshooting.md#outboxdcaptureincomplete
 
+      - alert: OutboxdChangesMissed
+        expr: outboxd_problems{kind="changes_missed"} > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: a captured table on {{ $labels.instance }} needs a backfill
+          description: >-
+            Some of its changes have no event. Run `outboxd capture backfill --missed` to publish its current rows.
+          runbook_url: docs/troubleshooting.md#outboxdchangesmissed
+
       - alert: OutboxdSourceShared
         expr: outboxd_source_shared == 1
         for: 5m
@@ -399,6 +433,16 @@ groups:
             them with the reason and the fix.
           runbook_url: docs/troubleshooting.md#outboxdtenantsdegraded
 
+      - alert: OutboxdTenantsIncomplete
+        expr: sum by (job, instance) (outboxd_problems{kind=~"tenant_uninitialized|tenant_uncaptured"}) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $value }} tenants on {{ $labels.instance }} lack tables or captures that the others have'
+          description: >-
+            Their changes produce no events. `outboxd status` names them with the fix.
+          runbook_url: docs/troubleshooting.md#outboxdtenantsincomplete
+
       - alert: OutboxdTenantsPausedForLong
         expr: outboxd_tenants_paused > 0 unless on (job, instance) outboxd_paused == 1
         for: 1h
@@ -419,3 +463,16 @@ groups:
             It polls them instead, so their events are published later. `outboxd status` shows the reason, which is
             usually the kernel's limit fs.inotify.max_user_watches.
           runbook_url: docs/troubleshooting.md#outboxdtenantspolled
+
+      - alert: OutboxdProblem
+        # The failures that have no alert of their own. A lost connection raises OutboxdDisconnected.
+        expr: >-
+          outboxd_problems{kind=~"objects_missing|tables_dropped"} > 0
+          or (outboxd_problems{kind="nats_unavailable"} > 0 and on (job, instance) outboxd_nats_connected == 1)
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: outboxd on {{ $labels.instance }} reports the problem {{ $labels.kind }}
+          description: >-
+            `outboxd status` describes it, and `outboxd doctor` prints the fix.
+          runbook_url: docs/troubleshooting.md#outboxdproblem

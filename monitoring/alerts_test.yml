@@ -184,6 +184,50 @@ tests:
           - { value: 1, labels: '{alertname="OutboxdLate", instance="late"}' }
           - { value: 1, labels: '{alertname="OutboxdLate", instance="single"}' }
           - { value: 1, labels: '{alertname="OutboxdWalGrows", instance="single"}' }
+  - name: problems raise their alerts only if they last
+    interval: 1m
+    input_series:
+      - series: 'outboxd_problems{job="outboxd", instance="healthy", kind="webhook_rejecting", level="fail"}'
+        values: 0x30
+      - series: 'outboxd_problems{job="outboxd", instance="rejecting", kind="webhook_rejecting", level="fail"}'
+        values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="rejecting", kind="webhook_retrying", level="warn"}'
+        values: 3x30
+      - series: 'outboxd_problems{job="outboxd", instance="retrying", kind="webhook_rejecting", level="fail"}'
+        values: 0x30
+      - series: 'outboxd_problems{job="outboxd", instance="retrying", kind="webhook_retrying", level="warn"}'
+        values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="brief", kind="events_retrying", level="warn"}'
+        values: 0x20 1x10
+      - series: 'outboxd_problems{job="outboxd", instance="missed", kind="changes_missed", level="warn"}'
+        values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="new", kind="tenant_uncaptured", level="warn"}'
+        values: 2x30
+      - series: 'outboxd_problems{job="outboxd", instance="new", kind="tenant_uninitialized", level="warn"}'
+        values: 0x30
+      - series: 'outboxd_problems{job="outboxd", instance="migrated", kind="objects_missing", level="fail"}'
+        values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="full", kind="nats_unavailable", level="fail"}'
+        values: 1x30
+      - { series: 'outboxd_nats_connected{job="outboxd", instance="full"}', values: 1x30 }
+      - series: 'outboxd_problems{job="outboxd", instance="offline", kind="nats_unavailable", level="fail"}'
+        values: 1x30
+      - { series: 'outboxd_nats_connected{job="outboxd", instance="offline"}', values: 0x30 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - { value: 1, labels: '{alertname="OutboxdWebhookRejecting", instance="rejecting"}' }
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { value: 1, labels: '{alertname="OutboxdWebhookRejecting", instance="rejecting"}' }
+          - { value: 1, labels: '{alertname="OutboxdEventsRetrying", instance="retrying"}' }
+          - { value: 1, labels: '{alertname="OutboxdChangesMissed", instance="missed"}' }
+          - { value: 1, labels: '{alertname="OutboxdTenantsIncomplete", instance="new"}' }
+          - { value: 1, labels: '{alertname="OutboxdProblem", instance="migrated"}' }
+          - { value: 1, labels: '{alertname="OutboxdProblem", instance="full"}' }
+          - { value: 1, labels: '{alertname="OutboxdDisconnected", instance="offline"}' }
   - name: annotation templates are expanded
     interval: 1m
     input_series:

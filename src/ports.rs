@@ -170,12 +170,6 @@ pub trait DeliverySink: Send + Sync + 'static {
     fn deliver(&self, delivery: Delivery);
 }
 
-/// The reason that an inbox reports before its first connection.
-pub const NOT_CONNECTED_YET: &str = "not connected yet";
-
-/// Part of the reason that an inbox reports while another daemon is the leader.
-pub const STANDING_BY: &str = "standing by";
-
 /// A source of inbound messages.
 pub trait MessageSource: Send + Sync + 'static {
     /// Starts pulling messages into `sink`, retrying indefinitely. Dropping the subscription stops it immediately.

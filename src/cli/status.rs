@@ -11,15 +11,17 @@ use crate::cli::context::{self, Context};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::render::{self, bytes, duration, escape_control};
 use crate::cli::tenants::{self, TenantSet};
+use crate::config::Config;
 use crate::control::client::RequestOutcome;
-use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
+use crate::control::problems::{self, ProblemKind, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::protocol::Request;
 use crate::control::status::{CaptureStatus, DurableStatus, Status, WithheldColumns};
 use crate::control::{Health, stats};
 use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::{DaemonState, ListenerStatus};
-use outboxd_core::maintenance::lock;
 use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
+use outboxd_core::maintenance::{lock, session};
+use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 
 /// The refresh interval of `--watch`.
@@ -81,32 +83,59 @@ pub fn read(context: &Context) -> Result<(Status, Value), CliError> {
         RequestOutcome::Forbidden(fault) => (DaemonState::Running, fault.what),
         RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => (DaemonState::Halted, fault.what),
     };
-    let config = context.config();
-    let stopped = |stats: &DatabaseStats| {
-        Status::stopped_with_config(stats, &config.http.listen, config.nats.enabled, webhooks::urls(config))
-    };
-    if let Some(pattern) = config.tenant_pattern() {
-        let (table, now) = (tenants::status::read_table(&TenantSet::list(context)?), context::now());
-        let mut status = stopped(&table.totals(&pattern, now)).with_tenants(table.status(now));
-        (status.state, status.doing) = (state, format!("{why}; statistics are read from the tenants' files"));
-        let raw = serde_json::json!(status);
-        return Ok((status, raw));
+    let (mut status, origin) = read_files(context)?;
+    // A maintenance says more about the daemon than the lack of a reply does.
+    if status.state != DaemonState::Maintenance {
+        status.state = state;
     }
-    if let Err(request) = lock::check(context.database()) {
-        // Opening the database could get in the way of the migration.
-        let mut status = stopped(&DatabaseStats::default());
-        (status.state, status.doing) =
-            (DaemonState::Maintenance, format!("{why}; statistics are unavailable: {request}"));
-        status.troubles = problems::find(&status);
-        let raw = serde_json::json!(status);
-        return Ok((status, raw));
-    }
-    let stats = stats::from_file(context.database(), context::now())?;
-    let mut status = stopped(&stats);
-    status.tenant = config.tenant.as_ref().and_then(|name| tenants::status::summarize(name, stats));
-    (status.state, status.doing) = (state, format!("{why}; statistics are read from the database"));
+    status.doing = format!("{why}; {origin}");
     let raw = serde_json::json!(status);
     Ok((status, raw))
+}
+
+/// Returns the status without the help of a daemon, and where its statistics come from.
+fn read_files(context: &Context) -> Result<(Status, String), CliError> {
+    let config = context.config();
+    if let Err(maintenance) = check_maintenance(context) {
+        // Opening the database could get in the way of the migration.
+        let mut status = Status { state: DaemonState::Maintenance, ..stopped(config, &DatabaseStats::default()) };
+        status.troubles = problems::list(&status);
+        return Ok((status, format!("statistics are unavailable: {maintenance}")));
+    }
+    if config.tenant_pattern().is_some() {
+        return Ok((of_tenants(&TenantSet::list(context)?), "statistics are read from the tenants' files".into()));
+    }
+    let stats = stats::from_file(context.database(), context::now())?;
+    let status = of_file(context, &stats);
+    let status = match &config.tenant {
+        Some(name) => tenants::status::complete(status, name, stats),
+        None => status,
+    };
+    Ok((status, "statistics are read from the database".into()))
+}
+
+/// Checks that no maintenance is running on the file, or on all tenants.
+pub(super) fn check_maintenance(context: &Context) -> Result<(), StoreError> {
+    lock::check(context.database())?;
+    outboxd_core::tenants::check_maintenance(context.config().configured_path())
+}
+
+/// Returns the status of a file that has no daemon and no running maintenance.
+pub(super) fn of_file(context: &Context, stats: &DatabaseStats) -> Status {
+    let mut status = stopped(context.config(), stats);
+    status.database.is_maintenance_unfinished = session::is_unfinished(context.database());
+    status.troubles = problems::list(&status);
+    status
+}
+
+/// Reads the status of all tenants from their files.
+pub(super) fn of_tenants(all: &TenantSet) -> Status {
+    let (table, now) = (tenants::status::read_table(all), context::now());
+    stopped(all.context().config(), &table.totals(all.pattern(), now)).with_tenants(table.status(now))
+}
+
+fn stopped(config: &Config, stats: &DatabaseStats) -> Status {
+    Status::stopped_with_config(stats, &config.http.listen, config.nats.enabled, webhooks::urls(config))
 }
 
 /// Renders the status as text.
@@ -182,7 +211,7 @@ pub fn text(status: &Status) -> String {
     if inbox.waiting.events > 0 {
         let age = inbox.waiting.oldest_age_seconds.map(|age| format!("the oldest for {}", duration(age)));
         let summary = join(&[&count(inbox.waiting.events, "inbound event"), &age.unwrap_or_default()]);
-        line("waiting", &format!("{summary}; see `{list}`", list = suggest!(InboxList)));
+        line("waiting", &format!("{summary}; see `{}`", suggest!(InboxList)));
     }
     if let Some(until) = &status.paused_until {
         line("paused", &format!("until {until}"));
@@ -211,8 +240,9 @@ pub fn text(status: &Status) -> String {
         line("disk", &format!("full in {} at the current rate of growth", duration(left)));
     }
     let CaptureStatus { missed, withheld } = &status.capture;
-    // Do not suggest the command twice. The problem that describes a recent gap already names it.
-    if !missed.is_empty() && database.problems.uncaptured.is_empty() {
+    // An earlier release reports missed changes as a problem only for an hour.
+    let is_listed = status.troubles.iter().any(|problem| problem.kind == Some(ProblemKind::ChangesMissed));
+    if !missed.is_empty() && !is_listed && database.problems.uncaptured.is_empty() {
         line(
             "missed",
             &format!(
@@ -229,7 +259,7 @@ pub fn text(status: &Status) -> String {
     }
     if withheld.len() > WITHHELD_SHOWN {
         let others = count((withheld.len() - WITHHELD_SHOWN) as u64, "more table");
-        line("withheld", &format!("columns of {others}; see `{list}`", list = suggest!(CaptureList)));
+        line("withheld", &format!("columns of {others}; see `{}`", suggest!(CaptureList)));
     }
     for stuck in &status.stuck {
         line("stuck", stuck);

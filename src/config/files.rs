@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-use crate::config::keys::{Config, HANDLER_KEYS, Key, ReloadClass, ValueKind};
+use crate::config::keys::{Config, HANDLER_KEYS, Handler, Key, ReloadClass, ValueKind, Webhook};
 use crate::config::load::read_prefix;
 use crate::config::tables::entries;
 use crate::config::value::Value;
@@ -21,6 +21,12 @@ fn named_file<'a, T>(key: &Key<T>, value: &'a Value) -> Option<&'a Path> {
 }
 
 impl Config {
+    /// Returns the files of every inbox handler and webhook.
+    pub fn endpoint_files(&self) -> impl Iterator<Item = EndpointFiles<'_>> {
+        let handlers = self.inboxes().flat_map(|inbox| &inbox.handler);
+        handlers.map(EndpointFiles::from).chain(self.webhooks.iter().map(EndpointFiles::from))
+    }
+
     /// Calls `visit` with the key and path of each file except the database. A returned path replaces the configured
     /// one.
     pub fn visit_files(&mut self, mut visit: impl FnMut(&str, &Path) -> Option<PathBuf>) {
@@ -40,6 +46,54 @@ impl Config {
             } else if let Some(path) = named_file(entry.key, &entry.value).and_then(|path| replace(&entry.name, path)) {
                 field.set(path);
             }
+        }
+    }
+}
+
+/// The files of an HTTP endpoint, which is a webhook or the application of an inbox handler.
+#[derive(Clone, Copy, Debug)]
+pub struct EndpointFiles<'a> {
+    url: Option<&'a Path>,
+    secret: Option<&'a Path>,
+    headers: Option<&'a Path>,
+    key: Option<&'a Path>,
+    ca: Option<&'a Path>,
+    cert: Option<&'a Path>,
+}
+
+impl<'a> EndpointFiles<'a> {
+    /// Returns the files that other users must not be able to read.
+    pub fn secrets(self) -> impl Iterator<Item = &'a Path> {
+        [self.url, self.secret, self.headers, self.key].into_iter().flatten()
+    }
+
+    pub fn certificates(self) -> impl Iterator<Item = &'a Path> {
+        [self.ca, self.cert].into_iter().flatten()
+    }
+}
+
+impl<'a> From<&'a Webhook> for EndpointFiles<'a> {
+    fn from(webhook: &'a Webhook) -> Self {
+        Self {
+            url: webhook.url_file.as_deref(),
+            secret: webhook.secret_file.as_deref(),
+            headers: webhook.headers_file.as_deref(),
+            key: webhook.key_file.as_deref(),
+            ca: webhook.ca_file.as_deref(),
+            cert: webhook.cert_file.as_deref(),
+        }
+    }
+}
+
+impl<'a> From<&'a Handler> for EndpointFiles<'a> {
+    fn from(handler: &'a Handler) -> Self {
+        Self {
+            url: None,
+            secret: Some(handler.secret_file.as_path()).filter(|path| !path.as_os_str().is_empty()),
+            headers: handler.headers_file.as_deref(),
+            key: handler.key_file.as_deref(),
+            ca: handler.ca_file.as_deref(),
+            cert: handler.cert_file.as_deref(),
         }
     }
 }

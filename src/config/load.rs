@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::config::files::{self, FileFingerprint};
 use crate::config::keys::Config;
+use crate::config::outline::{self, Author};
 use crate::config::parser::{ConfigParser, DATABASE_PATH, KeyStates, ValueSource};
 use crate::config::paths::{PathOrigin, PathResolver};
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem, Problems};
@@ -75,6 +76,16 @@ impl LoadOptions {
         Arc::new(Target { config: config.map(text), database: self.database.as_ref().map(text), tenants })
     }
 
+    /// Returns the file that a flag or a variable names, and which of them does.
+    fn named_file(&self) -> Option<(&'static str, PathBuf)> {
+        let flag = self.path.as_ref().map(|path| ("--config", path.clone()));
+        flag.or_else(|| self.variable("OUTBOXD_CONFIG").map(|value| ("OUTBOXD_CONFIG", value.into())))
+    }
+
+    fn names_database(&self) -> bool {
+        self.database.is_some() || self.variable("OUTBOXD_DATABASE_PATH").is_some()
+    }
+
     /// Iterates over the environment. An env file with a byte order mark leaves it in its first name.
     pub(super) fn variables(&self) -> impl Iterator<Item = (&str, &str)> {
         self.environment.iter().map(|(name, value)| (name.trim_start_matches('\u{feff}').trim(), value.as_str()))
@@ -102,6 +113,8 @@ pub struct LoadedConfig {
     pub warnings: Vec<Problem>,
     /// A hash of the effective values as 16 hex digits, used to detect changes.
     pub digest: String,
+    /// The same for the values in the file alone, which no variable or flag affects. Empty if there is no file.
+    pub file_digest: String,
     /// Fingerprints of the files of NATS and the webhooks, taken at load time.
     pub(super) fingerprints: Vec<FileFingerprint>,
 }
@@ -172,7 +185,15 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
             None => (std::path::absolute(NO_FILE).unwrap_or_default(), String::new()),
         },
     };
-    let mut loaded = parse_and_validate(&path, &text, options)?;
+    let mut loaded = parse_and_validate(&path, &text, options).map_err(|mut problems| {
+        let is_implicit = options.named_file().is_none()
+            && options.search_paths.iter().any(|found| found.is_relative() && is_same_file(found, &path));
+        if is_implicit && options.names_database() && outline::author(&text) == Author::Unclear {
+            let message = "if this file belongs to another program, pass --config /dev/null to ignore it".into();
+            problems.0.push(Problem { location: Location::WholeFile(path.clone()), message });
+        }
+        problems
+    })?;
     loaded.fingerprints = files::fingerprints(&loaded.config);
     for stamp in &loaded.fingerprints {
         if let Some(message) = stamp.error() {
@@ -268,7 +289,17 @@ fn parse_and_validate(path: &Path, text: &str, options: &LoadOptions) -> Result<
     let digest = format!("{:016x}", fnv1a(lines.concat().bytes()));
     let origin = |entry: KeyEntry| Some((entry.name, keys.locations.get(&(entry.key.path, entry.index))?.clone()));
     let origins = entries.into_iter().filter_map(origin).collect();
-    Ok(LoadedConfig { config, path, origins, is_nats_implicitly_disabled, warnings, digest, fingerprints: Vec::new() })
+    let file_digest = if path.ends_with(NO_FILE) { String::new() } else { outline::digest(text) };
+    Ok(LoadedConfig {
+        config,
+        path,
+        origins,
+        is_nats_implicitly_disabled,
+        warnings,
+        digest,
+        file_digest,
+        fingerprints: Vec::new(),
+    })
 }
 
 /// Returns the readable part of a configuration that [`load`] rejects, or `None` if it does not name a database.
@@ -288,9 +319,7 @@ pub fn load_lenient(options: &LoadOptions) -> Option<Config> {
 ///
 /// An explicitly named file must exist. Falling back to another one would silently start a different configuration.
 fn find_file(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
-    let flag = options.path.as_ref().map(|path| ("--config", path.clone()));
-    let named = flag.or_else(|| options.variable("OUTBOXD_CONFIG").map(|value| ("OUTBOXD_CONFIG", value.into())));
-    if let Some((origin, path)) = named {
+    if let Some((origin, path)) = options.named_file() {
         let resolver = PathResolver { origin: PathOrigin::Argument, home: options.variable("HOME") };
         let path = path.to_str().and_then(|text| resolver.file(text).ok()).map_or(path, |resolved| resolved.path);
         return match std::fs::metadata(&path) {
@@ -303,8 +332,9 @@ fn find_file(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
     }
     // An inaccessible path counts as existing, so that its error is reported instead of another file being used.
     let may_exist = |path: &&PathBuf| !matches!(std::fs::metadata(path), Err(e) if e.kind() == io::ErrorKind::NotFound);
-    let found = options.search_paths.iter().find(|path| may_exist(path) && untrusted_reason(path).is_none()).cloned();
-    if found.is_some() || options.database.is_some() || options.variable("OUTBOXD_DATABASE_PATH").is_some() {
+    let is_ignored = |path: &Path| untrusted_reason(path).is_some() || is_foreign(path, options);
+    let found = options.search_paths.iter().find(|path| may_exist(path) && !is_ignored(path)).cloned();
+    if found.is_some() || options.names_database() {
         return Ok(found);
     }
     if let Some(problem) = untrusted_file_problem(options) {
@@ -320,9 +350,19 @@ fn find_file(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
     Err(Problems::single(Location::Unknown, message))
 }
 
+/// Returns whether a file in the current directory belongs to another program, and the command can do without one.
+fn is_foreign(path: &Path, options: &LoadOptions) -> bool {
+    let author = || Some(outline::author(&decode(path, &read_file(path).ok()?).ok()?));
+    options.names_database() && path.is_relative() && path.is_file() && author() == Some(Author::OtherProgram)
+}
+
 /// Returns a problem for a file in the current directory that was ignored because root does not trust it.
 fn untrusted_file_problem(options: &LoadOptions) -> Option<Problem> {
-    let (path, reason) = options.search_paths.iter().find_map(|path| Some((path, untrusted_reason(path)?)))?;
+    let (path, reason) = options
+        .search_paths
+        .iter()
+        .find_map(|path| Some((path, untrusted_reason(path)?)))
+        .filter(|(path, _)| !is_foreign(path, options))?;
     let message = format!(
         "ignored when running as root because {reason}; to use it, pass --config {0} or set OUTBOXD_CONFIG={0}",
         path.display()

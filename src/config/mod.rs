@@ -13,6 +13,7 @@ mod generate;
 pub mod keys;
 mod load;
 mod normalize;
+mod outline;
 mod overrides;
 mod parser;
 mod paths;
@@ -24,6 +25,7 @@ mod tenants;
 mod validate;
 pub mod value;
 
+pub use files::EndpointFiles;
 pub use generate::{default_file, schema};
 pub use keys::{Config, Handler, Http, Inbox, Nats, Stream, Webhook};
 pub use load::{EffectiveValue, LoadOptions, LoadedConfig, MAX_FILE_BYTES, load, load_lenient, parse};

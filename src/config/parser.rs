@@ -17,6 +17,7 @@ use crate::config::paths::{self, PathOrigin, PathResolver};
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem, did_you_mean};
 use crate::config::tables::{RepeatedTable, shorthand};
 use crate::config::value::{Apply, Field, Value, months_warning, quoted};
+use outboxd_core::suggestion::spelling::nearest;
 
 pub(super) const DATABASE_PATH: &str = "database.path";
 
@@ -377,7 +378,7 @@ fn unknown_name(table: &str, name: &str, value: &DeValue<'_>) -> String {
         .map(|(t, _)| if t.is_empty() { "the top level".into() } else { format!("[{t}]") })
         .collect();
     let place = if table.is_empty() { "at the top level".to_owned() } else { format!("in [{table}]") };
-    if !elsewhere.is_empty() && crate::config::problem::nearest(name, here.iter().copied()).is_none() {
+    if !elsewhere.is_empty() && nearest(name, here.iter().copied()).is_none() {
         return format!("unknown key \"{name}\" {place}; it belongs in {}", elsewhere.join(" or "));
     }
     unknown_key(name, &place, &here)

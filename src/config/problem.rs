@@ -3,6 +3,8 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use outboxd_core::suggestion::spelling::nearest;
+
 /// The maximum number of problems that one load reports.
 pub const MAX_PROBLEMS: usize = 20;
 
@@ -67,20 +69,6 @@ impl Problems {
     }
 }
 
-/// Returns the candidate closest to a misspelled name, if any is close enough.
-pub(super) fn nearest<'a>(input: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let length = input.chars().count();
-    let limit = (length / 3).max(1);
-    candidates
-        .into_iter()
-        // The distance is at least the difference in length, which is much cheaper to compute.
-        .filter(|candidate| candidate.chars().count().abs_diff(length) <= limit)
-        .map(|candidate| (strsim::osa_distance(input, candidate), candidate))
-        .filter(|(distance, _)| *distance <= limit)
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, candidate)| candidate)
-}
-
 /// Formats the result of [`nearest`] as a message suffix, which is empty if there is no suggestion.
 pub(super) fn did_you_mean<'a>(input: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
     nearest(input, candidates).map_or(String::new(), |name| format!("; did you mean \"{name}\"?"))
@@ -91,18 +79,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nearest_suggests_only_similar_names() {
+    fn only_similar_names_are_suggested() {
         let known = ["batch", "batch_bytes", "lease", "max_attempts"];
-        let cases = [
-            ("batchh", Some("batch")),
-            ("max_atempts", Some("max_attempts")),
-            ("leaes", Some("lease")),
-            ("zzz", None),
-            ("", None),
-        ];
-        for (input, expected) in cases {
-            assert_eq!(nearest(input, known), expected, "{input}");
+        for (input, expected) in [("batchh", "batch"), ("max_atempts", "max_attempts"), ("leaes", "lease")] {
+            assert_eq!(did_you_mean(input, known), format!("; did you mean \"{expected}\"?"));
         }
+        assert_eq!([did_you_mean("zzz", known), did_you_mean("", known)], ["", ""]);
     }
 
     #[test]

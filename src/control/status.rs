@@ -11,6 +11,7 @@ mod webhook;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::control::problems::{self, StatusProblem};
@@ -22,29 +23,37 @@ pub use capture::{CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::inbox::waiting::browse::WaitingTotals;
-use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts};
+use outboxd_core::maintenance::statistics::{
+    DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
+};
 use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::suggestion::{Target, Tenants};
-pub use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantsStatus};
+pub use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantWebhook, TenantsStatus};
 pub use webhook::WebhookStatus;
 
 /// The status of a daemon and its database.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
+    /// What the daemon is doing, in one word.
     pub state: DaemonState,
     /// A description of what the daemon is doing or waiting for.
     pub doing: String,
+    /// The latest error. Empty if there was none.
     pub last_error: String,
+    /// The version of outboxd.
     pub version: String,
     /// The host name of this machine.
     #[serde(default)]
     pub host: String,
+    /// The process ID of the daemon, if one is running.
     pub pid: Option<u32>,
-    /// An RFC 3339 timestamp, or `None` if the daemon is stopped.
+    /// An RFC 3339 timestamp, or null if the daemon is stopped.
     pub started_at: Option<String>,
+    /// For how long it has been running.
     pub uptime_seconds: f64,
+    /// The name that identifies this database in its events.
     pub source: String,
-    /// `None` if publishing is not paused.
+    /// When the pause ends. Null if publishing is not paused.
     pub paused_until: Option<PauseEnd>,
     pub nats: NatsStatus,
     pub outbox: OutboxStatus,
@@ -56,7 +65,9 @@ pub struct Status {
     /// Averages over the last 30 seconds.
     pub rates: Rates,
     pub config: ConfigStatus,
+    /// The HTTP listener.
     pub http: ListenerStatus,
+    /// The control socket.
     pub admin: ListenerStatus,
     pub database: DatabaseStatus,
     #[serde(default)]
@@ -75,7 +86,7 @@ pub struct Status {
 }
 
 /// When a pause ends.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum PauseEnd {
     /// The pause lasts until `outboxd resume`.
     #[serde(rename = "until resume")]
@@ -90,6 +101,14 @@ impl PauseEnd {
     pub fn new(end: Millis) -> Self {
         if end == Millis::MAX { Self::OnResume } else { Self::At(time::rfc3339(end)) }
     }
+
+    /// Reverses [`new`](Self::new).
+    pub fn millis(&self) -> Millis {
+        match self {
+            Self::OnResume => Millis::MAX,
+            Self::At(timestamp) => time::parse(timestamp).unwrap_or(Millis::MAX),
+        }
+    }
 }
 
 impl fmt::Display for PauseEnd {
@@ -102,27 +121,36 @@ impl fmt::Display for PauseEnd {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct OutboxStatus {
     #[serde(flatten)]
     pub counts: OutboxCounts,
+    /// Published events that retention has not deleted yet. May be up to a minute old.
     pub published: u64,
+    /// The events that the stream has rejected and that wait for a retry, if there are any.
+    #[serde(default)]
+    pub retries: Option<Retries>,
+    /// Aggregates that wait to retry a rejected or unanswered subject.
     pub parked_aggregates: u64,
     /// Up to 100 of the parked aggregates.
     pub parked: Vec<ParkedStatus>,
 }
 
 /// An aggregate that is waiting to retry because its subject was rejected or got no reply.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ParkedStatus {
+    /// Its type and ID.
     pub aggregate: String,
+    /// When it was parked (RFC 3339).
     pub since: Option<String>,
+    /// What the last attempt resulted in.
     pub reason: String,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct RelayStatus {
     pub role: RelayRole,
+    /// Events that may be in flight.
     pub leased: u64,
     /// A description of the publish mode and the rate limit.
     pub path: String,
@@ -135,9 +163,11 @@ pub struct RelayStatus {
     pub twin: String,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct InboxStatus {
+    /// There is an inbox, and all its consumers are pulling.
     pub connected: bool,
+    /// Why a consumer is not pulling. Empty if all are.
     pub reason: String,
     #[serde(flatten)]
     pub counts: InboxCounts,
@@ -152,7 +182,7 @@ pub struct InboxStatus {
 }
 
 /// The stored statistics and the live state of one durable consumer.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DurableStatus {
     #[serde(flatten)]
     pub counts: DurableCounts,
@@ -160,9 +190,11 @@ pub struct DurableStatus {
     pub consumer: ConsumerStatus,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Rates {
+    /// Events recorded as published.
     pub published_per_second: f64,
+    /// Inbound events applied.
     pub applied_per_second: f64,
     /// Events received over HTTP.
     #[serde(default)]
@@ -170,9 +202,10 @@ pub struct Rates {
 }
 
 /// The status of the database. Fields that an older daemon does not send get their default values.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DatabaseStatus {
+    /// The file, or the pattern of the tenants' files.
     pub path: String,
     #[serde(flatten)]
     pub sizes: FileSizes,
@@ -182,7 +215,13 @@ pub struct DatabaseStatus {
     pub problems: DatabaseProblems,
     /// The views, triggers and indexes of outboxd that are missing; empty if there are none.
     pub missing: String,
-    /// The estimated time until the disk is full, or `None` if it is not filling up.
+    /// The same as a list. Known only to the process that has read the database.
+    #[serde(skip)]
+    pub missing_objects: Vec<String>,
+    /// Known only without a daemon, because a daemon finishes the maintenance before it does anything else.
+    #[serde(skip)]
+    pub is_maintenance_unfinished: bool,
+    /// The estimated time until the disk is full, or null if it is not filling up.
     pub disk_full_in_seconds: Option<f64>,
 }
 
@@ -238,7 +277,7 @@ impl Status {
             disk_full_in_seconds: database.disk_full_in(now),
             ..status.database
         };
-        status.troubles = problems::find(&status);
+        status.troubles = problems::list(&status);
         status
     }
 
@@ -263,44 +302,68 @@ impl Status {
             http: ListenerStatus { listen: http_listen.into(), problem: String::new() },
             ..Self::from_stats(stats)
         };
-        status.troubles = problems::find(&status);
+        status.troubles = problems::list(&status);
         status
     }
 
     /// Adds the summary of the tenants, and their problems, to a status that was built from their totals.
     pub fn with_tenants(mut self, tenants: TenantsStatus) -> Self {
         self.tenants = Some(tenants);
-        self.troubles = Target::for_tenants(Tenants::All).enter(|| problems::find(&self));
+        self.troubles = Target::for_tenants(Tenants::All).enter(|| problems::list(&self));
         self
     }
 
+    /// Returns whether publishing is paused, or will be when a daemon starts.
+    pub fn is_paused(&self) -> bool {
+        self.state == DaemonState::Paused || self.state == DaemonState::Stopped && self.paused_until.is_some()
+    }
+
     fn from_stats(stats: &DatabaseStats) -> Self {
-        let DatabaseStats { path, counts, published, sizes, captures, missing } = stats;
+        let DatabaseStats { path, counts, published, sizes, captures, missing, .. } = stats;
         let durable = |counts: &DurableCounts| DurableStatus { counts: counts.clone(), ..DurableStatus::default() };
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
             host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             source: counts.source.clone(),
             paused_until: counts.paused_until.map(PauseEnd::new),
-            outbox: OutboxStatus { counts: counts.outbox, published: *published, ..OutboxStatus::default() },
+            outbox: OutboxStatus {
+                counts: counts.outbox,
+                published: *published,
+                retries: counts.retries.as_deref().cloned(),
+                ..OutboxStatus::default()
+            },
             relay: RelayStatus { leased: counts.leased, ..RelayStatus::default() },
             inbox: InboxStatus {
                 counts: counts.inbox,
                 waiting: counts.waiting.clone(),
-                hint: problems::inbox::skipped_hint(&counts.inbox, counts.waiting.events).unwrap_or_default(),
+                hint: skipped_hint(&counts.inbox, counts.waiting.events).unwrap_or_default(),
                 durables: counts.durables.iter().map(durable).collect(),
                 ..InboxStatus::default()
             },
             database: DatabaseStatus {
                 path: path.clone(),
                 sizes: *sizes,
-                missing: missing.clone(),
+                missing: missing.join(", "),
+                missing_objects: missing.clone(),
                 ..DatabaseStatus::default()
             },
             capture: CaptureStatus::new(captures),
             ..Self::default()
         }
     }
+}
+
+/// Returns advice if every event that has ever arrived was skipped.
+///
+/// It is a hint and not a problem, because the first event for this database may simply not have been sent yet.
+pub fn skipped_hint(counts: &InboxCounts, waiting: u64) -> Option<String> {
+    const OWN: &str = "this database's own events are skipped unless inbox.own_events = \"apply\"";
+    const UNMATCHED: &str = "events are skipped unless the event_type of an [[inbox.handler]] matches their type";
+    let InboxCounts { processed, duplicates, stale, dead, skipped, .. } = *counts;
+    let causes = [(skipped.own, OWN), (skipped.unmatched, UNMATCHED)];
+    let causes: Vec<&str> = causes.iter().filter(|(events, _)| *events > 0).map(|(_, cause)| *cause).collect();
+    (processed + duplicates + stale + dead + waiting == 0 && !causes.is_empty())
+        .then(|| format!("every event so far was skipped: {}", causes.join(", and ")))
 }
 
 #[cfg(test)]
@@ -397,11 +460,13 @@ mod tests {
         json["state"] = "new".into();
         json["relay"]["role"] = "new".into();
         json["config"]["last_reload"] = "new".into();
-        json["troubles"] = serde_json::json!([{"about": "new", "level": "new", "text": "", "detail": ""}]);
+        json["troubles"] =
+            serde_json::json!([{"kind": "new", "about": "new", "level": "new", "text": "", "detail": ""}]);
         let status = Status::deserialize(&json).unwrap();
         assert_eq!(status.state, DaemonState::Unknown);
         assert_eq!(status.relay.role, RelayRole::Unknown);
         assert_eq!(status.config.last_reload, LastReload::Unknown);
+        assert_eq!(status.troubles[0].kind, Some(problems::ProblemKind::Unknown));
         assert_eq!(status.troubles[0].about, problems::ProblemTopic::Unknown);
         assert_eq!(status.troubles[0].level, problems::ProblemLevel::Warn);
     }

@@ -7,6 +7,7 @@
 //! A tenant's problem is counted and named, but never affects the daemon's liveness or readiness.
 
 mod entry;
+mod peers;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ use crate::database::current_store::CurrentStore;
 use crate::database::writer::Writer;
 use crate::ports::Clock;
 use crate::telemetry::shared_status::{LiveStatus, SharedDatabaseStatus};
+pub use entry::SETUP_TIME;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;

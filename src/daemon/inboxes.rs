@@ -10,6 +10,7 @@ use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
 use crate::inbox::consumer::{ConsumerArgs, ConsumerMsg};
 use crate::nats::consume::{JetStreamSource, PullSettings};
+use crate::telemetry::shared_status::ConsumerStatus;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::sql;
@@ -38,7 +39,7 @@ impl RunningInboxes {
         let (mut sources, mut consumers) = (Vec::new(), Vec::new());
         for inbox in config.inboxes().filter(|inbox| inbox.enabled) {
             // List the inbox in the status before its consumer has started.
-            context.shared_status.update_inbox(&inbox.durable, |status| status.reason = "not connected yet".into());
+            context.shared_status.update_inbox(&inbox.durable, ConsumerStatus::start);
             let message_source =
                 Arc::new(JetStreamSource::new(pull_settings(config, inbox, source), context.shared_status.clone()));
             if let Some(inbox) = inboxes.get(&inbox.durable).cloned() {

@@ -85,6 +85,7 @@ impl<D: Reconfigurable> Daemon<D> {
             message,
             changed: plan.changed,
         };
+        self.services.process_status.update(|status| status.config.file_digest = Some(self.loaded.file_digest.clone()));
         report_reload(&self.services.process_status, self.services.clock.now(), &reloaded);
         // These are left out of the status, which would keep them after they have been dealt with.
         for warning in warnings {
@@ -137,6 +138,8 @@ impl<D: Reconfigurable> Daemon<D> {
         let prepared = self.database.prepare(config, &self.options.handlers).await?;
         check_level(&config.log.level).map_err(|error| error.to_string())?;
         if plan.is_empty() {
+            // The file may differ in a key that a variable overrides.
+            self.loaded.file_digest = new.file_digest;
             return Ok(());
         }
         let clients = self.webhooks.prepare(config, plan)?;

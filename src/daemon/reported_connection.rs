@@ -20,7 +20,7 @@ pub(super) struct ReportedConnection {
 
 impl ReportedConnection {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        let state = ConnectionState::Down { since: clock.now(), reason: "not connected yet".into() };
+        let state = ConnectionState::connecting(clock.now());
         Self { reported: watch::Sender::new(state), epoch: watch::Sender::new(0), clock }
     }
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::json;
 
 use crate::control::Health;
@@ -25,11 +27,44 @@ pub(super) async fn openapi() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], OPENAPI).into_response()
 }
 
+/// The result of a liveness check.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Alive")]
+pub(super) struct Liveness {
+    /// No loop has missed its heartbeat.
+    alive: bool,
+    /// Descriptions of the loops that have.
+    stuck: Vec<String>,
+}
+
+/// The result of a readiness check.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Ready")]
+pub(super) struct Readiness {
+    /// The daemon is alive, neither starting nor stopping, and can use the database.
+    ready: bool,
+    state: DaemonState,
+    /// An operator has paused publishing.
+    paused: bool,
+    /// `off`, `connected`, `connected, but publishing cannot work now` or `buffering`.
+    nats: &'static str,
+    /// Why publishing is not possible. Empty if it is.
+    nats_reason: String,
+    /// `off`, `pulling` or `not pulling`.
+    inbox: &'static str,
+    /// Why a consumer is not pulling. Empty if all are.
+    inbox_reason: String,
+    /// `ok`, or why the database cannot be read or written.
+    database: String,
+    /// Descriptions of the loops that have missed their heartbeat.
+    stuck: Vec<String>,
+}
+
 /// Handles `GET /livez`, which succeeds if no loop has missed its heartbeat.
 pub(super) async fn livez(State(AppState { services, .. }): State<AppState>) -> Response {
     let Health { alive, stuck, doing: _ } = services.health();
     let status = if alive { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    json_response(status, &json!({"alive": alive, "stuck": stuck}))
+    json_response(status, &json!(Liveness { alive, stuck }))
 }
 
 /// Handles `GET /readyz`, which succeeds if the daemon is alive, neither starting nor stopping, and can use the
@@ -44,7 +79,6 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
     let read = with_timeout((services.database.stats)()).await;
     let serving = matches!(state, DaemonState::Running | DaemonState::Paused);
     let Health { stuck, .. } = services.health();
-    let publishing = connection.connected && connection.reason.is_empty();
     let needs_nats = app.needs_nats && connection.enabled;
     let nats = match (connection.connected, connection.reason.is_empty()) {
         _ if !connection.enabled => "off",
@@ -52,32 +86,30 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
         (true, false) => "connected, but publishing cannot work now",
         (false, _) => "buffering",
     };
-    let database = match &read {
-        Err(error) => error.as_str(),
-        Ok(_) if !status.database.problems.unwritable.is_empty() => &status.database.problems.unwritable,
-        Ok(_) => "ok",
-    };
-    let ready = serving && database == "ok" && stuck.is_empty() && (publishing || !needs_nats);
-    let body = json!({
-        "ready": ready,
-        "state": state,
-        "paused": state == DaemonState::Paused,
-        "nats": nats,
-        "nats_reason": connection.reason,
-        "inbox": match (status.database.inboxes.is_empty(), status.database.inbox_connected()) {
+    let unwritable = Some(status.database.problems.unwritable.clone()).filter(|why| !why.is_empty());
+    let database_fault = read.err().or(unwritable);
+    let ready = serving && database_fault.is_none() && stuck.is_empty() && (connection.can_publish() || !needs_nats);
+    let body = json!(Readiness {
+        ready,
+        state,
+        paused: state == DaemonState::Paused,
+        nats,
+        nats_reason: connection.reason,
+        inbox: match (status.database.inboxes.is_empty(), status.database.inbox_connected()) {
             (true, _) => "off",
             (false, true) => "pulling",
             (false, false) => "not pulling",
         },
-        "inbox_reason": status.database.inbox_reason(),
-        "database": database,
-        "stuck": stuck,
+        inbox_reason: status.database.inbox_reason(),
+        database: database_fault.unwrap_or_else(|| "ok".into()),
+        stuck,
     });
     json_response(if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &body)
 }
 
 pub(super) async fn scrape(State(AppState { services, .. }): State<AppState>) -> Response {
     let statistics = with_timeout((services.database.stats)()).await.ok();
+    services.metrics.set_problems(&services.problem_gauges(statistics.as_ref().unwrap_or(&Default::default())));
     let text = services.metrics.render(&services.shared_status(), statistics.as_ref(), services.clock.now());
     ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }

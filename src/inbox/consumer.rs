@@ -33,8 +33,9 @@ use tokio::time::Instant;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext, forward_changes};
 use crate::limits;
-use crate::ports::{Delivery, DeliveryReceipt, DeliverySink, InboxSubscription, MessageSource, STANDING_BY};
+use crate::ports::{Delivery, DeliveryReceipt, DeliverySink, InboxSubscription, MessageSource};
 use crate::telemetry::heartbeat::Heartbeat;
+use crate::telemetry::shared_status::ConsumerStatus;
 pub use http_delivery::DeliveryAttempt;
 use http_delivery::HttpDeliveries;
 use outboxd_core::capture;
@@ -252,12 +253,11 @@ impl ConsumerState {
             self.subscription = None;
             self.queue.clear();
             self.http.reset();
-            let reason = format!("{STANDING_BY}: this daemon is not the leader");
             return self
                 .args
                 .context
                 .shared_status
-                .update_inbox(&self.args.inbox.settings.durable, |status| status.reason = reason);
+                .update_inbox(&self.args.inbox.settings.durable, ConsumerStatus::stand_by);
         }
         if self.subscription.is_none() {
             self.subscription = Some(self.args.source.subscribe(Arc::new(ConsumerSink(self.myself.clone()))));

@@ -42,14 +42,20 @@ const CLIENT_CAPACITY: usize = 4_096;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct DialError {
-    /// The credentials or a certificate were rejected. Frequent retries would be useless and look like an attack.
-    pub rejected: bool,
+    pub rejected: Option<Rejected>,
     pub reason: String,
+}
+
+/// What one side has rejected. Frequent retries would be useless and look like an attack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejected {
+    Credentials,
+    Certificate,
 }
 
 /// Returns an error that is not an authentication failure.
 fn dial_error(reason: String) -> DialError {
-    DialError { rejected: false, reason }
+    DialError { rejected: None, reason }
 }
 
 /// Events of an established connection: disconnects, server errors and lame duck mode.
@@ -305,7 +311,8 @@ fn describe_error(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
     // Back off after certificate errors too, because TLS handshakes are expensive on a metered link.
     let alert = causes.to_lowercase();
     let is_certificate_error = ["certificate", "unknownca"].iter().any(|word| alert.contains(word));
-    DialError { rejected: is_certificate_error || permissions::is_auth_failure(error.kind()), reason }
+    let credentials = permissions::is_auth_failure(error.kind()).then_some(Rejected::Credentials);
+    DialError { rejected: credentials.or(is_certificate_error.then_some(Rejected::Certificate)), reason }
 }
 
 #[cfg(test)]
@@ -322,7 +329,7 @@ mod tests {
             }
             address
         };
-        let unreachable = || DialError { rejected: false, reason: "away".into() };
+        let unreachable = || DialError { rejected: None, reason: "away".into() };
         let connect = |addresses: Vec<ServerAddr>| async move {
             match addresses[0].host() {
                 "away" => Err(unreachable()),

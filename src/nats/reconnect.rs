@@ -129,7 +129,7 @@ async fn connect_and_run(
     };
     match connected {
         Ok((client, events)) => handler.run(client, events).await,
-        Err(DialError { rejected, reason }) => SessionEnd::Failed { rejected, reason },
+        Err(DialError { rejected, reason }) => SessionEnd::Failed { rejected: rejected.is_some(), reason },
     }
 }
 

@@ -294,6 +294,7 @@ struct MetricsInner {
     write_lock: LabelFamily<WriteLockHolder, Histogram>,
     write_lock_longest: LabelFamily<WriteLockHolder, FloatGauge>,
     scraped: ScrapedMetrics,
+    problems: Family<[(&'static str, &'static str); 2], Gauge>,
     webhooks: WebhookMetrics,
     /// Locked for the duration of a scrape, so that concurrent scrapes do not mix their gauges.
     registry: Mutex<Registry>,
@@ -336,6 +337,7 @@ impl Metrics {
             "write_lock_longest_seconds",
             "Longest time that a transaction held the write lock since the daemon started",
         );
+        let problems = ("problems", "Problems that the status reports, or the number of tenants that have one");
         // Metrics are exported in the order of registration.
         let inner = MetricsInner {
             attempts: LabelledCounter::new(r, attempts, "result", AttemptResult::ALL),
@@ -351,6 +353,7 @@ impl Metrics {
             ),
             actor_restarts: LabelledCounter::new(r, restarts, "actor", &ACTORS),
             scraped: ScrapedMetrics::new(r),
+            problems: register_metric(r, problems, Family::default()),
             counters: Counters::new(r),
             publish_duration: register_metric(r, publish, Histogram::new(PUBLISH_BUCKETS)),
             delivery_latency: register_metric(r, delivery, Histogram::new(DELIVERY_BUCKETS)),
@@ -442,6 +445,13 @@ impl Metrics {
             published: self.0.counters.published.get(),
             applied: self.0.counters.inbox_applied.get(),
             ingested: self.0.ingested.get(IngestResult::created) + self.0.ingested.get(IngestResult::exists),
+        }
+    }
+
+    /// Sets the number of problems for each kind and level.
+    pub fn set_problems(&self, gauges: &[(&'static str, &'static str, u64)]) {
+        for (kind, level, count) in gauges {
+            self.0.problems.get_or_create(&[("kind", *kind), ("level", *level)]).set(count.cast_signed());
         }
     }
 

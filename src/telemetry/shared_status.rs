@@ -16,13 +16,14 @@ mod webhook_state;
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::humanize::abridged;
 pub use database::{
-    ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus, ParkedAggregate, RelayRole,
-    SharedDatabaseStatus,
+    ConsumerState, ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus,
+    ParkedAggregate, RelayRole, SharedDatabaseStatus, Verdicts,
 };
 use outboxd_core::event::time;
 use outboxd_core::jetstream::types::Outage;
@@ -31,7 +32,7 @@ pub use tenants::{LiveTenants, TenantCounts};
 pub use webhook_state::WebhookState;
 
 /// The state of the daemon, as shown by `status`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum DaemonState {
     /// No daemon is running.
@@ -112,6 +113,15 @@ impl LiveStatus {
         };
         let Some(Outage { since, reason }) = connection.outage() else { return nats };
         NatsStatus { connected: connection.is_connected(), reason, since: Some(time::rfc3339(since)), ..nats }
+    }
+
+    /// Returns whether the relay has not finished its first attempt to connect.
+    pub fn is_connecting(&self) -> bool {
+        let nats = &self.process.nats;
+        match self.database.connection.as_ref().filter(|connection| connection.outage().is_some()) {
+            Some(connection) => connection.is_connecting(),
+            None => nats.enabled && !nats.connected && (nats.reason.is_empty() || self.process.is_connecting),
+        }
     }
 
     /// Describes in one line what the daemon is doing or waiting for. The line starts with the state.

@@ -1,5 +1,6 @@
 //! Tests of `outboxd doctor`. Each test causes a problem and asserts on the finding that reports it.
 
+mod problems;
 mod streams;
 
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,7 @@
 //! What an operator should know about the columns that a capture publishes.
 
+use std::fmt;
+
 use rusqlite::Connection;
 
 use super::secrets::suggests_secret;
@@ -14,24 +16,40 @@ const LARGE_VALUE: i64 = 128 * 1024;
 /// How many rows are examined for large values.
 const SAMPLE_ROWS: u32 = 10_000;
 
+/// A risk in what a capture publishes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ColumnWarning {
+    pub what: String,
+    pub remedy: Option<String>,
+}
+
+impl fmt::Display for ColumnWarning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.what)?;
+        self.remedy.iter().try_for_each(|remedy| write!(f, "; {remedy}"))
+    }
+}
+
+/// Returns the text of each warning.
 pub(super) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<String> {
+    find(conn, spec, plan).iter().map(ToString::to_string).collect()
+}
+
+pub(super) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let exclude = |names: &[&str]| {
         let all: Vec<&str> = spec.exclude.iter().map(String::as_str).chain(names.iter().copied()).collect();
-        format!("`{}`", suggest!(CaptureAdd, plan.table, "--refresh", "--exclude", all.join(",")))
+        suggest!(CaptureAdd, plan.table, "--refresh", "--exclude", all.join(","))
     };
     let mut warnings = Vec::new();
     for key in plan.key.iter().filter(|key| !key.is_rowid && suggests_secret(&plan.table, &key.name)) {
-        warnings.push(format!(
-            "the key {} may be a secret, and a key shows in subjects and in the event list; choose another with --key, or run \
-             `{}`",
-            key.name, suggest!(CaptureRemove, plan.table)
-        ));
+        warnings.push(ColumnWarning {
+            what: format!("the key {} may be a secret, and a key shows in subjects and in the event list", key.name),
+            remedy: Some(format!("choose another with --key, or run `{}`", suggest!(CaptureRemove, plan.table))),
+        });
     }
-    if !spec.key_is_primary {
-        for key in plan.key.iter().filter(|key| key.is_nullable) {
-            warnings
-                .push(format!("the key {} allows NULL, but a statement that writes NULL there will fail", key.name));
-        }
+    for key in plan.key.iter().filter(|key| !spec.key_is_primary && key.is_nullable) {
+        let what = format!("the key {} allows NULL, but a statement that writes NULL there will fail", key.name);
+        warnings.push(ColumnWarning { what, remedy: None });
     }
     if plan.image == Image::Key {
         return warnings;
@@ -39,21 +57,22 @@ pub(super) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan)
     let values: Vec<&str> = plan.droppable(&plan.columns).into_iter().map(String::as_str).collect();
     let secrets: Vec<&str> = values.iter().copied().filter(|name| suggests_secret(&plan.table, name)).collect();
     if !secrets.is_empty() {
-        warnings.push(format!(
-            "events carry possible secrets: {}; to omit them, run {}",
-            secrets.join(", "),
-            exclude(&secrets)
-        ));
+        warnings.push(ColumnWarning {
+            what: format!("events carry possible secrets: {}", secrets.join(", ")),
+            remedy: Some(format!("to omit them, run `{}`", exclude(&secrets))),
+        });
     }
     // A generated column may need a function that only the application has. Sizes are not reported then.
     for (name, bytes) in values.iter().zip(largest_values(conn, &plan.table, &values).unwrap_or_default()) {
         if bytes >= LARGE_VALUE {
-            warnings.push(format!(
-                "a large value of {name} adds {} KiB to every event of its row, and an event above the broker's limit fails; to \
-                 omit the column, run {}",
-                bytes / 1024,
-                exclude(&[name])
-            ));
+            warnings.push(ColumnWarning {
+                what: format!(
+                    "a large value of {name} adds {} KiB to every event of its row, and an event above the broker's \
+                     limit fails",
+                    bytes / 1024
+                ),
+                remedy: Some(format!("to omit the column, run `{}`", exclude(&[name]))),
+            });
         }
     }
     warnings

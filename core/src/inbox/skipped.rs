@@ -3,6 +3,7 @@
 //! They are kept in `outboxd_meta`, one key per kind and durable consumer, so that existing files need no new column.
 
 use rusqlite::{Connection, Transaction};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::schema;
@@ -11,7 +12,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
 
 /// Events that were acknowledged without running a handler.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct SkippedCounts {
     /// Events of this database's own source, under `own_events = "skip"`.

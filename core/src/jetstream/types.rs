@@ -56,7 +56,8 @@ pub struct StreamCapabilities {
 /// The current state of the broker connection. Observers may miss intermediate states.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ConnectionState {
-    /// Not connected. `since` is the start of the outage, whose `reason` may have changed since.
+    /// Not connected. `since` is the start of the outage, whose `reason` may have changed since. There is no
+    /// reason while the [first attempt](Self::connecting) lasts.
     Down { since: Millis, reason: String },
     /// Connected, but JetStream is disabled or the stream is missing, full or sealed. Checked again every second.
     Unusable { since: Millis, reason: String },
@@ -73,6 +74,16 @@ pub struct Outage {
 }
 
 impl ConnectionState {
+    /// Returns the state before the first attempt to connect has ended.
+    pub fn connecting(since: Millis) -> Self {
+        ConnectionState::Down { since, reason: String::new() }
+    }
+
+    /// Returns whether the first attempt to connect has not ended yet.
+    pub fn is_connecting(&self) -> bool {
+        matches!(self, ConnectionState::Down { reason, .. } if reason.is_empty())
+    }
+
     /// Returns the stream's capabilities if the connection is up.
     pub fn capabilities(&self) -> Option<&Arc<StreamCapabilities>> {
         if let ConnectionState::Up { capabilities, .. } = self { Some(capabilities) } else { None }
@@ -81,6 +92,9 @@ impl ConnectionState {
     /// Returns the current outage, including one whose end is not confirmed yet.
     pub fn outage(&self) -> Option<Outage> {
         match self {
+            ConnectionState::Down { since, .. } if self.is_connecting() => {
+                Some(Outage { since: *since, reason: "not connected yet".into() })
+            }
             ConnectionState::Down { since, reason } | ConnectionState::Unusable { since, reason } => {
                 Some(Outage { since: *since, reason: reason.clone() })
             }

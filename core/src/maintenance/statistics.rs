@@ -4,6 +4,8 @@
 //! [`count_published`], which scans the whole table.
 
 mod captures;
+mod retries;
+mod tables;
 mod webhook_search;
 mod webhooks;
 
@@ -12,6 +14,7 @@ use std::path::Path;
 
 use rusqlite::types::{ToSql, ValueRef};
 use rusqlite::{Connection, Row};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::event::time;
@@ -30,6 +33,8 @@ use crate::sqlite::values::{optional_text, text};
 use crate::suggest;
 use crate::webhook;
 pub use captures::{CaptureStats, WithheldTable};
+pub use retries::Retries;
+pub use tables::{CaptureCoverage, TableSets};
 pub use webhooks::{WebhookBacklog, WebhookCounts};
 
 /// Statistics of the database and its files. Status, metrics and the library expose these fields under the same names.
@@ -41,8 +46,9 @@ pub struct DatabaseStats {
     pub published: u64,
     pub sizes: FileSizes,
     pub captures: CaptureStats,
-    /// Our missing views, triggers and indexes, formatted for a message.
-    pub missing: String,
+    pub coverage: Option<Box<CaptureCoverage>>,
+    /// Our missing views, triggers and indexes, such as `view outboxd_emit`.
+    pub missing: Vec<String>,
 }
 
 /// Current row counts.
@@ -50,6 +56,8 @@ pub struct DatabaseStats {
 pub struct Counts {
     pub source: String,
     pub outbox: OutboxCounts,
+    /// The events that the stream has rejected.
+    pub retries: Option<Box<Retries>>,
     /// The number of rows under unexpired leases, whichever daemon holds them.
     pub leased: u64,
     pub inbox: InboxCounts,
@@ -64,12 +72,14 @@ pub struct Counts {
 }
 
 /// Counts of unpublished events.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct OutboxCounts {
+    /// Events that wait to be published, including scheduled and blocked ones.
     pub pending: u64,
     /// The total payload size. For a large backlog it is estimated from the oldest and newest events.
     pub pending_bytes: u64,
+    /// Events that wait for an operator.
     pub failed: u64,
     /// The age of the oldest due event, from max(created_at, available_at), or 0 if there is none. Events behind a
     /// failed or retrying event of their aggregate do not count.
@@ -79,10 +89,12 @@ pub struct OutboxCounts {
 }
 
 /// Counts of inbound events since the database was created.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct InboxCounts {
+    /// Events that were applied.
     pub processed: u64,
+    /// Events that had been processed before.
     pub duplicates: u64,
     /// Events that had no effect because a later version was already applied.
     pub stale: u64,
@@ -97,10 +109,12 @@ pub struct InboxCounts {
 }
 
 /// The position and counts of one durable consumer.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DurableCounts {
+    /// The name of the durable consumer.
     pub durable: String,
+    /// The stream that it reads.
     pub stream: String,
     /// The acknowledged position: all messages up to this stream sequence have been handled.
     pub settled_seq: u64,
@@ -112,19 +126,29 @@ impl DatabaseStats {
     /// Reads all statistics. `published` supplies the number of published rows, from [`count_published`] or from a
     /// cache.
     pub fn read(conn: &Connection, path: &Path, now: Millis, published: impl FnOnce() -> Result<u64>) -> Result<Self> {
-        let missing = repair::describe(&repair::missing(conn)?);
+        let missing: Vec<String> = repair::missing(conn)?.iter().map(|object| repair::describe(&[object])).collect();
         // The counts use `INDEXED BY`, which fails without the index.
         let explain = |error| match error {
             StoreError::Sqlite(_) if !missing.is_empty() => StoreError::Refused(format!(
-                "schema objects are missing: {missing}; `{init}` restores them",
-                init = suggest!(DbInit)
+                "schema objects are missing: {}; `{}` restores them",
+                missing.join(", "),
+                suggest!(DbInit)
             )),
             other => other,
         };
         let (published, counts) = (published().map_err(explain)?, counts(conn, now).map_err(explain)?);
         // The other statistics are still useful if a migration tool has dropped the table of captures.
         let captures = CaptureStats::read(conn).unwrap_or_default();
-        Ok(Self { path: path.display().to_string(), counts, published, sizes: sizes(path), captures, missing })
+        let coverage = CaptureCoverage::read(conn).ok().map(Box::new);
+        Ok(Self {
+            path: path.display().to_string(),
+            counts,
+            published,
+            sizes: sizes(path),
+            captures,
+            coverage,
+            missing,
+        })
     }
 }
 
@@ -150,6 +174,7 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
     Ok(Counts {
         source: schema::meta_get(&tx, "source")?.unwrap_or_default(),
         outbox: outbox(&tx, oldest_age).step(STEP)?,
+        retries: if is_summarizing { None } else { Retries::of_stream(&tx, now).step(STEP)? },
         leased: lease::leased_rows(&tx, now)?.len() as u64,
         inbox: InboxCounts {
             processed: sum(|inbox| inbox.processed),
@@ -319,11 +344,14 @@ fn due_since(row: &Row<'_>) -> rusqlite::Result<(Millis, bool)> {
 }
 
 /// The sizes of the database's files and of their file system.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct FileSizes {
+    /// The size of the database file.
     pub bytes: u64,
+    /// The size of the write-ahead log.
     pub wal_bytes: u64,
+    /// The free space on the file system, if it is known.
     pub disk_free_bytes: Option<u64>,
     /// The capacity of the file system.
     pub disk_bytes: Option<u64>,

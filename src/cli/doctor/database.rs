@@ -9,13 +9,14 @@ use crate::cli::context::{self, Context};
 use crate::cli::doctor::processes::OtherProcess;
 use crate::cli::render::{bytes, duration};
 use crate::config::{Apply, Checkpoint, Config};
+use crate::control::problems;
 use crate::limits::WAL_WARN_BYTES;
 use outboxd_core::event::time;
 use outboxd_core::inbox::sql;
 use outboxd_core::maintenance::check::{self, Finding, Level};
 use outboxd_core::maintenance::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::lock;
+use outboxd_core::maintenance::{lock, session};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::{StoreError, chain};
@@ -38,8 +39,14 @@ const MAX_CLOCK_SKEW_MS: i64 = 60_000;
 
 pub(super) fn check(context: &Context, processes: &[OtherProcess]) -> (Vec<Finding>, Option<DatabaseDiagnostics>) {
     let path = context.database();
+    let is_unfinished = session::is_unfinished(path);
     match read(context) {
         Ok((mut findings, diagnostics)) => {
+            // Any other repair would lose the events that the maintenance still has to write.
+            let is_left_undone = |finding: &&mut Finding| {
+                finding.level != Level::Ok && ["schema", "captured tables"].contains(&finding.check) && is_unfinished
+            };
+            findings.iter_mut().filter(is_left_undone).for_each(|finding| finding.fix = problems::finish_maintenance());
             if let Some(diagnostics) = &diagnostics {
                 findings.extend([
                     check_disk(path, diagnostics),
@@ -49,11 +56,15 @@ pub(super) fn check(context: &Context, processes: &[OtherProcess]) -> (Vec<Findi
             }
             (findings, diagnostics)
         }
-        Err(error) => {
-            let is_tenant = context.config().tenant.is_some();
-            (vec![Finding::fail("database", chain(&error), suggested_fix(&error, is_tenant))], None)
+        Err(error @ StoreError::NoTables { .. }) if is_unfinished => {
+            (vec![Finding::fail("database", chain(&error), problems::finish_maintenance())], None)
         }
+        Err(error) => (vec![unreadable(context, &error)], None),
     }
+}
+
+pub(super) fn unreadable(context: &Context, error: &StoreError) -> Finding {
+    Finding::fail("database", chain(error), suggested_fix(error, context.config().tenant.is_some()))
 }
 
 fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>), StoreError> {

@@ -1,7 +1,7 @@
 //! `outboxd doctor`: finds problems that stop events from flowing, or soon will, and suggests a fix for each.
 //!
-//! The checks are read-only. Each submodule covers one area, and this module runs them in order and picks the exit
-//! code.
+//! The checks are read-only. Each submodule examines one area. This module runs them in order, adds the problems that
+//! the status has, and picks the exit code.
 //!
 //! The database and its `-wal` and `-shm` files must only be accessed through SQLite or `stat`. Closing any other
 //! descriptor of them would drop SQLite's POSIX locks.
@@ -17,25 +17,42 @@ mod tenants;
 mod waiting;
 mod webhooks;
 
-use crate::cli::context::Context;
+use std::cmp::Reverse;
+
+use crate::cli::context::{self, Context};
 use crate::cli::tenants::TenantSet;
 use crate::cli::tenants::selection::Presence;
-use crate::cli::{CliError, Exit, findings, render};
+use crate::cli::tenants::status::read_table;
+use crate::cli::{CliError, Exit, findings, render, status};
 use crate::config::{self, LoadOptions, LoadedConfig, Location, Problem};
+use crate::control::problems::{self, Diagnosis};
+use crate::control::status::Status;
+use nats::BrokerUse;
 use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
 pub fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
     let (mut found, loaded) = configuration(options);
     // An invalid configuration may still name the database.
-    if let Ok(context) = Context::load_quietly(options) {
-        let context = context.select(options, Presence::Required)?;
-        match context.config().tenant_pattern().map(|_| TenantSet::list(&context)) {
-            None => found.extend(run_checks(&context, loaded)),
-            Some(Ok(all)) => return tenants::doctor(&all, found, loaded.as_ref(), json),
-            Some(Err(error)) => found.push(Finding::fail("tenants", error.message, error.fix.unwrap_or_default())),
+    if let Ok(configured) = Context::load_quietly(options) {
+        let context = configured.clone().select(options, Presence::Required)?;
+        if let Err(maintenance) = status::check_maintenance(&context) {
+            found.extend(during_maintenance(&context, &maintenance));
+        } else if context.config().tenant_pattern().is_none() {
+            found.extend(run_checks(&context, &configured, loaded));
+        } else {
+            match TenantSet::list(&context) {
+                Ok(all) => return tenants::doctor(&all, found, loaded.as_ref(), json),
+                Err(error) => found.push(Finding::fail("tenants", error.message, error.fix.unwrap_or_default())),
+            }
         }
+    }
+    if !json {
+        found.sort_by_key(|finding| Reverse(finding.level));
     }
     render::with_exit(findings::show(&found, json), exit(found.iter().map(|f| f.level).max()))
 }
@@ -48,7 +65,33 @@ fn exit(worst: Option<Level>) -> Exit {
     }
 }
 
-fn run_checks(context: &Context, loaded: Option<LoadedConfig>) -> Vec<Finding> {
+/// Reports only the maintenance and the daemon. Opening the database could get in the way of the migration, and what
+/// it showed would be out of date in a moment.
+fn during_maintenance(context: &Context, maintenance: &StoreError) -> Vec<Finding> {
+    let mut found = vec![database::unreadable(context, maintenance)];
+    if let Ok(Some(status)) = daemon::query_status(context) {
+        found.extend(daemon::check_running(&status, None));
+        problems::merge(&mut found, Diagnosis::of_status(&status));
+    }
+    found
+}
+
+/// Returns the status of a file as far as the file tells it, which is nothing if it cannot be read.
+fn stored_status(context: &Context) -> Status {
+    let path = context.database();
+    let stats = direct::read(path, |conn| DatabaseStats::read(conn, path, context::now(), || Ok(0)));
+    status::of_file(context, &stats.unwrap_or_default())
+}
+
+/// Adds how a tenant compares with the others, which without a daemon only their files can tell.
+fn with_peers(status: Status, context: &Context, configured: &Context) -> Status {
+    let Some(name) = &context.config().tenant else { return status };
+    let Ok(all) = TenantSet::list(configured) else { return status };
+    read_table(&all).complete_status(name, status, context::now())
+}
+
+/// Checks one file. `configured` is its context before `--tenant` was applied.
+fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConfig>) -> Vec<Finding> {
     let mut found = Vec::new();
     let daemon = daemon::query_status(context);
     let pid = daemon::status(&daemon).and_then(|status| status.pid);
@@ -60,17 +103,23 @@ fn run_checks(context: &Context, loaded: Option<LoadedConfig>) -> Vec<Finding> {
     found.extend(loaded.as_ref().map(|loaded| permissions::check_secrets(loaded, &writer)));
     let (database_findings, diagnostics) = database::check(context, &neighbours);
     found.extend(database_findings);
-    found.extend(daemon::status(&daemon).and_then(|status| status.tenant.as_ref()).and_then(tenants::check_relay));
     found.extend(captures::check(context.database()));
     let alone = diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables);
     found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));
-    found.extend(nats::check(context, diagnostics.as_ref(), daemon::status(&daemon)));
-    found.extend(webhooks::check(context, diagnostics.as_ref(), daemon::status(&daemon)));
+    let running = daemon::status(&daemon);
+    let status = running.cloned().unwrap_or_else(|| with_peers(stored_status(context), context, configured));
+    let (broker, problems) = (BrokerUse::of(context, running), Diagnosis::of_status(&status));
+    // The counts of a database that cannot be read are not zero.
+    let counted = Some(&status).filter(|_| diagnostics.is_some());
+    found.extend(nats::check(context, broker, diagnostics.as_ref(), running));
+    found.extend(webhooks::check(context.config(), running.or(counted), &problems));
     found.extend(application::check(context.config()));
     // `dev` overrides parts of the file, so its running configuration cannot be compared with it.
     let comparable = loaded.as_ref().filter(|_| !context.has_private_broker());
-    found.extend(daemon::check(context, &daemon, comparable, diagnostics.as_ref()));
+    found.extend(daemon::check(context.config(), broker, &daemon, comparable));
+    found.extend(counted.into_iter().flat_map(daemon::describe_events));
     found.extend(diagnostics.iter().flat_map(|diagnostics| waiting::check(context, diagnostics)));
+    problems::merge(&mut found, problems);
     found
 }
 
@@ -88,7 +137,7 @@ fn configuration(options: &LoadOptions) -> (Vec<Finding>, Option<LoadedConfig>) 
         Err(problems) => {
             let fix = |place: &Location| match place {
                 Location::Unknown => format!("{} > config.toml", suggest!(ConfigDefault)),
-                place => format!("correct {place}, then run `{check}`", check = suggest!(ConfigCheck)),
+                place => format!("correct {place}, then run `{}`", suggest!(ConfigCheck)),
             };
             (problems.0.iter().map(|p| Finding::fail(NAME, p.message.clone(), fix(&p.location))).collect(), None)
         }

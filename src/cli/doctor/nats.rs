@@ -9,11 +9,12 @@ use crate::cli::render::{bytes, duration};
 use crate::cli::verify;
 use crate::config::{Config, Manage};
 use crate::control::status::Status;
+use crate::nats::connect::Rejected;
 use crate::nats::consume::PullSettings;
 use crate::nats::diagnostics::{ConsumerDiagnostics, StreamDiagnostics, TraceResult};
 use crate::nats::inspector::Inspector;
 use crate::nats::{Severity, stream_setup};
-use crate::ports::{NOT_CONNECTED_YET, STANDING_BY};
+use crate::telemetry::shared_status::{ConsumerState, ConsumerStatus};
 use outboxd_core::inbox::types::InboxPosition;
 use outboxd_core::jetstream::subject::SubjectFields;
 use outboxd_core::maintenance::check::{Finding, Level};
@@ -38,24 +39,56 @@ const MAX_CLOCK_SKEW_MS: i64 = 5_000;
 /// The number of recent stream messages that are compared with the outbox.
 const SAMPLE_MESSAGES: u64 = 100;
 
+/// Whether there is a broker to check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BrokerUse {
+    Used,
+    /// Neither the relay nor an inbox is enabled.
+    Idle,
+    Disabled,
+    /// The configuration has NATS, but the running daemon does not.
+    DaemonHasNone,
+    /// The configuration does not say, and the last daemon had none.
+    LastRunHadNone,
+}
+
+impl BrokerUse {
+    pub(super) fn of(context: &Context, daemon: Option<&Status>) -> Self {
+        let config = context.config();
+        if !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
+            Self::Idle
+        } else if !config.nats.enabled {
+            Self::Disabled
+        } else if daemon.is_some_and(|status| !status.nats.enabled) {
+            Self::DaemonHasNone
+        } else if !context.uses_nats() {
+            Self::LastRunHadNone
+        } else {
+            Self::Used
+        }
+    }
+
+    fn why_unused(self) -> Option<&'static str> {
+        match self {
+            Self::Used => None,
+            Self::Idle => Some("relay.enabled and inbox.enabled are false"),
+            Self::Disabled => Some("nats.enabled is false"),
+            Self::DaemonHasNone => Some("the daemon runs without a broker"),
+            Self::LastRunHadNone => {
+                Some("this database last ran with webhooks only; set nats.enabled = true to check it anyway")
+            }
+        }
+    }
+}
+
 pub(super) fn check(
     context: &Context,
+    broker: BrokerUse,
     diagnostics: Option<&DatabaseDiagnostics>,
     daemon: Option<&Status>,
 ) -> Vec<Finding> {
-    let config = context.config();
-    if !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
-        return vec![Finding::ok("nats", "not used: relay.enabled and inbox.enabled are false")];
-    }
-    if !config.nats.enabled {
-        return vec![Finding::ok("nats", "not used: nats.enabled is false")];
-    }
-    if daemon.is_some_and(|status| !status.nats.enabled) {
-        return vec![Finding::ok("nats", "not used: the daemon runs without a broker")];
-    }
-    if !context.uses_nats() {
-        let detail = "not used: this database last ran with webhooks only; set nats.enabled = true to check it anyway";
-        return vec![Finding::ok("nats", detail)];
+    if let Some(why) = broker.why_unused() {
+        return vec![Finding::ok("nats", format!("not used: {why}"))];
     }
     let runtime = match verify::runtime() {
         Ok(runtime) => runtime,
@@ -82,23 +115,23 @@ async fn check_server(
     let inspector = match Inspector::connect(&config.nats).await {
         Ok(inspector) => inspector,
         Err(error) => {
-            let fix = match (error.rejected, error.reason.contains("the credentials")) {
-                (true, true) => {
+            let fix = match error.rejected {
+                Some(Rejected::Credentials) => {
                     "set valid credentials in [nats]: user and password_file, token_file, nkey_seed_file or \
                      credentials_file"
                         .into()
                 }
-                (true, false) => {
+                Some(Rejected::Certificate) => {
                     "check the host name in nats.urls, the files in [nats.tls], and this machine's clock".into()
                 }
-                (false, _) if daemon.is_none() && config.nats.urls == Config::default().nats.urls => {
+                None if daemon.is_none() && config.nats.urls == Config::default().nats.urls => {
                     format!(
                         "start nats-server, or correct [nats]; to deliver events without a broker, use `{run}` or \
                          set nats.enabled = false",
                         run = suggest!(Run, "--webhook", "URL")
                     )
                 }
-                (false, _) => {
+                None => {
                     "start nats-server, or correct [nats]; events are kept and published in order once it is reachable"
                         .into()
                 }
@@ -328,12 +361,13 @@ fn effective_source<'a>(config: &'a Config, diagnostics: &'a DatabaseDiagnostics
     if config.source.is_empty() { &diagnostics.counts.source } else { &config.source }
 }
 
-/// Reports why the running daemon is not pulling from this durable, unless it is starting or on standby.
+/// Reports why the running daemon fails to pull from this durable.
 fn check_stalled(status: &Status, durable: &str) -> Option<Finding> {
-    let reason = &status.inbox.durables.iter().find(|d| d.counts.durable == durable)?.consumer.reason;
-    let is_normal = reason.is_empty() || reason == NOT_CONNECTED_YET || reason.contains(STANDING_BY);
+    let ConsumerStatus { state, reason, .. } =
+        &status.inbox.durables.iter().find(|d| d.counts.durable == durable)?.consumer;
     let fix = "fix the cause on the server; the daemon retries at least every 30 s";
-    (!is_normal).then(|| Finding::warn("inbox", format!("durable {durable}: the daemon is not pulling: {reason}"), fix))
+    (*state == ConsumerState::Failing)
+        .then(|| Finding::warn("inbox", format!("durable {durable}: the daemon is not pulling: {reason}"), fix))
 }
 
 async fn check_consumer(settings: PullSettings, position: Option<&InboxPosition>, inspector: &Inspector) -> Finding {

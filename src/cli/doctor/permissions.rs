@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::config::LoadedConfig;
+use crate::config::{EndpointFiles, LoadedConfig};
 use crate::platform::{self, Credentials};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
@@ -183,25 +183,16 @@ fn evaluate(
 pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Finding {
     const NAME: &str = "secrets";
     let (nats, http) = (&loaded.config.nats, &loaded.config.http);
-    let handlers = || loaded.config.inboxes().flat_map(|inbox| &inbox.handler);
-    let webhooks = || loaded.config.webhooks.iter();
-    let handler_secrets = handlers().map(|handler| &handler.secret_file);
-    let secret = [&nats.password_file, &nats.token_file, &nats.nkey_seed_file, &nats.credentials_file]
-        .into_iter()
-        .chain([&nats.tls.key_file, &http.token_file])
-        .chain(handlers().flat_map(|handler| [&handler.headers_file, &handler.key_file]))
-        .chain(webhooks().flat_map(|hook| [&hook.url_file, &hook.secret_file, &hook.headers_file, &hook.key_file]));
-    let is_exempt = |path: &&PathBuf| platform::SPECIAL_SECRET_DIRS.iter().any(|dir| path.starts_with(dir));
-    let secret = secret.flatten().chain(handler_secrets.filter(|path| !path.as_os_str().is_empty()));
-    let secret: Vec<&PathBuf> = secret.filter(|path| !is_exempt(path)).collect();
-    let public = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens]
-        .into_iter()
-        .chain(handlers().flat_map(|handler| [&handler.ca_file, &handler.cert_file]))
-        .chain(webhooks().flat_map(|webhook| [&webhook.ca_file, &webhook.cert_file]))
-        .flatten();
+    let secret = [&nats.password_file, &nats.token_file, &nats.nkey_seed_file, &nats.credentials_file];
+    let secret = secret.into_iter().chain([&nats.tls.key_file, &http.token_file]).filter_map(|path| path.as_deref());
+    let secret = secret.chain(loaded.config.endpoint_files().flat_map(EndpointFiles::secrets));
+    let is_exempt = |path: &&Path| platform::SPECIAL_SECRET_DIRS.iter().any(|dir| path.starts_with(dir));
+    let secret: Vec<&Path> = secret.filter(|path| !is_exempt(path)).collect();
+    let public = [&nats.tls.ca_file, &nats.tls.cert_file, &http.tokens].into_iter().filter_map(|path| path.as_deref());
+    let public = public.chain(loaded.config.endpoint_files().flat_map(EndpointFiles::certificates));
     let accounts = &SystemAccounts;
     let who = accounts.user_name(reader.uid);
-    for path in secret.iter().copied().chain(public).chain([&loaded.path]) {
+    for path in secret.iter().copied().chain(public).chain([loaded.path.as_path()]) {
         let Some(denied) = first_inaccessible(path, reader) else { continue };
         let (path, blocker) = (path.display(), denied.path.display());
         let detail = format!("the daemon's user {who} cannot read {path}: {blocker} is {}", denied.describe(accounts));

@@ -1,18 +1,19 @@
 //! `doctor` for all tenants. The daemon, NATS, the webhooks and the system's limits are checked once, and the rest for
 //! each file.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rustix::process::{Resource, getrlimit};
 
+use super::nats::BrokerUse;
 use super::{captures, daemon, database, nats, permissions, processes, webhooks};
 use crate::cli::context::Context;
 use crate::cli::tenants::findings::TenantFindings;
 use crate::cli::tenants::identity::Sources;
 use crate::cli::tenants::{FileUse, TenantSet};
-use crate::cli::{CliError, Exit, render};
+use crate::cli::{CliError, Exit, render, status};
 use crate::config::LoadedConfig;
-use crate::control::status::{Status, TenantProblem, TenantSummary};
+use crate::control::problems::{self, Diagnosis};
 use crate::limits::{PROCESS_DESCRIPTORS, TENANT_DESCRIPTORS};
 use crate::platform::{self, Credentials};
 use crate::telemetry::humanize::count;
@@ -28,6 +29,8 @@ use outboxd_core::tenants::types::{Ownership, TenantName};
 /// What the checks of one file have found.
 struct FileReport {
     findings: Vec<Finding>,
+    /// The problems among the findings.
+    problems: Vec<Diagnosis>,
     diagnostics: Option<DatabaseDiagnostics>,
     source: Option<(String, Ownership)>,
     /// One of the other processes that have the file open.
@@ -43,16 +46,19 @@ pub(super) fn doctor(
 ) -> Result<Exit, CliError> {
     let (context, pattern) = (tenants.context(), tenants.pattern());
     let daemon = daemon::query_status(context);
-    let status = daemon::status(&daemon);
-    let pid = status.and_then(|status| status.pid);
+    let running = daemon::status(&daemon);
+    let pid = running.and_then(|status| status.pid);
     let writer = permissions::daemon_credentials(pid, loaded.map(|loaded| loaded.path.as_path()));
 
-    let (mut found, mut sources, mut users) = (TenantFindings::default(), Sources::default(), BTreeSet::new());
+    let mut found = TenantFindings::worst_first();
+    let (mut sources, mut users) = (Sources::default(), BTreeSet::new());
+    let mut problems_of: BTreeMap<TenantName, Vec<Diagnosis>> = BTreeMap::new();
     // The file with the newest event stands for all in the checks of the disk and of NATS.
     let mut sample: Option<(TenantName, DatabaseDiagnostics)> = None;
     let job = |context: &Context| Ok(check_file(context, &writer));
     let mut summary = tenants.visit("doctor", FileUse::Read, job, |name, report| {
         found.add(&name, report.findings);
+        problems_of.insert(name.clone(), report.problems);
         users.extend(report.user);
         if let Some((source, ownership)) = &report.source {
             sources.add(&name, source, ownership);
@@ -68,12 +74,6 @@ pub(super) fn doctor(
         found.add(name, permissions::check_database(&pattern.path(name), &writer).filter(|f| f.level != Level::Ok));
     }
     found.add_errors(&mut summary);
-    for tenant in status.iter().flat_map(|status| &status.tenants).flat_map(|tenants| &tenants.worst) {
-        let name = tenant.name.as_str().into();
-        if !found.has_failed(&name) && tenant.problem != Some(TenantProblem::Duplicate) {
-            found.add(&name, check_relay(tenant));
-        }
-    }
     let duplicates = sources.duplicates();
     shared.extend(duplicates.is_empty().then(|| Finding::ok("source", "no two files publish under the same source")));
     for (name, of) in duplicates {
@@ -84,6 +84,12 @@ pub(super) fn doctor(
         );
         found.add(&name, [Finding::fail("source", detail, fix)]);
     }
+    let status = running.cloned().unwrap_or_else(|| status::of_tenants(tenants));
+    for tenant in status.tenants.iter().flat_map(|tenants| &tenants.worst) {
+        let name: TenantName = tenant.name.as_str().into();
+        let known = problems_of.get(&name).map_or(&[][..], Vec::as_slice);
+        problems::merge(found.of(&name), Diagnosis::of_tenant(tenant).filter(|problem| !problem.is_in(known)));
+    }
 
     shared.extend(permissions::check_directory(pattern.root(), !pattern.is_nested(), &writer));
     shared.extend(loaded.map(|loaded| permissions::check_secrets(loaded, &writer)));
@@ -91,17 +97,27 @@ pub(super) fn doctor(
     let limit = pid.and_then(platform::descriptor_limit).or_else(|| getrlimit(Resource::Nofile).maximum);
     shared.extend(limit.map(|limit| check_descriptors(limit, context.config().tenants.max_active)));
     let watches = pattern.is_nested().then(platform::watch_limit).flatten();
-    shared.extend(check_watches(watches, tenants.len() as u64, status));
+    shared.extend(check_watches(watches, tenants.len() as u64));
     let diagnostics = sample.as_ref().map(|(_, diagnostics)| diagnostics);
     let sample = sample.as_ref().map(|(name, _)| context.for_tenant(name));
     let sample = sample.as_ref().unwrap_or(context);
     shared.extend(diagnostics.map(|diagnostics| database::check_disk(sample.database(), diagnostics)));
     shared.push(processes::check_versions_of(users.into_iter().filter(|user| Some(*user) != pid)));
+    let (broker, mut problems) = (BrokerUse::of(sample, running), Diagnosis::of_status(&status));
     shared.extend(
-        nats::check(sample, diagnostics, status).into_iter().filter(|f| f.check != "source" || f.level != Level::Ok),
+        nats::check(sample, broker, diagnostics, running)
+            .into_iter()
+            .filter(|f| f.check != "source" || f.level != Level::Ok),
     );
-    shared.extend(webhooks::check(context, diagnostics, status));
-    shared.extend(daemon::check(sample, &daemon, loaded, None));
+    shared.extend(webhooks::check(context.config(), Some(&status), &problems));
+    shared.extend(daemon::check(sample.config(), broker, &daemon, loaded));
+    // A total adds nothing to the findings of the files, unless it has to replace a check that passed.
+    problems.retain(|total| {
+        let has_passed = |own: &Finding| own.check == total.finding.check && own.level == Level::Ok;
+        total.webhook.is_none() && shared.iter().any(has_passed)
+            || !problems_of.values().any(|known| total.is_in(known))
+    });
+    problems::merge(&mut shared, problems);
 
     found.shared = shared;
     let exit = super::exit(found.worst());
@@ -114,22 +130,14 @@ fn check_file(context: &Context, writer: &Credentials) -> FileReport {
     let (of_database, diagnostics) = database::check(context, &[]);
     findings.extend(of_database.into_iter().filter(|finding| finding.check != database::DISK));
     findings.extend(captures::check(path));
-    findings.extend(diagnostics.iter().flat_map(|diagnostics| daemon::check_events(diagnostics, None)));
+    let status = super::stored_status(context);
+    findings.extend(diagnostics.iter().flat_map(|_| daemon::describe_events(&status)));
+    let mut problems = Diagnosis::of_status(&status);
+    problems.retain(|problem| problem.kind.policy().tenant.is_some());
+    problems::merge(&mut findings, problems.clone());
     let read = |conn: &_| Ok((identity::source(conn)?, identity::ownership(conn, name)?));
     let source = diagnostics.as_ref().and_then(|_| direct::read(path, read).ok());
-    FileReport { findings, diagnostics, source, user: locks::connected_pid(path) }
-}
-
-/// Reports why the daemon does not publish a tenant's events.
-pub(super) fn check_relay(tenant: &TenantSummary) -> Option<Finding> {
-    use TenantProblem::{Duplicate, FailedEvents, Late, Locked, Paused, Rejected, Stalled, Unknown, Unusable, Warning};
-    let finding = match tenant.problem? {
-        Unusable | Duplicate | Stalled => Finding::fail,
-        Locked | Rejected | Warning | Late | Paused | Unknown => Finding::warn,
-        // The check of the file reports them.
-        FailedEvents => return None,
-    };
-    Some(finding("relay", tenant.reason.as_str(), format!("see `{status}`", status = suggest!(Status))))
+    FileReport { findings, problems, diagnostics, source, user: locks::connected_pid(path) }
 }
 
 fn check_descriptors(limit: u64, max_active: usize) -> Finding {
@@ -143,12 +151,8 @@ fn check_descriptors(limit: u64, max_active: usize) -> Finding {
 }
 
 /// `limit` is the user's number of inotify watches, if each tenant needs one. Other programs need some too.
-fn check_watches(limit: Option<u64>, tenants: u64, status: Option<&Status>) -> Option<Finding> {
+fn check_watches(limit: Option<u64>, tenants: u64) -> Option<Finding> {
     const NAME: &str = "file watches";
-    let problem = status.and_then(|status| status.tenants.as_ref()).map_or("", |tenants| &tenants.watch_problem);
-    if !problem.is_empty() {
-        return Some(Finding::warn(NAME, problem, ""));
-    }
     let limit = limit?;
     let detail = format!("the limit is {limit}, for the directories of {}", count(tenants, "tenant"));
     Some(if tenants <= limit / 10 * 8 {
@@ -175,9 +179,9 @@ mod tests {
 
     #[test]
     fn watch_limit_is_a_warning_before_it_is_reached() {
-        let level = |limit, tenants| check_watches(limit, tenants, None).map(|finding| finding.level);
+        let level = |limit, tenants| check_watches(limit, tenants).map(|finding| finding.level);
         assert_eq!(level(Some(8_192), 1_000), Some(Level::Ok));
-        let close = serde_json::json!(check_watches(Some(8_192), 8_000, None));
+        let close = serde_json::json!(check_watches(Some(8_192), 8_000));
         assert_eq!((close["check"].as_str().unwrap(), close["level"].as_str().unwrap()), ("file watches", "warn"));
         assert_eq!(level(None, 1_000_000), None);
     }

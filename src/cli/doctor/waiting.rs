@@ -3,7 +3,8 @@
 use crate::cli::context::{self, Context};
 use crate::cli::control;
 use crate::cli::render::duration;
-use crate::control::problems::{LATE_SECONDS, inbox};
+use crate::control::problems::LATE_SECONDS;
+use crate::control::status::skipped_hint;
 use crate::telemetry::humanize::count;
 use outboxd_core::inbox::waiting::browse::{self, WaitCause, WaitingFilter, WaitingGroup, WaitingGroups};
 use outboxd_core::maintenance::check::Finding;
@@ -19,7 +20,7 @@ const GROUPS_SHOWN: usize = 5;
 
 pub(super) fn check(context: &Context, diagnostics: &DatabaseDiagnostics) -> Vec<Finding> {
     let counts = &diagnostics.counts;
-    let hint = inbox::skipped_hint(&counts.inbox, counts.waiting.events);
+    let hint = skipped_hint(&counts.inbox, counts.waiting.events);
     let mut findings = Vec::from_iter(hint.map(|hint| Finding::ok("skipped inbound events", hint)));
     if counts.waiting.events > 0 {
         let read = |conn: &_| {

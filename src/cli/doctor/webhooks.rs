@@ -6,49 +6,33 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::cli::context::Context;
-use crate::cli::status;
-use crate::config::Webhook;
-use crate::control::problems::{ProblemLevel, ProblemTopic, StatusProblem};
+use crate::config::{Config, EndpointFiles, Webhook};
+use crate::control::problems::Diagnosis;
 use crate::control::status::{Status, WebhookStatus};
 use crate::http_client::{ClientOptions, HttpClient};
 use outboxd_core::maintenance::check::Finding;
-use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
 use outboxd_core::suggest;
 
 const NAME: &str = "webhook";
 
-pub(super) fn check(
-    context: &Context,
-    diagnostics: Option<&DatabaseDiagnostics>,
-    daemon: Option<&Status>,
-) -> Vec<Finding> {
-    let configured = &context.config().webhooks;
-    let mut findings: Vec<Finding> = configured.iter().filter_map(check_client).collect();
-    // The database checks have already reported why it cannot be read.
-    let has_webhooks = diagnostics.is_some_and(|found| !found.counts.webhooks.is_empty() || !configured.is_empty());
-    let stored = || status::read(context).ok().map(|(status, _)| status);
-    if let Some(status) = daemon.cloned().or_else(|| has_webhooks.then(stored).flatten()) {
-        findings.extend(status.webhooks.iter().map(describe));
-        findings.extend(status.troubles.into_iter().filter_map(to_finding));
-    }
-    findings
+/// Checks each configured webhook, and describes those of `status` that have none of the `problems`.
+pub(super) fn check(config: &Config, status: Option<&Status>, problems: &[Diagnosis]) -> Vec<Finding> {
+    let is_well = |webhook: &&WebhookStatus| problems.iter().all(|found| found.webhook.as_ref() != Some(&webhook.name));
+    let well = status.into_iter().flat_map(|status| &status.webhooks).filter(is_well);
+    config.webhooks.iter().filter_map(check_client).chain(well.map(describe)).collect()
 }
 
 /// Builds the webhook's client as the daemon does, and reports what is wrong with it.
 fn check_client(webhook: &Webhook) -> Option<Finding> {
-    let Webhook { name, url_file, secret_file, headers_file, ca_file, cert_file, key_file, .. } = webhook;
-    let files = [url_file, secret_file, headers_file, ca_file, cert_file, key_file];
+    let (Webhook { name, url_file, .. }, files) = (webhook, EndpointFiles::from(webhook));
     // The configuration check warns about such a file, and the daemon may well be able to read it.
-    if files.into_iter().flatten().any(|path| is_out_of_reach(path)) {
+    if files.secrets().chain(files.certificates()).any(is_out_of_reach) {
         return None;
     }
     match HttpClient::new(ClientOptions::from(webhook)) {
         Err(error) => {
-            let fix = format!(
-                "correct it, then run `{test}`; the daemon does not start with it",
-                test = suggest!(WebhookTest, name)
-            );
+            let fix =
+                format!("correct it, then run `{}`; the daemon does not start with it", suggest!(WebhookTest, name));
             Some(Finding::fail(NAME, format!("{name}: {error}"), fix))
         }
         // The configuration has its own warning for a URL that it contains.
@@ -68,7 +52,7 @@ fn is_out_of_reach(path: &Path) -> bool {
     }
 }
 
-/// Describes the state, backlog and last response. What needs attention is a separate finding.
+/// Describes the state, backlog and last response.
 fn describe(webhook: &WebhookStatus) -> Finding {
     let WebhookStatus { name, url, state, backlog, last_response, .. } = webhook;
     let url = if url.is_empty() { String::new() } else { format!(" ({url})") };
@@ -77,9 +61,4 @@ fn describe(webhook: &WebhookStatus) -> Finding {
         detail.push_str(&format!("; last response at {at}: {last_response}"));
     }
     Finding::ok(NAME, detail)
-}
-
-fn to_finding(StatusProblem { about, level, text, detail, .. }: StatusProblem) -> Option<Finding> {
-    let finding = if level == ProblemLevel::Fail { Finding::fail } else { Finding::warn };
-    (about == ProblemTopic::Webhook).then(|| finding(NAME, text, detail))
 }

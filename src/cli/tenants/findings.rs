@@ -1,5 +1,8 @@
 //! Merges the findings of `db check` and `doctor` for all tenants.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::Summary;
@@ -18,12 +21,22 @@ type Texts = [String; 2];
 pub(in crate::cli) struct TenantFindings {
     /// The findings that concern no file in particular.
     pub(in crate::cli) shared: Vec<Finding>,
-    by_tenant: Vec<(TenantName, Finding)>,
+    by_tenant: BTreeMap<TenantName, Vec<Finding>>,
+    is_worst_first: bool,
 }
 
 impl TenantFindings {
+    /// Returns an empty list whose text leads with what is wrong.
+    pub(in crate::cli) fn worst_first() -> Self {
+        Self { is_worst_first: true, ..Self::default() }
+    }
+
+    pub(in crate::cli) fn of(&mut self, name: &TenantName) -> &mut Vec<Finding> {
+        self.by_tenant.entry(name.clone()).or_default()
+    }
+
     pub(in crate::cli) fn add(&mut self, name: &TenantName, found: impl IntoIterator<Item = Finding>) {
-        self.by_tenant.extend(found.into_iter().map(|finding| (name.clone(), finding)));
+        self.of(name).extend(found);
     }
 
     /// Adds a failed check for each file that could not be checked, and counts that file as checked.
@@ -34,49 +47,50 @@ impl TenantFindings {
         }
     }
 
-    pub(in crate::cli) fn has_failed(&self, tenant: &TenantName) -> bool {
-        self.by_tenant.iter().any(|(name, finding)| finding.level == Level::Fail && name == tenant)
-    }
-
     pub(in crate::cli) fn worst(&self) -> Option<Level> {
-        self.shared.iter().chain(self.by_tenant.iter().map(|(_, finding)| finding)).map(|finding| finding.level).max()
+        self.shared.iter().chain(self.by_tenant.values().flatten()).map(|finding| finding.level).max()
     }
 
     /// Prints the findings and the totals. Text has a line per check that passed, and JSON has every finding.
     pub(in crate::cli) fn show(
-        mut self,
+        self,
         pattern: &TenantPattern,
         summary: &Summary<'_>,
         json: bool,
     ) -> Result<Exit, CliError> {
-        // The sort is stable, so each file's checks stay in order.
-        self.by_tenant.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let mut failing: Vec<_> =
-            self.by_tenant.iter().filter(|(_, f)| f.level == Level::Fail).map(|(name, _)| name).collect();
-        failing.dedup();
-        let problems = if failing.is_empty() { String::new() } else { format!("; {} failed a check", failing.len()) };
+        let has_failed = |found: &&Vec<Finding>| found.iter().any(|finding| finding.level == Level::Fail);
+        let problems = match self.by_tenant.values().filter(has_failed).count() {
+            0 => String::new(),
+            failing => format!("; {failing} failed a check"),
+        };
         let totals = summary.totals("checked") + &problems;
+        let with_name =
+            |(name, found): (TenantName, Vec<Finding>)| found.into_iter().map(move |one| (name.clone(), one));
+        let own: Vec<(TenantName, Finding)> = self.by_tenant.into_iter().flat_map(with_name).collect();
         if json {
             render::stderr(&totals);
-            return render::text(&self.json());
+            return render::text(&to_json(&self.shared, &own));
         }
-        let merged = merge(&self.by_tenant, pattern);
-        findings::show(&[self.shared, merged].concat(), false)?;
+        let mut all = [self.shared, merge(&own, pattern)].concat();
+        if self.is_worst_first {
+            all.sort_by_key(|finding| Reverse(finding.level));
+        }
+        findings::show(&all, false)?;
         render::text(&format!("{totals}\n"))
     }
+}
 
-    fn json(self) -> String {
-        #[derive(Serialize)]
-        struct Row {
-            tenant: Option<String>,
-            #[serde(flatten)]
-            finding: Finding,
-        }
-        let own = self.by_tenant.into_iter().map(|(name, finding)| (Some(name.to_string()), finding));
-        let row = |(tenant, finding): (Option<String>, Finding)| Row { tenant, finding };
-        let rows: Vec<Row> = self.shared.into_iter().map(|finding| (None, finding)).chain(own).map(row).collect();
-        serde_json::to_string_pretty(&rows).expect("a finding has only strings") + "\n"
+fn to_json(shared: &[Finding], own: &[(TenantName, Finding)]) -> String {
+    #[derive(Serialize)]
+    struct Row<'a> {
+        tenant: Option<&'a str>,
+        #[serde(flatten)]
+        finding: &'a Finding,
     }
+    let shared = shared.iter().map(|finding| Row { tenant: None, finding });
+    let rows: Vec<Row<'_>> =
+        shared.chain(own.iter().map(|(name, finding)| Row { tenant: Some(name), finding })).collect();
+    serde_json::to_string_pretty(&rows).expect("a finding has only strings") + "\n"
 }
 
 /// Returns a few findings for each check and level, in the order of their first appearance.

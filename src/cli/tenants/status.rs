@@ -3,6 +3,7 @@
 //! The daemon answers from its table of tenants. Without a daemon, the same table is filled from the files.
 
 use std::collections::HashSet;
+use std::path::Path;
 
 use serde_json::{Value, json};
 
@@ -12,8 +13,9 @@ use crate::cli::render::{self, Listing};
 use crate::cli::{CliError, Exit};
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
-use crate::control::status::{TenantList, TenantState, TenantSummary, TenantsStatus};
-use crate::control::tenants::TenantTable;
+use crate::control::status::{Status, TenantList, TenantState, TenantSummary, TenantsStatus};
+use crate::control::tenants::{SETUP_TIME, TenantTable};
+use outboxd_core::maintenance::session;
 use outboxd_core::maintenance::statistics::DatabaseStats;
 use outboxd_core::suggest;
 use outboxd_core::tenants::inspect::Findings;
@@ -40,9 +42,18 @@ pub(in crate::cli) fn read_table(tenants: &TenantSet) -> TenantTable {
                 stats.as_ref().map_or(Condition::Idle, closed_condition)
             }
         };
+        // A maintenance that is still running keeps the file locked.
+        let is_locked = matches!(condition, Condition::Locked(_));
         table.set_condition(&name, condition);
         if let Some(stats) = stats {
             table.set_findings(&name, stats, warnings, context::now());
+        }
+        let path = tenants.pattern().path(&name);
+        if is_established(&path) {
+            table.set_established(&name);
+        }
+        if session::is_unfinished(&path) && !is_locked {
+            table.set_maintenance_unfinished(&name);
         }
     });
     for (name, of) in sources.duplicates() {
@@ -52,12 +63,21 @@ pub(in crate::cli) fn read_table(tenants: &TenantSet) -> TenantTable {
     table
 }
 
-/// Describes one tenant whose file was read without a daemon.
-pub(in crate::cli) fn summarize(name: &TenantName, stats: DatabaseStats) -> Option<TenantSummary> {
+/// Returns whether a file has had the time to get its tables and captures.
+fn is_established(path: &Path) -> bool {
+    let created = path.metadata().and_then(|file| file.created().or_else(|_| file.modified()));
+    created.is_ok_and(|at| at.elapsed().is_ok_and(|age| age >= SETUP_TIME))
+}
+
+/// Adds a tenant's row to the status of its file, which was read without a daemon. The other files are not read.
+pub(in crate::cli) fn complete(status: Status, name: &TenantName, stats: DatabaseStats) -> Status {
     let (table, now) = (TenantTable::default(), context::now());
     table.set_condition(name, closed_condition(&stats));
     table.set_findings(name, stats, Vec::new(), now);
-    table.list("", 0, 1, now).tenants.pop()
+    if status.database.is_maintenance_unfinished {
+        table.set_maintenance_unfinished(name);
+    }
+    table.complete_status(name, status, now)
 }
 
 fn closed_condition(stats: &DatabaseStats) -> Condition {

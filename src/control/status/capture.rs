@@ -1,25 +1,31 @@
 //! The capture section of the status.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use outboxd_core::maintenance::statistics::{CaptureStats, WithheldTable};
 use outboxd_core::suggest;
 
-/// The captured tables that need an operator's attention. Neither list affects the daemon's health.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// The captured tables that need an operator's attention.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CaptureStatus {
     /// Tables whose changes may have had no event, or an incomplete one, since their last backfill.
     pub missed: Vec<String>,
+    /// New columns that may hold a secret.
     pub withheld: Vec<WithheldColumns>,
 }
 
 /// Columns that are not published until an operator runs one of the two commands.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct WithheldColumns {
+    /// The captured table.
     pub table: String,
+    /// The names of the columns.
     pub columns: Vec<String>,
+    /// The command that publishes them.
     pub include_command: String,
+    /// The command that excludes them for good.
     pub exclude_command: String,
 }
 

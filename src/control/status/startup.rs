@@ -1,34 +1,26 @@
 //! Distinguishes the first attempt to connect from an outage, so that a normal start reports no problem.
 
-use super::Status;
-use crate::ports::{NOT_CONNECTED_YET, STANDING_BY};
+use crate::control::problems::STARTUP_SECONDS;
 use crate::telemetry::shared_status::LiveStatus;
 use outboxd_core::event::{Millis, time};
 
-/// How long a first attempt may take before it counts as an outage. One that fails is reported immediately.
-const GRACE_MILLIS: Millis = 10_000;
-
-/// Returns whether the relay is still making its first attempt to connect since the database was opened.
+/// Returns whether the relay is still making its first attempt to connect since the database was opened. An attempt
+/// that hangs counts as an outage after a while.
 pub(crate) fn is_connecting(live: &LiveStatus, now: Millis) -> bool {
     let nats = live.nats();
     let since = nats.since.as_deref().and_then(time::parse).unwrap_or(live.process.started_at);
-    let has_failed = !nats.reason.is_empty() && nats.reason != NOT_CONNECTED_YET;
-    nats.enabled && !nats.connected && !has_failed && now - since < GRACE_MILLIS
-}
-
-/// Returns whether the daemon has just started, and its inboxes wait only for the election or their first connection.
-pub(crate) fn is_inbox_starting(status: &Status) -> bool {
-    let is_normal = |reason: &str| reason.is_empty() || reason == NOT_CONNECTED_YET || reason.contains(STANDING_BY);
-    status.uptime_seconds * 1000.0 < GRACE_MILLIS as f64
-        && status.inbox.durables.iter().all(|durable| is_normal(&durable.consumer.reason))
+    nats.enabled && live.is_connecting() && ((now - since) as f64) < STARTUP_SECONDS * 1000.0
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::shared_status::ConsumerStatus;
+    use crate::control::status::Status;
+    use crate::telemetry::shared_status::{ConsumerState, ConsumerStatus};
     use outboxd_core::jetstream::types::ConnectionState;
     use outboxd_core::maintenance::statistics::DatabaseStats;
+
+    const GRACE_MILLIS: Millis = 10_000;
 
     fn problems(live: &LiveStatus, now: Millis) -> Vec<String> {
         let status = Status::running(live, &DatabaseStats::default(), vec![], now);
@@ -38,7 +30,7 @@ mod tests {
     #[test]
     fn first_attempt_is_an_outage_only_if_it_fails_or_lasts() {
         let mut live = LiveStatus::healthy_leader();
-        live.database.record_connection_state(ConnectionState::Down { since: 500, reason: NOT_CONNECTED_YET.into() });
+        live.database.record_connection_state(ConnectionState::connecting(500));
         assert_eq!(problems(&live, 600), [""; 0]);
         assert_eq!(problems(&live, 500 + GRACE_MILLIS), ["NATS is unreachable"]);
         live.database.record_connection_state(ConnectionState::Down { since: 500, reason: "refused".into() });
@@ -48,10 +40,13 @@ mod tests {
     #[test]
     fn starting_inbox_is_a_problem_only_if_it_fails_or_lasts() {
         let mut live = LiveStatus::healthy_leader();
-        live.database.inboxes = vec![ConsumerStatus { reason: NOT_CONNECTED_YET.into(), ..Default::default() }];
+        live.database.inboxes = vec![ConsumerStatus::default()];
+        live.database.inboxes[0].start();
         assert_eq!(problems(&live, 600), [""; 0]);
         assert_eq!(problems(&live, GRACE_MILLIS), ["The inbox is not receiving messages"]);
-        live.database.inboxes[0].reason = "no such stream".into();
+        live.database.inboxes[0].stand_by();
+        assert_eq!(problems(&live, GRACE_MILLIS), [""; 0]);
+        live.database.inboxes[0].state = ConsumerState::Failing;
         assert_eq!(problems(&live, 600), ["The inbox is not receiving messages"]);
     }
 }

@@ -2,15 +2,17 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::PauseEnd;
+use crate::control::problems::ProblemKind;
 use crate::telemetry::shared_status::TenantCounts;
-use outboxd_core::maintenance::statistics::OutboxCounts;
+use outboxd_core::maintenance::statistics::{OutboxCounts, WebhookBacklog};
 use outboxd_core::tenants::types::Condition;
 
 /// The summary of all tenants.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct TenantsStatus {
     #[serde(flatten)]
@@ -24,33 +26,53 @@ pub struct TenantsStatus {
 }
 
 /// A page of the list of tenants, worst first.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TenantList {
     /// The number of tenants that match the search, including those on other pages.
     pub matched: u64,
+    /// The tenants on this page.
     pub tenants: Vec<TenantSummary>,
 }
 
 /// One tenant, as of the last time that its file was read.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "Tenant")]
 pub struct TenantSummary {
+    /// The part of its path that `{tenant}` stands for.
     pub name: String,
     pub state: TenantState,
-    /// The tenant's most severe problem.
+    /// The class of the tenant's most severe problem.
     pub problem: Option<TenantProblem>,
+    /// The kind of that problem, as in `troubles`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kind: Option<ProblemKind>,
     /// A description of `problem` and its remedy. Empty if there is none.
     pub reason: String,
     #[serde(flatten)]
     pub outbox: OutboxCounts,
+    /// Published events that retention has not deleted yet.
     pub published: u64,
+    /// The configured webhooks that have pending or failed events.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub webhooks: Vec<TenantWebhook>,
+    /// When the pause of its publishing ends, if it is paused.
     pub paused_until: Option<PauseEnd>,
-    /// When the counts were read (RFC 3339), or `None` if they never were.
+    /// When the counts were read (RFC 3339), or null if they never were.
     pub read_at: Option<String>,
 }
 
-/// What the daemon is doing with a tenant's file. See [`Condition`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The backlog of one tenant at one webhook.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct TenantWebhook {
+    /// The name of the webhook.
+    pub name: String,
+    #[serde(flatten)]
+    pub backlog: WebhookBacklog,
+}
+
+/// What the daemon is doing with a tenant's file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TenantState {
     #[default]
@@ -88,8 +110,8 @@ impl fmt::Display for TenantState {
     }
 }
 
-/// The problems that a tenant can have, most severe first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The classes of problems that a tenant can have, most severe first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum TenantProblem {
     /// The file cannot be used until it changes.
@@ -99,11 +121,13 @@ pub enum TenantProblem {
     /// The file is open, but cannot be written, or one of its loops is stuck.
     Stalled,
     FailedEvents,
-    /// NATS rejects the subjects of some aggregates, or a webhook has answered 410.
+    /// NATS rejects the subjects of some aggregates, events wait for a retry, or a webhook has answered 410.
     Rejected,
     Warning,
     Late,
     Paused,
+    /// The file lacks outboxd's tables, or captures that the other tenants have.
+    Incomplete,
     /// A value from a newer daemon that this version does not know.
     #[serde(other)]
     Unknown,

@@ -1,28 +1,37 @@
 //! The webhooks in the status document.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::PauseEnd;
 use crate::telemetry::shared_status::{LiveDatabaseStatus, WebhookState};
 use outboxd_core::event::{Millis, time};
-use outboxd_core::maintenance::statistics::{Counts, WebhookBacklog, WebhookCounts};
+use outboxd_core::maintenance::statistics::{Counts, Retries, WebhookBacklog, WebhookCounts};
 
 /// The stored statistics and the live state of one webhook. Times are RFC 3339 timestamps.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct WebhookStatus {
+    /// Its name in the configuration.
     pub name: String,
     /// The scheme, host and port, because the rest of a URL may be a secret. Empty if unknown.
     pub url: String,
     pub state: WebhookState,
     #[serde(flatten)]
     pub backlog: WebhookBacklog,
+    /// The events that the endpoint has rejected and that wait for a retry, if there are any.
+    pub retries: Option<Retries>,
+    /// The endpoint rejects events and accepts none.
+    pub rejecting: bool,
     /// The latest reason why an event was not delivered. Empty if there is none.
     pub last_error: String,
+    /// When that error occurred.
     pub last_error_at: Option<String>,
     /// The result of the last request. Only the leader knows this, `outage_since` and `retry_after`.
     pub last_response: String,
+    /// When that request ended.
     pub last_response_at: Option<String>,
+    /// Since when the endpoint has been unavailable.
     pub outage_since: Option<String>,
     /// Until when the endpoint has asked for no requests.
     pub retry_after: Option<String>,
@@ -46,6 +55,7 @@ impl WebhookStatus {
     fn new(webhook: WebhookCounts, counts: &Counts, live: &LiveDatabaseStatus, now: Millis) -> Self {
         let state = WebhookState::new(&webhook, counts, live);
         let requests = live.webhooks.get(&webhook.name).cloned().unwrap_or_default();
+        let rejecting = webhook.retries.as_ref().is_some_and(|retries| requests.verdicts.is_rejecting(retries));
         let outage_since = requests.outage.as_ref().map(|(since, _)| time::rfc3339(*since));
         let errors = [webhook.last_error, requests.outage, requests.last_error].into_iter().flatten();
         let (last_error_at, last_error) = split(errors.max_by_key(|(at, _)| *at));
@@ -55,6 +65,8 @@ impl WebhookStatus {
             name: webhook.name,
             state,
             backlog: webhook.backlog,
+            retries: webhook.retries.map(|retries| *retries),
+            rejecting,
             last_error,
             last_error_at,
             last_response,

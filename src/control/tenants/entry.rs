@@ -1,12 +1,13 @@
-//! What is known about one tenant, and which problem follows from it.
+//! What is known about one tenant.
 
-use crate::control::problems::{LATE_SECONDS, LOCKED_SECONDS};
-use crate::control::status::{PauseEnd, TenantProblem, TenantSummary};
-use crate::telemetry::humanize::{abridged, bytes, count, duration};
-use crate::telemetry::shared_status::{LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
+use std::time::{Duration, Instant};
+
+use super::peers::{Peers, Profile};
+use crate::control::problems::{self, Facts, ParkedFacts, Problem, ProblemKind, TenantFacts, WebhookFacts};
+use crate::control::status::{PauseEnd, Status, TenantProblem, TenantSummary, TenantWebhook};
+use crate::telemetry::shared_status::{DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
 use outboxd_core::event::{Millis, time};
 use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
-use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::departures;
 use outboxd_core::tenants::types::Condition;
@@ -14,25 +15,36 @@ use outboxd_core::tenants::types::Condition;
 /// The parked aggregates of a closed file that are remembered by name.
 const REMEMBERED_PARKED: usize = 3;
 
-/// The size at which a WAL is a problem. The alert on the total size cannot tell one large WAL from many small ones.
-const LARGE_WAL_BYTES: u64 = 256 << 20;
+/// How long a new file may take to get its tables and captures before it is compared with the others.
+pub const SETUP_TIME: Duration = Duration::from_secs(10);
 
 /// A row of the table. There is one for each file, so what most files lack is boxed.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Entry {
     pub(super) condition: Condition,
     pub(super) reading: Option<Box<Reading>>,
     /// Present while the file is open.
     pub(super) live: Option<SharedDatabaseStatus>,
     pub(super) remembered: Option<Box<Remembered>>,
+    /// When the file was found, unless it is known to be older than [`SETUP_TIME`].
+    pub(super) found_at: Option<Instant>,
+    pub(super) is_maintenance_unfinished: bool,
+}
+
+impl Default for Entry {
+    fn default() -> Self {
+        let (condition, reading, live, remembered) = Default::default();
+        Self { condition, reading, live, remembered, found_at: Some(Instant::now()), is_maintenance_unfinished: false }
+    }
 }
 
 /// The statistics of a file at one point in time.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Reading {
     pub(super) at: Millis,
     pub(super) stats: DatabaseStats,
     pub(super) warnings: Vec<String>,
+    pub(super) profile: Option<Profile>,
 }
 
 /// The part of the live status that still matters after the file was closed.
@@ -62,6 +74,14 @@ impl Reading {
         self.stats.counts.paused_until.filter(|until| *until > now)
     }
 
+    fn webhook_backlogs(&self, now: Millis) -> Vec<TenantWebhook> {
+        let webhooks = self.stats.counts.webhooks.iter();
+        let owed =
+            webhooks.filter(|webhook| webhook.is_configured && webhook.backlog.pending + webhook.backlog.failed > 0);
+        owed.map(|webhook| TenantWebhook { name: webhook.name.clone(), backlog: self.backlog(webhook.backlog, now) })
+            .collect()
+    }
+
     /// Returns the statistics with their ages and pauses as of `now`.
     pub(super) fn stats_at(&self, now: Millis) -> DatabaseStats {
         let mut stats = self.stats.clone();
@@ -71,17 +91,6 @@ impl Reading {
             webhook.paused_until.take_if(|until| *until <= now);
         }
         stats
-    }
-
-    /// Returns the age of the oldest event that is due at a destination which is not paused.
-    fn delay(&self, now: Millis) -> f64 {
-        if self.paused_until(now).is_some() {
-            return 0.0;
-        }
-        let counts = &self.stats.counts;
-        let webhooks = counts.webhooks.iter().filter(|w| w.is_configured && w.paused_until.is_none_or(|at| at <= now));
-        let stream = if counts.is_summarizing { 0.0 } else { counts.outbox.oldest_pending_age_seconds };
-        self.age(webhooks.map(|webhook| webhook.backlog.oldest_pending_age_seconds).fold(stream, f64::max), now)
     }
 }
 
@@ -110,135 +119,132 @@ impl Entry {
         }
     }
 
-    /// Returns the most severe problem. It runs for every tenant in every status, and therefore builds no text.
-    pub(super) fn problem(&self, now: Millis) -> Option<TenantProblem> {
-        self.diagnose(now, |problem, _| problem)
-    }
-
-    /// Finds the most severe problem, and passes it to `report` with a function that describes it.
-    fn diagnose<T>(&self, now: Millis, report: impl Fn(TenantProblem, &dyn Fn() -> String) -> T) -> Option<T> {
-        use TenantProblem::{Duplicate, FailedEvents, Late, Locked, Paused, Rejected, Stalled, Unusable, Warning};
-
-        let found = |problem, describe: &dyn Fn() -> String| Some(report(problem, describe));
-        match &self.condition {
-            Condition::Failed(why) => {
-                return found(Unusable, &|| {
-                    format!("{why}; it is retried when it changes, and `{}` shows the fix", suggest!(Doctor))
-                });
-            }
-            Condition::Locked(why) => return found(Locked, &|| format!("{why}; it is retried every few seconds")),
-            Condition::Duplicate { of } => {
-                return found(Duplicate, &|| {
-                    format!(
-                        "it has the same source as tenant {of}, so nothing is published; if it is a copy, run \
-                         `{}`",
-                        suggest!(DbNewSource)
-                    )
-                });
-            }
-            Condition::Unknown
-            | Condition::Idle
-            | Condition::Waiting
-            | Condition::Active
-            | Condition::Uninitialized => {}
-        }
-        if let Some(why) = self.live.as_ref().and_then(|live| stall(live, now)) {
-            return found(Stalled, &|| why.clone());
-        }
-        let reading = self.reading.as_ref()?;
-        let DatabaseStats { counts, captures, missing, sizes, .. } = &reading.stats;
-        if counts.outbox.failed > 0 {
-            let failed = counts.outbox.failed;
-            return found(FailedEvents, &|| {
-                format!("{} failed; see `{}`", count(failed, "event"), suggest!(EventsList, "--status", "failed"))
-            });
-        }
-        let webhooks = || counts.webhooks.iter().filter(|webhook| webhook.is_configured);
-        if let Some(webhook) = webhooks().find(|webhook| webhook.backlog.failed > 0) {
-            return found(FailedEvents, &|| {
-                let (name, events) = (&webhook.name, count(webhook.backlog.failed, "event"));
-                let list = suggest!(EventsList, "--webhook", name, "--status", "failed");
-                format!("{events} failed at webhook {name}; see `{list}`")
-            });
-        }
-        if let Some((name, why)) = webhooks().find_map(|w| Some((&w.name, w.pause_reason.as_ref()?))) {
-            return found(Rejected, &|| {
-                format!("webhook {name} answered {why}; fix it, then run `{}`", suggest!(Resume, "--webhook", name))
-            });
-        }
-        if let Some((parked, first)) = self.parked() {
-            return found(Rejected, &|| {
-                let ParkedAggregate { aggregate, reason, .. } = &first;
-                format!("NATS is not accepting the events of {} ({aggregate}: {reason})", count(parked, "aggregate"))
-            });
-        }
-        if !reading.warnings.is_empty() {
-            return found(Warning, &|| reading.warnings.join("; "));
-        }
-        if !missing.is_empty() {
-            return found(Warning, &|| format!("{missing} missing; run `{}`", suggest!(DbInit)));
-        }
-        if !captures.missed.is_empty() {
-            return found(Warning, &|| {
-                format!(
-                    "changes to {} may have no event; run `{}`",
-                    abridged(&captures.missed),
-                    suggest!(CaptureBackfill, "--missed")
-                )
-            });
-        }
-        if sizes.wal_bytes > LARGE_WAL_BYTES {
-            return found(Warning, &|| {
-                format!("its WAL has grown to {}; `{}` names the readers", bytes(sizes.wal_bytes), suggest!(Doctor))
-            });
-        }
-        if self.is_late(now) {
-            return found(Late, &|| format!("its oldest event has been due for {}", duration(reading.delay(now))));
-        }
-        let until = reading.paused_until(now)?;
-        found(Paused, &|| match PauseEnd::new(until) {
-            PauseEnd::OnResume => format!("publishing is paused until you run `{}`", suggest!(Resume)),
-            PauseEnd::At(end) => format!("publishing is paused until {end}"),
-        })
-    }
-
-    /// Returns whether an event has been due for too long, whatever other problem there is.
-    pub(super) fn is_late(&self, now: Millis) -> bool {
-        self.reading.as_ref().is_some_and(|reading| reading.delay(now) > LATE_SECONDS)
+    pub(super) fn profile(&self) -> Option<&Profile> {
+        self.reading.as_ref()?.profile.as_ref()
     }
 
     /// Returns the events that are pending at the destination with the most.
     pub(super) fn backlog(&self) -> u64 {
         self.reading.as_ref().map_or(0, |reading| departures::backlog(&reading.stats))
     }
+}
 
-    pub(super) fn summary(&self, name: &str, now: Millis) -> TenantSummary {
-        let (problem, reason) =
-            self.diagnose(now, |problem, describe| (problem, Target::for_tenant(name).enter(describe))).unzip();
-        let reading = self.reading.as_deref();
+/// A tenant as it compares with the others at one point in time.
+#[derive(Clone, Copy)]
+pub(super) struct Row<'a> {
+    pub(super) name: &'a str,
+    pub(super) entry: &'a Entry,
+    pub(super) peers: &'a Peers,
+    pub(super) now: Millis,
+}
+
+impl<'a> Row<'a> {
+    fn tenant_facts(self) -> TenantFacts<'a> {
+        let Self { name, entry, peers, .. } = self;
+        let reading = entry.reading.as_deref();
+        let is_set_up = || entry.found_at.is_none_or(|at| at.elapsed() >= SETUP_TIME);
+        let missing_captures = entry.profile().map(|profile| peers.missing_captures(profile));
+        TenantFacts {
+            name,
+            condition: &entry.condition,
+            warnings: reading.map_or(&[], |reading| reading.warnings.as_slice()),
+            wal_bytes: reading.map_or(0, |reading| reading.stats.sizes.wal_bytes),
+            should_be_initialized: entry.condition == Condition::Uninitialized && peers.expects_tables() && is_set_up(),
+            missing_captures: missing_captures.filter(|tables| !tables.is_empty() && is_set_up()).unwrap_or_default(),
+        }
+    }
+
+    /// Calls `judge` with the problems that concern this file rather than the daemon.
+    fn with_problems<T>(self, judge: impl FnOnce(&[Problem<'_>]) -> T) -> T {
+        let Self { entry, now, .. } = self;
+        let (stuck, (problems, locked_since)): (Vec<String>, (DatabaseProblems, _)) = match &entry.live {
+            Some(open) => (
+                open.loops().stuck().iter().map(ToString::to_string).collect(),
+                open.update(|live| (live.problems.clone(), live.locked_since)),
+            ),
+            None => Default::default(),
+        };
+        let (unread, parked) = (Reading::default(), entry.parked());
+        let reading = entry.reading.as_deref().unwrap_or(&unread);
+        let DatabaseStats { counts, captures, missing, .. } = &reading.stats;
+        let webhooks = counts.webhooks.iter().map(|webhook| WebhookFacts {
+            status: None,
+            name: &webhook.name,
+            is_configured: webhook.is_configured,
+            paused_until: webhook.paused_until.filter(|until| *until > now),
+            pause_reason: webhook.pause_reason.as_deref().unwrap_or_default(),
+            backlog: reading.backlog(webhook.backlog, now),
+            retries: webhook.retries.as_deref(),
+        });
+        let facts = Facts {
+            status: None,
+            tenant: Some(self.tenant_facts()),
+            stuck: &stuck,
+            problems: &problems,
+            locked_seconds: locked_since.map_or(0.0, |since: Millis| (now - since) as f64 / 1000.0),
+            missing_objects: missing,
+            is_maintenance_unfinished: entry.is_maintenance_unfinished,
+            has_stream: !counts.is_summarizing,
+            paused_until: reading.paused_until(now),
+            outbox: reading.outbox(now),
+            retries: counts.retries.as_deref(),
+            parked: parked.as_ref().map_or_else(ParkedFacts::default, |(aggregates, first)| ParkedFacts {
+                aggregates: *aggregates,
+                first: vec![(first.aggregate.as_str(), first.reason.as_str())],
+            }),
+            missed: &captures.missed,
+            webhooks: webhooks.collect(),
+        };
+        let mut found = problems::find(&facts);
+        found.retain(|problem| class(problem.kind()).is_some());
+        found.sort_by_key(|problem| class(problem.kind()));
+        judge(&found)
+    }
+
+    /// Returns the kinds of the tenant's problems, most severe first.
+    pub(super) fn kinds(self) -> Vec<ProblemKind> {
+        self.with_problems(|found| found.iter().map(Problem::kind).collect())
+    }
+
+    /// Returns the class of the most severe problem.
+    pub(super) fn worst(self) -> Option<TenantProblem> {
+        self.with_problems(|found| class(found.first()?.kind()))
+    }
+
+    pub(super) fn summary(self) -> TenantSummary {
+        let Self { name, entry, now, .. } = self;
+        let (kind, reason) = self
+            .with_problems(|found| {
+                let worst = found.first()?;
+                Some((worst.kind(), Target::for_tenant(name).enter(|| worst.describe().into_reason())))
+            })
+            .unzip();
+        let reading = entry.reading.as_deref();
         TenantSummary {
             name: name.to_owned(),
-            state: (&self.condition).into(),
-            problem,
+            state: (&entry.condition).into(),
+            problem: kind.and_then(class),
+            kind,
             reason: reason.unwrap_or_default(),
             outbox: reading.map(|reading| reading.outbox(now)).unwrap_or_default(),
             published: reading.map_or(0, |reading| reading.stats.published),
+            webhooks: reading.map(|reading| reading.webhook_backlogs(now)).unwrap_or_default(),
             paused_until: reading.and_then(|reading| reading.paused_until(now)).map(PauseEnd::new),
             read_at: reading.map(|reading| time::rfc3339(reading.at)),
         }
     }
+
+    /// Adds the tenant, and the problems that only its row shows, to the status of its file.
+    pub(super) fn complete(self, mut status: Status) -> Status {
+        status.tenant = Some(self.summary());
+        // Whoever asks about this very file wants to know why it is left alone.
+        let tenant = Some(TenantFacts { should_be_initialized: true, ..self.tenant_facts() });
+        let facts = Facts { tenant, ..Facts::from(&status) };
+        let troubles = Target::for_tenant(self.name).enter(|| problems::list_of(&facts));
+        Status { troubles, ..status }
+    }
 }
 
-/// Returns why an open file makes no progress.
-fn stall(status: &SharedDatabaseStatus, now: Millis) -> Option<String> {
-    let stuck = status.loops().stuck().first().map(ToString::to_string);
-    stuck.or_else(|| {
-        status.update(|LiveDatabaseStatus { problems, locked_since, .. }| {
-            let locked = locked_since.map_or(0.0, |since| (now - since) as f64 / 1000.0);
-            if locked > LOCKED_SECONDS {
-                return Some(format!("{} has held the write lock for {}", problems.locked_by, duration(locked)));
-            }
-            [&problems.dropped, &problems.unwritable].into_iter().find(|why| !why.is_empty()).cloned()
-        })
-    })
+pub(super) fn class(kind: ProblemKind) -> Option<TenantProblem> {
+    kind.policy().tenant
 }

@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::entry::{Entry, Reading};
+use super::entry::{Entry, Reading, Row, class};
+use super::peers::Peers;
 use super::totals;
-use crate::control::status::{Status, TenantList, TenantSummary, TenantsStatus};
-use crate::control::{StatsReader, problems};
+use crate::control::StatsReader;
+use crate::control::problems::ProblemKind;
+use crate::control::status::{Status, TenantList, TenantProblem, TenantsStatus};
 use crate::database::directory_watcher::WatcherStatus;
 use crate::ports::Clock;
 use crate::telemetry::shared_status::{
@@ -46,13 +48,17 @@ struct Tenants {
     last_error: Option<String>,
     watcher: Option<WatcherStatus>,
     is_listing_complete: bool,
+    peers: Peers,
+    /// Whether `peers` reflects the entries.
+    is_compared: bool,
 }
 
 impl TenantTable {
     /// Sets a tenant's condition, and adds the tenant if it is new.
     pub fn set_condition(&self, name: &TenantName, condition: Condition) {
-        let mut tenants = self.lock();
+        let tenants = &mut *self.lock();
         let entry = tenants.entries.entry(name.clone()).or_default();
+        tenants.is_compared &= ![&entry.condition, &condition].contains(&&Condition::Uninitialized);
         if condition == Condition::Uninitialized {
             (entry.reading, entry.remembered) = (None, None);
         }
@@ -60,7 +66,19 @@ impl TenantTable {
     }
 
     pub fn remove(&self, name: &str) {
-        self.lock().entries.remove(name);
+        let mut tenants = self.lock();
+        tenants.entries.remove(name);
+        tenants.is_compared = false;
+    }
+
+    /// Records that a tenant's file is older than [`SETUP_TIME`](super::SETUP_TIME), although it was only just added.
+    pub fn set_established(&self, name: &str) {
+        self.lock().entries.get_mut(name).into_iter().for_each(|entry| entry.found_at = None);
+    }
+
+    /// Records that a tenant's maintenance was interrupted, and that no daemon is there to finish it.
+    pub fn set_maintenance_unfinished(&self, name: &str) {
+        self.lock().entries.get_mut(name).into_iter().for_each(|entry| entry.is_maintenance_unfinished = true);
     }
 
     /// Records the statistics that were read from a tenant's file at `now`, and adds the tenant if it is new.
@@ -68,8 +86,11 @@ impl TenantTable {
         // The path follows from the name.
         stats.path = String::new();
         stats.counts.webhooks.shrink_to_fit();
-        let reading = Box::new(Reading { at: now, stats, warnings });
-        self.lock().entries.entry(name.clone()).or_default().reading = Some(reading);
+        let tenants = &mut *self.lock();
+        let profile = stats.coverage.take().map(|coverage| tenants.peers.profile(*coverage));
+        let entry = tenants.entries.entry(name.clone()).or_default();
+        tenants.is_compared &= entry.profile() == profile.as_ref();
+        entry.reading = Some(Box::new(Reading { at: now, stats, warnings, profile }));
     }
 
     /// Returns the webhooks that an operator has resumed between a tenant's last statistics and these.
@@ -128,8 +149,8 @@ impl TenantTable {
 
     /// Returns the `tenants` section of the status.
     pub fn status(&self, now: Millis) -> TenantsStatus {
-        let tenants = self.lock();
-        let is_notable = |_: &str, entry: &Entry| entry.problem(now).is_some() || entry.backlog() > 0;
+        let tenants = self.compared();
+        let is_notable = |row: &Row<'_>| row.entry.backlog() > 0 || row.worst().is_some();
         TenantsStatus {
             counts: tenants.count(now).counts,
             listing_complete: tenants.is_listing_complete,
@@ -141,12 +162,32 @@ impl TenantTable {
     /// Lists the tenants whose name contains `search`, ignoring case, worst first.
     pub fn list(&self, search: &str, offset: usize, limit: usize, now: Millis) -> TenantList {
         let search = search.to_lowercase();
-        self.lock().list(|name, _| search.is_empty() || name.to_lowercase().contains(&search), offset, limit, now)
+        self.compared().list(|row| search.is_empty() || row.name.to_lowercase().contains(&search), offset, limit, now)
+    }
+
+    /// Returns for each kind of problem how many tenants have it.
+    pub fn count_problems(&self, now: Millis) -> BTreeMap<ProblemKind, u64> {
+        let (tenants, mut counts) = (self.compared(), BTreeMap::new());
+        for mut kinds in tenants.rows(now).map(Row::kinds) {
+            kinds.sort_unstable();
+            kinds.dedup();
+            kinds.into_iter().for_each(|kind| *counts.entry(kind).or_default() += 1);
+        }
+        counts
+    }
+
+    /// Adds what the table knows about a tenant to the status of its file.
+    pub fn complete_status(&self, name: &str, status: Status, now: Millis) -> Status {
+        let tenants = self.compared();
+        match tenants.entries.get(name) {
+            Some(entry) => Row { name, entry, peers: &tenants.peers, now }.complete(status),
+            None => status,
+        }
     }
 
     /// Adds the live state of all tenants to the status of all files together.
     pub(super) fn add_live_totals(&self, total: &mut LiveDatabaseStatus, now: Millis) {
-        let tenants = self.lock();
+        let tenants = self.compared();
         let (mut parked, mut parked_aggregates, mut readings) = (Vec::new(), 0, 0);
         total.last_error = total.last_error.take().or_else(|| tenants.last_error.clone());
         for (name, entry) in &tenants.entries {
@@ -185,7 +226,7 @@ impl TenantTable {
         let tenants = self.lock();
         let entry = tenants.entries.get(name)?;
         let stats = entry.reading.as_ref().map(|reading| reading.stats_at(now)).unwrap_or_default();
-        let (summary, mut stuck): (TenantSummary, _) = (entry.summary(name, now), Vec::new());
+        let mut stuck = Vec::new();
         let database = &mut live.database;
         // The role, the phase and the connection of a file that has just been opened say nothing about the tenant.
         if let Some(status) = &entry.live {
@@ -199,31 +240,43 @@ impl TenantTable {
                 (vec![closed.parked.clone()], vec![closed.parked_aggregates]);
         }
         database.last_error = database.last_error.take().or_else(|| entry.remembered.as_ref()?.last_error.clone());
-        if database.phase == DatabasePhase::Running && summary.paused_until.is_some() {
+        if database.phase == DatabasePhase::Running && stats.counts.paused_until.is_some() {
             database.phase = DatabasePhase::Paused;
         }
         tenants.add_webhooks(database);
         drop(tenants);
         let stats = DatabaseStats { path: pattern.path(name).display().to_string(), ..stats };
-        Target::for_tenant(name).enter(|| {
-            let mut status = Status::running(&live, &totals::with_disk(stats, pattern.root()), stuck, now);
-            status.tenant = Some(summary);
-            status.troubles = problems::find(&status);
-            Some(status)
-        })
+        let stats = totals::with_disk(stats, pattern.root());
+        let status = Target::for_tenant(name).enter(|| Status::running(&live, &stats, stuck, now));
+        Some(self.complete_status(name, status, now))
     }
 
     fn lock(&self) -> MutexGuard<'_, Tenants> {
         self.0.lock()
     }
+
+    /// Locks the table for a query that judges tenants, and compares them anew if one has changed.
+    fn compared(&self) -> MutexGuard<'_, Tenants> {
+        let mut tenants = self.lock();
+        let Tenants { entries, peers, is_compared, .. } = &mut *tenants;
+        if !std::mem::replace(is_compared, true) {
+            let uninitialized = entries.values().filter(|entry| entry.condition == Condition::Uninitialized).count();
+            peers.compare(&Vec::from_iter(entries.values().filter_map(Entry::profile)), uninitialized as u64);
+        }
+        tenants
+    }
 }
 
 impl Tenants {
+    fn rows(&self, now: Millis) -> impl Iterator<Item = Row<'_>> {
+        self.entries.iter().map(move |(name, entry)| Row { name, entry, peers: &self.peers, now })
+    }
+
     fn count(&self, now: Millis) -> LiveTenants {
         let polled = self.watcher.as_ref().map_or(0, WatcherStatus::polled);
         let mut counts = TenantCounts { total: self.entries.len() as u64, polled, ..TenantCounts::default() };
         let mut failed_names = Vec::new();
-        for (name, entry) in &self.entries {
+        for row @ Row { name, entry, .. } in self.rows(now) {
             match entry.condition {
                 Condition::Unknown => counts.unread += 1,
                 Condition::Idle => counts.idle += 1,
@@ -235,8 +288,10 @@ impl Tenants {
                 Condition::Failed(_) => {}
             }
             counts.paused += u64::from(entry.reading.as_ref().is_some_and(|r| r.paused_until(now).is_some()));
-            let Some(problem) = entry.problem(now) else { continue };
-            counts.late += u64::from(!problem.is_failure() && entry.is_late(now));
+            let kinds = row.kinds();
+            let Some(problem) = kinds.first().copied().and_then(class) else { continue };
+            counts.late += u64::from(!problem.is_failure() && kinds.contains(&ProblemKind::Overdue));
+            counts.incomplete += u64::from(problem == TenantProblem::Incomplete);
             counts.degraded += u64::from(problem.is_degradation());
             counts.failed += u64::from(problem.is_failure());
             if problem.is_failure() && failed_names.len() < NAMED {
@@ -247,17 +302,13 @@ impl Tenants {
     }
 
     /// Orders the selected tenants by their problem, then by their backlog, then by name.
-    fn list(&self, select: impl Fn(&str, &Entry) -> bool, offset: usize, limit: usize, now: Millis) -> TenantList {
-        let selected = self.entries.iter().filter(|(name, entry)| select(name, entry));
-        let rank = |entry: &Entry| (Reverse(entry.problem(now).map(Reverse)), Reverse(entry.backlog()));
-        let mut ranked: Vec<_> = selected.map(|(name, entry)| (rank(entry), name, entry)).collect();
+    fn list(&self, select: impl Fn(&Row<'_>) -> bool, offset: usize, limit: usize, now: Millis) -> TenantList {
+        let rank = |row: Row<'_>| (Reverse(row.worst().map(Reverse)), Reverse(row.entry.backlog()));
+        let mut ranked: Vec<_> = self.rows(now).filter(select).map(|row| (rank(row), row)).collect();
         // The sort is stable, and the entries are in the order of their names.
         ranked.sort_by_key(|(rank, ..)| *rank);
         let page = ranked.iter().skip(offset).take(limit);
-        TenantList {
-            matched: ranked.len() as u64,
-            tenants: page.map(|(_, name, entry)| entry.summary(name, now)).collect(),
-        }
+        TenantList { matched: ranked.len() as u64, tenants: page.map(|(_, row)| row.summary()).collect() }
     }
 
     /// Adds what any tenant knows about the configured webhooks.

@@ -11,7 +11,7 @@ use crate::telemetry::shared_status::{
     DaemonState, LiveStatus, LiveWebhookStatus, ParkedAggregate, SharedDatabaseStatus, WebhookState,
 };
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics::{DatabaseStats, WebhookCounts};
+use outboxd_core::maintenance::statistics::{CaptureCoverage, DatabaseStats, TableSets, WebhookCounts};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::Condition;
 
@@ -169,6 +169,30 @@ fn webhook_is_unavailable_only_if_that_concerns_all_tenants_and_events_are_owed(
         table.add_live_totals(&mut live, 0);
         assert_eq!(live.webhooks["crm"].outage.is_some(), has_outage);
     }
+}
+
+#[test]
+fn new_tenant_is_compared_with_the_others_once_it_has_had_time_to_be_set_up() {
+    let table = TenantTable::default();
+    let set = |name: &str, captured: bool, initialized_at| {
+        let mut tables = TableSets::default();
+        (if captured { &mut tables.captured } else { &mut tables.uncaptured }).push("orders".into());
+        let coverage =
+            CaptureCoverage { tables, initialized_at: Some(initialized_at), captured_at: captured.then_some(5) };
+        add(&table, name, |stats| stats.coverage = Some(Box::new(coverage)));
+    };
+    set("old", true, 1);
+    set("new", false, 9);
+    table.set_condition(&"empty".into(), Condition::Uninitialized);
+    assert_eq!(problems(&status(&table, 0)), [""; 0]);
+    ["old", "new", "empty"].into_iter().for_each(|name| table.set_established(name));
+    let found = status(&table, 0);
+    assert_eq!(problems(&found), ["2 tenants lack tables or captures that the others have"]);
+    let [empty, new] = &found.troubles[0].items[..] else { panic!("{found:?}") };
+    assert!(empty.ends_with("`outboxd db init --tenant empty`") && new.contains("capture add --tenant new orders"));
+    set("new", true, 9);
+    table.remove("empty");
+    assert_eq!(problems(&status(&table, 0)), [""; 0]);
 }
 
 #[test]

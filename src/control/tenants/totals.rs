@@ -6,7 +6,7 @@ use std::path::Path;
 use super::entry::Reading;
 use crate::telemetry::shared_status::LiveWebhookStatus;
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics::{self, DatabaseStats, FileSizes, WebhookCounts};
+use outboxd_core::maintenance::statistics::{self, DatabaseStats, FileSizes, Retries, WebhookCounts};
 
 /// Sums the counts and sizes, and takes the maximum of the ages. A pause counts only if every file has it.
 ///
@@ -22,6 +22,7 @@ pub(super) fn sum<'a>(readings: impl Iterator<Item = &'a Reading>, now: Millis) 
         sum.outbox.held_aggregates += outbox.held_aggregates;
         sum.outbox.oldest_pending_age_seconds =
             sum.outbox.oldest_pending_age_seconds.max(outbox.oldest_pending_age_seconds);
+        add_retries(&mut sum.retries, stats.counts.retries.as_deref());
         sum.leased += stats.counts.leased;
         sum.is_summarizing |= stats.counts.is_summarizing;
         // `None` is the minimum, so one file without a pause decides.
@@ -51,6 +52,7 @@ fn add_webhook(sum: &mut WebhookCounts, webhook: &WebhookCounts, reading: &Readi
     sum.backlog.held_aggregates += backlog.held_aggregates;
     sum.backlog.oldest_pending_age_seconds =
         sum.backlog.oldest_pending_age_seconds.max(backlog.oldest_pending_age_seconds);
+    add_retries(&mut sum.retries, webhook.retries.as_deref());
     sum.is_configured |= webhook.is_configured;
     sum.paused_until = sum.paused_until.min(webhook.paused_until.filter(|until| *until > now));
     if sum.pause_reason.is_none() {
@@ -58,6 +60,12 @@ fn add_webhook(sum: &mut WebhookCounts, webhook: &WebhookCounts, reading: &Readi
     }
     if webhook.last_error > sum.last_error {
         sum.last_error.clone_from(&webhook.last_error);
+    }
+}
+
+fn add_retries(sum: &mut Option<Box<Retries>>, retries: Option<&Retries>) {
+    if let Some(retries) = retries {
+        sum.get_or_insert_default().add(retries);
     }
 }
 
@@ -75,6 +83,7 @@ pub(super) fn merge_webhooks(all: &mut BTreeMap<String, LiveWebhookStatus>, one:
     for (name, webhook) in one {
         let merged = all.entry(name.clone()).or_default();
         merged.last_error = merged.last_error.take().max(webhook.last_error.clone());
+        merged.verdicts.merge(&webhook.verdicts);
         if webhook.last_response.is_none() || responded_at(webhook) < responded_at(merged) {
             continue;
         }

@@ -25,8 +25,8 @@ use crate::limits;
 use crate::nats::connect::ClientEvents;
 use crate::nats::consume::session::SessionHistory;
 use crate::nats::reconnect::{self, ConnectionHandler, SessionEnd, Shutdown};
-use crate::ports::{DeliverySink, InboxSubscription, MessageSource, NOT_CONNECTED_YET};
-use crate::telemetry::shared_status::SharedDatabaseStatus;
+use crate::ports::{DeliverySink, InboxSubscription, MessageSource};
+use crate::telemetry::shared_status::{ConsumerState, ConsumerStatus, SharedDatabaseStatus};
 
 /// Settings of a subscription. Only the fields of `inbox` that affect pulling are used.
 #[derive(Clone, Debug, PartialEq)]
@@ -81,7 +81,7 @@ impl MessageSource for JetStreamSource {
         let closed = CancellationToken::new();
         let closing = closed.clone().drop_guard();
         let durable = self.settings.borrow().inbox.durable.clone();
-        self.status.update_inbox(&durable, |status| status.reason = NOT_CONNECTED_YET.into());
+        self.status.update_inbox(&durable, ConsumerStatus::start);
         let (settings, settings_rx) = (self.settings.borrow().clone(), self.settings.subscribe());
         let context =
             ConsumeContext { sink, settings, settings_rx, status: self.status.clone(), stop: stop.drain.clone() };
@@ -95,8 +95,10 @@ impl MessageSource for JetStreamSource {
             drop(closing);
         };
         if let Err(error) = std::thread::Builder::new().name("outboxd-inbox".into()).spawn(work) {
-            self.status
-                .update_inbox(&durable, |status| status.reason = format!("cannot start the inbox thread: {error}"));
+            self.status.update_inbox(&durable, |status| {
+                (status.state, status.reason) =
+                    (ConsumerState::Failing, format!("cannot start the inbox thread: {error}"));
+            });
         }
         Box::new(PullHandle { stop, closed })
     }
@@ -145,11 +147,12 @@ impl ConsumeContext {
     }
 
     /// Updates the inbox status, and logs it if it has changed.
-    pub(super) fn report_state(&self, connected: bool, reason: &str) {
+    pub(super) fn report_state(&self, state: ConsumerState, reason: &str) {
+        let connected = state == ConsumerState::Pulling;
         let durable = &self.settings.inbox.durable;
         let changed = self.status.update_inbox(durable, |status| {
             let changed = status.connected != connected || status.reason != reason;
-            status.connected = connected;
+            (status.state, status.connected) = (state, connected);
             status.reason = reason.to_owned();
             changed
         });
@@ -194,7 +197,7 @@ impl ConnectionHandler for ConsumeHandler {
     }
 
     fn report_down(&self, reason: String) {
-        self.context.report_state(false, &reason);
+        self.context.report_state(ConsumerState::Failing, &reason);
     }
 }
 

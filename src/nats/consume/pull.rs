@@ -28,6 +28,7 @@ use crate::nats::consume::session::{LOST_BATCH, SessionHistory, SessionStart};
 use crate::nats::permissions::PermissionError;
 use crate::nats::reconnect::SessionEnd;
 use crate::ports::Delivery;
+use crate::telemetry::shared_status::ConsumerState;
 use outboxd_core::inbox::deliveries;
 use outboxd_core::inbox::types::AckAction;
 use outboxd_core::jetstream::inbound::{InboundHeaders, InboundMessage};
@@ -171,7 +172,7 @@ impl<'a> PullSession<'a> {
 
     fn flows(&mut self) {
         if !self.paused && !std::mem::replace(&mut self.flows, true) {
-            self.context.report_state(true, "");
+            self.context.report_state(ConsumerState::Pulling, "");
         }
     }
 
@@ -181,8 +182,10 @@ impl<'a> PullSession<'a> {
         let was_paused = std::mem::replace(&mut self.paused, consumer.paused);
         if let Some(until) = consumer.paused_until() {
             self.flows = false;
-            self.context
-                .report_state(false, &format!("the consumer is paused until {until}; {}", resume_advice(inbox)));
+            self.context.report_state(
+                ConsumerState::Failing,
+                &format!("the consumer is paused until {until}; {}", resume_advice(inbox)),
+            );
         } else if was_paused {
             self.flows();
         }

@@ -21,7 +21,8 @@ use crate::nats::consume::pull::PullSession;
 use crate::nats::consume::{ConsumeContext, PullSettings};
 use crate::nats::read::{ReadContext, StreamReader};
 use crate::nats::reconnect::{SessionEnd, failed};
-use crate::ports::{Delivery, DeliveryReceipt, STANDING_BY};
+use crate::ports::{Delivery, DeliveryReceipt};
+use crate::telemetry::shared_status::ConsumerState;
 use outboxd_core::inbox::deliveries::DeliveryTracker;
 use outboxd_core::inbox::types::{InboxPosition, MessageMarker};
 use outboxd_core::jetstream::inbound::InboundMessage;
@@ -210,8 +211,10 @@ impl SessionSetup<'_> {
                     plan.new_position.or(position.filter(|position| recorded.as_ref() != Some(position)));
                 return Ok((stream, consumer, plan));
             }
-            self.context
-                .report_state(false, &format!("another daemon is pulling from the durable consumer; {STANDING_BY}"));
+            self.context.report_state(
+                ConsumerState::Waiting,
+                "another daemon is pulling from the durable consumer; standing by",
+            );
             tokio::select! {
                 () = self.context.stop.cancelled() => return Err(SessionEnd::Stopped),
                 () = self.context.changed() => return Err(SessionEnd::Reconnect),

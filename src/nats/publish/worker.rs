@@ -65,7 +65,7 @@ const MAX_LOGGED_REASONS: usize = 8;
 impl BrokerState {
     pub(in crate::nats) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         let since = clock.now();
-        let connection_state = watch::Sender::new(ConnectionState::Down { since, reason: "not connected yet".into() });
+        let connection_state = watch::Sender::new(ConnectionState::connecting(since));
         let outage = Some(OngoingOutage { since, logged: Vec::new(), resumed_at: None });
         let slot = Mutex::new(ActiveWorker { outage, ..ActiveWorker::default() });
         Arc::new(Self {

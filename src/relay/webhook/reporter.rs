@@ -25,6 +25,11 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                 if class != ResultClass::Delivered {
                     status.last_error = Some((now, text.clone()));
                 }
+                match class {
+                    ResultClass::Delivered => status.verdicts.accept(now),
+                    ResultClass::Rejected => status.verdicts.reject(now),
+                    ResultClass::Outage | ResultClass::Ambiguous | ResultClass::Gone => {}
+                }
                 status.last_response = Some((now, text));
             });
             if is_configured.is_some() {

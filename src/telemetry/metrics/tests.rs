@@ -122,6 +122,7 @@ fn full_exposition() -> String {
     shared_status.process.update(|status| status.config.digest = "..".into());
     let _heartbeats = LOOPS.map(|name| shared_status.database.loops().register(name, Duration::from_secs(1)));
     shared_status.database.update(|status| status.webhooks.insert("billing".into(), Default::default()));
+    metrics.set_problems(&[("stuck", "fail", 0), ("paused", "warn", 0)]);
     let mut stats = DatabaseStats::default();
     stats.counts.webhooks = vec![WebhookCounts { name: "billing".into(), ..WebhookCounts::default() }];
     metrics.render(&shared_status, Some(&stats), NOW)
@@ -186,8 +187,9 @@ fn labels(exposition: &str, name: &str) -> String {
     }
     let shown = found.into_iter().map(|(label, mut values)| {
         values.sort_unstable();
+        values.dedup();
         match label {
-            "digest" | "generation" | "version" | "loop" | "webhook" => format!("`{label}`"),
+            "digest" | "generation" | "kind" | "version" | "loop" | "webhook" => format!("`{label}`"),
             _ => format!("`{label}`: {}", values.join(", ")),
         }
     });
@@ -223,5 +225,5 @@ fn labels_cannot_contain_event_data() {
         .filter_map(|pair| pair.split_once('=').map(|(name, _)| name))
         .collect();
     let known = ["actor", "digest", "generation", "holder", "le", "reason", "result", "state", "table", "version"];
-    assert!(labels.iter().all(|l| known.contains(l) || ["loop", "webhook"].contains(l)), "{labels:?}");
+    assert!(labels.iter().all(|l| known.contains(l) || ["kind", "level", "loop", "webhook"].contains(l)), "{labels:?}");
 }

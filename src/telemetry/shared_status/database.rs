@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::LiveTenants;
@@ -13,6 +14,7 @@ use crate::telemetry::attempts::AttemptLog;
 use crate::telemetry::heartbeat::LoopMonitor;
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::types::ConnectionState;
+use outboxd_core::maintenance::statistics::Retries;
 use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::tenants::types::TenantName;
 
@@ -31,7 +33,7 @@ pub enum DatabasePhase {
 }
 
 /// The role of this daemon's relay in the leader election.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RelayRole {
     /// The relay is disabled or not running.
@@ -63,11 +65,13 @@ pub struct ParkedAggregate {
 }
 
 /// The state of one durable consumer of the inbox.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ConsumerStatus {
     #[serde(skip)]
     pub durable: String,
+    /// Whether the consumer is pulling, or why it is not.
+    pub state: ConsumerState,
     /// The server has accepted the consumer's pull request.
     pub connected: bool,
     /// Why the consumer is not pulling. Empty if it is.
@@ -81,6 +85,34 @@ pub struct ConsumerStatus {
     pub trouble: String,
 }
 
+impl ConsumerStatus {
+    pub fn start(&mut self) {
+        (self.state, self.reason) = (ConsumerState::Starting, "not connected yet".into());
+    }
+
+    pub fn stand_by(&mut self) {
+        (self.state, self.reason) = (ConsumerState::Standby, "standing by: this daemon is not the leader".into());
+    }
+}
+
+/// What a durable consumer is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ConsumerState {
+    /// Its first attempt to connect is in progress.
+    Starting,
+    Pulling,
+    /// Another daemon is the leader of this database.
+    Standby,
+    /// Another daemon is pulling from the same durable consumer.
+    Waiting,
+    Failing,
+    /// It is not running, or the daemon is of another version.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
 /// What the leader knows about a webhook beyond what the database records.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LiveWebhookStatus {
@@ -92,10 +124,55 @@ pub struct LiveWebhookStatus {
     pub last_response: Option<(Millis, String)>,
     /// The same for the last request that did not deliver its event.
     pub last_error: Option<(Millis, String)>,
+    pub verdicts: Verdicts,
+}
+
+/// When an endpoint last accepted an event, and when it has rejected others since.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verdicts {
+    accepted_at: Option<Millis>,
+    /// The latest [`Self::STREAK`] times, oldest first.
+    rejected_at: Vec<Millis>,
+}
+
+impl Verdicts {
+    /// The number of rejections in a row that point to the endpoint rather than to the events.
+    pub const STREAK: usize = 3;
+
+    pub fn accept(&mut self, now: Millis) {
+        self.accepted_at = Some(now);
+        self.rejected_at.clear();
+    }
+
+    pub fn reject(&mut self, now: Millis) {
+        self.rejected_at.push(now);
+        self.keep_latest();
+    }
+
+    /// Adds the verdicts on the events of another tenant.
+    pub fn merge(&mut self, other: &Self) {
+        self.accepted_at = self.accepted_at.max(other.accepted_at);
+        self.rejected_at.extend(&other.rejected_at);
+        self.rejected_at.retain(|at| Some(*at) >= self.accepted_at);
+        self.rejected_at.sort_unstable();
+        self.keep_latest();
+    }
+
+    fn keep_latest(&mut self) {
+        self.rejected_at.drain(..self.rejected_at.len().saturating_sub(Self::STREAK));
+    }
+
+    /// Returns whether the endpoint rejects events and accepts none. Until it has accepted one in this process, what
+    /// the database records is enough.
+    pub fn is_rejecting(&self, retries: &Retries) -> bool {
+        let is_streak = |events: u64| events >= Self::STREAK as u64;
+        let is_recorded = self.accepted_at.is_none() && is_streak(retries.since_accepted);
+        retries.lasting && is_streak(retries.events) && (is_recorded || self.rejected_at.len() == Self::STREAK)
+    }
 }
 
 /// Descriptions of problems with the database. An empty string means that there is no such problem.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct DatabaseProblems {
     /// The process that holds the write lock, if known, for example `process 4711 (sqlite3)`.
@@ -298,6 +375,22 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn endpoint_is_rejecting_until_it_accepts_an_event_of_any_tenant() {
+        let retries = Retries { events: 3, since_accepted: 3, lasting: true, ..Retries::default() };
+        let (mut all, mut other) = (Verdicts::default(), Verdicts::default());
+        assert!(all.is_rejecting(&retries), "after a restart");
+        assert!(!all.is_rejecting(&Retries { since_accepted: 2, ..retries.clone() }));
+        assert!(!all.is_rejecting(&Retries { lasting: false, ..retries.clone() }));
+        (1..=5).for_each(|at| all.reject(at * 10));
+        other.accept(35);
+        all.merge(&other);
+        assert!(!all.is_rejecting(&retries));
+        all.reject(60);
+        assert!(all.is_rejecting(&retries));
+        assert!(!all.is_rejecting(&Retries { events: 1, ..retries }), "one event was rejected three times");
+    }
 
     #[test]
     fn reset_clears_the_state_of_the_open_database() {

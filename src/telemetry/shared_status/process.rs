@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopMonitor;
@@ -11,20 +12,29 @@ use outboxd_core::event::{Millis, time};
 use outboxd_core::jetstream::types::{ConnectionState, Outage};
 
 /// The state of the relay's NATS connection.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NatsStatus {
     /// False if the daemon runs without a broker. The other fields then keep their defaults.
     pub enabled: bool,
+    /// There is a connection, even if publishing is not possible.
     pub connected: bool,
-    /// The first attempt to connect is in progress, which is not an outage. Set only in the status document.
+    /// The first attempt to connect is in progress, which is not an outage.
     pub connecting: bool,
     /// Why publishing is not possible. Empty if it is.
     pub reason: String,
     /// When the current outage began or, if publishing works, when the connection was established (RFC 3339).
     pub since: Option<String>,
+    /// The version of the server.
     pub server: String,
+    /// Successful connections after the first.
     pub reconnects: u64,
+}
+
+impl NatsStatus {
+    pub fn can_publish(&self) -> bool {
+        self.connected && self.reason.is_empty()
+    }
 }
 
 impl Default for NatsStatus {
@@ -36,18 +46,25 @@ impl Default for NatsStatus {
 }
 
 /// The running configuration and the result of the last reload.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigStatus {
     /// Starts at 1. It is 0 if no daemon is running.
     pub generation: u64,
+    /// A hash of the effective values, including those from variables and flags.
     pub digest: String,
+    /// A hash of the values in the configuration file alone. Empty without a file, and null if no daemon is running.
+    #[serde(default)]
+    pub file_digest: Option<String>,
+    /// The result of the last reload.
     pub last_reload: LastReload,
+    /// What it changed, or why it was rejected.
     pub last_reload_message: String,
+    /// When it happened (RFC 3339).
     pub last_reload_at: Option<String>,
 }
 
 /// The state of the HTTP listener or the control socket.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ListenerStatus {
     /// The address or path. Empty if not listening.
     pub listen: String,
@@ -56,7 +73,7 @@ pub struct ListenerStatus {
 }
 
 /// The result of the last configuration reload.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum LastReload {
     /// The configuration has not been reloaded.
@@ -83,6 +100,8 @@ pub struct LiveProcessStatus {
     /// A graceful shutdown has begun.
     pub is_draining: bool,
     pub nats: NatsStatus,
+    /// The first attempt to connect to NATS has not ended yet.
+    pub is_connecting: bool,
     /// The generation of the last working connection.
     pub nats_generation: Option<u64>,
     /// The largest message that both the server and the stream accept. `None` before the first connection.
@@ -98,6 +117,7 @@ impl LiveProcessStatus {
     /// Updates the NATS fields from a connection state observed at `now`.
     pub fn record_connection_state(&mut self, state: &ConnectionState, now: Millis) {
         self.nats.connected = state.is_connected();
+        self.is_connecting = state.is_connecting();
         let mut is_new = self.nats.since.is_none();
         if let ConnectionState::Up { generation, capabilities, .. } = state {
             let previous = self.nats_generation.replace(*generation);

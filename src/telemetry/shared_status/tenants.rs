@@ -1,11 +1,12 @@
 //! The part of the live status that summarizes the tenants, for a daemon that serves one file per tenant.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::humanize::count;
 
 /// The number of tenants in each state, and of those with a symptom that any state can have.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct TenantCounts {
     /// Every file that matches the pattern.
@@ -14,8 +15,11 @@ pub struct TenantCounts {
     pub active: u64,
     /// Files that are not served. Includes `locked` and `duplicates`.
     pub failed: u64,
+    /// Files that another process has locked.
     pub locked: u64,
+    /// Files with the same source as another tenant's.
     pub duplicates: u64,
+    /// Files that are closed and have nothing due.
     pub idle: u64,
     /// Files with due work that wait for their turn or for a destination.
     pub waiting: u64,
@@ -29,6 +33,8 @@ pub struct TenantCounts {
     pub late: u64,
     /// Tenants that are served, and that need an operator for another reason, such as a failed event.
     pub degraded: u64,
+    /// Tenants without the tables or captures that the others have, and with no other problem.
+    pub incomplete: u64,
     /// Tenants that are polled because their files cannot be watched.
     pub polled: u64,
 }

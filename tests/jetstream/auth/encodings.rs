@@ -21,9 +21,7 @@ fn saved_forms(text: &str) -> Vec<Vec<u8>> {
 }
 
 fn assert_connects(settings: &PublishSettings, what: &str) {
-    let is_decided =
-        |link: &ConnectionState| !matches!(link, ConnectionState::Down { reason, .. } if reason == "not connected yet");
-    let link = TestBroker::start(settings.clone()).await_state(what, is_decided);
+    let link = TestBroker::start(settings.clone()).await_state(what, |link| !link.is_connecting());
     assert!(link.capabilities().is_some(), "{what}: {link:?}");
 }
 

@@ -4,9 +4,10 @@
 //! position. No index covers the latter, so only the first [`SCAN_LIMIT`] are read, and the rest are sampled.
 
 use rusqlite::{Connection, Row};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::unsigned;
+use super::{Retries, unsigned};
 use crate::event::{Millis, Seq};
 use crate::outbox::rows::timestamp;
 use crate::schema::webhooks::resumes;
@@ -36,18 +37,20 @@ pub struct WebhookCounts {
     /// The number of `resume` commands so far.
     pub resumes: i64,
     pub backlog: WebhookBacklog,
+    pub retries: Option<Box<Retries>>,
     /// The time and text of the latest error of an unfinished delivery.
     pub last_error: Option<(Millis, String)>,
 }
 
 /// Counts of the events that a webhook has not received.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct WebhookBacklog {
-    /// Includes events that `filter` has not been applied to yet.
+    /// Includes scheduled events, and those that `filter` has not been applied to yet. Estimated for a large backlog.
     pub pending: u64,
     /// The pending events whose `available_at` is in the future.
     pub scheduled: u64,
+    /// Events that wait for an operator.
     pub failed: u64,
     /// The number of aggregates with a pending event that is blocked by a failed one.
     pub held_aggregates: u64,
@@ -83,6 +86,7 @@ impl WebhookCounts {
                 held_aggregates: conn.fetch_one(HELD, (name, SCAN_LIMIT), |row| unsigned(row, 0))?,
                 oldest_pending_age_seconds: since.map_or(0.0, |since| (now - since).max(0) as f64 / 1_000.0),
             },
+            retries: if rows > inactive { Retries::of_webhook(conn, &webhook, now)? } else { None },
             last_error: conn
                 .fetch_optional(LAST_ERROR, (name, SCAN_LIMIT), |row| Ok((row.get(0)?, text(row, 1)?.into_owned())))?,
             is_configured: webhook.is_configured,

@@ -125,3 +125,41 @@ fn expired_pause_is_not_reported() {
         assert_eq!(db.counts().paused_until, expected);
     }
 }
+
+#[test]
+fn retries_are_lasting_only_after_a_long_wait_or_several_attempts() {
+    let db = Fixture::new();
+    db.insert(2, "a", "order.placed", -9, -9);
+    db.insert(1, "b", "order.placed", -9, -9);
+    db.insert(1, "c", "order.placed", -9, -9);
+    db.insert(1, "d", "user.created", -9, -9);
+    db.delivery(2, "pending", 0, None);
+    assert_eq!(db.counts().retries, None);
+    let retries = |attempts, due| {
+        db.delivery(1, "pending", attempts, Some(due));
+        db.delivery(4, "pending", 1, Some(5));
+        let update = "UPDATE outboxd_webhook_deliveries SET last_error_at = ?1 + seq WHERE attempts > 0";
+        db.conn.execute(update, [NOW]).unwrap();
+        db.conn.execute("UPDATE outboxd_webhooks SET position = 5", []).unwrap();
+        *db.counts().retries.unwrap()
+    };
+    let last_error = "error of 4".to_owned();
+    // The webhook has accepted event 3, and does not take event 5.
+    let brief = Retries { events: 2, blocked_aggregates: 1, lasting: false, last_error, since_accepted: 1 };
+    assert_eq!(retries(1, 5), brief);
+    assert_eq!([retries(2, 60).lasting, retries(3, 1).lasting], [true, true]);
+}
+
+#[test]
+fn retries_of_the_stream_are_counted_with_the_aggregates_behind_them() {
+    let db = Fixture::new();
+    db.insert(2, "a", "order.placed", -90, -90);
+    db.insert(1, "b", "order.placed", -90, -90);
+    let retries = |failing_for: Millis| {
+        let update = "UPDATE outbox_events SET attempt_count = 2, failing_since = ?1, last_error = 'no' WHERE seq <> 2";
+        db.conn.execute(update, [NOW - failing_for]).unwrap();
+        Retries::of_stream(&db.conn, NOW).unwrap().map(|found| (found.events, found.blocked_aggregates, found.lasting))
+    };
+    assert_eq!(Retries::of_stream(&db.conn, NOW).unwrap(), None);
+    assert_eq!([retries(1_000), retries(40_000)], [Some((2, 1, false)), Some((2, 1, true))]);
+}

@@ -1,0 +1,793 @@
+//! The catalog of problems: what can be wrong, how each view ranks it, how it is found, and what is said about it.
+//!
+//! To add a problem, add a variant, report it in [`find`], and describe it in [`Problem::describe`]. Every view then
+//! shows it.
+
+use super::description::Description;
+use super::facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
+use super::kind::{Check, Policy, catalog};
+use super::{ProblemLevel, ProblemTopic};
+use crate::control::status::{PauseEnd, Status, TenantProblem, TenantsStatus, WebhookStatus};
+use crate::telemetry::humanize::{abridged, bytes, count, count_with, duration, shortlist};
+use crate::telemetry::shared_status::{
+    ConfigStatus, ConsumerState, DaemonState, DatabaseProblems, LastReload, NatsStatus, RelayRole, WebhookState,
+};
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::check::Level::{Fail, Warn};
+use outboxd_core::maintenance::statistics::{FileSizes, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
+use outboxd_core::suggest;
+use outboxd_core::tenants::types::Condition;
+
+/// An event is late if it has been due for longer than this while nothing prevents publishing.
+pub const LATE_SECONDS: f64 = 60.0;
+
+/// A write lock is reported after the first of these times. After the second it is no ordinary transaction.
+const LOCKED_SECONDS: f64 = 1.0;
+const LOCKED_LONG_SECONDS: f64 = 30.0;
+
+/// Warn if the disk will be full within this time, which is long enough to cover a weekend.
+const DISK_WARNING_SECONDS: f64 = 3.0 * 86_400.0;
+
+/// The size at which a tenant's WAL is a problem. The total size cannot tell one large WAL from many small ones.
+const LARGE_WAL_BYTES: u64 = 256 << 20;
+
+/// How long the first attempt to connect may take before it counts as an outage.
+pub const STARTUP_SECONDS: f64 = 10.0;
+
+const FAIL: Option<ProblemLevel> = Some(ProblemLevel::Fail);
+const WARN: Option<ProblemLevel> = Some(ProblemLevel::Warn);
+
+// The columns are the kind, the topic, the level in `status`, the check and level in `doctor`, and the class in the list
+// of tenants. A `probed` check is one that `doctor` also examines itself.
+catalog! {
+    Stuck { task: &'a str } =>
+        "stuck", Stuck, FAIL, Check::new("daemon", Fail), Some(Stalled);
+    TablesDropped { why: &'a str } =>
+        "tables_dropped", Dropped, FAIL, Check::probed("schema", Fail), Some(Stalled);
+    ObjectsMissing { objects: &'a [String] } =>
+        "objects_missing", Schema, FAIL, Check::probed("schema", Fail), Some(Warning);
+    Halted { status: &'a Status } =>
+        "halted", Halted, FAIL, Check::new("daemon", Fail), None;
+    Unwritable { why: &'a str } =>
+        "unwritable", Unwritable, FAIL, Check::new("database", Fail), Some(Stalled);
+    Locked { by: &'a str, seconds: f64, path: &'a str } =>
+        "locked", Locked, WARN, Check::new("write lock", Warn), None;
+    LockedLong { by: &'a str, seconds: f64, path: &'a str } =>
+        "locked_long", Locked, FAIL, Check::new("write lock", Warn), Some(Stalled);
+    NatsUnavailable { nats: &'a NatsStatus } =>
+        "nats_unavailable", Nats, FAIL, Check::probed("nats", Warn), None;
+    DiskLow { free: u64 } =>
+        "disk_low", Disk, FAIL, Check::probed("disk", Warn), None;
+    DiskFilling { seconds: f64 } =>
+        "disk_filling", Disk, WARN, Check::new("disk", Warn), None;
+    WalKept { why: &'a str } =>
+        "wal_kept", Wal, WARN, Check::probed("write-ahead log", Warn), Some(Warning);
+    Maintenance {} =>
+        "maintenance", Maintenance, WARN, Check::new("daemon", Warn), None;
+    MaintenanceUnfinished {} =>
+        "maintenance_unfinished", Maintenance, WARN, Check::new("maintenance", Warn), Some(Warning);
+    Paused { until: Millis } =>
+        "paused", Paused, WARN, Check::new("daemon", Warn), Some(Paused);
+    ReloadRejected { config: &'a ConfigStatus } =>
+        "reload_rejected", Reload, WARN, Check::new("running configuration", Warn), None;
+    SourceShared { host: &'a str } =>
+        "source_shared", DuplicateSource, WARN, Check::probed("source", Warn), None;
+
+    RelayDisabled { outbox: OutboxCounts } =>
+        "relay_disabled", Late, FAIL, Check::new("backlog", Warn), None;
+    Late { outbox: OutboxCounts, rate_limit: Option<&'a str> } =>
+        "late", Late, FAIL, Check::new("backlog", Warn), None;
+    /// Events are late for a reason that `status` reports as a problem of its own.
+    Overdue { pending: u64, seconds: f64 } =>
+        "overdue", Late, None, Check::new("backlog", Warn), Some(Late);
+    EventsFailed { outbox: OutboxCounts } =>
+        "events_failed", Failed, FAIL, Check::new("failed events", Warn), Some(FailedEvents);
+    EventsRetrying { retries: &'a Retries } =>
+        "events_retrying", Parked, WARN, Check::new("backlog", Warn), Some(Rejected);
+    Parked { parked: &'a ParkedFacts<'a> } =>
+        "parked", Parked, WARN, Check::new("parked aggregates", Warn), Some(Rejected);
+
+    /// The daemon has seen a capture break, or has repaired one in the last hour.
+    ChangesUncaptured { problems: &'a DatabaseProblems, missed: &'a [String] } =>
+        "changes_uncaptured", Capture, WARN, Check::new("captured tables", Warn), Some(Warning);
+    ChangesMissed { tables: &'a [String] } =>
+        "changes_missed", Capture, WARN, Check::new("captured tables", Warn), Some(Warning);
+    CaptureOutdated { problems: &'a DatabaseProblems } =>
+        "capture_outdated", Capture, WARN, Check::probed("captured tables", Warn), Some(Warning);
+
+    InboxDisconnected { reason: &'a str } =>
+        "inbox_disconnected", Inbox, WARN, Check::probed("inbox", Warn), None;
+    InboxWaiting { events: u64, durable: Option<&'a str>, reason: &'a str } =>
+        "inbox_waiting", Inbox, WARN, Check::probed("waiting inbound events", Warn), None;
+    DeadLetters { inbox: InboxCounts } =>
+        "dead_letters", DeadLetters, WARN, Check::new("inbound dead letters", Warn), None;
+    /// The count never returns to zero, so it would stay in `status` for good.
+    InboxMissed { messages: u64 } =>
+        "inbox_missed", Inbox, None, Check::new("inbound messages", Warn), None;
+
+    WebhookRemoved { name: &'a str, backlog: WebhookBacklog } =>
+        "webhook_removed", Webhook, WARN, Check::new("webhook", Warn), None;
+    WebhookUnavailable { webhook: &'a WebhookStatus } =>
+        "webhook_unavailable", Webhook, FAIL, Check::new("webhook", Fail), None;
+    WebhookGone { name: &'a str, response: &'a str } =>
+        "webhook_gone", Webhook, FAIL, Check::new("webhook", Fail), Some(Rejected);
+    WebhookPaused { name: &'a str, until: Millis } =>
+        "webhook_paused", Webhook, WARN, Check::new("webhook", Warn), Some(Paused);
+    WebhookRejecting { name: &'a str, retries: &'a Retries } =>
+        "webhook_rejecting", Webhook, FAIL, Check::new("webhook", Fail), None;
+    WebhookRetrying { name: &'a str, retries: &'a Retries } =>
+        "webhook_retrying", Webhook, WARN, Check::new("webhook", Warn), Some(Rejected);
+    WebhookEventsFailed { name: &'a str, backlog: WebhookBacklog } =>
+        "webhook_events_failed", Webhook, FAIL, Check::new("webhook", Fail), Some(FailedEvents);
+    WebhookLate { name: &'a str, seconds: f64 } =>
+        "webhook_late", Webhook, FAIL, Check::new("webhook", Fail), None;
+
+    TenantUnusable { name: &'a str, why: &'a str } =>
+        "tenant_unusable", Tenants, FAIL, Check::probed("database", Fail), Some(Unusable);
+    TenantDuplicate { name: &'a str, of: &'a str } =>
+        "tenant_duplicate", Tenants, FAIL, Check::probed("source", Fail), Some(Duplicate);
+    TenantLocked { name: &'a str, why: &'a str } =>
+        "tenant_locked", Tenants, WARN, Check::probed("database", Warn), Some(Locked);
+    /// An inspection has found a broken or outdated capture, or dropped tables.
+    TenantSchema { name: &'a str, warnings: &'a [String] } =>
+        "tenant_schema", Tenants, WARN, Check::probed("captured tables", Warn), Some(Warning);
+    TenantWalLarge { name: &'a str, size: u64 } =>
+        "tenant_wal_large", Tenants, WARN, Check::probed("write-ahead log", Warn), Some(Warning);
+    TenantUninitialized { name: &'a str } =>
+        "tenant_uninitialized", Tenants, WARN, Check::probed("database", Warn), Some(Incomplete);
+    TenantUncaptured { name: &'a str, tables: &'a [String] } =>
+        "tenant_uncaptured", Tenants, WARN, Check::new("captured tables", Warn), Some(Incomplete);
+
+    TenantsFailed { tenants: &'a TenantsStatus } =>
+        "tenants_failed", Tenants, FAIL, Check::new("tenants", Fail), None;
+    /// The tenants that are not served are all locked, which usually ends without an operator.
+    TenantsLocked { tenants: &'a TenantsStatus } =>
+        "tenants_locked", Tenants, WARN, Check::new("tenants", Warn), None;
+    TenantsDegraded { tenants: &'a TenantsStatus } =>
+        "tenants_degraded", Tenants, WARN, Check::new("tenants", Warn), None;
+    TenantsIncomplete { tenants: &'a TenantsStatus } =>
+        "tenants_incomplete", Tenants, WARN, Check::new("tenants", Warn), None;
+    TenantsPaused { tenants: &'a TenantsStatus } =>
+        "tenants_paused", Tenants, WARN, Check::new("tenants", Warn), None;
+    TenantsPolled { why: &'a str } =>
+        "tenants_polled", Tenants, WARN, Check::new("file watches", Warn), None;
+}
+
+/// Returns all problems. Those that stop everything come before partial ones.
+///
+/// It runs for every tenant in every status, and therefore builds no text.
+pub(in crate::control) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
+    let mut found = Vec::new();
+    find_in_database(facts, &mut found);
+    if let Some(status) = facts.status {
+        find_in_daemon(status, &mut found);
+    }
+    if let Some(tenant) = &facts.tenant {
+        find_in_tenant(tenant, &mut found);
+    }
+    find_in_outbox(facts, &mut found);
+    if let Some(status) = facts.status {
+        find_in_inbox(status, &mut found);
+    }
+    found.extend((facts.parked.aggregates > 0).then_some(Problem::Parked { parked: &facts.parked }));
+    if let Some(Status { inbox, config, .. }) = facts.status {
+        found.extend((inbox.counts.dead > 0).then_some(Problem::DeadLetters { inbox: inbox.counts }));
+        found.extend((inbox.counts.missed > 0).then_some(Problem::InboxMissed { messages: inbox.counts.missed }));
+        found.extend((config.last_reload == LastReload::Rejected).then_some(Problem::ReloadRejected { config }));
+    }
+    facts.webhooks.iter().for_each(|webhook| find_in_webhook(webhook, facts, &mut found));
+    if facts.can_write() && facts.may_be_late() {
+        for WebhookStatus { name, state, backlog, .. } in facts.status.iter().flat_map(|status| &status.webhooks) {
+            let seconds = backlog.oldest_pending_age_seconds;
+            let is_late = *state == WebhookState::Active && seconds > LATE_SECONDS;
+            found.extend(is_late.then_some(Problem::WebhookLate { name, seconds }));
+        }
+    }
+    found
+}
+
+fn present(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn any(names: &[String]) -> Option<&[String]> {
+    Some(names).filter(|names| !names.is_empty())
+}
+
+impl Facts<'_> {
+    fn can_write(&self) -> bool {
+        self.locked_seconds <= LOCKED_SECONDS && self.problems.unwritable.is_empty()
+    }
+
+    /// Returns false if the only late events are those of tenants that are paused or not served.
+    fn may_be_late(&self) -> bool {
+        self.status.is_none_or(|Status { tenants, tenant, .. }| {
+            tenants.as_ref().is_none_or(|tenants| tenants.counts.late > 0)
+                && !tenant.as_ref().and_then(|tenant| tenant.problem).is_some_and(TenantProblem::is_failure)
+        })
+    }
+}
+
+fn find_in_database<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
+    let Facts { problems, locked_seconds: seconds, .. } = *facts;
+    found.extend(facts.stuck.iter().map(|task| Problem::Stuck { task }));
+    found.extend(present(&problems.dropped).map(|why| Problem::TablesDropped { why }));
+    found.extend(any(facts.missing_objects).map(|objects| Problem::ObjectsMissing { objects }));
+    match facts.status {
+        Some(status) if status.state == DaemonState::Halted => found.push(Problem::Halted { status }),
+        _ => found.extend(present(&problems.unwritable).map(|why| Problem::Unwritable { why })),
+    }
+    let (by, path) = (problems.locked_by.as_str(), facts.status.map_or("", |status| status.database.path.as_str()));
+    if seconds > LOCKED_LONG_SECONDS {
+        found.push(Problem::LockedLong { by, seconds, path });
+    } else if seconds > LOCKED_SECONDS {
+        found.push(Problem::Locked { by, seconds, path });
+    }
+    found.extend(facts.is_maintenance_unfinished.then_some(Problem::MaintenanceUnfinished {}));
+}
+
+fn find_in_daemon<'a>(status: &'a Status, found: &mut Vec<Problem<'a>>) {
+    let Status { nats, relay, database, .. } = status;
+    let is_needed = nats.enabled && relay.role != RelayRole::Off && status.state != DaemonState::Halted;
+    found.extend((is_needed && !nats.can_publish() && !nats.connecting).then_some(Problem::NatsUnavailable { nats }));
+    let sizes: FileSizes = database.sizes;
+    found.extend(sizes.disk_free_bytes.filter(|_| sizes.is_disk_low()).map(|free| Problem::DiskLow { free }));
+    let Some(tenants) = &status.tenants else { return };
+    let counts = tenants.counts;
+    if counts.failed > counts.locked {
+        found.push(Problem::TenantsFailed { tenants });
+    } else if counts.failed > 0 {
+        found.push(Problem::TenantsLocked { tenants });
+    }
+    found.extend((counts.degraded > 0).then_some(Problem::TenantsDegraded { tenants }));
+    found.extend((counts.incomplete > 0).then_some(Problem::TenantsIncomplete { tenants }));
+    found.extend((counts.paused > 0 && !status.is_paused()).then_some(Problem::TenantsPaused { tenants }));
+    found.extend(present(&tenants.watch_problem).map(|why| Problem::TenantsPolled { why }));
+}
+
+fn find_in_tenant<'a>(tenant: &'a TenantFacts<'a>, found: &mut Vec<Problem<'a>>) {
+    let TenantFacts { name, wal_bytes: size, .. } = *tenant;
+    found.extend(match tenant.condition {
+        Condition::Failed(why) => Some(Problem::TenantUnusable { name, why }),
+        Condition::Locked(why) => Some(Problem::TenantLocked { name, why }),
+        Condition::Duplicate { of } => Some(Problem::TenantDuplicate { name, of }),
+        Condition::Uninitialized => tenant.should_be_initialized.then_some(Problem::TenantUninitialized { name }),
+        Condition::Unknown | Condition::Idle | Condition::Waiting | Condition::Active => None,
+    });
+    found.extend(any(tenant.warnings).map(|warnings| Problem::TenantSchema { name, warnings }));
+    found.extend((size > LARGE_WAL_BYTES).then_some(Problem::TenantWalLarge { name, size }));
+    found.extend(any(tenant.missing_captures).map(|tables| Problem::TenantUncaptured { name, tables }));
+}
+
+fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
+    let Facts { outbox, problems, missed, .. } = *facts;
+    found.extend(find_delay(facts));
+    // Without a stream, the outbox's failed events are those of the webhooks.
+    let is_summary = !facts.has_stream && facts.webhooks.iter().any(|webhook| webhook.backlog.failed > 0);
+    found.extend((outbox.failed > 0 && !is_summary).then_some(Problem::EventsFailed { outbox }));
+    let retries = facts.retries.filter(|retries| retries.lasting && facts.paused_until.is_none());
+    found.extend(retries.map(|retries| Problem::EventsRetrying { retries }));
+    let state = facts.status.map(|status| status.state);
+    found.extend((state == Some(DaemonState::Maintenance)).then_some(Problem::Maintenance {}));
+    found.extend(facts.paused_until.map(|until| Problem::Paused { until }));
+    let full_in = facts.status.and_then(|status| status.database.disk_full_in_seconds);
+    found.extend(full_in.filter(|left| *left < DISK_WARNING_SECONDS).map(|seconds| Problem::DiskFilling { seconds }));
+    found.extend(present(&problems.wal_kept).map(|why| Problem::WalKept { why }));
+    if problems.uncaptured.is_empty() {
+        found.extend(any(missed).map(|tables| Problem::ChangesMissed { tables }));
+    } else {
+        found.push(Problem::ChangesUncaptured { problems, missed });
+    }
+    found.extend(present(&problems.capture_drift).map(|_| Problem::CaptureOutdated { problems }));
+    found
+        .extend(facts.status.and_then(|status| present(&status.relay.twin)).map(|host| Problem::SourceShared { host }));
+}
+
+fn find_delay<'a>(facts: &'a Facts<'a>) -> Option<Problem<'a>> {
+    let outbox = facts.outbox;
+    let Some(Status { state, relay, nats, .. }) = facts.status else {
+        // The daemon's state is the same for all tenants, so their list leaves the cause to `status`.
+        let webhooks = facts.webhooks.iter().filter(|webhook| webhook.is_configured && webhook.paused_until.is_none());
+        let stream = if facts.has_stream { outbox.oldest_pending_age_seconds } else { 0.0 };
+        let seconds = webhooks.map(|webhook| webhook.backlog.oldest_pending_age_seconds).fold(stream, f64::max);
+        let is_late = seconds > LATE_SECONDS && facts.paused_until.is_none();
+        return is_late.then_some(Problem::Overdue { pending: outbox.pending, seconds });
+    };
+    let seconds = outbox.oldest_pending_age_seconds;
+    if seconds <= LATE_SECONDS || *state != DaemonState::Running || !facts.may_be_late() {
+        return None;
+    }
+    let is_unhindered = nats.can_publish() && facts.can_write() && facts.parked.aggregates == 0;
+    Some(match relay.role {
+        RelayRole::Off => Problem::RelayDisabled { outbox },
+        RelayRole::Active if is_unhindered => Problem::Late { outbox, rate_limit: relay.rate_limit.as_deref() },
+        _ => Problem::Overdue { pending: outbox.pending, seconds },
+    })
+}
+
+fn find_in_inbox<'a>(status: &'a Status, found: &mut Vec<Problem<'a>>) {
+    let Status { inbox, nats, relay, .. } = status;
+    let is_starting = status.uptime_seconds < STARTUP_SECONDS;
+    let is_interrupted = inbox.durables.iter().any(|durable| match durable.consumer.state {
+        ConsumerState::Pulling | ConsumerState::Standby => false,
+        ConsumerState::Failing => true,
+        ConsumerState::Starting | ConsumerState::Waiting => !is_starting,
+        ConsumerState::Unknown => {
+            !durable.consumer.reason.is_empty() && !is_starting && relay.role != RelayRole::Standby
+        }
+    });
+    // An outage of NATS is not reported a second time.
+    if is_interrupted && (nats.connected || relay.role == RelayRole::Off) {
+        found.push(Problem::InboxDisconnected { reason: &inbox.reason });
+    }
+    let before = found.len();
+    found.extend(inbox.durables.iter().filter_map(|durable| {
+        let (events, reason) = (durable.consumer.waiting, present(&durable.consumer.trouble)?);
+        Some(Problem::InboxWaiting { events, durable: Some(&durable.counts.durable), reason })
+    }));
+    // Without a running consumer, the database still tells whether events wait for their handler.
+    if let Some(reason) = present(&inbox.waiting.reason).filter(|_| found.len() == before) {
+        found.push(Problem::InboxWaiting { events: inbox.waiting.events, durable: None, reason });
+    }
+}
+
+fn find_in_webhook<'a>(webhook: &'a WebhookFacts<'a>, facts: &Facts<'_>, found: &mut Vec<Problem<'a>>) {
+    let WebhookFacts { name, backlog, .. } = *webhook;
+    if !webhook.is_configured {
+        return found.push(Problem::WebhookRemoved { name, backlog });
+    }
+    let outage = webhook.status.filter(|status| status.state == WebhookState::Outage);
+    let retries = webhook.retries.filter(|retries| retries.lasting && facts.paused_until.is_none());
+    let is_rejecting = webhook.status.is_some_and(|status| status.rejecting);
+    found.extend(match (outage, webhook.paused_until, present(webhook.pause_reason), retries) {
+        (Some(webhook), ..) => Some(Problem::WebhookUnavailable { webhook }),
+        (None, Some(_), Some(response), _) => Some(Problem::WebhookGone { name, response }),
+        (None, Some(until), None, _) => Some(Problem::WebhookPaused { name, until }),
+        (None, None, _, Some(retries)) if is_rejecting => Some(Problem::WebhookRejecting { name, retries }),
+        (None, None, _, retries) => retries.map(|retries| Problem::WebhookRetrying { name, retries }),
+    });
+    found.extend((backlog.failed > 0).then_some(Problem::WebhookEventsFailed { name, backlog }));
+}
+
+impl Problem<'_> {
+    /// Returns what each view says. Suggested commands are those for the current target.
+    pub(in crate::control) fn describe(&self) -> Description {
+        let see_status = || format!("see `{}`", suggest!(Status));
+        match *self {
+            Self::Stuck { task } => Description::new("A task of the daemon is stuck", task).in_list(task).in_doctor(
+                task,
+                "see `journalctl -u outboxd`; the systemd watchdog restarts the daemon, otherwise restart it manually",
+            ),
+            Self::TablesDropped { why } => {
+                Description::new("outboxd's tables were dropped", why).in_list(why).in_doctor(why, suggest!(DbInit))
+            }
+            Self::ObjectsMissing { objects } => {
+                let (all, init) = (objects.join(", "), suggest!(DbInit));
+                let advice = format!("The daemon will restore them shortly; run `{init}` to restore them now.");
+                Description::new("Some of outboxd's views, triggers or indexes are missing", format!("{all}. {advice}"))
+                    .with_items(shortlist(objects.iter()), advice)
+                    .in_list(format!("{all} missing; run `{init}`"))
+                    .in_doctor(format!("{all} missing"), init)
+            }
+            Self::Halted { status } => Description::new("The daemon has halted", &status.last_error).in_doctor(
+                &status.doing,
+                format!("look for the first error in `journalctl -u outboxd`, and {}", see_status()),
+            ),
+            Self::Unwritable { why } => Description::new(
+                "The database is not writable",
+                format!("{why}. Publishing resumes automatically once it is writable."),
+            )
+            .in_list(why)
+            .in_doctor(
+                format!("the daemon cannot write to it: {why}"),
+                "free up disk space, or correct the file's owner and mode; publishing then resumes automatically",
+            ),
+            Self::Locked { by, seconds, path } | Self::LockedLong { by, seconds, path } => {
+                let held = format!("has held the write lock for {}", duration(seconds));
+                let headline = format!("{} {held}", present(by).unwrap_or("Another program"));
+                Description::new(&headline, "All other writes are blocked until it is released. No events are lost.")
+                    .in_list(headline)
+                    .in_doctor(format!("another process {held}"), format!("find the process with `fuser -v {path}`"))
+            }
+            Self::NatsUnavailable { nats } => {
+                let headline =
+                    if nats.connected { "NATS is connected, but publishing is blocked" } else { "NATS is unreachable" };
+                let reason = present(&nats.reason).map_or(String::new(), |reason| format!(" ({reason})"));
+                let since = since(nats.since.as_deref());
+                Description::new(headline, format!("{since}Events are kept and will be published in order.{reason}"))
+                    .in_doctor(
+                        format!("the daemon cannot publish{reason}"),
+                        "compare the daemon's [nats] and environment with this shell's; it retries automatically",
+                    )
+            }
+            Self::DiskLow { free } => Description::new(
+                "The disk is nearly full",
+                format!("Only {} is free. A full disk also stops the application.", bytes(free)),
+            )
+            .in_doctor(format!("only {} is free", bytes(free)), "free up space, or shorten retention.published"),
+            Self::DiskFilling { seconds } => Description::new(
+                format!("The disk will be full in {}", duration(seconds)),
+                "This estimate assumes the current rate of growth.",
+            )
+            .in_doctor(
+                format!("it will be full in {} at the current rate of growth", duration(seconds)),
+                "free up space, and find out what is writing to the disk with `du -x --max-depth=2 /`",
+            ),
+            Self::WalKept { why } => Description::new("The write-ahead log cannot be truncated", why)
+                .in_list(why)
+                .in_doctor(why, "end the long-running transaction"),
+            Self::Maintenance {} => Description::new(
+                "The database is closed for maintenance",
+                "Events are kept and will be published when `outboxd maintenance` has finished.",
+            )
+            .in_doctor("it has closed the database for maintenance", "wait; it reopens the database afterwards"),
+            Self::MaintenanceUnfinished {} => {
+                let what = "`outboxd maintenance` was interrupted, so the migration's changes have no events yet";
+                let (fix, finish) = (finish_maintenance(), suggest!(Maintenance, "--", "true"));
+                let detail =
+                    format!("Its changes to captured tables have no events yet. Start the daemon, or run `{finish}`.");
+                Description::new("A maintenance was interrupted", detail)
+                    .in_list(format!("{what}; {fix}"))
+                    .in_doctor(what, fix)
+            }
+            Self::Paused { until } => {
+                let (end, resume) = (PauseEnd::new(until), suggest!(Resume));
+                let (detail, reason) = match &end {
+                    PauseEnd::OnResume => ("Until it is resumed.".to_owned(), format!("you run `{resume}`")),
+                    PauseEnd::At(time) => (format!("Until {time}."), time.clone()),
+                };
+                let fix = format!("run `{resume}`; `{}` shows who paused it", suggest!(Audit));
+                Description::new("Publishing is paused", detail)
+                    .in_list(format!("publishing is paused until {reason}"))
+                    .in_doctor(format!("paused until {end}"), fix)
+            }
+            Self::ReloadRejected { config: ConfigStatus { generation, last_reload_message: why, .. } } => {
+                let advice = format!("Configuration generation {generation} remains in effect.");
+                let (check, reload) = (suggest!(ConfigCheck), suggest!(Reload, "--wait"));
+                Description::new("The last reload was rejected", format!("{advice} {why}"))
+                    .with_items(shortlist(why.lines()), advice)
+                    .in_doctor(
+                        format!("the last reload was rejected, generation {generation} remains active: {why}"),
+                        format!(
+                            "run `{check}`, then `{reload}`; if a key requires a restart, run `systemctl restart \
+                             outboxd`"
+                        ),
+                    )
+            }
+            Self::SourceShared { host } => Description::new(
+                "Another relay publishes under the same source",
+                format!("It runs on {host}. One of the two databases is a copy and needs its own `source`."),
+            )
+            .in_doctor(
+                format!("a relay on {host} publishes under the same source"),
+                "give the copy its own source with source = \"NAME\" in its config.toml",
+            ),
+
+            Self::RelayDisabled { outbox: OutboxCounts { pending, oldest_pending_age_seconds: seconds, .. } } => {
+                Description::new(
+                    format!("Events have been pending for {}, and this daemon does not publish", duration(seconds)),
+                    "relay.enabled is false in its configuration.",
+                )
+                .in_doctor(backlog(pending, seconds), "set relay.enabled = true, and restart the daemon")
+            }
+            Self::Late { outbox: OutboxCounts { pending, oldest_pending_age_seconds: seconds, .. }, rate_limit } => {
+                let headline = format!("Publishing is behind: the oldest event has been due for {}", duration(seconds));
+                let detail = match rate_limit {
+                    Some(limit) => format!("relay.max_rate allows {limit}."),
+                    None => "Events are arriving faster than they are published.".into(),
+                };
+                Description { headline, detail, ..Problem::Overdue { pending, seconds }.describe() }
+            }
+            Self::Overdue { pending, seconds } => {
+                let causes = "a rejected subject, a lock, or events arriving faster than they are published";
+                Description::new("Events are late", backlog(pending, seconds))
+                    .in_list(format!("its oldest event has been due for {}", duration(seconds)))
+                    .in_doctor(backlog(pending, seconds), format!("{} for the cause: {causes}", see_status()))
+            }
+            Self::EventsFailed { outbox: OutboxCounts { failed, held_aggregates, .. } } => {
+                let (headline, held) =
+                    (format!("{} failed", count(failed, "event")), count(held_aggregates, "aggregate"));
+                let detail = match held_aggregates {
+                    0 => "No other events are blocked.".into(),
+                    _ => format!("Later events of {held} are blocked until you retry or discard the failed ones."),
+                };
+                let list = suggest!(EventsList, "--status", "failed");
+                let (retry, discard) = (suggest!(EventsRetry, "ID"), suggest!(EventsDiscard, "ID", "--reason", "WHY"));
+                Description::new(&headline, detail).in_list(format!("{headline}; see `{list}`")).in_doctor(
+                    format!("{failed} failed, {held} blocked behind a failed event"),
+                    format!("see the errors with `{list}`, then run `{retry}` or `{discard}`"),
+                )
+            }
+            Self::EventsRetrying { retries } => {
+                let list = suggest!(EventsList, "--status", "retrying");
+                let advice = format!("{} `{list}` shows the reasons.", blocked_by(retries));
+                with_response(format!("{} for a retry", waiting(retries)), &retries.last_error, advice)
+            }
+            Self::Parked { parked: ParkedFacts { aggregates, first } } => {
+                let headline = format!("NATS is not accepting the events of {}", count(*aggregates, "aggregate"));
+                let named = Vec::from_iter(first.iter().map(|(aggregate, reason)| format!("{aggregate}: {reason}")));
+                let example = first.first().map_or(String::new(), |(aggregate, why)| format!(": {aggregate}, {why}"));
+                Description::new(&headline, named.join("; "))
+                    .in_list(format!("{headline} ({})", named.first().map_or("", String::as_str)))
+                    .with_items(named, "The events are kept and retried. Other aggregates are not affected.")
+                    .in_doctor(
+                        format!("{aggregates} waiting to retry a rejected or unanswered subject{example}"),
+                        "allow the NATS user to publish to the subject and make sure that a stream covers it; retries \
+                         are automatic",
+                    )
+            }
+
+            Self::ChangesUncaptured { problems: DatabaseProblems { uncaptured, uncaptured_tables, .. }, missed } => {
+                let (backfill, list) = (suggest!(CaptureBackfill, "--missed"), suggest!(CaptureList));
+                let (advice, fix) = match missed {
+                    [] => (format!("`{list}` shows the state of every capture."), format!("see `{list}`")),
+                    _ => (
+                        format!("If rows changed in that time, run `{backfill}` to publish them."),
+                        format!("run `{backfill}` to publish the rows of {}", abridged(missed)),
+                    ),
+                };
+                Description::new(changes_without_event(uncaptured_tables), uncaptured)
+                    .with_items(uncaptured_tables.clone(), advice)
+                    .in_list(uncaptured)
+                    .in_doctor(uncaptured, fix)
+            }
+            Self::ChangesMissed { tables } => {
+                let what = format!("changes to {} may have no event", abridged(tables));
+                let fix = format!("run `{}`", suggest!(CaptureBackfill, "--missed"));
+                let both = format!("{what}; {fix}");
+                Description::new(changes_without_event(tables), &both).in_list(both).in_doctor(what, fix)
+            }
+            Self::CaptureOutdated { problems: DatabaseProblems { capture_drift, drifted_tables: tables, .. } } => {
+                let headline = if tables.len() > 1 { "Captures are out of date" } else { "A capture is out of date" };
+                let refresh = suggest!(CaptureRefresh);
+                Description::new(headline, capture_drift)
+                    .with_items(tables.clone(), format!("Run `{refresh}`."))
+                    .in_doctor(capture_drift, refresh)
+            }
+
+            Self::InboxDisconnected { reason } => Description::new("The inbox is not receiving messages", reason)
+                .in_doctor(format!("the daemon is not pulling: {reason}"), "fix the cause; it retries automatically"),
+            Self::InboxWaiting { events, durable, reason } => {
+                let headline = match events {
+                    0 => "The inbox is blocked".into(),
+                    _ => format!("{} waiting", count_with(events, "inbound message is", "inbound messages are")),
+                };
+                let detail = durable.map_or(reason.to_owned(), |durable| format!("{durable}: {reason}"));
+                Description::new(&headline, &detail)
+                    .in_doctor(format!("{headline}: {detail}"), format!("see `{}`", suggest!(InboxList)))
+            }
+            Self::DeadLetters { inbox: InboxCounts { dead, emptied, .. } } => {
+                let detail = match emptied {
+                    0 => "These messages could not be applied.".into(),
+                    _ => format!(
+                        "There are too many, so {emptied} of them keep only their subject, sequence and reason."
+                    ),
+                };
+                let (list, retry) = (suggest!(InboxList), suggest!(InboxRetry, "ID"));
+                Description::new(count(dead, "inbound dead letter"), detail).in_doctor(
+                    format!("{dead} waiting to be retried or discarded"),
+                    format!("see the errors with `{list}`, then run `{retry}` or `{}`", suggest!(InboxDiscard, "ID")),
+                )
+            }
+            Self::InboxMissed { messages } => Description::new(
+                format!("the stream dropped {} before delivery to the inbox", count(messages, "message")),
+                "raise the stream's limits (max_age, max_msgs, max_bytes), and have the producers replay the events",
+            ),
+
+            Self::WebhookRemoved { name, backlog: WebhookBacklog { pending, failed, .. } } => Description::new(
+                format!("Webhook {name} is no longer configured"),
+                format!(
+                    "Retention keeps the events that it has not received ({pending} pending, {failed} failed) and all \
+                     new ones. Configure it again, or run `{}`.",
+                    suggest!(WebhookRemove, name)
+                ),
+            )
+            .of_webhook(name),
+            Self::WebhookUnavailable { webhook: WebhookStatus { name, outage_since, retry_after, last_error, .. } } => {
+                let delay = retry_after.as_ref().map_or(String::new(), |until| {
+                    let resume = suggest!(Resume, "--webhook", name);
+                    format!(
+                        "With Retry-After it has asked for no requests until {until}. To send earlier, run `{resume}`. "
+                    )
+                });
+                let advice = format!(
+                    "{}{delay}Events are kept and will be delivered in order. To check the endpoint, run `{}`.",
+                    since(outage_since.as_deref()),
+                    suggest!(WebhookTest, name)
+                );
+                with_response(format!("Webhook {name} is unavailable"), last_error, advice).of_webhook(name)
+            }
+            Self::WebhookGone { name, response } => {
+                let resume = suggest!(Resume, "--webhook", name);
+                let advice = format!("Events are kept. Fix the endpoint or its URL, then run `{resume}`.");
+                with_response(format!("Webhook {name} was paused by its endpoint"), response, advice)
+                    .in_list(format!("webhook {name} answered {response}; fix it, then run `{resume}`"))
+                    .of_webhook(name)
+            }
+            Self::WebhookPaused { name, until } => {
+                let resume = suggest!(Resume, "--webhook", name);
+                let detail = match PauseEnd::new(until) {
+                    PauseEnd::OnResume => format!("Until you run `{resume}`."),
+                    PauseEnd::At(end) => format!("Until {end}, or until you run `{resume}`."),
+                };
+                Description::new(format!("Webhook {name} is paused"), detail).of_webhook(name)
+            }
+            Self::WebhookRejecting { name, retries } => {
+                let advice = format!(
+                    "{} for a retry, and each fails after its last attempt. {} Check the secret and the format with \
+                     `{}`, then run `{}`.",
+                    waiting(retries),
+                    blocked_by(retries),
+                    suggest!(WebhookTest, name),
+                    suggest!(EventsRetry, "--webhook", name, "--all")
+                );
+                with_response(format!("Webhook {name} rejects events and accepts none"), &retries.last_error, advice)
+                    .of_webhook(name)
+            }
+            Self::WebhookRetrying { name, retries } => {
+                let advice = format!(
+                    "{} `{}` shows the reasons. To retry now, run `{}`.",
+                    blocked_by(retries),
+                    suggest!(EventsList, "--webhook", name, "--status", "retrying"),
+                    suggest!(EventsRetry, "--webhook", name, "--all")
+                );
+                with_response(
+                    format!("{} for a retry at webhook {name}", waiting(retries)),
+                    &retries.last_error,
+                    advice,
+                )
+                .of_webhook(name)
+            }
+            Self::WebhookEventsFailed { name, backlog: WebhookBacklog { failed, held_aggregates, .. } } => {
+                let headline = format!("{} failed at webhook {name}", count(failed, "event"));
+                let list = suggest!(EventsList, "--webhook", name, "--status", "failed");
+                let retry = suggest!(EventsRetry, "--webhook", name, "--all");
+                let blocked = blocked(held_aggregates);
+                Description::new(
+                    &headline,
+                    format!("{blocked} `{list}` shows the reasons. Fix the cause, then run `{retry}`."),
+                )
+                .in_list(format!("{headline}; see `{list}`"))
+                .of_webhook(name)
+            }
+            Self::WebhookLate { name, seconds } => Description::new(
+                format!("Webhook {name} is behind: its oldest event has been due for {}", duration(seconds)),
+                "If it does not catch up, raise its `concurrency` or `max_rate`, or make the endpoint faster.",
+            )
+            .of_webhook(name),
+
+            Self::TenantUnusable { name, why } => {
+                let doctor = suggest!(Doctor);
+                of_tenant(
+                    name,
+                    "is not served",
+                    format!("{why}; it is retried when it changes, and `{doctor}` shows the fix"),
+                )
+            }
+            Self::TenantDuplicate { name, of } => {
+                let fix = format!("if it is a copy, run `{}`", suggest!(DbNewSource));
+                of_tenant(
+                    name,
+                    "is not served",
+                    format!("it has the same source as tenant {of}, so nothing is published; {fix}"),
+                )
+            }
+            Self::TenantLocked { name, why } => {
+                of_tenant(name, "is not served", format!("{why}; it is retried every few seconds"))
+            }
+            Self::TenantSchema { name, warnings } => of_tenant(name, "needs attention", warnings.join("; ")),
+            Self::TenantWalLarge { name, size } => {
+                let reason = format!("its WAL has grown to {}; `{}` names the readers", bytes(size), suggest!(Doctor));
+                of_tenant(name, "needs attention", reason)
+            }
+            Self::TenantUninitialized { name } => {
+                let init = suggest!(DbInit);
+                Description::new(
+                    format!("Tenant {name} does not have outboxd's tables"),
+                    format!("Its file is left alone until `{init}` or the application creates them."),
+                )
+                .in_list(format!("it lacks outboxd's tables, so nothing is published; run `{init}`"))
+            }
+            Self::TenantUncaptured { name, tables } => {
+                let add = suggest!(CaptureAdd).args(tables.iter().take(1));
+                let reason = format!(
+                    "changes to {} produce no events, unlike those of other tenants; run `{add}` with their options, \
+                     then `{}`",
+                    abridged(tables),
+                    suggest!(CaptureBackfill, "--all")
+                );
+                of_tenant(name, "lacks captures that the others have", reason)
+            }
+
+            Self::TenantsFailed { tenants } | Self::TenantsLocked { tenants } => of_tenants(
+                tenants,
+                tenants.counts.failed,
+                ["is not served", "are not served"],
+                TenantProblem::is_failure,
+            ),
+            Self::TenantsDegraded { tenants } => {
+                let predicates = ["needs attention", "need attention"];
+                of_tenants(tenants, tenants.counts.degraded, predicates, TenantProblem::is_degradation)
+            }
+            Self::TenantsIncomplete { tenants } => {
+                let predicates =
+                    ["lacks tables or captures that the others have", "lack tables or captures that the others have"];
+                of_tenants(tenants, tenants.counts.incomplete, predicates, |class| class == TenantProblem::Incomplete)
+            }
+            Self::TenantsPaused { tenants } => {
+                let predicates = ["is paused", "are paused"];
+                of_tenants(tenants, tenants.counts.paused, predicates, |class| class == TenantProblem::Paused)
+            }
+            Self::TenantsPolled { why } => {
+                Description::new("Changes to some files are detected late", why).in_doctor(why, "")
+            }
+        }
+    }
+}
+
+/// Returns the remedy for an interrupted maintenance, which is also that for everything that it has left undone.
+pub fn finish_maintenance() -> String {
+    format!("start the daemon or run `{}`, either of which finishes it", suggest!(Maintenance, "--", "true"))
+}
+
+/// Describes a backlog, whether or not it is a problem.
+pub fn backlog(pending: u64, age_seconds: f64) -> String {
+    format!("{pending} pending, the oldest due for {}", duration(age_seconds))
+}
+
+fn since(time: Option<&str>) -> String {
+    time.map_or(String::new(), |time| format!("Since {time}. "))
+}
+
+fn blocked(aggregates: u64) -> String {
+    match aggregates {
+        0 => "No other events are blocked.".into(),
+        _ => format!("Later events of {} are blocked.", count(aggregates, "aggregate")),
+    }
+}
+
+fn blocked_by(retries: &Retries) -> String {
+    blocked(retries.blocked_aggregates)
+}
+
+fn waiting(retries: &Retries) -> String {
+    let bound = if retries.is_partial() { "At least " } else { "" };
+    format!("{bound}{}", count_with(retries.events, "rejected event waits", "rejected events wait"))
+}
+
+fn changes_without_event(tables: &[String]) -> &'static str {
+    if tables.len() > 1 {
+        "Changes to captured tables have no event"
+    } else {
+        "Changes to a captured table have no event"
+    }
+}
+
+/// Lists a destination's response apart from the advice, because it can be long.
+fn with_response(headline: String, response: &str, advice: String) -> Description {
+    Description::new(headline, format!("{advice} ({response})")).with_items(vec![response.into()], advice)
+}
+
+fn of_tenant(name: &str, predicate: &str, reason: String) -> Description {
+    Description::new(format!("Tenant {name} {predicate}"), &reason).in_list(reason)
+}
+
+/// Describes `number` tenants, and names the worst of those that `select` picks.
+fn of_tenants(
+    tenants: &TenantsStatus,
+    number: u64,
+    predicates: [&str; 2],
+    select: fn(TenantProblem) -> bool,
+) -> Description {
+    const NAMED: usize = 5;
+    let selected = tenants.worst.iter().filter(|tenant| tenant.problem.is_some_and(select)).take(NAMED);
+    let mut items: Vec<String> = selected.map(|tenant| format!("{}: {}", tenant.name, tenant.reason)).collect();
+    let rest = number.saturating_sub(items.len() as u64);
+    if rest > 0 && !items.is_empty() {
+        items.push(format!("and {rest} more"));
+    }
+    let headline = format!("{} {}", count(number, "tenant"), predicates[usize::from(number != 1)]);
+    Description::new(&headline, items.join(". "))
+        .with_items(items, "Other tenants are not affected.")
+        .in_doctor(headline, format!("`{}` lists them with the reasons", suggest!(Tenants)))
+}

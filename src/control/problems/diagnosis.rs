@@ -1,0 +1,89 @@
+//! The problems as `doctor` reports them.
+
+use super::{Check, Facts, Problem, ProblemKind, ProblemLevel, StatusProblem, catalog};
+use crate::control::status::{Status, TenantProblem, TenantSummary};
+use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_core::suggest;
+
+/// A problem as a finding of `doctor`.
+#[derive(Clone, Debug)]
+pub struct Diagnosis {
+    pub kind: ProblemKind,
+    pub finding: Finding,
+    /// The webhook concerned. The check of the others is not affected.
+    pub webhook: Option<String>,
+}
+
+impl Diagnosis {
+    /// Returns the problems of a status, which may come from a daemon of another version.
+    ///
+    /// They are found again in its fields, because an older daemon knows fewer problems and names no kinds. What only
+    /// the daemon can find is taken from its own list.
+    pub fn of_status(status: &Status) -> Vec<Self> {
+        let facts = Facts::from(status);
+        let mut found: Vec<Self> = catalog::find(&facts).iter().map(Self::of_problem).collect();
+        if let Some(worst) = status.tenant.as_ref().and_then(Self::of_tenant).filter(|worst| !worst.is_in(&found)) {
+            found.push(worst);
+        }
+        let is_new = |kind: ProblemKind| kind == ProblemKind::Unknown || found.iter().all(|known| known.kind != kind);
+        let others =
+            status.troubles.iter().filter_map(|trouble| Some((trouble.kind.filter(|kind| is_new(*kind))?, trouble)));
+        let others: Vec<Self> = others.map(|(kind, trouble)| Self::of_trouble(kind, trouble)).collect();
+        found.extend(others);
+        found
+    }
+
+    /// Returns the problem that the list of tenants shows.
+    pub fn of_tenant(tenant: &TenantSummary) -> Option<Self> {
+        use TenantProblem::*;
+        let kind = tenant.kind.unwrap_or(ProblemKind::Unknown);
+        let (check, level) = match tenant.problem? {
+            Unusable | Duplicate | Stalled => ("relay", Level::Fail),
+            Locked | Rejected | Warning | Late | Paused | Unknown => ("relay", Level::Warn),
+            Incomplete => (kind.policy().doctor.name, Level::Warn),
+            // The check of the file finds them.
+            FailedEvents => return None,
+        };
+        let finding = Finding { check, level, detail: tenant.reason.clone(), fix: see_status() };
+        Some(Self { kind, finding, webhook: None })
+    }
+
+    /// Returns whether one of `others` reports the same kind of problem at least as severely.
+    pub fn is_in(&self, others: &[Self]) -> bool {
+        others.iter().any(|other| other.kind == self.kind && other.finding.level >= self.finding.level)
+    }
+
+    fn of_problem(problem: &Problem<'_>) -> Self {
+        let (kind, description) = (problem.kind(), problem.describe());
+        let Check { name: check, level, .. } = kind.policy().doctor;
+        let (detail, fix) = description.doctor.unwrap_or((description.headline, description.detail));
+        Self { kind, finding: Finding { check, level, detail, fix }, webhook: description.webhook }
+    }
+
+    fn of_trouble(kind: ProblemKind, trouble: &StatusProblem) -> Self {
+        let Check { name: check, level, .. } = kind.policy().doctor;
+        let is_unknown_failure = kind == ProblemKind::Unknown && trouble.level == ProblemLevel::Fail;
+        let level = if is_unknown_failure { Level::Fail } else { level };
+        let detail = format!("{}: {}", trouble.text, trouble.detail);
+        Self { kind, finding: Finding { check, level, detail, fix: see_status() }, webhook: None }
+    }
+}
+
+fn see_status() -> String {
+    format!("see `{}`", suggest!(Status))
+}
+
+/// Adds problems to the findings of `doctor`'s own checks. A check that one of them concerns no longer passes.
+pub fn merge(findings: &mut Vec<Finding>, problems: impl IntoIterator<Item = Diagnosis>) {
+    let failing: Vec<&str> = findings.iter().filter(|own| own.level != Level::Ok).map(|own| own.check).collect();
+    for Diagnosis { kind, finding, webhook } in problems {
+        let check = kind.policy().doctor;
+        if check.is_probed && failing.contains(&check.name) {
+            continue;
+        }
+        let contradicts = |own: &Finding| own.check == check.name && own.level == Level::Ok && webhook.is_none();
+        let place = findings.iter().position(contradicts).unwrap_or(findings.len());
+        findings.retain(|own| !contradicts(own));
+        findings.insert(place, finding);
+    }
+}

@@ -1,0 +1,246 @@
+//! Causes every kind of problem, and checks that all views show it as the catalog says.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use serde::Deserialize;
+
+use crate::control::problems::{self, Diagnosis, ProblemKind, ProblemLevel, gauges, merge};
+use crate::control::status::{Status, TenantsStatus};
+use crate::control::tenants::TenantTable;
+use crate::telemetry::shared_status::{
+    ConsumerState, ConsumerStatus, DatabasePhase, LastReload, LiveStatus, LiveWebhookStatus, ParkedAggregate,
+    RelayRole, SharedDatabaseStatus,
+};
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_core::maintenance::statistics::{CaptureCoverage, DatabaseStats, Retries, TableSets, WebhookCounts};
+use outboxd_core::tenants::pattern::TenantPattern;
+use outboxd_core::tenants::types::Condition;
+
+const NOW: Millis = 100_000;
+
+/// A healthy leader with a webhook, whose file is also served as the tenant `a`.
+struct Scene {
+    live: LiveStatus,
+    stats: DatabaseStats,
+    condition: Condition,
+    warnings: Vec<String>,
+    is_stuck: bool,
+    is_unfinished: bool,
+    is_polled: bool,
+}
+
+impl Scene {
+    fn healthy() -> Self {
+        let mut stats = DatabaseStats::default();
+        stats.counts.webhooks = vec![WebhookCounts { name: "crm".into(), is_configured: true, ..Default::default() }];
+        let (live, condition, warnings) = (LiveStatus::healthy_leader(), Condition::Active, Vec::new());
+        Self { live, stats, condition, warnings, is_stuck: false, is_unfinished: false, is_polled: false }
+    }
+
+    /// Returns a scene with this problem. A new kind does not compile until it has one.
+    fn with(kind: ProblemKind) -> Self {
+        use ProblemKind::*;
+        let mut scene = Self::healthy();
+        let Self { live: LiveStatus { process, database }, stats, condition, .. } = &mut scene;
+        let (counts, why) = (&mut stats.counts, || "why".to_owned());
+        let retries =
+            |events| Some(Box::new(Retries { events, since_accepted: events, lasting: true, ..Default::default() }));
+        match kind {
+            Stuck => scene.is_stuck = true,
+            TablesDropped => database.problems.dropped = why(),
+            ObjectsMissing => stats.missing = vec!["view outboxd_emit".into()],
+            Halted => database.phase = DatabasePhase::Halted,
+            Unwritable => database.problems.unwritable = why(),
+            Locked => database.locked_since = Some(NOW - 2_000),
+            LockedLong => database.locked_since = Some(NOW - 40_000),
+            NatsUnavailable => (process.nats.connected, process.nats.reason) = (false, why()),
+            DiskLow => stats.sizes.disk_free_bytes = Some(1),
+            DiskFilling => database.disk_full_at = Some(NOW + 180_000),
+            WalKept => database.problems.wal_kept = why(),
+            Maintenance => database.phase = DatabasePhase::Maintenance,
+            MaintenanceUnfinished => scene.is_unfinished = true,
+            Paused => (database.phase, counts.paused_until) = (DatabasePhase::Paused, Some(Millis::MAX)),
+            ReloadRejected => process.config.last_reload = LastReload::Rejected,
+            SourceShared => database.duplicate_source_host = Some("twin".into()),
+            RelayDisabled => (database.relay_role, counts.outbox.oldest_pending_age_seconds) = (RelayRole::Off, 90.0),
+            Late => counts.outbox.oldest_pending_age_seconds = 90.0,
+            Overdue => (process.nats.reason, counts.outbox.oldest_pending_age_seconds) = (why(), 90.0),
+            EventsFailed | TenantsDegraded => counts.outbox.failed = 1,
+            EventsRetrying => counts.retries = retries(1),
+            Parked => {
+                database.parked = vec![vec![ParkedAggregate { aggregate: "order/1".into(), since: 0, reason: why() }]];
+                database.parked_aggregates = vec![1];
+            }
+            ChangesUncaptured => database.problems.uncaptured = why(),
+            ChangesMissed => stats.captures.missed = vec!["orders".into()],
+            CaptureOutdated => database.problems.capture_drift = why(),
+            InboxDisconnected => {
+                database.inboxes = vec![ConsumerStatus { state: ConsumerState::Failing, ..Default::default() }];
+            }
+            InboxWaiting => counts.waiting.reason = why(),
+            DeadLetters => counts.inbox.dead = 1,
+            InboxMissed => counts.inbox.missed = 1,
+            WebhookRemoved => counts.webhooks[0].is_configured = false,
+            WebhookUnavailable => {
+                database
+                    .webhooks
+                    .insert("crm".into(), LiveWebhookStatus { outage: Some((0, why())), ..Default::default() });
+            }
+            WebhookGone => {
+                let webhook = &mut counts.webhooks[0];
+                (webhook.paused_until, webhook.pause_reason) = (Some(Millis::MAX), Some(why()));
+            }
+            WebhookPaused => counts.webhooks[0].paused_until = Some(NOW + 1),
+            WebhookRejecting => counts.webhooks[0].retries = retries(3),
+            WebhookRetrying => counts.webhooks[0].retries = retries(1),
+            WebhookEventsFailed => counts.webhooks[0].backlog.failed = 1,
+            WebhookLate => counts.webhooks[0].backlog.oldest_pending_age_seconds = 90.0,
+            TenantUnusable | TenantsFailed => *condition = Condition::Failed(why()),
+            TenantDuplicate => *condition = Condition::Duplicate { of: "b".into() },
+            TenantLocked | TenantsLocked => *condition = Condition::Locked(why()),
+            TenantSchema => scene.warnings = vec![why()],
+            TenantWalLarge => stats.sizes.wal_bytes = 1 << 30,
+            TenantUninitialized | TenantsIncomplete => *condition = Condition::Uninitialized,
+            TenantUncaptured => stats.coverage = coverage(false),
+            TenantsPaused => counts.paused_until = Some(Millis::MAX),
+            TenantsPolled => scene.is_polled = true,
+            Unknown => unreachable!("only a newer daemon reports it"),
+        }
+        scene
+    }
+
+    fn table(&self) -> TenantTable {
+        let (table, open) = (TenantTable::default(), SharedDatabaseStatus::for_tenant("a"));
+        table.set_findings(&"b".into(), DatabaseStats { coverage: coverage(true), ..Default::default() }, vec![], NOW);
+        table.set_findings(&"a".into(), self.stats.clone(), self.warnings.clone(), NOW);
+        table.set_condition(&"a".into(), self.condition.clone());
+        table.set_established("a");
+        open.update(|open| *open = self.live.database.clone());
+        if self.is_stuck {
+            let _heartbeat = open.loops().register("writer", std::time::Duration::ZERO);
+            while open.loops().stuck().is_empty() {
+                std::thread::yield_now();
+            }
+        }
+        if self.is_unfinished {
+            table.set_maintenance_unfinished("a");
+        }
+        table.set_live(&"a".into(), Some(open));
+        table
+    }
+
+    /// Returns the status of a single database, of the tenant, and of all tenants.
+    fn statuses(&self) -> [Status; 3] {
+        let stuck = Vec::from_iter(self.is_stuck.then(|| "loop writer".to_owned()));
+        let mut single = Status::running(&self.live, &self.stats, stuck, NOW);
+        single.database.is_maintenance_unfinished = self.is_unfinished;
+        single.troubles = problems::list(&single);
+        let (table, pattern) = (self.table(), TenantPattern::parse(Path::new("/none/{tenant}.db")).unwrap().unwrap());
+        let watch_problem = if self.is_polled { "why".into() } else { String::new() };
+        let all = Status::running(&LiveStatus::healthy_leader(), &table.totals(&pattern, NOW), vec![], NOW);
+        let all = all.with_tenants(TenantsStatus { watch_problem, ..table.status(NOW) });
+        [single.clone(), table.complete_status("a", single, NOW), all]
+    }
+}
+
+fn coverage(is_captured: bool) -> Option<Box<CaptureCoverage>> {
+    let mut tables = TableSets::default();
+    (if is_captured { &mut tables.captured } else { &mut tables.uncaptured }).push("orders".into());
+    Some(Box::new(CaptureCoverage { tables, initialized_at: Some(9), captured_at: is_captured.then_some(5) }))
+}
+
+/// Returns the status as the command line receives it.
+fn received(status: &Status) -> Status {
+    Status::deserialize(serde_json::json!(status)).unwrap()
+}
+
+fn lists(status: &Status, kind: ProblemKind) -> bool {
+    status.troubles.iter().any(|trouble| trouble.kind == Some(kind))
+}
+
+#[test]
+fn healthy_daemon_has_no_problem_in_any_view() {
+    for status in Scene::healthy().statuses() {
+        assert_eq!(status.troubles, []);
+        assert!(Diagnosis::of_status(&status).is_empty());
+    }
+}
+
+#[test]
+fn every_problem_of_the_status_is_in_doctor_and_the_metric() {
+    for &kind in ProblemKind::ALL {
+        let (policy, statuses) = (kind.policy(), Scene::with(kind).statuses());
+        assert_eq!(statuses.iter().any(|status| lists(status, kind)), policy.status.is_some(), "{kind:?}");
+        let is_diagnosed = |status: &Status| Diagnosis::of_status(status).iter().any(|found| found.kind == kind);
+        assert!(statuses.iter().any(is_diagnosed), "{kind:?}");
+        for status in statuses.iter().filter(|status| lists(status, kind)) {
+            let trouble = status.troubles.iter().find(|trouble| trouble.kind == Some(kind)).unwrap();
+            assert_eq!((trouble.about, Some(trouble.level)), (policy.topic, policy.status));
+            assert_eq!(serde_json::json!(trouble)["kind"], policy.name);
+
+            let mut findings = vec![Finding::ok(policy.doctor.name, "")];
+            let mut found = Diagnosis::of_status(&received(status));
+            found.retain(|found| found.kind == kind);
+            let is_of_one_webhook = found.iter().any(|found| found.webhook.is_some());
+            merge(&mut findings, found);
+            assert!(findings.iter().any(|finding| finding.level >= policy.doctor.level), "{kind:?}: {findings:?}");
+            assert!(is_of_one_webhook || findings.iter().all(|finding| finding.level != Level::Ok), "{findings:?}");
+
+            let level = if trouble.level == ProblemLevel::Fail { "fail" } else { "warn" };
+            assert!(gauges(&status.troubles, &BTreeMap::new()).contains(&(policy.name, level, 1)), "{kind:?}");
+        }
+    }
+}
+
+#[test]
+fn every_problem_of_a_file_is_in_the_list_of_tenants() {
+    for &kind in ProblemKind::ALL.iter().filter(|kind| kind.policy().tenant.is_some()) {
+        let table = Scene::with(kind).table();
+        let tenant = table.list("a", 0, 1, NOW).tenants.remove(0);
+        assert_eq!((tenant.kind, tenant.problem), (Some(kind), kind.policy().tenant));
+        assert!(!tenant.reason.is_empty(), "{kind:?}");
+        let counted = gauges(&[], &table.count_problems(NOW))
+            .into_iter()
+            .any(|(name, _, n)| name == kind.policy().name && n == 1);
+        assert_eq!(counted, kind.policy().status.is_some(), "{kind:?}");
+    }
+}
+
+#[test]
+fn doctor_understands_daemons_of_other_versions() {
+    let [status, ..] = Scene::with(ProblemKind::DiskFilling).statuses();
+    let mut json = serde_json::json!(status);
+    json["troubles"][0].as_object_mut().unwrap().remove("kind");
+    let newer =
+        serde_json::json!({"kind": "new", "about": "new", "level": "fail", "text": "It rains", "detail": "a lot"});
+    json["troubles"].as_array_mut().unwrap().push(newer);
+    let found = Diagnosis::of_status(&Status::deserialize(json).unwrap());
+    let found = Vec::from_iter(found.iter().map(|found| (found.finding.level, found.finding.detail.as_str())));
+    let disk = "it will be full in 3m at the current rate of growth";
+    assert_eq!(found, [(Level::Warn, disk), (Level::Fail, "It rains: a lot")]);
+}
+
+#[test]
+fn probe_that_has_failed_is_not_repeated() {
+    let [status, ..] = Scene::with(ProblemKind::NatsUnavailable).statuses();
+    let own = vec![Finding::fail("nats", "cannot connect", "start nats-server")];
+    let mut findings = own.clone();
+    merge(&mut findings, Diagnosis::of_status(&status));
+    assert_eq!(findings, own);
+}
+
+#[test]
+fn troubleshooting_page_lists_every_kind_with_its_levels() {
+    let page = include_str!("../../../../docs/troubleshooting.md");
+    let section = page.split("\n## ").find(|section| section.starts_with("Problems\n")).unwrap();
+    let rows = section.lines().filter(|line| line.starts_with("| `"));
+    let documented: BTreeSet<String> = rows.map(|row| row.split('|').skip(1).take(3).collect()).collect();
+    let row = |kind: &ProblemKind| {
+        let (policy, name) = (kind.policy(), |level: serde_json::Value| level.as_str().unwrap_or("-").to_owned());
+        let [status, doctor] = [serde_json::json!(policy.status), serde_json::json!(policy.doctor.level)].map(name);
+        format!(" `{}`  {status}  {doctor} ", policy.name)
+    };
+    assert_eq!(documented, ProblemKind::ALL.iter().map(row).collect());
+}
