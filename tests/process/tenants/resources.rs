@@ -98,6 +98,7 @@ fn benchmark_reports_every_measurement() {
         "/backlog/ratio_to_single_path",
         "/wakes/per_second",
         "/wakes/descriptors/5",
+        "/captures/cpu_ms_per_wake",
     ] {
         let value = result["tenants"].pointer(field).and_then(Value::as_f64);
         assert!(value.is_some_and(|value| value > 0.0), "{field}: {result:#}");
