@@ -37,12 +37,6 @@ impl Listing {
         Self { columns: columns.into(), rows: rows.into_iter().map(escape).collect() }
     }
 
-    /// Builds a table from the fields of `rows` that are named in `columns`.
-    pub fn from_rows(columns: &[&'static str], rows: &[impl Serialize]) -> Self {
-        let row = |fields: Value| columns.iter().map(|column| cell(&fields[*column])).collect();
-        Self { columns: columns.into(), rows: rows.iter().map(to_json).map(row).collect() }
-    }
-
     /// Adds a first column that names the tenant of each row, unless there are no tenants.
     pub fn with_tenants<'a>(mut self, tenants: impl IntoIterator<Item = &'a str>) -> Self {
         let mut tenants = tenants.into_iter().peekable();
@@ -121,11 +115,6 @@ pub fn table(listing: &Listing) -> Result<Exit, CliError> {
     let mut out = Output::default();
     out.table(listing);
     out.print()
-}
-
-/// Like [`table`].
-pub fn list(listing: &Listing, _json: bool) -> Result<Exit, CliError> {
-    table(listing)
 }
 
 /// Formats a value as indented JSON with sorted keys.

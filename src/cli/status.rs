@@ -19,8 +19,9 @@ use crate::control::status::{CaptureStatus, DurableStatus, Status, WithheldColum
 use crate::control::{Health, stats};
 use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::{DaemonState, ListenerStatus};
+use outboxd_core::capture::health;
 use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
-use outboxd_core::maintenance::{lock, session};
+use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 
@@ -106,7 +107,15 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
         return Ok((of_tenants(&TenantSet::list(context)?), "statistics are read from the tenants' files".into()));
     }
     let stats = stats::from_file(context.database(), context::now())?;
-    let status = of_file(context, &stats);
+    let mut status = of_file(context, &stats);
+    // Captures that cannot be read are left to `doctor`, and those that are only out of date to the next daemon.
+    let mut captures =
+        direct::read(context.database(), |conn| health::check(conn, config.capture.restore)).unwrap_or_default();
+    captures.drifted.retain(|_| !config.capture.restore);
+    if !status.database.is_maintenance_unfinished {
+        status.database.problems.describe_captures(&captures, &[]);
+        status.troubles = problems::list(&status);
+    }
     let status = match &config.tenant {
         Some(name) => tenants::status::complete(status, name, stats),
         None => status,

@@ -117,9 +117,9 @@ fn errors(config: &Config) -> Vec<Violation> {
     {
         let message = format!(
             "http.listen ({}) is not a loopback address, so authentication is required; set http.tokens (written by \
-             `{token}`) or http.token_file",
+             `{}`) or http.token_file",
             http.listen,
-            token = suggest!(Token)
+            suggest!(Token, "NAME", "ROLE")
         );
         violations.push((&["http.listen", "http.tokens", "http.token_file"], message));
     }

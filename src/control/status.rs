@@ -273,7 +273,7 @@ impl Status {
         };
         status.database = DatabaseStatus {
             locked_seconds: database.locked_since.map_or(0.0, age),
-            problems: database.problems.clone(),
+            problems: database.described_problems(),
             disk_full_in_seconds: database.disk_full_in(now),
             ..status.database
         };

@@ -9,6 +9,7 @@
 //! The serializable types are embedded directly in the JSON status, so their field names and values are a public
 //! interface. In these types an empty string means that a value is absent.
 
+mod captures;
 mod database;
 mod process;
 mod tenants;
@@ -127,7 +128,7 @@ impl LiveStatus {
     /// Describes in one line what the daemon is doing or waiting for. The line starts with the state.
     pub fn summary(&self) -> String {
         let (state, nats, database) = (self.state(), self.nats(), &self.database);
-        let problems = &database.problems;
+        let problems = database.described_problems();
         let mut parts = vec![state.to_string(), problems.dropped.clone(), problems.unwritable.clone()];
         if matches!(state, DaemonState::Running | DaemonState::Paused) {
             if !nats.reason.is_empty() {

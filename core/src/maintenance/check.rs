@@ -214,7 +214,7 @@ fn triggers(conn: &Connection) -> Result<Finding> {
 fn captures(conn: &Connection) -> Result<Finding> {
     const NAME: &str = "captured tables";
     let all = capture::list(conn)?;
-    let drifted: Vec<_> = all.iter().filter(|c| c.state != "ok").collect();
+    let drifted: Vec<_> = all.iter().filter(|c| c.state != capture::DriftState::Ok).collect();
     if drifted.is_empty() {
         return Ok(Finding::ok(NAME, all.iter().map(|c| c.table.as_str()).collect::<Vec<_>>().join(", ")));
     }

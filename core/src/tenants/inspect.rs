@@ -93,7 +93,7 @@ pub struct Findings {
     pub inspection: Inspection,
     pub stats: Option<DatabaseStats>,
     /// Problems that need an operator but do not stop the relay.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<SchemaWarning>,
 }
 
 impl From<Inspection> for Findings {
@@ -250,7 +250,7 @@ impl Inspector<'_> {
             state.tasks.push((Task::Housekeeping, 0));
             return Ok(Inspection::Ready(state).into());
         }
-        let warnings = self.find_tasks(conn, &mut state)?.iter().map(ToString::to_string).collect();
+        let warnings = self.find_tasks(conn, &mut state)?;
         drop(snapshot);
         let stats = self.read_stats(conn, &state)?;
         Ok(Findings { inspection: Inspection::Ready(state), stats, warnings })

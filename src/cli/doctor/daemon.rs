@@ -15,11 +15,7 @@ use outboxd_core::suggest;
 pub(super) type StatusResult = Result<Option<Status>, CliError>;
 
 pub(super) fn query_status(context: &Context) -> StatusResult {
-    let Some((_, status)) = context.call_daemon(&context.status_request())? else { return Ok(None) };
-    serde_json::from_value(status).map(Some).map_err(|error| {
-        CliError::failure(format!("cannot parse the daemon's status: {error}"))
-            .fix("run `systemctl restart outboxd`; the running version differs from the installed one")
-    })
+    context.ask(&context.status_request())
 }
 
 pub(super) fn status(daemon: &StatusResult) -> Option<&Status> {

@@ -13,7 +13,7 @@ use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
-/// The detail and the fix of a finding.
+/// The detail and the fix of a finding, with the pattern for the tenant's path, and commands that cover all tenants.
 type Texts = [String; 2];
 
 /// Findings about the daemon and about each file.
@@ -93,36 +93,51 @@ fn to_json(shared: &[Finding], own: &[(TenantName, Finding)]) -> String {
     serde_json::to_string_pretty(&rows).expect("a finding has only strings") + "\n"
 }
 
-/// Returns a few findings for each check and level, in the order of their first appearance.
+/// Returns a few findings for each check and level, in the order of their first appearance. `found` is sorted by name.
 fn merge(found: &[(TenantName, Finding)], pattern: &TenantPattern) -> Vec<Finding> {
-    let mut checks: Vec<((&'static str, Level), Groups<Texts>)> = Vec::new();
-    for (name, Finding { check, level, detail, fix }) in found {
-        let index = checks.iter().position(|(known, _)| *known == (*check, *level)).unwrap_or_else(|| {
-            checks.push(((check, *level), Groups::default()));
+    let mut checks: Vec<CheckResults<'_>> = Vec::new();
+    for (name, finding @ Finding { check, level, detail, fix }) in found {
+        let index = checks.iter().position(|known| (known.check, known.level) == (*check, *level));
+        let index = index.unwrap_or_else(|| {
+            checks.push(CheckResults { check, level: *level, groups: Groups::default(), examples: BTreeMap::new() });
             checks.len() - 1
         });
-        checks[index].1.add([detail, fix].map(|text| groups::generalize(text, pattern, name)), name.clone());
+        let key = [detail, fix].map(|text| groups::key(text, pattern, name));
+        checks[index].examples.entry(key.clone()).or_insert(finding);
+        checks[index].groups.add(key, name.clone());
     }
-    checks.sort_by_key(|((_, level), _)| *level);
-    let mut merged = Vec::new();
-    for ((check, level), results) in checks {
-        let (common, others) = results.most_common();
+    checks.sort_by_key(|results| results.level);
+    checks.into_iter().flat_map(CheckResults::summarize).collect()
+}
+
+/// The tenants for which one check had one level.
+struct CheckResults<'a> {
+    check: &'static str,
+    level: Level,
+    groups: Groups<Texts>,
+    /// The finding of the first tenant in each group.
+    examples: BTreeMap<Texts, &'a Finding>,
+}
+
+impl CheckResults<'_> {
+    fn summarize(self) -> Vec<Finding> {
+        let Self { check, level, groups, examples } = self;
+        let (common, others) = groups.most_common();
         if level == Level::Ok {
-            merged.push(passed(check, common, others));
-            continue;
+            return vec![passed(check, common, others)];
         }
-        for ([detail, fix], names) in common {
-            let (first, rest) = (&names[0], &names[1..]);
-            let [detail, fix] = [detail, fix].map(|text| groups::specialize(&text, pattern, first));
+        let describe = |(key, names): &(Texts, Vec<TenantName>)| {
+            let (first, rest, Finding { detail, fix, .. }) = (&names[0], &names[1..], examples[key]);
             let same = if rest.is_empty() { String::new() } else { format!(" (the same for {})", groups::list(rest)) };
-            merged.push(Finding { check, level, detail: format!("{first}: {detail}{same}"), fix });
-        }
+            Finding { check, level, detail: format!("{first}: {detail}{same}"), fix: fix.clone() }
+        };
+        let mut merged: Vec<Finding> = common.iter().map(describe).collect();
         if !others.is_empty() {
             let detail = format!("also {}; use --tenant or --json for the details", groups::list(&others));
             merged.push(Finding { check, level, detail, fix: String::new() });
         }
+        merged
     }
-    merged
 }
 
 /// Counts the tenants that passed a check. The detail is kept if they all have the same.

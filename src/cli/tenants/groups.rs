@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cli::render::escape_control;
-use outboxd_core::suggestion::{Target, shell};
+use outboxd_core::suggestion::shell;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
@@ -47,23 +47,6 @@ pub(super) fn with_pattern(text: &str, pattern: &TenantPattern, name: &str) -> S
 /// Returns a key that is equal for messages that differ only in their tenant. It is for comparing, not for printing.
 pub(super) fn key(text: &str, pattern: &TenantPattern, name: &str) -> String {
     with_pattern(text, pattern, name).replace(&shell::option("--tenant", name), "")
-}
-
-/// Replaces a tenant's path with the pattern and its `--tenant` with a placeholder, so that the messages of different
-/// files can be equal.
-pub(super) fn generalize(text: &str, pattern: &TenantPattern, name: &str) -> String {
-    text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string())
-        .replace(&option(name), &option(Target::PLACEHOLDER))
-}
-
-/// Reverses [`generalize`].
-pub(super) fn specialize(text: &str, pattern: &TenantPattern, name: &str) -> String {
-    text.replace(&pattern.to_string(), &pattern.path(name).to_string_lossy())
-        .replace(&option(Target::PLACEHOLDER), &option(name))
-}
-
-fn option(name: &str) -> String {
-    shell::option("--tenant", name)
 }
 
 /// Lists tenants that have a problem, such as `a, b and 12 more`.

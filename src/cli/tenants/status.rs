@@ -5,11 +5,9 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use serde_json::{Value, json};
-
 use super::{TenantSet, identity, selection};
 use crate::cli::context::{self, Context};
-use crate::cli::render::{self, Listing};
+use crate::cli::render::{self, Listing, cells};
 use crate::cli::{CliError, Exit};
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
@@ -18,7 +16,7 @@ use crate::control::tenants::{SETUP_TIME, TenantTable};
 use outboxd_core::maintenance::session;
 use outboxd_core::maintenance::statistics::DatabaseStats;
 use outboxd_core::suggest;
-use outboxd_core::tenants::inspect::Findings;
+use outboxd_core::tenants::inspect::{Findings, InspectCache, InspectSettings, SchemaWarning, inspect_file};
 use outboxd_core::tenants::types::{Condition, Inspection, TenantName, WithStats};
 
 /// How many tenants with a backlog the text of `status` shows.
@@ -30,7 +28,16 @@ const MAX_PASSES: usize = 5;
 /// Reads every file. A locked one is reported instead of being waited for.
 pub(in crate::cli) fn read_table(tenants: &TenantSet) -> TenantTable {
     let (table, mut sources) = (TenantTable::default(), identity::Sources::default());
-    let inspect = |name: &TenantName| tenants.inspect(name, WithStats::Always);
+    // No daemon is about to repair a broken capture, so it is a problem at once.
+    let settings = InspectSettings { updates_captures: false, ..tenants.settings.clone() };
+    let inspect = |name: &TenantName| {
+        let (path, cache) = (tenants.pattern().path(name), &mut InspectCache::default());
+        let mut found = inspect_file(&path, name, &settings, cache, WithStats::Always, context::now());
+        found
+            .warnings
+            .retain(|warning| !(tenants.settings.updates_captures && matches!(warning, SchemaWarning::Drifted(_))));
+        found
+    };
     tenants.in_parallel("read", inspect, |name, Findings { inspection, stats, warnings }| {
         let condition = match inspection {
             Inspection::Missing => return,
@@ -92,13 +99,10 @@ pub(in crate::cli) fn list(context: &Context, json: bool) -> Result<Exit, CliErr
         None => read_table(&TenantSet::list(context)?).list("", 0, usize::MAX, context::now()).tenants,
     };
     if json {
-        return render::json(&json!(tenants));
+        return render::json(&tenants);
     }
-    let rows: Vec<Value> = tenants.iter().map(table_row).collect();
-    render::list(
-        &Listing::from_rows(&["name", "state", "pending", "failed", "oldest", "published", "reason"], &rows),
-        false,
-    )
+    let columns = ["name", "state", "pending", "failed", "oldest", "published", "reason"];
+    render::table(&Listing::of(columns, tenants.iter().map(table_row)))
 }
 
 /// Returns the daemon's list, or `None` if no daemon answers.
@@ -129,16 +133,20 @@ fn ask_daemon(context: &Context) -> Result<Option<Vec<TenantSummary>>, CliError>
     }
 }
 
-fn table_row(tenant: &TenantSummary) -> Value {
+fn table_row(tenant: &TenantSummary) -> [String; 7] {
     // Counts that were never read are not zero.
-    let mut row = match tenant.read_at {
-        Some(_) => json!(tenant),
-        None => json!({"name": tenant.name, "state": tenant.state, "reason": tenant.reason}),
-    };
-    if tenant.outbox.oldest_pending_age_seconds > 0.0 {
-        row["oldest"] = render::duration(tenant.outbox.oldest_pending_age_seconds).into();
-    }
-    row
+    let known = |count: u64| tenant.read_at.as_ref().map(|_| count);
+    let (pending, failed, age) = backlog(tenant);
+    let oldest = (age > 0.0).then(|| render::duration(age));
+    cells![tenant.name, tenant.state, known(pending), known(failed), oldest, known(tenant.published), tenant.reason]
+}
+
+/// Returns the pending events, the failed events and the age of the oldest, each at the destination where it is worst.
+fn backlog(TenantSummary { outbox, webhooks, .. }: &TenantSummary) -> (u64, u64, f64) {
+    let stream = (outbox.pending, outbox.failed, outbox.oldest_pending_age_seconds);
+    webhooks.iter().map(|webhook| webhook.backlog).fold(stream, |(pending, failed, age), webhook| {
+        (pending.max(webhook.pending), failed.max(webhook.failed), age.max(webhook.oldest_pending_age_seconds))
+    })
 }
 
 /// Returns the lines of `status`: the totals, and the largest backlogs. Problems are listed at the top of the status.
@@ -161,7 +169,7 @@ pub(in crate::cli) fn describe(status: &TenantsStatus) -> Vec<String> {
         lines.push(format!("{name}: {} pending, oldest due {due}", outbox.pending));
     }
     if !status.worst.is_empty() {
-        lines.push(format!("`{tenants}` lists them all, worst first", tenants = suggest!(Tenants)));
+        lines.push(format!("`{}` lists them all, worst first", suggest!(Tenants)));
     }
     lines
 }

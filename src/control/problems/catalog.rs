@@ -16,6 +16,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::Level::{Fail, Warn};
 use outboxd_core::maintenance::statistics::{FileSizes, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
 use outboxd_core::suggest;
+use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::Condition;
 
 /// An event is late if it has been due for longer than this while nothing prevents publishing.
@@ -129,7 +130,7 @@ catalog! {
     TenantLocked { name: &'a str, why: &'a str } =>
         "tenant_locked", Tenants, WARN, Check::probed("database", Warn), Some(Locked);
     /// An inspection has found a broken or outdated capture, or dropped tables.
-    TenantSchema { name: &'a str, warnings: &'a [String] } =>
+    TenantSchema { name: &'a str, warnings: &'a [SchemaWarning] } =>
         "tenant_schema", Tenants, WARN, Check::probed("captured tables", Warn), Some(Warning);
     TenantWalLarge { name: &'a str, size: u64 } =>
         "tenant_wal_large", Tenants, WARN, Check::probed("write-ahead log", Warn), Some(Warning);
@@ -190,8 +191,8 @@ fn present(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-fn any(names: &[String]) -> Option<&[String]> {
-    Some(names).filter(|names| !names.is_empty())
+fn any<T>(items: &[T]) -> Option<&[T]> {
+    Some(items).filter(|items| !items.is_empty())
 }
 
 impl Facts<'_> {
@@ -675,7 +676,9 @@ impl Problem<'_> {
             Self::TenantLocked { name, why } => {
                 of_tenant(name, "is not served", format!("{why}; it is retried every few seconds"))
             }
-            Self::TenantSchema { name, warnings } => of_tenant(name, "needs attention", warnings.join("; ")),
+            Self::TenantSchema { name, warnings } => {
+                of_tenant(name, "needs attention", Vec::from_iter(warnings.iter().map(ToString::to_string)).join("; "))
+            }
             Self::TenantWalLarge { name, size } => {
                 let reason = format!("its WAL has grown to {}; `{}` names the readers", bytes(size), suggest!(Doctor));
                 of_tenant(name, "needs attention", reason)

@@ -4,6 +4,7 @@ use crate::control::status::{PauseEnd, Status, WebhookStatus};
 use crate::telemetry::shared_status::{DatabaseProblems, WebhookState};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::statistics::{OutboxCounts, Retries, WebhookBacklog};
+use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::Condition;
 
 /// The parked aggregates that a problem names.
@@ -35,7 +36,7 @@ pub(in crate::control) struct Facts<'a> {
 pub(in crate::control) struct TenantFacts<'a> {
     pub name: &'a str,
     pub condition: &'a Condition,
-    pub warnings: &'a [String],
+    pub warnings: &'a [SchemaWarning],
     pub wal_bytes: u64,
     /// Whether it is a problem if the file lacks outboxd's tables.
     pub should_be_initialized: bool,

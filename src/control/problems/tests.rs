@@ -4,7 +4,7 @@ mod views;
 mod webhooks;
 
 use super::*;
-use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus};
+use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
 use outboxd_core::maintenance::statistics::{DatabaseStats, FileSizes};
 
 const GIB: u64 = 1 << 30;

@@ -10,6 +10,7 @@ use outboxd_core::event::{Millis, time};
 use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::departures;
+use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::Condition;
 
 /// The parked aggregates of a closed file that are remembered by name.
@@ -43,7 +44,7 @@ impl Default for Entry {
 pub(super) struct Reading {
     pub(super) at: Millis,
     pub(super) stats: DatabaseStats,
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<SchemaWarning>,
     pub(super) profile: Option<Profile>,
 }
 
@@ -160,7 +161,8 @@ impl<'a> Row<'a> {
         let (stuck, (problems, locked_since)): (Vec<String>, (DatabaseProblems, _)) = match &entry.live {
             Some(open) => (
                 open.loops().stuck().iter().map(ToString::to_string).collect(),
-                open.update(|live| (live.problems.clone(), live.locked_since)),
+                Target::for_tenant(self.name)
+                    .enter(|| open.update(|live| (live.described_problems(), live.locked_since))),
             ),
             None => Default::default(),
         };

@@ -21,6 +21,7 @@ use crate::telemetry::shared_status::{
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::statistics::{DatabaseStats, WebhookCounts};
 use outboxd_core::suggestion::Target;
+use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::{Condition, TenantName};
 
@@ -82,7 +83,7 @@ impl TenantTable {
     }
 
     /// Records the statistics that were read from a tenant's file at `now`, and adds the tenant if it is new.
-    pub fn set_findings(&self, name: &TenantName, mut stats: DatabaseStats, warnings: Vec<String>, now: Millis) {
+    pub fn set_findings(&self, name: &TenantName, mut stats: DatabaseStats, warnings: Vec<SchemaWarning>, now: Millis) {
         // The path follows from the name.
         stats.path = String::new();
         stats.counts.webhooks.shrink_to_fit();
@@ -230,8 +231,9 @@ impl TenantTable {
         let database = &mut live.database;
         // The role, the phase and the connection of a file that has just been opened say nothing about the tenant.
         if let Some(status) = &entry.live {
-            let LiveDatabaseStatus { problems, locked_since, parked, parked_aggregates, last_error, .. } =
-                status.snapshot();
+            let open = status.snapshot();
+            let problems = Target::for_tenant(name).enter(|| open.described_problems());
+            let LiveDatabaseStatus { locked_since, parked, parked_aggregates, last_error, .. } = open;
             (database.problems, database.locked_since, database.last_error) = (problems, locked_since, last_error);
             (database.parked, database.parked_aggregates) = (parked, parked_aggregates);
             stuck.extend(status.loops().stuck().iter().map(ToString::to_string));

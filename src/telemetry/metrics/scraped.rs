@@ -40,7 +40,7 @@ const FLAGS: MetricTable<fn(&LiveStatus) -> bool> = &[
     (
         "capture_incomplete",
         "1 while changes to a captured table produce no events, and for an hour afterwards",
-        |live| !live.database.problems.uncaptured.is_empty(),
+        |live| !live.database.described_problems().uncaptured.is_empty(),
     ),
     ("config_last_reload_successful", "0 after a rejected reload, until one is accepted", |live| {
         live.process.config.last_reload != LastReload::Rejected

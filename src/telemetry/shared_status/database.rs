@@ -12,10 +12,13 @@ use serde::{Deserialize, Serialize};
 use super::LiveTenants;
 use crate::telemetry::attempts::AttemptLog;
 use crate::telemetry::heartbeat::LoopMonitor;
+use outboxd_core::capture::backfill::missed::MissedChanges;
+use outboxd_core::capture::health::CaptureHealth;
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::types::ConnectionState;
 use outboxd_core::maintenance::statistics::Retries;
 use outboxd_core::publisher::batch_tuner::PublishMode;
+use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::TenantName;
 
 /// The lifecycle phase of a database in the daemon.
@@ -219,7 +222,12 @@ pub struct LiveDatabaseStatus {
     pub webhooks: BTreeMap<String, LiveWebhookStatus>,
     /// The scheme, host and port of each webhook in this daemon's configuration, by name.
     pub webhook_urls: BTreeMap<String, String>,
+    /// Those of captures and dropped tables are in the next fields. See [`Self::described_problems`].
     pub problems: DatabaseProblems,
+    pub captures: CaptureHealth,
+    /// Those of the last hour.
+    pub missed_changes: Vec<MissedChanges>,
+    pub dropped_tables: Vec<&'static str>,
     /// Since when another process has held the write lock.
     pub locked_since: Option<Millis>,
     /// When the disk will be full at the growth rate of the last hour, if it is filling up.
@@ -230,6 +238,16 @@ pub struct LiveDatabaseStatus {
 }
 
 impl LiveDatabaseStatus {
+    /// Returns all problems as text, whose suggested commands are those for the current target.
+    pub fn described_problems(&self) -> DatabaseProblems {
+        let mut problems = self.problems.clone();
+        problems.describe_captures(&self.captures, &self.missed_changes);
+        if !self.dropped_tables.is_empty() {
+            problems.dropped = SchemaWarning::DroppedTables(self.dropped_tables.clone()).to_string();
+        }
+        problems
+    }
+
     /// Returns whether there is at least one inbox and all are connected.
     pub fn inbox_connected(&self) -> bool {
         !self.inboxes.is_empty() && self.inboxes.iter().all(|inbox| inbox.connected)

@@ -99,6 +99,7 @@ fn lost_triggers_and_missed_changes_are_reported_with_and_without_a_daemon() {
     run(&node, "capture add orders");
     execute(&node.database(), REBUILD);
     DoctorReport::run(&node).assert_finding("captured tables", "fail", "orders", "capture refresh");
+    assert!(has(&node.status().expect("get status"), "changes_uncaptured"));
 
     node.start().expect("start daemon");
     await_status(&node, "the repair", TIMEOUT, |status| status["capture"]["missed"][0] == "orders");
@@ -151,6 +152,9 @@ fn new_tenant_without_the_tables_or_captures_of_the_others_is_named() {
     run(&node, "capture add --tenant new orders");
     run(&node, "capture remove --tenant new orders");
     assert_eq!(node.status().expect("get status")["tenants"]["incomplete"], 1);
+
+    execute(&tenants.path("old"), REBUILD);
+    assert!(run(&node, "tenants").contains("changes to orders produce no events"));
 }
 
 #[test]

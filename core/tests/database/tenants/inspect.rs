@@ -173,7 +173,8 @@ fn migration_is_repaired_when_it_is_over_or_else_reported() {
 
     file.settings.updates_captures = false;
     let findings = file.inspect();
-    assert!(findings.warnings[0].contains("`outboxd capture refresh --tenant acme`"), "{findings:?}");
+    let warning = outboxd_core::suggestion::Target::for_tenant("acme").enter(|| findings.warnings[0].to_string());
+    assert!(warning.contains("`outboxd capture refresh --tenant acme`"), "{findings:?}");
     assert_eq!(ready(findings).tasks, []);
     file.execute("DROP INDEX idx_outbox_delivery");
     assert_eq!(file.state().tasks, [(Task::Housekeeping, 0)]);

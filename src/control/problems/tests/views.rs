@@ -15,6 +15,7 @@ use crate::telemetry::shared_status::{
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::statistics::{CaptureCoverage, DatabaseStats, Retries, TableSets, WebhookCounts};
+use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::Condition;
 
@@ -25,7 +26,7 @@ struct Scene {
     live: LiveStatus,
     stats: DatabaseStats,
     condition: Condition,
-    warnings: Vec<String>,
+    warnings: Vec<SchemaWarning>,
     is_stuck: bool,
     is_unfinished: bool,
     is_polled: bool,
@@ -49,7 +50,7 @@ impl Scene {
             |events| Some(Box::new(Retries { events, since_accepted: events, lasting: true, ..Default::default() }));
         match kind {
             Stuck => scene.is_stuck = true,
-            TablesDropped => database.problems.dropped = why(),
+            TablesDropped => database.dropped_tables = vec!["outbox_events"],
             ObjectsMissing => stats.missing = vec!["view outboxd_emit".into()],
             Halted => database.phase = DatabasePhase::Halted,
             Unwritable => database.problems.unwritable = why(),
@@ -100,7 +101,7 @@ impl Scene {
             TenantUnusable | TenantsFailed => *condition = Condition::Failed(why()),
             TenantDuplicate => *condition = Condition::Duplicate { of: "b".into() },
             TenantLocked | TenantsLocked => *condition = Condition::Locked(why()),
-            TenantSchema => scene.warnings = vec![why()],
+            TenantSchema => scene.warnings = vec![SchemaWarning::Unreadable(why())],
             TenantWalLarge => stats.sizes.wal_bytes = 1 << 30,
             TenantUninitialized | TenantsIncomplete => *condition = Condition::Uninitialized,
             TenantUncaptured => stats.coverage = coverage(false),
