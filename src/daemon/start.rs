@@ -56,6 +56,7 @@ impl Startup {
             status.started_at = clock.now();
             status.config.generation = 1;
             status.config.digest = loaded.digest.clone();
+            status.config.file_digest = Some(loaded.file_digest.clone());
         });
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");

@@ -167,7 +167,7 @@ mod tests {
         let mut next = running.clone();
         next.webhooks[1].concurrency += 1;
         let Ok(in_use) = WebhookClients::start(&running, SharedDatabaseStatus::default()) else { panic!("rejected") };
-        let PreparedClients(prepared) = in_use.prepare(&next, &config::diff(&running, &next)).unwrap();
+        let PreparedClients(prepared, _) = in_use.prepare(&next, &config::diff(&running, &next)).unwrap();
         let is_kept = |name: &str| Arc::ptr_eq(&in_use.clients[name], &prepared[name]);
         assert!(is_kept("kept") && !is_kept("changed"));
     }
