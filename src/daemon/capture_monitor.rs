@@ -267,7 +267,12 @@ impl Monitor {
 }
 
 fn read_outdated(conn: &Connection) -> Result<Vec<TableDefinition>, StoreError> {
-    capture::outdated(conn)?.iter().map(|table| TableDefinition::read(conn, table)).collect()
+    let outdated = match capture::outdated(conn) {
+        // A record is not valid, which the check of the captures reports.
+        Err(StoreError::Refused(_)) => Vec::new(),
+        outdated => outdated?,
+    };
+    outdated.iter().map(|table| TableDefinition::read(conn, table)).collect()
 }
 
 /// Updates captures and records their missed changes. Each table and each result comes with the time at which its

@@ -3,6 +3,7 @@
 mod backfill;
 mod drift;
 mod options;
+mod resets;
 
 use outboxd_lab::application;
 use outboxd_lab::http::HttpClient;

@@ -17,6 +17,7 @@ mod dev;
 mod docs;
 mod doctor;
 mod examples;
+mod exceptions;
 mod health;
 mod http_delivery;
 mod http_ingest;

@@ -10,6 +10,7 @@ use super::triggers::{Image, TRACKER, TriggerPlan};
 use super::{record, sidecar, table};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_text::{Token, tokens};
 
 /// Who updates a capture. For one without `follow`, only the operator changes which columns its events have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,8 +130,22 @@ impl Drift {
             self.recorded.by_name && self.spec.image != Image::Key && self.changes.renamed.iter().any(lost_its_value);
         Ok(!self.installed.is_complete()
             || lacked_renamed
+            || self.can_be_suppressed(conn)?
             || (self.initiator == Initiator::Operator
                 && table::differs_from_defaults(conn, &self.installed.table, self.added())?))
+    }
+
+    /// Returns true if a trigger that runs before the capture's can stop it from running and still keep the change.
+    fn can_be_suppressed(&self, conn: &Connection) -> Result<bool> {
+        let is = |token: &Token<'_>, word: &str| token.text.eq_ignore_ascii_case(word);
+        let ends_early =
+            |raise: &[Token<'_>]| is(&raise[0], "raise") && (is(&raise[2], "ignore") || is(&raise[2], "fail"));
+        for trigger in &self.newer_triggers {
+            if schema::stored_sql(conn, trigger)?.is_some_and(|(_, sql)| tokens(&sql).windows(3).any(ends_early)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns true if the triggers that write events have to be replaced.

@@ -13,6 +13,8 @@ pub enum CaptureFault {
     Lost { table: String },
     /// The table was dropped.
     NoTable { table: String },
+    /// Its record is not valid, for this reason. No capture is updated until that is corrected.
+    Unreadable { table: String, why: String },
     /// The table cannot be captured with these options anymore. `name` is that of the record.
     Rejected { name: String, table: String, why: String },
 }
@@ -50,6 +52,11 @@ impl fmt::Display for CaptureFault {
                 f,
                 "there is no table {table} anymore; if it is not coming back, run `{}`",
                 suggest!(CaptureRemove, table)
+            ),
+            Self::Unreadable { table, why } => write!(
+                f,
+                "the record of the captured table {table} cannot be read: {why}; delete its row from outboxd_captures, \
+                 and the capture is registered again from its triggers"
             ),
             Self::Rejected { name, table, why } => write!(
                 f,

@@ -33,6 +33,10 @@ pub fn check(conn: &Connection, may_update: bool) -> Result<CaptureHealth> {
     let _snapshot =
         conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("check the captures")?;
     let mut health = CaptureHealth::default();
+    health.drifted.extend(record::unreadable(conn)?.into_iter().map(|(table, fault)| CaptureProblem { table, fault }));
+    if !health.drifted.is_empty() {
+        return Ok(health);
+    }
     for drift in Drift::detect_all(conn, Initiator::Operator)? {
         let Some(fault) = drift.fault(conn)? else { continue };
         let list = if !drift.installed.is_complete() {

@@ -96,7 +96,7 @@ pub(super) fn check_names(conn: &Connection, own: Option<&str>, plan: &TriggerPl
         if table.eq_ignore_ascii_case(&plan.table) {
             return Err(StoreError::Refused(format!(
                 "the table was renamed to {table}, which has a capture of its own; end one with `{remove}`",
-                remove = suggest!(CaptureRemove)
+                remove = suggest!(CaptureRemove, table)
             )));
         }
         if other.aggregate_type == plan.aggregate_type {

@@ -5,6 +5,7 @@
 
 use rusqlite::{Connection, Params, Transaction};
 
+use super::fault::CaptureFault;
 use super::installed::InstalledTriggers;
 use super::spec::CaptureSpec;
 use super::triggers::{self, literal};
@@ -34,6 +35,17 @@ pub(super) fn find(conn: &Connection, table: &str) -> Result<Option<Record>> {
         None => Ok(unregistered(conn)?.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(table))),
         found => Ok(found),
     }
+}
+
+/// Returns the rows that make [`recorded`] fail, by table.
+pub(super) fn unreadable(conn: &Connection) -> Result<Vec<(String, CaptureFault)>> {
+    const SQL: &str = "SELECT table_name, spec FROM outboxd_captures ORDER BY table_name";
+    let rows: Vec<(String, String)> = conn.fetch_all(SQL, [], |r| r.try_into()).step(READ)?;
+    let fault = |(table, spec): (String, String)| {
+        let why = serde_json::from_str::<CaptureSpec>(&spec).err()?.to_string();
+        Some((table.clone(), CaptureFault::Unreadable { table, why }))
+    };
+    Ok(rows.into_iter().filter_map(fault).collect())
 }
 
 /// Returns the captures that have triggers but no row.
@@ -70,7 +82,7 @@ fn select(conn: &Connection, sql: &str, values: impl Params) -> Result<Vec<Recor
     };
     let parse = |(table, spec): (String, String)| match serde_json::from_str(&spec) {
         Ok(spec) => Ok((table, spec)),
-        Err(e) => Err(StoreError::Refused(format!("the record of the captured table {table} cannot be read: {e}"))),
+        Err(e) => Err(StoreError::Refused(CaptureFault::Unreadable { table, why: e.to_string() }.to_string())),
     };
     rows.into_iter().map(parse).collect()
 }

@@ -127,9 +127,9 @@ pub(super) fn restart(tx: &Transaction<'_>) -> Result<String> {
         tx.execute(START, [START_KEY]).step(STEP)?;
     }
     Ok(format!(
-        "the progress of the webhooks was lost, so they restart with the pending events; if the relay has a \
-             stream, send published events that a webhook has missed with `{replay}`",
-        replay = suggest!(EventsReplay, "--webhook", "NAME")
+        "the progress of the webhooks was lost, so they restart with the pending events; if the relay has a stream, \
+         send published events that a webhook has missed with `{}`",
+        suggest!(EventsReplay, "--webhook", "NAME", "--since", "1h")
     ))
 }
 

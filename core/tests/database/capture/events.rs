@@ -400,13 +400,15 @@ fn newer_application_triggers_do_not_leave_consumers_with_a_stale_row() {
     // The daemon does the same once the schema has stopped changing.
     assert!(capture::gaps(&file.conn).unwrap()[0].overtaken);
     let fixed = file.follow();
-    assert!(fixed.len() == 1 && !fixed[0].missed, "{fixed:?}");
+    assert!(fixed.len() == 1 && fixed[0].missed, "t_skip and t_limit can suppress an event: {fixed:?}");
     assert_eq!(file.list()[0].state, DriftState::Ok);
     file.run("DELETE FROM outbox_events; UPDATE t SET n = 3; INSERT INTO t (id, n) VALUES (2, 7), (3, 1)");
     assert!(file.error_of("INSERT INTO t (id, n) VALUES (4, 1), (5, 8), (6, 1)").contains("too many"));
     assert_eq!(file.number("SELECT max(id) FROM t"), 5, "what RAISE(FAIL) leaves");
     let all = ["t.updated 1 4", "t.updated 1 5", "t.created 2 1", "t.created 3 1", "t.created 4 1", "t.created 5 1"];
     assert_eq!(file.history(), all);
+    file.run("CREATE TRIGGER t_check AFTER INSERT ON t WHEN NEW.n < 0 BEGIN SELECT RAISE(ABORT, 'negative'); END");
+    assert!(!file.follow()[0].missed, "RAISE(ABORT) undoes the change");
     // A BEFORE trigger cannot run between the change and the capture.
     file.run("CREATE TRIGGER t_before BEFORE UPDATE ON t BEGIN SELECT 1; END; CREATE TRIGGER after UPDATE ON t BEGIN SELECT 1; END");
     assert_eq!(file.list()[0].state, DriftState::Ok);

@@ -131,6 +131,17 @@ fn capture_that_a_reset_erased_is_reported_until_an_operator_restores_it() {
 }
 
 #[test]
+fn unreadable_record_is_reported_with_a_remedy_that_works() {
+    let mut file = captured_users();
+    file.run("UPDATE outboxd_captures SET spec = '{}'");
+    let problem = health::check(&file.conn, true).unwrap().drifted.remove(0);
+    assert!(problem.fault.to_string().contains("delete its row from outboxd_captures"), "{problem:?}");
+    file.run("DELETE FROM outboxd_captures");
+    file.follow();
+    file.assert_captured_as_before();
+}
+
+#[test]
 fn removed_capture_never_comes_back() {
     let removals: [fn(&mut TestDb); 3] = [
         |file| drop(file.change(|tx| capture::remove(tx, "", "users", false, false)).unwrap()),

@@ -1,0 +1,68 @@
+//! Tests that `status` reports exceptions of `docs/guarantees.md`. That page also names tests in other files.
+
+use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::node::Node;
+use serde_json::Value;
+
+use super::support::{World, await_status, s};
+
+/// Publishes events as another producer would.
+fn publish(world: &World, events: &mut EventGenerator, count: usize) {
+    let client = world.client();
+    for event in events.take(count) {
+        client.publish("events.asset.1.changed", &[], event.payload.as_bytes()).expect("publish");
+    }
+}
+
+/// Returns a node that stores the inbound events of one type, and skips the others.
+fn consumer(world: &World, event_type: &str) -> Node {
+    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
+    let mut node = world.node("hub");
+    node.set("relay.enabled", false).set("inbox.unmatched", "skip").add_handler(event_type, "store", "");
+    node
+}
+
+fn await_inbox_count(node: &Node, name: &str, expected: u64) {
+    await_status(node, name, s(60), |status| status["inbox"][name] == expected);
+}
+
+fn await_problem(node: &Node, text: &str) -> Value {
+    await_status(node, text, s(60), |status| status["troubles"].to_string().contains(text))
+}
+
+#[test]
+fn status_counts_messages_that_the_stream_removed_before_delivery() {
+    let world = World::new();
+    let (mut node, mut events) = (consumer(&world, "*"), EventGenerator::new("asset", 3));
+    publish(&world, &mut events, 2);
+    node.start().expect("start daemon");
+    await_inbox_count(&node, "processed", 2);
+    node.stop(s(20)).expect("stop");
+
+    publish(&world, &mut events, 5);
+    let client = world.client();
+    client.block_on(client.stream("EVENTS").expect("the stream").purge().sequence(6)).expect("purge");
+    node.start().expect("start daemon");
+    await_inbox_count(&node, "missed", 3);
+}
+
+#[test]
+fn status_counts_inbound_events_that_were_skipped() {
+    let world = World::new();
+    let mut node = consumer(&world, "order.*");
+    publish(&world, &mut EventGenerator::new("asset", 3), 4);
+    node.start().expect("start daemon");
+    await_inbox_count(&node, "skipped_unmatched", 4);
+}
+
+#[test]
+fn status_reports_a_capture_record_that_cannot_be_read() {
+    let world = World::new();
+    let mut node = world.node("shop");
+    let conn = application::open(&node.database()).expect("open database");
+    conn.execute_batch("CREATE TABLE notes (id INTEGER PRIMARY KEY)").expect("create table");
+    node.cli(&["capture", "add", "notes"]).expect("run command").ok().expect("exit code 0");
+    conn.execute_batch("UPDATE outboxd_captures SET spec = '{}'").expect("damage the record");
+    node.start().expect("start daemon");
+    await_problem(&node, "the record of the captured table notes cannot be read");
+}
