@@ -1,5 +1,8 @@
 //! `outboxd webhook test`.
 
+use std::process::Stdio;
+
+use outboxd_lab::process::Process;
 use serde_json::{Value, json};
 
 use super::client::tunnel_proxy;
@@ -58,6 +61,26 @@ fn exit_code_and_report_follow_the_response() {
     let from_flag = node.cli(&["webhook", "test", "default"]).unwrap();
     assert!(from_flag.stderr.contains("OUTBOXD_WEBHOOK_URL=URL outboxd webhook test default"), "{from_flag:?}");
     assert!(!node.database().exists());
+}
+
+#[test]
+fn daemon_tests_the_webhook_of_its_flag_and_keeps_the_url_to_itself() {
+    let site = Site::new();
+    let (node, receiver) = (site.node("shop"), Receiver::start().unwrap());
+    node.write_config_text("database.path = 'app.db'\nhttp.listen = ''").unwrap();
+    let (url, secret_file) = (receiver.url() + "?token=hunter2", write_file(&node, "secret", SECRET));
+    let mut run = node.command(&["run", "--webhook", &url, "--webhook-secret-file", &secret_file]);
+    let _daemon = Process::spawn(run.stderr(Stdio::null()), "outboxd run").unwrap();
+    await_webhook(&node, "default", "the daemon", |webhook| webhook["state"] == "active");
+
+    let text = node.cli(&["webhook", "test", "default", "--data", r#"{"n": 1}"#]).unwrap().ok().unwrap();
+    assert!(text.contains("HTTP 204") && text.contains(", signed") && !text.contains("hunter2"), "{text}");
+    let [sample] = &receiver.requests()[..] else { panic!("expected one request") };
+    assert!(is_signed(sample, SECRET) && sample.json()["data"]["n"] == 1, "{sample:?}");
+    receiver.always(Response::status(503));
+    assert_eq!(node.cli(&["webhook", "test", "default"]).unwrap().code, Some(69));
+    let misspelled = node.cli(&["webhook", "test", "defualt"]).unwrap();
+    assert!(misspelled.stderr.contains(r#"did you mean "default"?"#), "{misspelled:?}");
 }
 
 #[test]

@@ -1,0 +1,108 @@
+//! The selectors of `outboxd events`.
+
+use std::fs::File;
+
+use outboxd_lab::process::Process;
+
+use super::*;
+
+const EVENTS: [(&str, &str); 3] = [("o1", "order.paid"), ("u1", "user.created"), ("o2", "order.line.added")];
+
+/// Returns a node with [`EVENTS`], and the receiver of its webhook `hook`.
+fn shop(site: &Site) -> (Node, Receiver) {
+    let mut node = site.node("shop");
+    let receiver = site.webhook(&mut node, "hook");
+    EVENTS.iter().for_each(|(id, event_type)| emit(&node.database(), id, event_type));
+    (node, receiver)
+}
+
+#[track_caller]
+fn assert_selects_alike(node: &Node, command: &str, field: &str) {
+    for (selector, expected) in [
+        ("--all", "o1 u1 o2"),
+        ("o1 o2", "o1 o2"),
+        ("--type order.*", "o1 o2"),
+        ("--type order.paid --type *.created", "o1 u1"),
+        ("--aggregate user/u1", "u1"),
+        ("--subject events.order.>", "o1 o2"),
+        ("--from 1h --type user.*", "u1"),
+        ("--since 1h --webhook hook", "o1 u1 o2"),
+        ("--to 1h", ""),
+        ("--older-than 1h", ""),
+    ] {
+        let rows = run_json(node, &format!("events {command} {selector}"));
+        let ids = Vec::from_iter(rows.as_array().unwrap().iter().map(|row| row[field].as_str().unwrap()));
+        assert_eq!(ids.join(" "), expected, "{command} {selector}");
+    }
+    let misspelled = run(node, &format!("events {command} --type order.payed"), 0);
+    assert!(misspelled.contains(r#"did you mean "order.paid"?"#), "{command}: {misspelled}");
+    let unknown = run(node, &format!("events {command} --all --webhook hok"), 1);
+    assert!(unknown.contains(r#"did you mean "hook"?"#), "{command}: {unknown}");
+    run(node, &format!("events {command} o1 --type order.paid"), 2);
+}
+
+#[test]
+fn list_retry_discard_and_replay_select_the_same_events() {
+    let site = Site::new();
+    let (mut node, receiver) = shop(&site);
+    receiver.always(Response::status(422));
+    node.set_webhook("hook", "retry_schedule", vec!["100ms"]).start().unwrap();
+    await_webhook(&node, "hook", "all events to fail", |webhook| webhook["failed"] == 3);
+    assert_selects_alike(&node, "list --status failed", "event_id");
+    assert_selects_alike(&node, "retry --dry-run", "id");
+    assert_selects_alike(&node, "discard --dry-run --reason test", "id");
+
+    receiver.always(Response::ok());
+    run(&node, "events retry --all", 0);
+    await_webhook(&node, "hook", "an empty backlog", |webhook| webhook["failed"] == 0 && webhook["pending"] == 0);
+    assert_selects_alike(&node, "replay --dry-run", "id");
+    for command in ["retry", "discard --reason test", "replay --webhook hook"] {
+        run(&node, &format!("events {command}"), 2);
+    }
+}
+
+#[test]
+fn limit_of_a_list_counts_only_the_events_with_the_subject() {
+    let (site, command) = (Site::new(), "events list --subject events.user.> --limit 1");
+    assert_eq!(run_json(&shop(&site).0, command)[0]["event_id"], "u1");
+}
+
+#[test]
+fn show_takes_the_number_from_a_list() {
+    let site = Site::new();
+    let (node, _receiver) = shop(&site);
+    let seq = &run_json(&node, "events list u1")[0]["seq"];
+    assert_eq!(run(&node, &format!("events show --seq {seq}"), 0), run(&node, "events show u1", 0));
+    assert!(run(&node, "events show --seq 99", 1).contains("seq 99 not found"));
+}
+
+#[test]
+fn tail_resumes_after_an_event_and_filters() {
+    let site = Site::new();
+    let (node, _receiver) = shop(&site);
+    let file = node.dir().join("tail.out");
+    let mut command = node.command(&["events", "tail", "--after", "1", "--type", "order.*", "--json"]);
+    let _tail = Process::spawn(command.stdout(File::create(&file).unwrap()), "outboxd events tail").unwrap();
+    emit(&node.database(), "u2", "user.created");
+    emit(&node.database(), "o3", "order.paid");
+    let text = eventually("the last event", TIMEOUT, || {
+        let text = std::fs::read_to_string(&file).unwrap();
+        if text.contains("o3") && text.ends_with('\n') { Ok(text) } else { Err(text) }
+    });
+    let ids = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["event_id"].clone());
+    assert_eq!(Vec::from_iter(ids), ["o2", "o3"]);
+}
+
+#[test]
+fn event_that_a_filter_skipped_is_not_shown_as_delivered() {
+    let site = Site::new();
+    let (mut node, _receiver) = shop(&site);
+    node.set_webhook("hook", "filter", ":event_type = 'order.paid'").start().unwrap();
+    crate::support::await_published(&node, 3, TIMEOUT);
+    for command in ["events show", "events list --webhook hook"] {
+        let is_filtered = |id| run(&node, &format!("{command} {id}"), 0).contains("filtered");
+        assert_eq!(["o1", "u1"].map(is_filtered), [false, true], "{command}");
+    }
+    let at_webhook = &run_json(&node, "events show u1")["webhooks"][0];
+    assert_eq!((&at_webhook["status"], &at_webhook["filtered"]), (&"published".into(), &true.into()));
+}
