@@ -4,6 +4,7 @@ mod bench;
 mod client;
 mod delivery;
 mod failures;
+mod filtered;
 mod lifecycle;
 mod maintenance;
 mod operations;

@@ -93,6 +93,9 @@ pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_s
         if tx.execute_cached(UPDATE, (&webhook.name, &event_types)).step(STEP)? == 0 {
             start::insert(tx, &webhook.name, &event_types)?;
         }
+        if webhook.filter.is_some() {
+            skipped::enable(tx, &webhook.name)?;
+        }
     }
     for webhook in list(tx)?.iter().filter(|webhook| webhook.is_configured && webhook.is_starting) {
         start::step(tx, webhook)?;

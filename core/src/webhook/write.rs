@@ -128,7 +128,9 @@ impl WriteJob {
             changed_queues.insert(&result.key);
         }
         let discarded = tx.fetch_all(PASS_DISCARDED, (webhook, self.from, self.to), |row| row.get(0)).step(STEP)?;
-        self.record_skipped(tx, &discarded)?;
+        if store::skipped::is_enabled(tx, webhook)? {
+            self.record_skipped(tx, &discarded)?;
+        }
         for key in changed_queues {
             deliveries::promote(tx, Queue { webhook, key })?;
         }

@@ -290,7 +290,7 @@ impl WebhookStateMachine {
         let ReadEvent { seq, key, event_id, created, attempts, failure, content, .. } = event;
         let outcome = match content {
             _ if read.modified.contains(&key) => Outcome::Requeued,
-            Prepared::Skip => Outcome::Finished,
+            Prepared::Skip => Outcome::Skipped,
             Prepared::Invalid(reason) => self.fail(seq, event_id, attempts.saturating_add(1), &reason, step),
             Prepared::Send(request) => {
                 let (fingerprint, request) = (Fingerprint::new(seq, created, &request), Arc::new(request));

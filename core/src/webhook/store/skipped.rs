@@ -1,8 +1,9 @@
 //! Records which events a webhook finished without a request, because its `filter` or `event_types` left them out.
 //!
 //! Nothing else tells them from delivered events: neither has a delivery row, and evaluating the filter again would be
-//! wrong once it has changed. The record has one bit per `seq`, in pages that are rows of `outboxd_meta`. A webhook that
-//! skips nothing has no pages. Only lists read them; no delivery depends on them.
+//! wrong once it has changed. The record has one bit per `seq`, in pages that are rows of `outboxd_meta`. It is kept
+//! from the moment that a webhook first has a filter. Only lists read it; no delivery depends on it, and earlier
+//! releases ignore it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,11 +18,28 @@ use crate::sqlite::statements::CachedStatements;
 const PAGE_BYTES: usize = 512;
 const PAGE_EVENTS: Seq = PAGE_BYTES as Seq * 8;
 
+/// The number of pages with old events, such as failed ones, beyond which [`prune`] does not look for unused pages.
+const MAX_RETAINED_PAGES: usize = 64;
+
 const STEP: &str = "record the events that a webhook has skipped";
+
+/// Returns the key that is present if the webhook has a record. It is the prefix of the keys of the pages.
+fn marker(webhook: &str) -> String {
+    format!("webhook_skipped:{webhook}:")
+}
+
+/// Starts the record of a webhook, unless it has one.
+pub(super) fn enable(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
+    if is_enabled(tx, webhook)? { Ok(()) } else { meta_set(tx, &marker(webhook), 1) }
+}
+
+pub(crate) fn is_enabled(conn: &Connection, webhook: &str) -> Result<bool> {
+    conn.exists("SELECT 1 FROM outboxd_meta WHERE key = ?1", [marker(webhook)]).step(STEP)
+}
 
 /// Returns the key of a page. The keys of one webhook sort by `first`.
 fn key(webhook: &str, first: Seq) -> String {
-    format!("webhook_skipped:{webhook}:{first:019}")
+    format!("{}{first:019}", marker(webhook))
 }
 
 /// The bits of [`PAGE_EVENTS`] consecutive events.
@@ -72,13 +90,14 @@ pub(crate) fn record(
     (from, to): (Seq, Seq),
     handled: &BTreeMap<Seq, bool>,
 ) -> Result<()> {
-    const NEXT_EVENT: &str = "SELECT min(seq) FROM outbox_events WHERE seq > ?1";
+    if Page::start(from) != Page::start(to) {
+        prune(tx, webhook)?;
+    }
     let mut pages: BTreeSet<Seq> = handled.keys().copied().map(Page::start).collect();
     // The range may span a large gap in the outbox, which needs no pages.
     let mut covered = from;
     while covered < to {
-        let next: Option<Seq> = tx.fetch_one(NEXT_EVENT, [covered], |row| row.get(0)).step(STEP)?;
-        let Some(first) = next.filter(|seq| *seq <= to).map(Page::start) else { break };
+        let Some(first) = next_event(tx, covered)?.filter(|seq| *seq <= to).map(Page::start) else { break };
         pages.insert(first);
         covered = first + (PAGE_EVENTS - 1);
     }
@@ -91,31 +110,37 @@ pub(crate) fn record(
         for (seq, is_skipped) in handled.range(first..=page.last()) {
             page.set(*seq, *is_skipped);
         }
-        if page == stored {
-            continue;
+        if page != stored {
+            meta_set(tx, &key(webhook, first), page.bits)?;
         }
-        if stored.bits == [0; PAGE_BYTES] {
-            prune(tx, webhook)?;
-        }
-        meta_set(tx, &key(webhook, first), page.bits)?;
     }
     Ok(())
 }
 
-/// Deletes the pages that lie before the oldest event.
+fn next_event(conn: &Connection, after: Seq) -> Result<Option<Seq>> {
+    conn.fetch_one("SELECT min(seq) FROM outbox_events WHERE seq > ?1", [after], |row| row.get(0)).step(STEP)
+}
+
+/// Deletes the oldest pages whose events retention has removed.
 fn prune(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
-    let oldest: Option<Seq> = tx.fetch_one("SELECT min(seq) FROM outbox_events", [], |row| row.get(0)).step(STEP)?;
-    delete_before(tx, webhook, oldest.map_or(0, Page::start))
+    let mut unused = 0;
+    for _ in 0..MAX_RETAINED_PAGES {
+        let Some(used) = next_event(tx, unused - 1)?.map(Page::start) else { break };
+        if used > unused {
+            delete_keys(tx, key(webhook, unused), key(webhook, used))?;
+        }
+        unused = used.saturating_add(PAGE_EVENTS);
+    }
+    Ok(())
 }
 
 /// Deletes the record of a webhook that is being removed.
 pub(super) fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
-    delete_before(tx, webhook, Seq::MAX)
+    delete_keys(tx, marker(webhook), key(webhook, Seq::MAX))
 }
 
-fn delete_before(tx: &Transaction<'_>, webhook: &str, first: Seq) -> Result<()> {
-    const SQL: &str = "DELETE FROM outboxd_meta WHERE key >= ?1 AND key < ?2";
-    tx.execute_cached(SQL, [key(webhook, 0), key(webhook, first)]).map(drop).step(STEP)
+fn delete_keys(tx: &Transaction<'_>, first: String, end: String) -> Result<()> {
+    tx.execute_cached("DELETE FROM outboxd_meta WHERE key >= ?1 AND key < ?2", [first, end]).map(drop).step(STEP)
 }
 
 /// Reads the record of one webhook, and keeps the last page.
@@ -198,6 +223,12 @@ mod tests {
         tx.execute("DELETE FROM outbox_events WHERE seq = 1", []).unwrap();
         record(&tx, "crm", (5_000, 10_000), &BTreeMap::new()).unwrap();
         assert_eq!((skipped(&tx, "crm"), pages(&tx)), (vec![5_000, 10_000], 4));
+        // An old event keeps only its own page.
+        tx.execute_batch("DELETE FROM outbox_events WHERE seq = 10000; INSERT INTO outbox_events VALUES (15000)")
+            .unwrap();
+        record(&tx, "crm", (10_000, 15_000), &BTreeMap::new()).unwrap();
+        assert_eq!((skipped(&tx, "crm"), pages(&tx)), (vec![5_000, 15_000], 4));
+        enable(&tx, "crm").unwrap();
         delete(&tx, "crm").unwrap();
         assert_eq!((skipped(&tx, "crm2"), pages(&tx)), (vec![5_000], 2));
     }
