@@ -20,7 +20,7 @@ use outboxd_core::suggest;
 const COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A captured table.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct Capture {
     #[serde(flatten)]
     overview: CaptureOverview,

@@ -23,6 +23,7 @@ mod events;
 mod health;
 mod listener;
 mod ndjson;
+mod openapi;
 mod operate;
 mod problem;
 mod queries;

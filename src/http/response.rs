@@ -16,28 +16,28 @@ pub(super) type JsonResult<T> = Result<Json<T>, Problem>;
 #[derive(Debug)]
 pub(super) struct Json<T> {
     body: T,
-    /// How long the database was read for it. The dashboard polls less often for what costs more.
-    read_time: Option<Duration>,
+    /// The CPU time of its query. The dashboard polls less often for what costs more.
+    cpu_time: Option<Duration>,
 }
 
 impl<T> Json<T> {
     pub(super) fn new(body: T) -> Self {
-        Self { body, read_time: None }
+        Self { body, cpu_time: None }
     }
 
-    pub(super) fn read_in(time: Duration, body: T) -> Self {
-        Self { body, read_time: Some(time) }
+    pub(super) fn with_cpu_time(body: T, time: Duration) -> Self {
+        Self { body, cpu_time: Some(time) }
     }
 
     pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Json<U> {
-        Json { body: convert(self.body), read_time: self.read_time }
+        Json { body: convert(self.body), cpu_time: self.cpu_time }
     }
 }
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
         let mut response = json_response(StatusCode::OK, &self.body);
-        let timing = self.read_time.map(|time| format!("db;dur={}", time.as_millis()));
+        let timing = self.cpu_time.map(|time| format!("cpu;dur={}", time.as_millis()));
         if let Some(timing) = timing.and_then(|timing| HeaderValue::try_from(timing).ok()) {
             response.headers_mut().insert("server-timing", timing);
         }

@@ -12,7 +12,7 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 
 use crate::http::problem::Problem;
 use crate::http::tenants::{self, PerDatabase};
-use crate::http::{AppState, assets, auth, captures, dashboard, events, health, operate, queries, waiting};
+use crate::http::{AppState, assets, auth, captures, dashboard, events, health, openapi, operate, queries, waiting};
 
 /// An entry of the route table.
 struct Endpoint {
@@ -128,7 +128,7 @@ fn endpoints() -> Vec<Endpoint> {
         get(Monitor, "/metrics", health::scrape),
         get(Monitor, "/v1/status", health::status),
         get(Monitor, "/v1/history", queries::history),
-        get(Open, "/v1/openapi.json", health::openapi),
+        get(Open, "/v1/openapi.json", openapi::get),
         get(Monitor, "/v1/assets/{id}", PerDatabase(assets::get)),
         put(Produce, "/v1/assets/{id}", PerDatabase(assets::put)),
         get(Read, "/v1/events", PerDatabase(queries::events)),
@@ -186,13 +186,9 @@ mod tests {
 
     use super::*;
 
-    fn document() -> Value {
-        serde_json::from_str(health::OPENAPI).unwrap()
-    }
-
     #[test]
     fn openapi_document_matches_the_route_table() {
-        let document = document();
+        let document = &*openapi::DOCUMENT;
         let mut described = BTreeSet::new();
         for (path, item) in document["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap().iter().filter(|(name, _)| *name != "parameters") {
@@ -241,29 +237,5 @@ mod tests {
             assert_eq!(actual, (local, local_with_tokens, remote), "{access:?}");
         }
         assert_eq!(Role::NAMES.map(|name| Role::from_name(name).unwrap().name()), Role::NAMES);
-    }
-
-    /// Collects every `$ref` in `value`.
-    fn references(value: &Value, found: &mut BTreeSet<String>) {
-        match value {
-            Value::Object(members) => {
-                found.extend(members.get("$ref").and_then(Value::as_str).map(str::to_owned));
-                members.values().for_each(|member| references(member, found));
-            }
-            Value::Array(items) => items.iter().for_each(|item| references(item, found)),
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
-        }
-    }
-
-    #[test]
-    fn every_openapi_reference_resolves() {
-        let document = document();
-        let mut found = BTreeSet::new();
-        references(&document, &mut found);
-        assert!(found.len() > 20);
-        for reference in found {
-            let pointer = reference.strip_prefix('#').unwrap();
-            assert!(document.pointer(pointer).is_some(), "{reference}");
-        }
     }
 }
