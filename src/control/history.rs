@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -18,50 +19,100 @@ use crate::limits;
 use crate::telemetry::metrics::{LatencyCounts, Totals};
 use crate::telemetry::recent_log;
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics;
+use outboxd_core::maintenance::statistics::{self, WebhookCounts};
 
 /// The interval between samples is at least this multiple of the time that a sample takes.
 const COST_FACTOR: u32 = 200;
 
 /// The state at one point in time, or the worst of several merged samples.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, JsonSchema)]
 pub struct Sample {
     /// Milliseconds since the Unix epoch.
     pub at: Millis,
-    /// This and the next two fields are `None` if the database could not be read.
+    /// The pending events of the outbox. Null if the database could not be read, like `failed` and
+    /// `oldest_pending_age_seconds`.
     pub pending: Option<u64>,
     pub failed: Option<u64>,
     pub oldest_pending_age_seconds: Option<f64>,
     pub published_per_second: f64,
     pub applied_per_second: f64,
-    /// The time from commit to the acknowledgement by the stream or, without one, by a webhook. `None` if nothing was
+    /// The time from commit to the acknowledgement by the stream or, without one, by a webhook. Null if nothing was
     /// published.
     pub latency_p50_seconds: Option<f64>,
     pub latency_p95_seconds: Option<f64>,
     /// Inbound messages that are queued in the database, for a retry or for HTTP delivery.
     pub inbox_waiting: u64,
-    /// `None` if the database could not be read.
+    /// Null if the database could not be read.
     pub dead_letters: Option<u64>,
     pub nats_connected: bool,
-    /// Unlike `!nats_connected`, this is false without a broker and during the first attempt to connect.
+    /// True during an outage. False without a broker and during the first attempt to connect.
     pub nats_unreachable: bool,
-    /// At least one webhook has an outage.
+    /// True if at least one webhook has an outage.
     pub webhook_unavailable: bool,
+    /// Absent if no webhook is configured, or if the database could not be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub webhooks: Option<WebhookSample>,
+}
+
+/// The configured webhooks together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, JsonSchema)]
+pub struct WebhookSample {
+    /// The pending events of the webhook that has the most.
+    pub pending: u64,
+    /// The age of the oldest event that is due at any webhook.
+    pub oldest_pending_age_seconds: f64,
+    /// An event counts once for each webhook that accepts it.
+    pub delivered_per_second: f64,
+    /// The time from commit to the response. Null if nothing was delivered.
+    pub latency_p50_seconds: Option<f64>,
+    pub latency_p95_seconds: Option<f64>,
+}
+
+impl WebhookSample {
+    /// Returns the backlog of the configured webhooks, or `None` if there is no such webhook.
+    fn of_backlog(webhooks: &[WebhookCounts]) -> Option<Self> {
+        let backlogs = || webhooks.iter().filter(|webhook| webhook.is_configured).map(|webhook| webhook.backlog);
+        Some(Self {
+            pending: backlogs().map(|backlog| backlog.pending).max()?,
+            oldest_pending_age_seconds: backlogs()
+                .map(|backlog| backlog.oldest_pending_age_seconds)
+                .reduce(f64::max)?,
+            ..Self::default()
+        })
+    }
+
+    /// See [`Sample::merged`].
+    fn merged(self, before: Self, samples: usize) -> Self {
+        Self {
+            pending: self.pending.max(before.pending),
+            oldest_pending_age_seconds: self.oldest_pending_age_seconds.max(before.oldest_pending_age_seconds),
+            delivered_per_second: mean(before.delivered_per_second, samples, self.delivered_per_second),
+            latency_p50_seconds: max(self.latency_p50_seconds, before.latency_p50_seconds),
+            latency_p95_seconds: max(self.latency_p95_seconds, before.latency_p95_seconds),
+        }
+    }
+}
+
+/// Adds a value to the mean of `samples` earlier ones.
+fn mean(before: f64, samples: usize, value: f64) -> f64 {
+    (before * samples as f64 + value) / (samples as f64 + 1.0)
+}
+
+fn max(a: Option<f64>, b: Option<f64>) -> Option<f64> {
+    a.into_iter().chain(b).reduce(f64::max)
 }
 
 impl Sample {
     /// Merges this sample with `before`, which represents `samples` samples. Rates are averaged, and other fields keep
     /// the worse value.
     fn merged(self, before: &Self, samples: usize) -> Self {
-        let mean = |before: f64, now: f64| (before * samples as f64 + now) / (samples as f64 + 1.0);
-        let max = |a: Option<f64>, b: Option<f64>| a.into_iter().chain(b).reduce(f64::max);
         Self {
             at: self.at,
             pending: self.pending.max(before.pending),
             failed: self.failed.max(before.failed),
             oldest_pending_age_seconds: max(self.oldest_pending_age_seconds, before.oldest_pending_age_seconds),
-            published_per_second: mean(before.published_per_second, self.published_per_second),
-            applied_per_second: mean(before.applied_per_second, self.applied_per_second),
+            published_per_second: mean(before.published_per_second, samples, self.published_per_second),
+            applied_per_second: mean(before.applied_per_second, samples, self.applied_per_second),
             latency_p50_seconds: max(self.latency_p50_seconds, before.latency_p50_seconds),
             latency_p95_seconds: max(self.latency_p95_seconds, before.latency_p95_seconds),
             inbox_waiting: self.inbox_waiting.max(before.inbox_waiting),
@@ -69,6 +120,11 @@ impl Sample {
             nats_connected: self.nats_connected && before.nats_connected,
             nats_unreachable: self.nats_unreachable || before.nats_unreachable,
             webhook_unavailable: self.webhook_unavailable || before.webhook_unavailable,
+            webhooks: before
+                .webhooks
+                .into_iter()
+                .chain(self.webhooks)
+                .reduce(|before, now| now.merged(before, samples)),
         }
     }
 }
@@ -128,13 +184,15 @@ struct CounterSnapshot {
     at: Instant,
     totals: Totals,
     deliveries: LatencyCounts,
+    webhook_deliveries: LatencyCounts,
 }
 
 impl CounterSnapshot {
     fn read(Services { metrics, process_status, .. }: &Services) -> Self {
         let has_broker = process_status.snapshot().nats.enabled;
-        let deliveries = if has_broker { metrics.latency_counts() } else { metrics.webhook_latency_counts() };
-        Self { at: Instant::now(), totals: metrics.totals(), deliveries }
+        let webhook_deliveries = metrics.webhook_latency_counts();
+        let deliveries = if has_broker { metrics.latency_counts() } else { webhook_deliveries };
+        Self { at: Instant::now(), totals: metrics.totals(), deliveries, webhook_deliveries }
     }
 }
 
@@ -159,6 +217,14 @@ pub async fn run(services: Services, store: CurrentStore) {
         // The first sample is taken right after startup, too early to compute a rate.
         let rate = |now: u64, then: u64| if seconds < 1.0 { 0.0 } else { now.saturating_sub(then) as f64 / seconds };
         let latency = |quantile| now.deliveries.quantile_since(&last.deliveries, quantile);
+        let webhook_latency = |quantile| now.webhook_deliveries.quantile_since(&last.webhook_deliveries, quantile);
+        let backlog = counts.as_ref().and_then(|counts| WebhookSample::of_backlog(&counts.webhooks));
+        let webhooks = backlog.map(|backlog| WebhookSample {
+            delivered_per_second: rate(now.webhook_deliveries.total(), last.webhook_deliveries.total()),
+            latency_p50_seconds: webhook_latency(0.5),
+            latency_p95_seconds: webhook_latency(0.95),
+            ..backlog
+        });
         services.database.history.add(Sample {
             at,
             pending: outbox.map(|outbox| outbox.pending),
@@ -173,6 +239,7 @@ pub async fn run(services: Services, store: CurrentStore) {
             nats_connected: nats.connected,
             nats_unreachable: nats.enabled && !nats.connected && !startup::is_connecting(&live, at),
             webhook_unavailable: live.database.webhooks.values().any(|webhook| webhook.outage.is_some()),
+            webhooks,
         });
         last = now;
         // One slow sample, such as the first with its cold cache, must not leave minutes without data.
@@ -211,6 +278,21 @@ mod tests {
         assert!(day.iter().all(|s| s.pending == Some(6) && (2.5..3.5).contains(&s.published_per_second)));
         assert_eq!(day.last().map(|s| s.at), Some(all as Millis - 1));
         assert_eq!(history.samples(HistoryRange::Hour, all as Millis - 3).len(), 2);
+    }
+
+    #[test]
+    fn webhooks_are_sampled_by_the_largest_configured_backlog() {
+        let webhook = |is_configured, pending, oldest_pending_age_seconds| WebhookCounts {
+            is_configured,
+            backlog: statistics::WebhookBacklog { pending, oldest_pending_age_seconds, ..Default::default() },
+            ..WebhookCounts::default()
+        };
+        assert_eq!(WebhookSample::of_backlog(&[webhook(false, 9, 9.0)]), None);
+        let webhooks =
+            WebhookSample::of_backlog(&[webhook(true, 5, 1.0), webhook(true, 2, 3.0), webhook(false, 9, 9.0)]);
+        let drained = Sample { webhooks: Some(WebhookSample::default()), ..sample(2, 0) };
+        let merged = drained.merged(&Sample { webhooks, ..sample(1, 0) }, 1).webhooks.unwrap();
+        assert_eq!((merged.pending, merged.oldest_pending_age_seconds), (5, 3.0));
     }
 
     #[test]

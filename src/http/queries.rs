@@ -1,9 +1,11 @@
 //! Read-only routes for the dashboard: events, dead letters, the audit log, metrics history and recent log lines.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Extension, Path, Query, State};
+use axum::response::IntoResponse;
+use rustix::time::{ClockId, clock_gettime};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -327,14 +329,15 @@ pub(super) async fn log() -> Json<Vec<LogLine>> {
     Json::new(recent_log::lines().into_iter().map(convert).collect())
 }
 
-/// Runs a query, and notes how long it took.
+/// Runs a query and notes its CPU time, which unlike its duration does not depend on the load of the machine.
 pub(super) async fn read<T: Send + 'static>(
     app: &AppState,
     job: impl FnOnce(&rusqlite::Connection) -> Result<T, StoreError> + Send + 'static,
 ) -> JsonResult<T> {
     let timed = move |conn: &_| {
-        let started = Instant::now();
-        job(conn).map(|found| Json::read_in(started.elapsed(), found))
+        let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+        let before = cpu_time();
+        job(conn).map(|found| Json::with_cpu_time(found, cpu_time().saturating_sub(before)))
     };
     app.services.database.ingest.read_for_monitoring(timed).await.map_err(|error| ingest_problem(app, &error))
 }

@@ -233,6 +233,11 @@ pub struct Totals {
 pub struct LatencyCounts([u64; DELIVERY_BUCKETS.len() + 1]);
 
 impl LatencyCounts {
+    /// Returns the number of events.
+    pub fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+
     /// Estimates a latency quantile in seconds for the events since `before`. Returns `None` if there were none.
     ///
     /// Values are interpolated linearly within a bucket. A quantile above the last bucket is reported as that bucket's

@@ -3,6 +3,7 @@
 //! Needs Chromium and chromedriver. axe-core is downloaded from PyPI.
 
 mod browse;
+mod destinations;
 mod overview;
 mod tenants;
 mod waiting;

@@ -3,7 +3,7 @@
 import { facets, isExpanded, stateCounts } from "./counts.js";
 import { button, bytes, count, fact, fill, h, number, time, when, withTimes } from "./dom.js";
 import { actions, empty, heading, listing, ticked, ticks } from "./lists.js";
-import { deliveries, destinationChoice, destinations } from "./webhooks.js";
+import { deliveries, destinationChoice, destinations, statusBadge } from "./webhooks.js";
 
 /** What can be done with events of a state. An act with a `status` is only for the events that this filter selects. */
 const ACTS = {
@@ -144,7 +144,7 @@ function filter(options, { go }) {
   return h(
     "form",
     { class: "filter", role: "search", submit },
-    field("type", "Type", { value: options.get("type"), placeholder: "order.placed" }),
+    field("type", "Type", { value: options.get("type"), placeholder: "order.placed or order.*" }),
     field("about", "Aggregate or event id", { value: options.get("aggregate"), placeholder: "order/4711" }),
     h(
       "label",
@@ -179,9 +179,10 @@ function opened(id) {
 }
 
 /** How far a long search is, or when it ended. */
-function searched({ next, isOn, at }, { again }) {
+function searched({ next, isOn, at, slowAt }, { again }) {
   if (isOn) return ["Searched up to ", time(next.created_at), " …"];
-  return at && [`Searched at ${when(at)}. `, button("Search again", again, { "data-key": "again" })];
+  const ended = at || slowAt;
+  return ended && [`Searched at ${when(ended)}. `, button("Search again", again, { "data-key": "again" })];
 }
 
 function list(found, options, tick, tools) {
@@ -216,7 +217,7 @@ function list(found, options, tick, tools) {
         h("small", {}, `version ${row.aggregate_version}`),
       ],
     },
-    { name: "State", value: (row) => [badge(row.status), h("small", {}, state(row, options.has("webhook")))] },
+    { name: "State", value: (row) => [statusBadge(row), h("small", {}, state(row, options.has("webhook")))] },
     // The daemon sends previews only to those who may read payloads.
     ...(rows.some((row) => row.preview) ? [{ name: "Data", kind: "preview", value: preview }] : []),
     { name: "Committed", kind: "when", value: (row) => time(row.created_at) },
@@ -231,12 +232,9 @@ function preview({ preview }) {
   return h("code", { class: "cut", title: text }, text);
 }
 
-function badge(status) {
-  return h("span", { class: `badge ${status}` }, status);
-}
-
 /** Where it is, why it failed, or what it waits for. */
 function state(row, isAtWebhook) {
+  if (row.filtered) return "not sent to this webhook";
   if (row.status === "published" && (isAtWebhook || row.stream === "<webhooks>")) return null;
   if (row.status === "published") {
     return row.stream_seq == null ? "by another program" : `${row.stream} ${row.stream_seq}`;
@@ -251,26 +249,28 @@ function state(row, isAtWebhook) {
 
 /** Text in which the event that it names can be opened. */
 function linked(text, behind) {
-  const begin = behind && `behind ${behind.event_id} (`;
-  if (!begin || !text.startsWith(begin)) return withTimes(text);
-  return ["behind ", h("a", { href: opened(behind.event_id), class: "id" }, behind.event_id), text.slice(begin.length - 2)];
+  const id = behind?.event_id;
+  const at = behind ? text.indexOf(` ${id} `) + 1 : 0;
+  if (at === 0) return withTimes(text);
+  return [text.slice(0, at), h("a", { href: opened(id), class: "id", "data-key": `behind ${id}` }, id), text.slice(at + id.length)];
 }
 
-/** One event: facts, its way, and on request what it carries. */
-export function whole({ event: of, timeline }, tools, webhook) {
+/** Shows one event, or brings it up to date. A payload that was asked for stays on show. */
+export function whole(root, { event: of, timeline }, tools, webhook) {
   const path = `/v1/events/${encodeURIComponent(of.event_id)}/payload`;
   const aggregate = `${of.aggregate_type}/${of.aggregate_id}`;
   const act = (one, webhook) => {
     const confirm = () => tools.confirm({ ...one, noun: "event", ids: [of.event_id], webhook });
+    const key = { "data-key": `${one.verb} ${webhook}` };
     return one.verb === "events_retry"
-      ? button(one.name, confirm, { class: "first" })
-      : button(`${one.name}…`, confirm);
+      ? button(one.name, confirm, { ...key, class: "first" })
+      : button(`${one.name}…`, confirm, key);
   };
   const buttons = ({ name, status, last_error: error }) =>
     (ACTS[status] ?? []).filter((one) => one.status !== "retrying" || error).map((one) => act(one, name));
   const everywhere = `#/events?${new URLSearchParams({ event: of.event_id })}`;
-  return [
-    h("h2", { id: "whole" }, of.event_type, " ", badge(of.status)),
+  const state = () => [
+    h("h2", { id: "whole" }, of.event_type, " ", statusBadge(of)),
     h(
       "dl",
       { class: "whole" },
@@ -301,9 +301,16 @@ export function whole({ event: of, timeline }, tools, webhook) {
       ),
     ),
     h("h3", {}, "Payload"),
-    carried(path, `Show ${bytes(of.payload_bytes)}`, tools),
-    h("div", { class: "actions" }, buttons({ ...of, name: webhook })),
   ];
+  fill(root, [
+    ["state", [of, timeline, webhook], () => h("div", {}, state())],
+    ["payload", [path, of.payload_bytes], () => carried(path, `Show ${bytes(of.payload_bytes)}`, tools)],
+    [
+      "actions",
+      [path, of.status, Boolean(of.last_error), webhook],
+      () => h("div", { class: "actions" }, buttons({ ...of, name: webhook })),
+    ],
+  ]);
 }
 
 /** Hidden until somebody asks for it. */

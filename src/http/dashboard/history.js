@@ -17,11 +17,20 @@ import { button, h, instant, number, span, time } from "./dom.js";
  * @property {?number} dead_letters
  * @property {boolean} nats_unreachable
  * @property {boolean} webhook_unavailable
+ * @property {WebhookSample} [webhooks]
+ *
+ * @typedef {object} WebhookSample
+ * @property {number} pending
+ * @property {number} oldest_pending_age_seconds
+ * @property {number} delivered_per_second
+ * @property {?number} latency_p50_seconds
+ * @property {?number} latency_p95_seconds
  *
  * @typedef {object} Status
  * @property {string} started_at
  * @property {number} uptime_seconds
  * @property {{ enabled: boolean }} nats
+ * @property {{ state: string }[]} webhooks
  * @property {{ pending: number, failed: number, published: number }} outbox
  * @property {{ durables: { connected: boolean, reason: string }[] }} inbox
  *
@@ -29,6 +38,8 @@ import { button, h, instant, number, span, time } from "./dom.js";
  * @typedef {{ publishes: boolean, consumes: boolean }} Roles
  * @typedef {{ name?: string, pick: (sample: Sample) => ?number }} Series
  * @typedef {{ title: string, unit: import("./axes.js").Unit, series: Series[] }} Chart
+ * @typedef {{ name: string, pick: (sample: Sample) => boolean }} Outage
+ * @typedef {{ name: string, charts: Chart[], outage: Outage }} Group
  */
 
 /**
@@ -48,23 +59,74 @@ const INBOX = [
   { title: "Dead letters", unit: "count", series: [{ pick: (sample) => sample.dead_letters }] },
 ];
 
-/**
- * @param {string} verb
- * @returns {Chart[]}
- */
-const outboxCharts = (verb) => [
-  { title: "Pending events", unit: "count", series: [{ pick: (sample) => sample.pending }] },
-  { title: "Oldest pending age", unit: "duration", series: [{ pick: (sample) => sample.oldest_pending_age_seconds }] },
-  { title: `${verb} per second`, unit: "rate", series: [{ pick: (sample) => sample.published_per_second }] },
+/** @type {(field: keyof WebhookSample, name?: string) => Series} */
+const ofWebhooks = (field, name) => ({ name, pick: (sample) => sample.webhooks?.[field] ?? null });
+
+/** @type {Chart[]} */
+const WEBHOOKS = [
+  { title: "Largest webhook backlog", unit: "count", series: [ofWebhooks("pending")] },
+  { title: "Oldest pending at a webhook", unit: "duration", series: [ofWebhooks("oldest_pending_age_seconds")] },
+  { title: "Delivered per second", unit: "rate", series: [ofWebhooks("delivered_per_second")] },
   {
-    title: "Latency",
+    title: "Webhook latency",
     unit: "duration",
-    series: [
-      { name: "median", pick: (sample) => sample.latency_p50_seconds },
-      { name: "p95", pick: (sample) => sample.latency_p95_seconds },
-    ],
+    series: [ofWebhooks("latency_p50_seconds", "median"), ofWebhooks("latency_p95_seconds", "p95")],
   },
 ];
+
+/** @type {Outage} */
+const NATS_OUTAGE = { name: "NATS unreachable", pick: (sample) => sample.nats_unreachable };
+
+/** @type {Outage} */
+const WEBHOOK_OUTAGE = { name: "Webhook unavailable", pick: (sample) => sample.webhook_unavailable };
+
+/**
+ * @param {boolean} hasBroker
+ * @returns {Chart[]}
+ */
+function outboxCharts(hasBroker) {
+  // Without a stream, these are the webhooks' charts. The outbox lacks the events that an earlier stream has published.
+  /** @type {(field: "pending" | "oldest_pending_age_seconds") => Series} */
+  const backlog = (field) => ({
+    pick: (sample) =>
+      hasBroker || !sample.webhooks ? sample[field] : Math.max(sample[field] ?? 0, sample.webhooks[field]),
+  });
+  return [
+    { title: "Pending events", unit: "count", series: [backlog("pending")] },
+    { title: "Oldest pending age", unit: "duration", series: [backlog("oldest_pending_age_seconds")] },
+    {
+      title: `${hasBroker ? "Published" : "Delivered"} per second`,
+      unit: "rate",
+      series: [{ pick: (sample) => sample.published_per_second }],
+    },
+    {
+      title: "Latency",
+      unit: "duration",
+      series: [
+        { name: "median", pick: (sample) => sample.latency_p50_seconds },
+        { name: "p95", pick: (sample) => sample.latency_p95_seconds },
+      ],
+    },
+  ];
+}
+
+/**
+ * Returns the groups of charts that fit what the daemon does.
+ * @param {Status} status
+ * @param {History} history
+ * @returns {Group[]}
+ */
+function chartGroups(status, history) {
+  const { publishes, consumes } = roles(status, history);
+  const hasBroker = status.nats.enabled;
+  const hasBoth = hasBroker && status.webhooks.some(({ state }) => state !== "removed");
+  const outage = hasBroker ? NATS_OUTAGE : WEBHOOK_OUTAGE;
+  return [
+    publishes && { name: hasBoth ? "Stream" : "Outbox", charts: outboxCharts(hasBroker), outage },
+    publishes && hasBoth && { name: "Webhooks", charts: WEBHOOKS, outage: WEBHOOK_OUTAGE },
+    consumes && { name: "Inbox", charts: INBOX, outage },
+  ].filter((group) => group !== false);
+}
 
 /**
  * Returns what the daemon does. The relay is enabled by default, so a daemon that consumes counts as publishing only
@@ -90,20 +152,17 @@ export function roles({ outbox, inbox }, { hour, day }) {
  */
 export function historySection(status, history, range, choose) {
   const { seconds, ring } = RANGES[range];
-  const { publishes, consumes } = roles(status, history);
-  const hasBroker = status.nats.enabled;
+  const groups = chartGroups(status, history);
   // The times are the daemon's, because the browser's clock may differ.
   const started = instant(status.started_at);
   const to = Math.max(history[ring].at(-1)?.at ?? 0, history.hour.at(-1)?.at ?? started);
   const from = to - seconds * 1000;
   const samples = history[ring].filter(({ at }) => at >= Math.max(from, started));
-  const outage = hasBroker
-    ? { name: "NATS unreachable", pick: (/** @type {Sample} */ sample) => sample.nats_unreachable }
-    : { name: "Webhook unavailable", pick: (/** @type {Sample} */ sample) => sample.webhook_unavailable };
+  const outages = [...new Set(groups.map(({ outage }) => outage))].filter(({ pick }) => samples.some(pick));
 
-  /** @type {(name: string, charts: Chart[]) => unknown} */
-  const group = (name, charts) => [
-    publishes && consumes && h("h3", {}, name),
+  /** @param {Group} group */
+  const section = ({ name, charts, outage }) => [
+    groups.length > 1 && h("h3", {}, name),
     h(
       "div",
       { class: "charts" },
@@ -117,14 +176,13 @@ export function historySection(status, history, range, choose) {
   );
   const legend = [
     started > from && h("li", { class: "unknown" }, "No data before the daemon started at ", time(status.started_at)),
-    samples.some(outage.pick) && h("li", { class: "outage" }, outage.name),
+    ...outages.map(({ name }) => h("li", { class: "outage" }, name)),
   ];
   return h(
     "section",
     { class: "history", "aria-labelledby": "past" },
     h("div", { class: "head" }, h("h2", { id: "past" }, "History"), h("div", { class: "choice" }, choices)),
-    publishes && group("Outbox", outboxCharts(hasBroker ? "Published" : "Delivered")),
-    consumes && group("Inbox", INBOX),
+    groups.map(section),
     legend.some(Boolean) && h("ul", { class: "legend" }, legend),
   );
 }

@@ -4,7 +4,7 @@ import { button, bytes, count, fact, fill, h, number, span, time } from "./dom.j
 import { historySection, roles } from "./history.js";
 import { explanation, prose } from "./problems.js";
 import { preview } from "./tenants.js";
-import { cards, failures } from "./webhooks.js";
+import { cards, failures, furthestBehind } from "./webhooks.js";
 
 /** What helps against a trouble of the status, by what it is about. */
 const HELP = {
@@ -38,11 +38,9 @@ export function headline(status, found, { publishes }) {
   if (!publishes && !status.inbox.connected) return ["good", "The inbox is starting"];
   if (!publishes && status.inbox.hint) return ["good", "Ready: the inbox has applied no event yet", status.inbox.hint];
   if (!publishes) return ["good", `${status.inbox.processed > 0 ? "Healthy" : "Ready"}: the inbox is receiving messages`];
-  const { pending, published } = status.outbox;
-  if (pending > 0) return ["good", `Healthy: ${count(pending, "event")} pending`];
-  const behind = status.webhooks.find((webhook) => webhook.pending > 0);
-  if (behind) return ["good", `Healthy: ${count(behind.pending, "event")} pending at webhook ${behind.name}`];
-  if (published + status.inbox.processed === 0) {
+  const { value: pending, webhook } = furthestBehind(status, "pending");
+  if (pending > 0) return ["good", `Healthy: ${count(pending, "event")} pending${webhook && ` at webhook ${webhook}`}`];
+  if (status.outbox.published + status.inbox.processed === 0) {
     return ["good", "Ready: the outbox is empty", "`outboxd capture add TABLE` creates an event for every change to a table."];
   }
   return ["good", `Healthy: all events are ${status.nats.enabled ? "published" : "delivered"}`];
@@ -55,7 +53,9 @@ export function overview(root, { status, span: covered, history, log, worst }, {
   const does = roles(status, history);
   const delivered = history.hour.findLast((sample) => sample.latency_p95_seconds != null);
   const { outbox, rates } = status;
-  const { oldest_pending_age_seconds: age } = outbox;
+  const backlog = furthestBehind(status, "pending");
+  const oldest = furthestBehind(status, "oldest_pending_age_seconds");
+  const posted = hasBroker && history.hour.at(-1)?.webhooks;
   const { total: failed, blocked: held, address } = failures(status);
   const { dead, processed, duplicates, durables } = status.inbox;
   const waiting = durables.reduce((total, durable) => total + durable.waiting + durable.to_post, 0);
@@ -66,19 +66,20 @@ export function overview(root, { status, span: covered, history, log, worst }, {
     ["verdict", [headline(status, found, does), found], ([[level, text, hint]]) => verdict(level, text, hint, found, order)],
     [
       "figures",
-      [outbox, rates, dead, processed, duplicates, waiting, does, delivered, failures(status)],
+      [outbox, rates, dead, processed, duplicates, waiting, does, delivered, failures(status), backlog, oldest, posted],
       () =>
         h(
           "dl",
           { class: "figures" },
           does.publishes && [
-            figure("Pending", number(outbox.pending), `not yet ${sent}`, null, "#/events?status=pending"),
-            figure("Oldest pending", span(age), "among due events", age > 30 && "warn"),
+            figure("Pending", number(backlog.value), place(backlog, `not yet ${sent}`), null, backlog.address),
+            figure("Oldest pending", span(oldest.value), place(oldest, "among due events"), oldest.value > 30 && "warn"),
             figure(
               hasBroker ? "Published" : "Delivered",
               isTenant ? number(outbox.published) : `${number(rates.published_per_second)}/s`,
               isTenant ? "retained" : `${number(outbox.published)} retained`,
             ),
+            posted && figure("Delivered", `${number(posted.delivered_per_second)}/s`, "to webhooks"),
             !isTenant && figure(
               "Latency",
               delivered ? span(delivered.latency_p50_seconds) : "–",
@@ -96,10 +97,10 @@ export function overview(root, { status, span: covered, history, log, worst }, {
         ),
     ],
     status.tenants && ["tenants", [status.tenants, worst], () => preview(status.tenants, worst ?? status.tenants.worst)],
-    ["webhooks", status.webhooks, (webhooks) => cards(webhooks, { order, pause })],
+    ["webhooks", status.webhooks, (webhooks) => cards(webhooks, status.tenants ? null : { order, pause })],
     !isTenant && [
       "charts",
-      [covered, does, status.started_at, history.hour.at(-1)?.at, history.day.at(-1)?.at],
+      [covered, does, status.started_at, status.webhooks.length, history.hour.at(-1)?.at, history.day.at(-1)?.at],
       () => historySection(status, history, covered, cover),
     ],
     !isTenant && ["log", log, () => lines(log)],
@@ -127,6 +128,13 @@ function verdict(level, text, hint, found, order) {
         others.map((other) => h("li", { class: other.level }, h("b", {}, other.text), help(other))),
       ),
   );
+}
+
+/** Says at which destination a backlog is, unless it can only be the outbox. */
+function place({ webhook, others }, otherwise) {
+  const where = webhook ? `at webhook ${webhook}` : "for the stream";
+  if (others > 0) return `${where}; ${number(others)} more behind`;
+  return webhook ? where : otherwise;
 }
 
 /** A figure; with `href` it leads to the list of what it counts. */

@@ -15,6 +15,9 @@ const STATUS_EVERY = 2000;
 const HISTORY_EVERY = 10000;
 const LIST_EVERY = 5000;
 
+/** A round rests at least this many times as long as its queries took, so that it costs the daemon 1% of a core. */
+const COST_FACTOR = 100;
+
 /** Rows that a list shows at first, and the most that it ever shows: it ends, so that a thumb reaches what is below. */
 const first = () => (matchMedia("(max-width: 46rem)").matches ? 20 : 50);
 const MOST = 500;
@@ -41,12 +44,14 @@ class Refused extends Error {
   }
 }
 
-async function request(path, order) {
+/** Adds the time that the daemon spent on the query to `cost.ms`. */
+async function request(path, order, cost = { ms: 0 }) {
   const headers = key() ? { Authorization: `Bearer ${key()}` } : {};
   const options = order
     ? { method: "POST", body: JSON.stringify(order), headers: { ...headers, "Content-Type": "application/json" } }
     : { headers };
   const response = await fetch(scopedPath(path), { ...options, signal: AbortSignal.timeout(15000) });
+  cost.ms += Number(response.headers.get("Server-Timing")?.match(/dur=([\d.]+)/)?.[1] ?? 0);
   const body = await response.json().catch(() => ({}));
   if (!response.ok) throw new Refused(response.status, body.detail ?? `the daemon returned HTTP ${response.status}`);
   return body;
@@ -72,22 +77,23 @@ function excuse(error, order, done = 0) {
 
 const rounds = [];
 
-/** `round` answers whether it goes on at once; `null`: there was nothing to ask. */
+/** `round` answers whether it goes on at once; `null`: there was nothing to ask. Its requests add to the cost that it gets. */
 function every(pace, round) {
   let timer = 0;
   const turn = async () => {
     clearTimeout(timer);
     if (document.hidden) return;
     let isOn = false;
+    const cost = { ms: 0 };
     try {
-      isOn = await round();
+      isOn = await round(cost);
       if (isOn !== null) lost(false);
     } catch (error) {
       // an answer, even a refusal, is a sign of life
       lost(!(error instanceof Refused) || error.status === 503 ? error : false);
     }
     clearTimeout(timer);
-    timer = setTimeout(turn, isOn ? 0 : pace);
+    timer = setTimeout(turn, isOn ? 0 : Math.max(pace, cost.ms * COST_FACTOR));
   };
   rounds.push(turn);
   return turn;
@@ -148,29 +154,31 @@ const readHistory = every(HISTORY_EVERY, async () => {
 });
 
 let looks = 0;
-const readList = every(LIST_EVERY, async () => {
+const readList = every(LIST_EVERY, async (cost) => {
   const { view, options } = route();
   if (!(view in views)) return null;
   looks += 1;
   const [look, of] = [looks, list()];
   const last = known.list?.of === of ? known.list.data : null;
   const data = await views[view]
-    .read(options, last)
+    .read((path) => request(path, undefined, cost), options, last)
     .catch((error) => ([400, 401, 404, tenant && 503].includes(error.status) ? error : Promise.reject(error)));
   if (data === last) return null;
   // a later look is under way
   if (look !== looks) return false;
+  // A list that is refreshed rarely says how old it is.
+  if (data.found && cost.ms * COST_FACTOR > 2 * LIST_EVERY) data.found.slowAt = Date.now();
   known.list = { view, of, data };
   draw();
   return data.found?.isOn;
 });
 
 /** Counts are read apart from the list, so that neither waits for the other and a failure leaves the list intact. */
-const readCounts = every(LIST_EVERY, async () => {
+const readCounts = every(LIST_EVERY, async (cost) => {
   const { view, options } = route();
   if (views[view]?.read !== events) return null;
   const of = list();
-  const counts = await request(`/v1/event-counts?${outbox.query(options)}`).catch(() => null);
+  const counts = await request(`/v1/event-counts?${outbox.query(options)}`, undefined, cost).catch(() => null);
   if (of === list()) {
     known.counts = counts;
     draw();
@@ -191,13 +199,13 @@ function again() {
  * A search whose time was over goes on with the next look, until the list is full or there are no more events. Then it rests,
  * because it would take as long again; `at` says since when.
  */
-const events = async (options, last) => {
+const events = async (get, options, last) => {
   const begun = last?.found?.at ? last.found : { events: [] };
   const left = known.rows - begun.events.length;
   if (begun.at && (!begun.next || left <= 0)) return last;
   const after = begun.next ? `&after=${begun.next.seq}` : "";
   const path = `/v1/events?${outbox.query(options)}&limit=${left}${after}&preview=true`;
-  const { events: more, next } = await request(path);
+  const { events: more, next } = await get(path);
   const isOn = next !== null && more.length < left;
   return { found: { events: [...begun.events, ...more], next, isOn, at: (begun.at || isOn) && Date.now() } };
 };
@@ -205,7 +213,7 @@ const views = {
   tenants: {
     name: "Tenants",
     show: tenants.show,
-    read: (options) => tenants.read(request, options, known.rows),
+    read: (get, options) => tenants.read(get, options, known.rows),
     badge: (status) => status.tenants.failed + status.tenants.degraded,
     isHidden: (status) => !status.tenants,
   },
@@ -220,26 +228,26 @@ const views = {
   captures: {
     name: "Captures",
     show: captures,
-    read: async () => ({ tables: await request("/v1/captures") }),
+    read: async (get) => ({ tables: await get("/v1/captures") }),
   },
   inbox: {
     name: "Inbox",
     show: lists.inbox,
-    read: async () => ({ letters: await request(`/v1/inbox?limit=${known.rows}`) }),
+    read: async (get) => ({ letters: await get(`/v1/inbox?limit=${known.rows}`) }),
     badge: (status) => status.inbox.dead,
     isHidden: (status) => (!status.nats.enabled || tenant !== null) && status.inbox.dead === 0,
   },
   waiting: {
     name: "Waiting",
     show: waiting.show,
-    read: (options) => waiting.read(request, options, known.rows),
+    read: (get, options) => waiting.read(get, options, known.rows),
     badge: (status) => status.inbox.waiting,
     isHidden: (status) => status.inbox.durables.length === 0 && status.inbox.waiting === 0,
   },
   audit: {
     name: "Audit",
     show: lists.audit,
-    read: async () => ({ changes: await request(`/v1/audit?limit=${known.rows}`) }),
+    read: async (get) => ({ changes: await get(`/v1/audit?limit=${known.rows}`) }),
   },
 };
 
@@ -252,8 +260,8 @@ function route() {
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
   const options = new URLSearchParams(query);
   if (path === "failed") options.set("status", "failed");
-  if (hasTenants() && path in views) return { view: "tenants", options };
-  return { view: path in views ? path : "overview", options };
+  if (hasTenants() && path in views) return { view: "tenants", path, options };
+  return { view: path in views ? path : "overview", path, options };
 }
 
 /** The time range of the charts, if the address names one. */
@@ -291,7 +299,7 @@ const tools = {
 
 let shown = "";
 function draw() {
-  const { view, options } = route();
+  const { view, path, options } = route();
   const data = known.list?.view === view ? known.list.data : null;
   const wanted = data instanceof Error ? `${view}, refused` : view;
   if (shown !== wanted) {
@@ -301,7 +309,7 @@ function draw() {
     shown = wanted;
   }
   if (data instanceof Error) fill(main, [["refused", data.message, () => refused(data)]]);
-  else if (data) views[view].show(main, { ...data, options, counts: known.counts, daemon: known.status }, tools);
+  else if (data) views[view].show(main, { ...data, path, options, counts: known.counts, daemon: known.status }, tools);
   else if (view === "overview" && known.status) overview(main, known, tools);
 }
 
@@ -523,7 +531,6 @@ async function show(path) {
 }
 
 function pause(webhook) {
-  if (hasTenants()) return say("Open a tenant to pause it. To pause all tenants, run: outboxd pause", true);
   const choices = [
     [15, "15 minutes"],
     [60, "1 hour"],
@@ -590,27 +597,36 @@ document.getElementById("skip").addEventListener("click", (clicked) => {
 // ---- one event, named in the address
 
 let open = null;
-async function event() {
-  const id = route().options.get("event");
+
+/** Opens the event or brings it up to date. `cost` is given if nobody has asked for that, and errors are then thrown. */
+async function event(cost) {
+  const [address, id] = [location.hash, route().options.get("event")];
   if (!id) return open?.close();
   const webhook = route().options.get("webhook") || undefined;
   const narrowed = webhook ? `?${new URLSearchParams({ webhook })}` : "";
-  const found = await request(`/v1/events/${encodeURIComponent(id)}${narrowed}`).catch((error) => {
+  const found = await request(`/v1/events/${encodeURIComponent(id)}${narrowed}`, undefined, cost).catch((error) => {
+    if (cost && error.status !== 404) throw error;
     // one that is shown and gone was discarded just now
     if (!open || error.status !== 404) excuse(error);
     return null;
   });
-  if (route().options.get("event") !== id) return;
+  if (location.hash !== address) return;
   if (!found) return open ? open.close() : close();
-  const content = outbox.whole(found, tools, webhook);
-  if (open) return open.querySelector(".whole-event").replaceChildren(...content.filter(Boolean));
-  open = dialog("whole", h("div", { class: "whole-event" }, content));
+  const content = open?.querySelector(".whole-event") ?? h("div", { class: "whole-event" });
+  outbox.whole(content, found, tools, webhook);
+  if (open) return;
+  open = dialog("whole", content);
   open.classList.add("side");
   open.addEventListener("close", () => {
     open = null;
     close();
   });
 }
+
+every(STATUS_EVERY, async (cost) => {
+  if (open) await event(cost);
+  return null;
+});
 
 /** The address without the event. */
 function close() {
@@ -632,7 +648,8 @@ let listed = list();
 function navigate() {
   const { view } = route();
   // another list begins at its beginning
-  if (listed !== list()) {
+  const isAnother = listed !== list();
+  if (isAnother) {
     listed = list();
     known.rows = first();
     lists.forget();
@@ -644,8 +661,11 @@ function navigate() {
   if (views[view]?.read !== events) known.counts = null;
   if (main.className !== view) window.scrollTo(0, 0);
   draw();
-  readList();
-  readCounts();
+  // Opening an event must not repeat a long search.
+  if (isAnother) {
+    readList();
+    readCounts();
+  }
   event();
 }
 

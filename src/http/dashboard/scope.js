@@ -11,9 +11,10 @@ const SHARED_COMMANDS = /^outboxd (reload|config|token|dashboard|webhook test)\b
 /**
  * Returns the address of a tenant's page.
  * @param {string} name
+ * @param {string} view The fragment that names a view.
  */
-export function pageOf(name) {
-  return `/?${new URLSearchParams({ tenant: name })}#/`;
+export function pageOf(name, view) {
+  return `/?${new URLSearchParams({ tenant: name })}${view}`;
 }
 
 /**

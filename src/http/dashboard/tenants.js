@@ -5,6 +5,7 @@ import { count, fill, h, number, span } from "./dom.js";
 import { empty, heading, listing } from "./lists.js";
 import { prose } from "./problems.js";
 import { pageOf } from "./scope.js";
+import { listAddress } from "./webhooks.js";
 
 /**
  * @typedef {object} Tenant An entry of `/v1/tenants`.
@@ -16,7 +17,9 @@ import { pageOf } from "./scope.js";
  * @property {number} failed
  * @property {number} oldest_pending_age_seconds
  * @property {?string} read_at
+ * @property {Backlog[]} [webhooks] The webhooks that have pending or failed events.
  *
+ * @typedef {{ name: string, pending: number, failed: number, oldest_pending_age_seconds: number }} Backlog
  * @typedef {{ matched: number, tenants: Tenant[] }} Page
  * @typedef {Record<string, number> & { worst: Tenant[] }} Summary The `tenants` of the status.
  * @typedef {{ most: { rows: number, isLast: boolean }, more?: () => void }} Paging
@@ -36,6 +39,19 @@ const STATES = {
 };
 
 /**
+ * What the views of a single database show, by their path.
+ * @type {Record<string, string>}
+ */
+const SUBJECTS = {
+  events: "events",
+  failed: "events",
+  captures: "captures",
+  inbox: "dead letters",
+  waiting: "waiting events",
+  audit: "audit log",
+};
+
+/**
  * Reads the first rows of the list.
  * @param {(path: string) => Promise<Page>} request
  * @param {URLSearchParams} options
@@ -47,22 +63,49 @@ export async function read(request, options, rows) {
 }
 
 /**
- * Shows the page.
+ * Shows the page. If the address names a view of a single database, each tenant's link leads to that view.
  * @param {HTMLElement} root
- * @param {{ page: Page, options: URLSearchParams, daemon: ?{ tenants?: Summary } }} data
+ * @param {{ page: Page, path: string, options: URLSearchParams, daemon: ?{ tenants?: Summary } }} data
  * @param {Paging & { go: (hash: string) => void }} tools
  */
-export function show(root, { page, options, daemon }, tools) {
+export function show(root, { page, path, options, daemon }, tools) {
   const search = options.get("search") ?? "";
-  const lead = daemon?.tenants && summary(daemon.tenants);
+  const lead = [daemon?.tenants && summary(daemon.tenants), invitation(path, options)].filter(Boolean).join(" ");
+  const view = path in SUBJECTS ? address(path, options, "") : "#/";
   const note = search && `${count(page.matched, "tenant")} found.`;
   const list = () =>
-    page.tenants.length > 0 || !search ? table(page.tenants, tools, note) : empty("No tenant has such a name.");
+    page.tenants.length > 0 || !search ? table(page.tenants, view, tools, note) : empty("No tenant has such a name.");
   fill(root, [
     ["title", lead, () => heading("Tenants", lead)],
-    ["filter", search, () => filter(search, tools.go)],
-    ["list", [page, search, tools.most], list],
+    ["filter", [search, view], () => filter(search, (text) => tools.go(address(path, options, text)))],
+    ["list", [page, search, view, tools.most], list],
   ]);
+}
+
+/**
+ * Says what a tenant's link leads to, unless that is its overview.
+ * @param {string} path
+ * @param {URLSearchParams} options
+ */
+function invitation(path, options) {
+  if (!(path in SUBJECTS)) return "";
+  const webhook = options.get("webhook");
+  const words = [options.get("status"), SUBJECTS[path], webhook && `at webhook ${webhook}`];
+  return `Choose a tenant to see its ${words.filter(Boolean).join(" ")}.`;
+}
+
+/**
+ * Returns the address of a view with another search.
+ * @param {string} path
+ * @param {URLSearchParams} options
+ * @param {string} search
+ */
+function address(path, options, search) {
+  const query = new URLSearchParams(options);
+  if (search) query.set("search", search);
+  else query.delete("search");
+  if (path === "failed") query.delete("status");
+  return query.size > 0 ? `#/${path}?${query}` : `#/${path}`;
 }
 
 /**
@@ -76,7 +119,7 @@ export function preview(all, worst) {
     { "aria-labelledby": "tenants", class: "tenants" },
     h("h2", { id: "tenants" }, "Tenants"),
     h("p", { class: "note" }, summary(all), " ", h("a", { href: "#/tenants", "data-key": "all" }, "Show all")),
-    (worst.length > 0 || all.total === 0) && table(worst, { most: { rows: Infinity, isLast: true } }, ""),
+    (worst.length > 0 || all.total === 0) && table(worst, "#/", { most: { rows: Infinity, isLast: true } }, ""),
   );
 }
 
@@ -88,16 +131,15 @@ function summary(all) {
 
 /**
  * @param {string} search
- * @param {(hash: string) => void} go
+ * @param {(search: string) => void} find
  */
-function filter(search, go) {
+function filter(search, find) {
   const attributes = { type: "search", value: search, "data-key": "search", autocomplete: "off", spellcheck: "false" };
   const input = h("input", attributes);
   /** @param {Event} submitted */
   const submit = (submitted) => {
     submitted.preventDefault();
-    const text = input.value.trim();
-    go(text ? `#/tenants?${new URLSearchParams({ search: text })}` : "#/tenants");
+    find(input.value.trim());
   };
   return h(
     "form",
@@ -109,17 +151,18 @@ function filter(search, go) {
 
 /**
  * @param {Tenant[]} tenants
+ * @param {string} view Where the names lead.
  * @param {Paging} paging
  * @param {string} note
  */
-function table(tenants, paging, note) {
+function table(tenants, view, paging, note) {
   if (tenants.length === 0) return empty("No tenants yet.", "A file is listed as soon as it matches database.path.");
   /** @type {{ name: string, kind: string, value: (tenant: Tenant) => unknown }[]} */
   const columns = [
     {
       name: "Tenant",
       kind: "of",
-      value: ({ name }) => h("a", { href: pageOf(name), "data-key": name }, h("b", {}, name)),
+      value: ({ name }) => h("a", { href: pageOf(name, view), "data-key": name }, h("b", {}, name)),
     },
     { name: "State", kind: "state", value: badge },
     { name: "Events", kind: "of", value: events },
@@ -135,11 +178,28 @@ function badge({ state, problem }) {
   return h("span", { class: state === "active" ? "badge" : "badge neutral" }, state);
 }
 
-/** @param {Tenant} tenant */
-function events({ pending, failed, oldest_pending_age_seconds: age, read_at: readAt }) {
-  if (readAt === null) return null;
-  return [
-    h("span", {}, `${number(pending)} pending${failed > 0 ? `, ${number(failed)} failed` : ""}`),
-    age > 0 && h("small", {}, `due for ${span(age)}`),
-  ];
+/**
+ * Returns the backlog of each destination that has one, with links to its events.
+ * @param {Tenant} tenant
+ */
+function events(tenant) {
+  if (tenant.read_at === null) return null;
+  const backlogs = [{ ...tenant, name: "" }, ...(tenant.webhooks ?? [])].filter((at) => at.pending + at.failed > 0);
+  if (backlogs.length === 0) return "0 pending";
+  return backlogs.map(({ name, pending, failed, oldest_pending_age_seconds: age }) => {
+    /** @type {(status: string, total: number) => unknown} */
+    const link = (status, total) => {
+      const href = pageOf(tenant.name, listAddress(name, status));
+      return total > 0 && h("a", { href, "data-key": href }, `${number(total)} ${status}`);
+    };
+    return h(
+      "div",
+      {},
+      link("pending", pending),
+      pending > 0 && failed > 0 && ", ",
+      link("failed", failed),
+      name && ` at ${name}`,
+      age > 0 && h("small", {}, `due for ${span(age)}`),
+    );
+  });
 }

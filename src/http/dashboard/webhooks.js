@@ -21,15 +21,21 @@ import { button, count, fact, h, number, span, time } from "./dom.js";
  * @property {?string} outage_since
  * @property {?string} retry_after
  * @property {?string} paused_until
+ * @property {boolean} rejecting
+ * @property {?{ events: number, blocked_aggregates: number }} retries
+ *
+ * @typedef {{ pending: number, oldest_pending_age_seconds: number }} Backlog
  *
  * @typedef {object} Status
  * @property {Webhook[]} webhooks
  * @property {{ enabled: boolean }} nats
- * @property {{ failed: number, held_aggregates: number }} outbox
+ * @property {Backlog & { failed: number, held_aggregates: number }} outbox
+ * @property {object} [tenants]
  *
  * @typedef {object} Delivery The state of an event at one webhook.
  * @property {string} name
  * @property {string} status
+ * @property {boolean} [filtered]
  * @property {number} attempt_count
  * @property {?string} last_error
  * @property {?string} next_attempt_at
@@ -44,16 +50,30 @@ import { button, count, fact, h, number, span, time } from "./dom.js";
  * The class of the badge for each state of a webhook that is not neutral.
  * @type {Record<string, string>}
  */
-const BADGES = { active: "published", outage: "failed", paused: "pending", removed: "pending" };
+const BADGES = { active: "published", outage: "failed", rejecting: "failed", paused: "pending", removed: "pending" };
 
 /**
  * Returns the address of a webhook's events.
- * @param {string} webhook
+ * @param {string} webhook Empty for the outbox itself.
  * @param {string} [status]
  */
-function listAddress(webhook, status) {
-  const query = new URLSearchParams(status === "pending" ? { status, webhook } : { webhook });
-  return `#/${status === "failed" ? "failed" : "events"}?${query}`;
+export function listAddress(webhook, status) {
+  const query = new URLSearchParams({ ...(status === "pending" && { status }), ...(webhook && { webhook }) });
+  return `#/${status === "failed" ? "failed" : "events"}${query.size > 0 ? `?${query}` : ""}`;
+}
+
+/**
+ * Returns the destination that is furthest behind by `field`. Its `webhook` is empty if that is the outbox itself, and
+ * `others` counts the other destinations that are behind. Backlogs are not added up, because they share their events.
+ * @param {Status} status
+ * @param {keyof Backlog} field
+ */
+export function furthestBehind({ webhooks, nats, outbox }, field) {
+  const all = [{ ...outbox, name: "" }, ...webhooks.filter(({ state }) => state !== "removed")];
+  const worst = all.reduce((worst, next) => (next[field] > worst[field] ? next : worst));
+  // Without a stream, the outbox only summarizes the webhooks.
+  const others = nats.enabled ? all.filter((other) => other !== worst && other[field] > 0).length : 0;
+  return { value: worst[field], webhook: worst.name, others, address: listAddress(worst.name, "pending") };
 }
 
 /**
@@ -78,7 +98,7 @@ export function failures({ webhooks, nats, outbox }) {
 /**
  * Returns the overview's section with a card for each webhook.
  * @param {Webhook[]} webhooks
- * @param {Tools} tools
+ * @param {?Tools} tools Null on the page of all tenants, because a pause concerns one tenant's file.
  */
 export function cards(webhooks, tools) {
   if (webhooks.length === 0) return h("div");
@@ -93,10 +113,11 @@ export function cards(webhooks, tools) {
 
 /**
  * @param {Webhook} webhook
- * @param {Tools} tools
+ * @param {?Tools} tools
  */
-function card(webhook, { order, pause }) {
-  const { name, state, pending, scheduled, failed, held_aggregates: blocked, paused_until: until } = webhook;
+function card(webhook, tools) {
+  const { name, pending, scheduled, failed, retries, held_aggregates: blocked, paused_until: until } = webhook;
+  const state = webhook.state === "active" && webhook.rejecting ? "rejecting" : webhook.state;
   /** @type {(status: string, total: number) => HTMLElement} */
   const link = (status, total) =>
     h("a", { href: listAddress(name, status), "data-key": `${status} ${name}` }, count(total, "event"));
@@ -105,8 +126,8 @@ function card(webhook, { order, pause }) {
   const age = webhook.oldest_pending_age_seconds;
   const attributes = { "data-key": `pause ${name}` };
   const toggle = until
-    ? button("Resume", () => order({ verb: "resume", webhook: name }), { ...attributes, class: "first" })
-    : button("Pause…", () => pause(name), attributes);
+    ? button("Resume", () => tools?.order({ verb: "resume", webhook: name }), { ...attributes, class: "first" })
+    : button("Pause…", () => tools?.pause(name), attributes);
   return h(
     "article",
     { "aria-label": `Webhook ${name}` },
@@ -122,6 +143,7 @@ function card(webhook, { order, pause }) {
         link("pending", pending),
         age > 0 && h("small", {}, `oldest due for ${span(age)}`),
         scheduled > 0 && h("small", {}, `${number(scheduled)} scheduled`),
+        retries && h("small", {}, `${number(retries.events)} rejected and waiting for a retry`),
       ]),
       fact("Failed", [link("failed", failed), blocked > 0 && h("small", {}, `${count(blocked, "aggregate")} blocked`)]),
       fact("Last response", result(webhook.last_response, webhook.last_response_at)),
@@ -134,7 +156,7 @@ function card(webhook, { order, pause }) {
       "div",
       { class: "actions" },
       h("a", { href: listAddress(name), class: "button", "data-key": `events ${name}` }, "Events"),
-      state !== "removed" && toggle,
+      tools && state !== "removed" && toggle,
     ),
   );
 }
@@ -179,6 +201,14 @@ export function destinationChoice(choices, filter, address) {
 }
 
 /**
+ * Returns the badge of an event or a delivery. A filtered event has the status `published`, but was not sent.
+ * @param {{ status: string, filtered?: boolean }} event
+ */
+export function statusBadge({ status, filtered }) {
+  return h("span", { class: `badge ${filtered ? "skipped" : status}` }, filtered ? "filtered" : status);
+}
+
+/**
  * Returns the part of an event's details that shows its state at each webhook.
  * @param {Delivery[]} all
  * @param {(delivery: Delivery) => HTMLElement[]} buttons
@@ -193,7 +223,7 @@ export function deliveries(all, buttons) {
         {},
         h("b", {}, delivery.name),
         " ",
-        h("span", { class: `badge ${delivery.status}` }, delivery.status),
+        statusBadge(delivery),
         progress(delivery).map((line) => h("small", {}, line)),
       ),
       h("div", { class: "actions" }, buttons(delivery)),
@@ -206,9 +236,10 @@ export function deliveries(all, buttons) {
  * Returns the lines that explain the state of a delivery.
  * @param {Delivery} delivery
  */
-function progress({ status, attempt_count: attempts, last_error: error, next_attempt_at: next, behind }) {
+function progress({ status, filtered, attempt_count: attempts, last_error: error, next_attempt_at: next, behind }) {
   return [
     status === "skipped" && "Its type is not in the webhook's event_types.",
+    filtered && "Not sent: the filter or event_types that the webhook had at the time left it out.",
     error && (attempts > 0 ? `${count(attempts, "attempt")}: ${error}` : error),
     behind && `Behind ${behind.event_id} (${behind.status}) of the same aggregate`,
     next && ["Next attempt at ", time(next)],

@@ -128,7 +128,12 @@ fn of_types(patterns: &[&str]) -> EventFilter {
 #[test]
 fn types_are_selected_by_patterns() {
     let (_dir, conn) = outbox();
-    conn.execute("UPDATE outbox_events SET event_type = 'order.line.added' WHERE event_id = 'b1'", []).unwrap();
+    conn.execute_batch(
+        "DELETE FROM outbox_events WHERE event_id = 'b1';
+        INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
+            payload_json) VALUES ('b1', 'order', 'b', 1, 'order.line.added', 1, '{}')",
+    )
+    .unwrap();
     let found = |patterns| ids(find(&conn, &of_types(patterns), 9).unwrap());
     assert_eq!(found(&["order.*"]), ["b1"]);
     assert_eq!(found(&["*.moved", "order.line.added"]), ["b1", "a3", "a2", "a1"]);

@@ -1,0 +1,139 @@
+//! The dashboard agrees with the status about every destination, and stays current at a bounded cost.
+
+use outboxd_lab::application::{EventGenerator, NewEvent};
+use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::receiver::Response;
+use outboxd_lab::tenants::{FLAT, Tenants};
+
+use super::assert_accessible;
+use super::overview::await_texts;
+use crate::browser::Browser;
+use crate::support::webhooks::{Site, TIMEOUT, add_tls_webhook};
+use crate::support::{World, await_status, eventually};
+
+fn run(node: &Node, arguments: &[&str]) -> String {
+    node.cli(arguments).and_then(CommandOutput::ok).expect("the command succeeds")
+}
+
+/// Starts the daemon, and opens its dashboard with a key.
+fn open(node: &mut Node) -> (Browser, String) {
+    node.set("http.listen", "127.0.0.1:0").start().expect("start");
+    let browser = Browser::start(node.dir());
+    browser.open(run(node, &["dashboard"]).trim());
+    (browser, format!("http://{}/", node.http_address().expect("an HTTP address")))
+}
+
+#[test]
+fn tiles_and_charts_show_a_webhook_that_is_behind_the_stream() {
+    let (world, site) = (World::new(), Site::new());
+    let mut node = world.node("shop");
+    let crm = add_tls_webhook(&mut node, "crm", &site.ca);
+    crm.always(Response::status(503));
+    world.application(&node).commit(&EventGenerator::new("asset", 5).take(130)).expect("commit");
+    let (browser, address) = open(&mut node);
+    await_status(&node, "the stream to have all", TIMEOUT, |status| status["outbox"]["pending"] == 0);
+    await_texts(&browser, ".figures > :first-child dd > *", &["130", "at webhook crm"]);
+    await_texts(&browser, ".history h3", &["Stream", "Webhooks"]);
+    await_texts(&browser, ".charts:last-of-type .chart:first-child output", &["130"]);
+    await_texts(&browser, ".legend .outage", &["Webhook unavailable"]);
+    await_status(&node, "the outage", TIMEOUT, |status| status["troubles"][0]["about"] == "webhook");
+    eventually("the problem to be the headline", TIMEOUT, || {
+        let headline = browser.run("return document.querySelector('.headline').textContent");
+        if headline.to_string().contains("crm") && !headline.to_string().contains("Healthy") {
+            Ok(())
+        } else {
+            Err(headline)
+        }
+    });
+    browser.click("Pending");
+    browser.await_text("Pending events at webhook crm");
+    assert_eq!(browser.console_messages(), [""; 0]);
+    assert_accessible(&browser, &address, &[("", "Largest webhook backlog")]);
+}
+
+#[test]
+fn open_event_follows_its_deliveries_and_keeps_its_payload() {
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let _receivers = [site.webhook(&mut node, "chat"), site.webhook(&mut node, "crm")];
+    node.set_webhook("chat", "filter", ":aggregate_id = 'pump'");
+    let (browser, address) = open(&mut node);
+    run(&node, &["pause"]);
+    site.application(&node).commit(&[NewEvent::asset("evt-1", "tank", 1, "Big tank")]).expect("commit");
+    browser.open(&format!("{address}#/events?event=evt-1"));
+    await_texts(&browser, "dialog h2 .badge", &["pending"]);
+    browser.run("document.querySelector('.payload button').click()");
+    await_texts(&browser, ".payload button", &[]);
+
+    run(&node, &["resume"]);
+    await_texts(&browser, "dialog .badge", &["published", "filtered", "published"]);
+    let payload = browser.run("return document.activeElement.textContent");
+    assert!(payload.as_str().is_some_and(|text| text.starts_with('{') && text.contains("Big tank")), "{payload}");
+    browser.open(&format!("{address}#/events?webhook=chat&type=asset.*"));
+    await_texts(&browser, "main td .badge", &["filtered"]);
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
+fn links_in_the_overview_of_tenants_lead_to_the_events_of_one() {
+    let site = Site::new();
+    let mut node = site.bare_node("saas");
+    let crm = site.webhook(&mut node, "crm");
+    crm.always(Response::status(503));
+    let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
+    for name in ["acme", "globex"] {
+        tenants.create(name).expect("create a tenant");
+    }
+    let event = NewEvent::asset("evt-1", "tank", 1, "Tank");
+    tenants.application("globex", &site.expected).expect("open").commit(&[event]).expect("commit");
+    let (browser, address) = open(&mut node);
+    await_texts(&browser, ".webhooks dd a", &["1 event", "0 events"]);
+    await_texts(&browser, ".webhooks button", &[]);
+    browser.click("1 event");
+    browser.await_text("Choose a tenant to see its pending events at webhook crm.");
+    browser.await_text("1 pending at crm");
+    browser.run("const input = document.querySelector('input'); input.value = 'glo'; input.form.requestSubmit()");
+    await_texts(&browser, "td:first-child", &["globex"]);
+    browser.click("globex");
+    browser.await_text("Pending events at webhook crm");
+    browser.await_text("evt-1");
+
+    browser.open(&address);
+    browser.click("1 pending");
+    browser.await_text("evt-1");
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
+fn expensive_list_is_refreshed_in_proportion_to_its_cost() {
+    // Makes every search appear to take 1.5 s, and records the searches and the delays of the page's timers.
+    const OBSERVE: &str = "const [send, schedule] = [fetch, setTimeout];
+        window.seen = { searches: 0, delays: [] };
+        window.setTimeout = (action, delay) => { seen.delays.push(delay); return schedule(action, delay) };
+        window.fetch = async (path, options) => {
+            const response = await send(path, options);
+            if (!path.startsWith('/v1/events?') || !response.headers.has('Server-Timing')) return response;
+            seen.searches += 1;
+            return new Response(response.body, { headers: { 'Server-Timing': 'cpu;dur=1500' } });
+        }";
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let _crm = site.webhook(&mut node, "crm");
+    site.application(&node).commit(&[NewEvent::asset("evt-1", "tank", 1, "Tank")]).expect("commit");
+    let (browser, _) = open(&mut node);
+    browser.await_text("Webhooks");
+    browser.run(OBSERVE);
+    browser.run("location.hash = '#/events?webhook=crm'");
+    browser.await_text("Search again");
+    assert_eq!(browser.run("return Math.max(...seen.delays)"), 150_000);
+
+    browser.run("document.querySelector('[data-key=\"evt-1\"]').click()");
+    browser.await_text("Timeline");
+    assert_eq!(browser.run("return seen.searches"), 1);
+    browser.click("×");
+    browser.click("Search again");
+    eventually("a second search", TIMEOUT, || match browser.run("return seen.searches") {
+        searches if searches == 2 => Ok(()),
+        searches => Err(searches),
+    });
+}
