@@ -1,6 +1,7 @@
 # Runs outboxd as a sidecar that shares the application's volume. Works with Kubernetes or `podman kube play`.
 # First build the images localhost/outboxd and localhost/shop as docs/containers.md shows; they are never pulled.
-# For your own application, replace the container `shop`, remove `nats`, and set OUTBOXD_NATS_URLS to your server.
+# For your own application, replace the container `shop` and remove `nats`. Then set OUTBOXD_NATS_URLS to your server,
+# or replace it with OUTBOXD_WEBHOOK_URL and OUTBOXD_NATS_ENABLED=false.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: shop-data}

@@ -1,7 +1,7 @@
-//! The transactional outbox for SQLite, publishing to NATS JetStream.
+//! The transactional outbox for SQLite, delivered to webhooks or NATS JetStream.
 //!
-//! An application changes its rows and inserts an event in **one SQLite transaction**. outboxd publishes every
-//! committed event to JetStream, in order per aggregate.
+//! An application changes its rows and inserts an event in **one SQLite transaction**. outboxd delivers every
+//! committed event to HTTP endpoints, to a stream or to both, in order per aggregate.
 //!
 //! No library is required for this: a program in any language can insert into the `outbox_events` table and leave the
 //! rest to `outboxd run`. For Rust programs, this crate provides [`Event`] to write events and [`Daemon`] to run

@@ -1,7 +1,7 @@
 //! The transactional outbox for SQLite: write events in your own transactions.
 //!
 //! An application changes its rows and inserts an event in **one SQLite transaction**. The `outboxd` daemon then
-//! publishes every committed event to NATS JetStream, in order per aggregate.
+//! delivers every committed event to webhooks, to NATS JetStream or to both, in order per aggregate.
 //!
 //! This crate is all that a program needs to write events. It has no async runtime and no network code. To run the
 //! daemon inside your process, use the `outboxd` crate instead.

@@ -10,12 +10,12 @@ const PACKAGES: [&str; 3] = ["outboxd", "outboxd-core", "outboxd-lab"];
 /// Programs that fetch their argument without a subcommand.
 const RUNNERS: [&str; 3] = ["uvx", "npx", "bunx"];
 
-/// Programs that fetch a package after one of [`FETCH_VERBS`].
+/// Programs that fetch a package after one of [`FETCH_SUBCOMMANDS`].
 const INSTALLERS: [&str; 17] = [
     "pip", "pip3", "pipx", "uv", "poetry", "conda", "cargo", "npm", "pnpm", "yarn", "gem", "apt", "apt-get", "dnf",
     "brew", "docker", "podman",
 ];
-const FETCH_VERBS: [&str; 7] = ["install", "binstall", "add", "i", "download", "pull", "run"];
+const FETCH_SUBCOMMANDS: [&str; 7] = ["install", "binstall", "add", "i", "download", "pull", "run"];
 
 const REGISTRIES: [&str; 7] =
     ["crates.io/", "docs.rs/", "pypi.org/", "npmjs.com/", "docker.io/", "ghcr.io/", "quay.io/"];
@@ -36,7 +36,7 @@ fn command_fetches_by_name(words: &[&str]) -> bool {
             rest.iter().take_while(|word| !word.starts_with("localhost/")).any(|word| is_own_package(word))
         }
         ["uv", "tool", rest @ ..] => rest.iter().any(|word| is_own_package(word)),
-        [program, verb, rest @ ..] if INSTALLERS.contains(program) && FETCH_VERBS.contains(verb) => {
+        [program, subcommand, rest @ ..] if INSTALLERS.contains(program) && FETCH_SUBCOMMANDS.contains(subcommand) => {
             !from_source && rest.iter().any(|word| is_own_package(word))
         }
         ["image:" | "FROM", image, ..] => is_own_package(image),
