@@ -5,27 +5,34 @@
 package main
 
 import (
-	"context"
 	"database/sql"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log"
 	"os"
+	"time"
 
 	_ "github.com/mattn/go-sqlite3"
 	"github.com/nats-io/nats.go"
-	"github.com/nats-io/nats.go/jetstream"
 )
 
-// Event is what this program needs of the envelope.
-type Event struct {
-	ID          string `json:"event_id"`
-	Type        string `json:"event_type"`
-	AggregateID string `json:"aggregate_id"`
-	Data        struct {
-		Customer string `json:"customer"`
-		Cents    int64  `json:"cents"`
-	} `json:"data"`
+// Sale is the data of an order.placed event. A nil field was missing from the payload.
+type Sale struct {
+	Customer *string `json:"customer"`
+	Cents    *int64  `json:"cents"`
+}
+
+// parseSale returns false for any other message. A payload can be anything, so the headers identify the event.
+func parseSale(message *nats.Msg) (Sale, bool) {
+	if message.Header.Get("ce-type") != "order.placed" || message.Header.Get("ce-id") == "" {
+		return Sale{}, false
+	}
+	var envelope struct {
+		Data Sale `json:"data"`
+	}
+	err := json.Unmarshal(message.Data, &envelope)
+	return envelope.Data, err == nil && envelope.Data.Customer != nil && envelope.Data.Cents != nil
 }
 
 func connect(path string) (*sql.DB, error) {
@@ -40,27 +47,43 @@ func connect(path string) (*sql.DB, error) {
 	return db, err
 }
 
-// apply commits the record that the event was here together with what it does. It answers whether the event was new.
-func apply(db *sql.DB, source string, event Event) (bool, error) {
+// apply records the event's identity and adds the sale in one transaction. It returns whether the event was new.
+func apply(db *sql.DB, identity string, sale Sale) (bool, error) {
 	tx, err := db.Begin()
 	if err != nil {
 		return false, err
 	}
 	defer tx.Rollback() // does nothing after a commit
-	remembered, err := tx.Exec("INSERT INTO processed_events VALUES (?) ON CONFLICT DO NOTHING", source+":"+event.ID)
+	remembered, err := tx.Exec("INSERT INTO processed_events VALUES (?) ON CONFLICT DO NOTHING", identity)
 	if err != nil {
 		return false, err
 	}
 	if added, err := remembered.RowsAffected(); err != nil || added == 0 {
 		return false, err
 	}
-	if event.Type == "order.placed" {
-		const add = "INSERT INTO sales VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents"
-		if _, err := tx.Exec(add, event.Data.Customer, event.Data.Cents); err != nil {
-			return false, err
-		}
+	const add = "INSERT INTO sales VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents"
+	if _, err := tx.Exec(add, *sale.Customer, *sale.Cents); err != nil {
+		return false, err
 	}
 	return true, tx.Commit()
+}
+
+// handle applies a message if it is a sale, and then acknowledges it.
+func handle(db *sql.DB, message *nats.Msg) error {
+	header := message.Header.Get
+	outcome := "skipped"
+	if sale, ok := parseSale(message); ok {
+		isNew, err := apply(db, header("ce-source")+":"+header("ce-id"), sale)
+		if err != nil {
+			return err
+		}
+		outcome = "known"
+		if isNew {
+			outcome = "applied"
+		}
+	}
+	fmt.Println(header("ce-type"), header("Outboxd-Aggregate-Id"), outcome)
+	return message.Ack() // After a crash before this line, the event is delivered again and is known.
 }
 
 func consume(path, url string) error {
@@ -72,41 +95,27 @@ func consume(path, url string) error {
 	if err != nil {
 		return err
 	}
-	js, err := jetstream.New(connection)
+	js, err := connection.JetStream()
 	if err != nil {
 		return err
 	}
-	orders, err := js.CreateOrUpdateConsumer(context.Background(), "EVENTS", jetstream.ConsumerConfig{
-		Durable: "sales-go", FilterSubject: "events.order.>", AckPolicy: jetstream.AckExplicitPolicy,
-	})
-	if err != nil {
-		return err
-	}
-	messages, err := orders.Messages()
+	orders, err := js.PullSubscribe("events.order.>", "sales-go", nats.BindStream("EVENTS"))
 	if err != nil {
 		return err
 	}
 	for {
-		message, err := messages.Next()
-		if err != nil {
+		messages, err := orders.Fetch(100)
+		if errors.Is(err, nats.ErrBadSubscription) {
 			return err
+		} else if err != nil && !errors.Is(err, nats.ErrTimeout) {
+			log.Print(err) // The server is restarting, for example.
+			time.Sleep(time.Second)
 		}
-		var event Event
-		if err := json.Unmarshal(message.Data(), &event); err != nil {
-			return err
+		for _, message := range messages {
+			if err := handle(db, message); err != nil {
+				return err
+			}
 		}
-		isNew, err := apply(db, message.Headers().Get("ce-source"), event)
-		if err != nil {
-			return err
-		}
-		if err := message.Ack(); err != nil { // after the commit: a crash in between delivers it again, and it is known
-			return err
-		}
-		known := "known"
-		if isNew {
-			known = "applied"
-		}
-		fmt.Println(event.Type, event.AggregateID, known)
 	}
 }
 

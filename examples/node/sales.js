@@ -19,10 +19,20 @@ const remember = db.prepare("INSERT INTO processed_events VALUES (?) ON CONFLICT
 const add = db.prepare(`INSERT INTO sales VALUES (@customer, @cents)
   ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents`);
 
-/** The record that the event was here and what it does: one transaction. Whether it was new. */
-const apply = db.transaction((source, event) => {
-  if (remember.run(`${source}:${event.event_id}`).changes === 0) return false;
-  if (event.event_type === "order.placed") add.run(event.data);
+/** Returns the customer and the cents of an order, or null if the payload has another shape. */
+function parseSale(message) {
+  try {
+    const { customer, cents } = message.json().data;
+    return typeof customer === "string" && Number.isSafeInteger(cents) ? { customer, cents } : null;
+  } catch {
+    return null;
+  }
+}
+
+/** Records the event's identity and adds the sale in one transaction. Returns whether the event was new. */
+const apply = db.transaction((identity, sale) => {
+  if (remember.run(identity).changes === 0) return false;
+  add.run(sale);
   return true;
 }).immediate;
 
@@ -33,8 +43,11 @@ await (await jetstreamManager(connection)).consumers.add("EVENTS",
 const orders = await jetstream(connection).consumers.get("EVENTS", "sales-js");
 
 for await (const message of await orders.consume()) {
-  const event = message.json();
-  const isNew = apply(message.headers.get("ce-source"), event);
+  // A payload can be anything, so identify the event by its headers.
+  const header = (name) => message.headers?.get(name);
+  const sale = header("ce-type") === "order.placed" && header("ce-id") && parseSale(message);
+  let outcome = "skipped";
+  if (sale) outcome = apply(`${header("ce-source")}:${header("ce-id")}`, sale) ? "applied" : "known";
   message.ack(); // after the commit: a crash in between delivers it again, and it is known
-  console.log(event.event_type, event.aggregate_id, isNew ? "applied" : "known");
+  console.log("%s %s %s", header("ce-type"), header("Outboxd-Aggregate-Id"), outcome);
 }

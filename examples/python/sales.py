@@ -21,17 +21,26 @@ def connect(path):
     return db
 
 
-def apply(db, source, event):
-    """The record that the event was here and what it does: one transaction. Whether it was new."""
+def parse_sale(body):
+    """Returns the customer and the cents of an order, or None if the payload has another shape."""
+    try:
+        data = json.loads(body)["data"]
+        customer, cents = data["customer"], data["cents"]
+        customer.encode()  # Fails unless it is valid text.
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return None
+    return (customer, cents) if type(cents) is int and abs(cents) < 2**53 else None
+
+
+def apply(db, identity, sale):
+    """Records the event's identity and adds the sale in one transaction. Returns whether the event was new."""
     db.execute("BEGIN IMMEDIATE")
     try:
-        identity = f"{source}:{event['event_id']}"
         new = db.execute("INSERT INTO processed_events VALUES (?) ON CONFLICT DO NOTHING", (identity,)).rowcount == 1
-        if new and event["event_type"] == "order.placed":
+        if new:
             db.execute(
-                "INSERT INTO sales VALUES (:customer, :cents)"
-                " ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents",
-                event["data"],
+                "INSERT INTO sales VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents",
+                sale,
             )
         db.execute("COMMIT")
         return new
@@ -47,13 +56,16 @@ async def main(path, url="nats://127.0.0.1:4222"):
     while True:
         try:
             messages = await orders.fetch(100, timeout=30)
-        except nats.errors.TimeoutError:
+        except asyncio.TimeoutError:
             continue  # no event in 30 s
         for message in messages:
-            event = json.loads(message.data)
-            new = apply(db, message.headers["ce-source"], event)
+            # A payload can be anything, so identify the event by its headers.
+            header = (message.headers or {}).get
+            outcome = "skipped"
+            if header("ce-type") == "order.placed" and header("ce-id") and (sale := parse_sale(message.data)):
+                outcome = "applied" if apply(db, f"{header('ce-source')}:{header('ce-id')}", sale) else "known"
             await message.ack()  # after the commit: a crash in between delivers it again, and it is known
-            print(event["event_type"], event["aggregate_id"], "applied" if new else "known", flush=True)
+            print(header("ce-type"), header("Outboxd-Aggregate-Id"), outcome, flush=True)
 
 
 if __name__ == "__main__":

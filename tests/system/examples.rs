@@ -1,7 +1,11 @@
 //! Runs the programs in `examples/` against a real daemon and nats-server.
 //!
 //! Requires sqlite3, Python with pip, Node.js 20 or later with npm, a C++ compiler (better-sqlite3 is built from source
-//! if no binary can be downloaded), and the Debian packages of Go and mattn/go-sqlite3.
+//! if no binary can be downloaded), and the Debian packages of Go, mattn/go-sqlite3 and nats.go.
+
+#[path = "../../examples/rust/sales.rs"]
+#[allow(dead_code, unreachable_pub)]
+mod sales;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,6 +14,7 @@ use std::process::{Command, Stdio};
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::process::{Process, write_script};
+use outboxd_lab::server::unused_port;
 
 use super::support::orders::{assert_published, example, run_producer};
 use super::support::{World, await_published, eventually, executable, s};
@@ -98,6 +103,61 @@ fn sql_consumer(world: &World) -> Node {
     node
 }
 
+/// Copies a Node.js example into the test's directory, next to its packages, and returns the command that runs it.
+fn node_example(world: &World, name: &str) -> Command {
+    let dir = world.path().join(name).with_extension("d");
+    std::fs::create_dir(&dir).expect("create the directory");
+    link_packages(&node_programs(), &dir);
+    std::fs::copy(example("node").join(name), dir.join(name)).expect("copy the example");
+    let mut command = Command::new("node");
+    command.arg(dir.join(name));
+    command
+}
+
+/// Makes the Node.js packages that are installed in `installed` available in `dir`.
+pub(crate) fn link_packages(installed: &Path, dir: &Path) {
+    for name in ["node_modules", "package.json"] {
+        std::os::unix::fs::symlink(installed.join(name), dir.join(name)).expect("link the packages");
+    }
+}
+
+/// A running consumer program of `examples/`.
+struct Consumer {
+    _process: Process,
+    database: PathBuf,
+}
+
+impl Consumer {
+    /// Starts `command` with a new database and `address` as its arguments.
+    fn start(world: &World, name: &str, command: &mut Command, address: &str) -> Self {
+        let database = world.path().join(name).with_extension("db");
+        let log = File::create(database.with_extension("log")).expect("create the log");
+        command.arg(&database).arg(address).stdin(Stdio::null());
+        command.stdout(log.try_clone().expect("clone the log handle")).stderr(log);
+        Self { _process: Process::spawn(command, name).expect("start the consumer"), database }
+    }
+
+    /// Starts the programs that read the stream with a NATS client.
+    fn start_clients(world: &World) -> Vec<Self> {
+        let compiled = world.path().join("sales");
+        run(Command::new(go().join("go")).args(["build", "-o"]).arg(&compiled).arg(example("go/sales.go")));
+        let url = world.nats.url();
+        vec![
+            Self::start(world, "python", Command::new(python()).arg(example("python/sales.py")), &url),
+            Self::start(world, "node", &mut node_example(world, "sales.js"), &url),
+            Self::start(world, "go", &mut Command::new(compiled), &url),
+        ]
+    }
+
+    /// Waits until the program has printed `outcome` for exactly `count` events.
+    fn await_outcomes(&self, outcome: &str, count: usize) {
+        eventually(&format!("{count} events {outcome} in {}", self.database.display()), s(30), || {
+            let log = std::fs::read_to_string(self.database.with_extension("log")).expect("read the log");
+            if log.lines().filter(|line| line.ends_with(outcome)).count() == count { Ok(()) } else { Err(log) }
+        });
+    }
+}
+
 /// Waits until Ann's sales in `database` add up to `cents`.
 fn await_sales(database: &Path, cents: i64) {
     eventually(&format!("{cents} cents in {}", database.display()), s(30), || {
@@ -111,18 +171,14 @@ fn await_sales(database: &Path, cents: i64) {
 
 #[test]
 fn example_producers_publish_and_consumers_apply_once() {
-    let (python, node_programs) = (python(), node_programs());
-    for program in ["orders.js", "sales.js"] {
-        std::fs::copy(example("node").join(program), node_programs.join(program)).expect("copy the example");
-    }
     let world = World::new();
     let mut shop = world.node("shop");
     shop.start().expect("start the daemon");
     let database = shop.database();
     let orders = [
         run_producer(Command::new("python3").arg(example("python/orders.py")), &database),
-        run_producer(Command::new(&python).arg(example("python/orders_sqlalchemy.py")), &database),
-        run_producer(Command::new("node").arg(node_programs.join("orders.js")), &database),
+        run_producer(Command::new(python()).arg(example("python/orders_sqlalchemy.py")), &database),
+        run_producer(&mut node_example(&world, "orders.js"), &database),
         run_producer(Command::new(go().join("go")).arg("run").arg(example("go/orders.go")), &database),
         run_producer(Command::new("sh").arg(example("shell/orders.sh")), &database),
     ];
@@ -131,20 +187,14 @@ fn example_producers_publish_and_consumers_apply_once() {
     let messages = client.messages("EVENTS").expect("read the stream");
     assert_published(&messages, &orders);
 
-    let consumer = |name: &str, command: &mut Command| {
-        let database = world.path().join(name);
-        let log = std::fs::File::create(database.with_extension("log")).expect("create the log");
-        command.arg(&database).arg(world.nats.url()).stdin(Stdio::null()).stdout(log);
-        (Process::spawn(command, name).expect("start the consumer"), database)
-    };
-    let (_python, python_db) = consumer("python.db", Command::new(&python).arg(example("python/sales.py")));
-    let (_node, node_db) = consumer("node.db", Command::new("node").arg(node_programs.join("sales.js")));
+    let consumers = Consumer::start_clients(&world);
     let sql_node = sql_consumer(&world);
+    let await_orders = |count: i64| {
+        consumers.iter().for_each(|consumer| await_sales(&consumer.database, count * 1250));
+        await_sales(&sql_node.database(), count * 1250);
+    };
     // The shell example uses a different customer name, so its order is not counted.
-    let await_orders = |database: &Path, count: i64| await_sales(database, count * 1250);
-    for database in [&python_db, &node_db, &sql_node.database()] {
-        await_orders(database, 4);
-    }
+    await_orders(4);
 
     // Republish the first event under a new stream sequence, then place a new order.
     let first = &messages[0];
@@ -152,14 +202,63 @@ fn example_producers_publish_and_consumers_apply_once() {
         first.headers.iter().filter(|(n, _)| *n != "Nats-Msg-Id").map(|(n, v)| (n.as_str(), v.as_str())).collect();
     client.publish(&first.subject, &headers, &first.payload).expect("republish the event");
     run_producer(Command::new("python3").arg(example("python/orders.py")), &database);
-    for database in [&python_db, &node_db, &sql_node.database()] {
-        await_orders(database, 5);
-    }
-    for log in [python_db.with_extension("log"), node_db.with_extension("log")] {
-        let output = std::fs::read_to_string(&log).expect("read the log");
-        assert_eq!(output.lines().filter(|line| line.ends_with(" known")).count(), 1, "{output}");
-    }
+    await_orders(5);
+    consumers.iter().for_each(|consumer| consumer.await_outcomes("known", 1));
     assert_eq!(sql_node.status().expect("read the status")["inbox"]["duplicates"], 1);
+}
+
+/// Valid payloads of `order.placed` that are not a sale.
+const OTHER_PAYLOADS: [&str; 8] = [
+    "null",
+    "[1]",
+    "{}",
+    r#"{"data":"text"}"#,
+    r#"{"data":{"customer":"Ann"}}"#,
+    r#"{"data":{"customer":null,"cents":1}}"#,
+    r#"{"data":{"customer":["Ann"],"cents":"1"}}"#,
+    r#"{"data":{"customer":"Ann","cents":100000000000000000000000000000}}"#,
+];
+
+#[test]
+fn consumers_skip_the_readme_event_and_others_that_are_not_sales() {
+    let world = World::new();
+    let mut shop = world.node("shop");
+    let address = format!("127.0.0.1:{}", unused_port().expect("find a free port"));
+    let mut command = Command::new("python3");
+    let receiver = Consumer::start(&world, "webhook", command.arg(example("python/sales_webhook.py")), &address);
+    shop.add_webhook("sales", &format!("http://{address}"));
+    shop.start().expect("start the daemon");
+
+    let database = application::open(&shop.database()).expect("open the database");
+    let readme = include_str!("../../README.md");
+    let readme_event = readme.lines().find(|line| line.starts_with("INSERT INTO outboxd_emit"));
+    database.execute_batch(readme_event.expect("the README's event")).expect("insert the README's event");
+    // They share its aggregate, so a consumer that retried one of them would never reach the sale below.
+    const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
+        event_type, schema_version, payload_json) VALUES ('other-' || ?1, 'order', '42', ?1, 'order.placed', 1, ?2)";
+    for (version, payload) in (2..).zip(OTHER_PAYLOADS) {
+        database.execute(INSERT, (version, payload)).expect(payload);
+    }
+    let not_sales = 1 + OTHER_PAYLOADS.len();
+    await_published(&shop, not_sales, s(20));
+    // Other programs can publish anything.
+    let client = world.client();
+    let headers = [("ce-id", "1"), ("ce-source", "other"), ("ce-type", "order.placed")];
+    client.publish("events.order.1.placed", &headers, b"\xff").expect("publish a body that is not JSON");
+    client.publish("events.order.2.placed", &[], b"").expect("publish a message without headers");
+    database.execute(INSERT, (100, r#"{"data":{"customer":"Ann","cents":5}}"#)).expect("insert the sale");
+
+    let clients = Consumer::start_clients(&world);
+    let sql_node = sql_consumer(&world);
+    let rust_database = world.path().join("rust.db");
+    let _embedded = sales::consume(&rust_database, &world.nats.url()).expect("start the Rust example");
+    receiver.await_outcomes("skipped", not_sales);
+    clients.iter().for_each(|client| client.await_outcomes("skipped", not_sales + 2));
+    let programs = clients.iter().chain([&receiver]).map(|consumer| consumer.database.clone());
+    for database in programs.chain([sql_node.database(), rust_database]) {
+        await_sales(&database, 5);
+        assert_eq!(application::query_i64(&database, "SELECT count(*) FROM sales").expect("count the rows"), 1);
+    }
 }
 
 /// Runs the nats-py and nats.js producers of `docs/consuming/other-producers.md`.
