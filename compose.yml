@@ -1,6 +1,6 @@
-# An example application with outboxd and NATS. Run `docker compose up --build` or `podman-compose up --build`, then
-# open http://127.0.0.1:8787. To use your own application, replace the `shop` service but keep its volume and user.
-# docs/containers.md explains why.
+# An example application whose events go to a webhook and to NATS; you need only one of the two. Run
+# `docker compose up --build` or `podman-compose up --build`, then open http://127.0.0.1:8787. To use your own
+# application, replace the `shop` service but keep its volume and user. docs/containers.md explains why.
 
 services:
   shop:
@@ -31,6 +31,10 @@ services:
     hostname: outboxd
     read_only: true
     environment:
+      # Without a webhook, remove this line and the `sales` service.
+      OUTBOXD_WEBHOOK_URL: http://sales:3000
+      # Without a broker, set this to "false" and remove the `nats` service.
+      OUTBOXD_NATS_ENABLED: "true"
       OUTBOXD_HTTP_LISTEN: 0.0.0.0:8787
       # Without a token, only the health checks are accessible. `docker compose exec outboxd outboxd dashboard` prints a
       # key for a browser, and `... outboxd token NAME ROLE` creates a token for a program.
@@ -40,8 +44,15 @@ services:
     restart: unless-stopped
     depends_on:
       tables: {condition: service_completed_successfully}
-      # This only orders startup. outboxd connects and reconnects to NATS by itself.
-      nats: {condition: service_started}
+
+  # Receives the webhook. Its port is not published, so only these containers can post to it.
+  sales:
+    image: docker.io/library/python:3-slim
+    command: [python3, /app/sales_webhook.py, /sales/sales.db, "0.0.0.0:3000"]
+    volumes:
+      - sales:/sales
+      - ./examples/python:/app:ro
+    restart: unless-stopped
 
   nats:
     image: docker.io/library/nats:2
@@ -51,4 +62,5 @@ services:
 
 volumes:
   data:
+  sales:
   stream:

@@ -188,6 +188,10 @@ fn compose_publishes_orders_and_stops_cleanly() {
         Ok(stored) => Err(format!("{} others; {}", stored.len(), logs("outboxd"))),
         Err(error) => Err(error.to_string()),
     });
+    eventually("its request at the webhook", s(60), || {
+        let output = logs("sales");
+        if output.contains(&format!("order.placed {order} applied")) { Ok(()) } else { Err(output + &logs("outboxd")) }
+    });
 
     let http_address = engine.podman(&["port", &container("outboxd"), "8787"]);
     let request =
@@ -197,7 +201,10 @@ fn compose_publishes_orders_and_stops_cleanly() {
     let mut http = HttpClient::connect(http_address.trim()).unwrap().with_key(token.trim());
     assert_eq!(http.send("GET", "/v1/status", &[], b"").unwrap().status, 200);
     let probe = ["exec", &container("outboxd"), "outboxd", "status", "--check"];
-    assert_eq!(engine.podman(&probe), "running; connected to NATS\n");
+    eventually("both destinations to be available", s(30), || match engine.podman(&probe) {
+        summary if summary == "running; connected to NATS\n" => Ok(()),
+        summary => Err(summary),
+    });
 
     let dashboard = engine.podman(&["exec", &container("outboxd"), "outboxd", "dashboard"]);
     assert!(dashboard.starts_with("http://127.0.0.1:8787/#key="), "{dashboard}");
