@@ -1,4 +1,4 @@
-//! Follows the guides in `docs/frameworks/` from top to bottom.
+//! Follows the guides in `docs/frameworks/` and `examples/README.md` from top to bottom, with the real frameworks.
 //!
 //! A code block is written to the file that its first line names, and the commands of each `console` block are run.
 
@@ -8,20 +8,23 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use outboxd_lab::application;
-use outboxd_lab::process::{Process, write_script};
+use outboxd_lab::process::Process;
+use outboxd_lab::receiver::Receiver;
 use outboxd_lab::server::{NatsServer, unused_port};
 use outboxd_lab::workdir::Workdir;
 
-use super::examples::{go, node_programs, packages, python_with};
+use super::examples::{go, link_packages, node_programs, packages, python_with};
+use super::support::orders::example;
 use super::support::{World, eventually, executable, s};
 
-/// The port that the guides use. The tests replace it with a free one.
-const PORT: &str = "5000";
+/// The webhook in the guides. The tests replace it with their receiver.
+const ENDPOINT: &str = "https://example.com/events";
 
-/// A user's shell session, with a working directory and a nats-server. Fields drop in declaration order.
+/// A user's shell session, with a working directory and both kinds of destination. Fields drop in declaration order.
 struct Shell {
     background: Vec<Process>,
     nats: NatsServer,
+    receiver: Receiver,
     /// Variables set with `export`.
     env_vars: Vec<(String, String)>,
     path: String,
@@ -43,7 +46,8 @@ impl Shell {
             std::os::unix::fs::symlink("/bin/true", bin.join(installer)).expect("link the installer");
         }
         let path = format!("{}:{}:{}", bin.display(), tools.display(), std::env::var("PATH").expect("read PATH"));
-        Self { background: Vec::new(), nats, env_vars: Vec::new(), path, dir }
+        let receiver = Receiver::start().expect("start the receiver");
+        Self { background: Vec::new(), nats, receiver, env_vars: Vec::new(), path, dir }
     }
 
     fn home(&self) -> PathBuf {
@@ -70,6 +74,7 @@ impl Shell {
 
     /// Runs a command line as an interactive shell would, including `export` and a trailing `&`.
     fn run(&mut self, line: &str) -> String {
+        let line = line.split("   #").next().unwrap_or(line);
         if let Some((name, value)) = line.strip_prefix("export ").and_then(|rest| rest.split_once('=')) {
             self.env_vars.push((name.into(), value.into()));
         } else if let Some(program) = line.strip_suffix(" &") {
@@ -96,17 +101,20 @@ impl Shell {
         writeln!(file, "{program}").expect("write the file");
     }
 
-    /// Writes the files and runs the commands of a guide, in order.
-    fn follow(&mut self, page: &str) {
-        let page = page.replace(PORT, &unused_port().expect("find a free port").to_string());
+    /// Writes the files and runs the commands of a guide, in order. Returns what the commands printed.
+    fn follow(&mut self, page: &str) -> String {
+        let page = page.replace(ENDPOINT, &self.receiver.url());
+        let mut output = String::new();
         for block in page.split("\n```").skip(1).step_by(2) {
             match block.split_once('\n').expect("code fence with a language") {
                 ("console", session) => {
-                    session.lines().filter_map(|line| line.strip_prefix("$ ")).for_each(|line| drop(self.run(line)));
+                    output
+                        .extend(session.lines().filter_map(|line| line.strip_prefix("$ ")).map(|line| self.run(line)));
                 }
                 (_, program) => self.write_file(program),
             }
         }
+        output
     }
 
     /// Waits until the published events have the `expected` types, oldest first.
@@ -118,6 +126,21 @@ impl Shell {
             if types == expected { Ok(()) } else { Err(output) }
         });
     }
+
+    /// Waits until events of the `expected` types are published, and checks that the webhook has received them.
+    fn await_posted(&mut self, expected: &[&str]) {
+        self.await_events(expected);
+        assert_eq!(self.receiver.accepted().len(), expected.len());
+    }
+}
+
+fn page(name: &str) -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(name)).expect(name)
+}
+
+#[track_caller]
+fn assert_contains(output: &str, expected: &str) {
+    assert!(output.contains(expected), "no {expected:?} in {output}");
 }
 
 /// Splits a page at a second-level heading.
@@ -125,7 +148,7 @@ fn split_at_heading<'a>(page: &'a str, heading: &str) -> (&'a str, &'a str) {
     page.split_at(page.find(&format!("\n## {heading}\n")).expect(heading))
 }
 
-/// Dependencies of `docs/frameworks/python.md` and its migration tools, pinned so that upgrades are deliberate.
+/// Dependencies of the Python guides and their migration tools, pinned so that upgrades are deliberate.
 const PYTHON: [&str; 5] =
     ["alembic==1.20.1", "Flask-SQLAlchemy==3.1.1", "SQLAlchemy==2.1.10", "Django==5.2.20", "standardwebhooks==1.4.2"];
 
@@ -133,21 +156,44 @@ pub(crate) fn python() -> PathBuf {
     python_with("frameworks-python", &PYTHON)
 }
 
+/// The application that the SQLAlchemy guide assumes, and its first migration.
+const SQLALCHEMY_APPLICATION: [&str; 2] = [
+    "# shop.py
+from sqlalchemy import Column, Integer, Text, create_engine
+from sqlalchemy.orm import declarative_base
+
+Base, engine = declarative_base(), create_engine('sqlite:///shop.db', connect_args={'timeout': 30})
+
+class Order(Base):
+    __tablename__ = 'orders'
+    id, state = Column(Integer, primary_key=True), Column(Text)",
+    "# alembic/versions/0001_orders.py
+from alembic import op
+
+revision, down_revision = '0001', None
+
+def upgrade():
+    op.execute('CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT)')
+    op.execute('INSERT INTO orders (id) VALUES (1)')",
+];
+
+/// This test publishes to the stream, and those of the other guides to a webhook.
 #[test]
-fn flask_guide_publishes_events() {
-    let page = include_str!("../../docs/frameworks/python.md");
+fn sqlalchemy_guide_tests_and_publishes_events() {
     let mut shell = Shell::new(&python());
-    shell.follow(split_at_heading(page, "Django").0);
-    shell.await_events(&["order.created", "order.updated", "order.paid"]);
+    shell.run("alembic init alembic && sed -i 's#^sqlalchemy.url.*#sqlalchemy.url = sqlite:///shop.db#' alembic.ini");
+    SQLALCHEMY_APPLICATION.iter().for_each(|file| shell.write_file(file));
+    let guide = page("docs/frameworks/python.md").replace(&format!(" --webhook {ENDPOINT}"), "");
+    assert_contains(&shell.follow(&guide), "Ran 1 test");
+    shell.await_events(&["order.updated", "order.paid"]);
     // A reload cannot change the daemon's environment, so doctor must not suggest one when only variables differ.
     let output = shell.try_run("OUTBOXD_RELAY_BATCH=7 outboxd doctor || [ $? = 3 ]").expect("doctor");
     assert!(output.contains("different OUTBOXD_ variables") && !output.contains("outboxd reload"), "{output}");
 }
 
 #[test]
-fn django_guide_publishes_events() {
+fn django_guide_tests_and_delivers_events() {
     const MODEL: &str = "# shop/models.py\nfrom django.db import models\n\n\nclass Order(models.Model):\n    state = models.TextField()";
-    let page = include_str!("../../docs/frameworks/python.md");
     let mut shell = Shell::new(&python());
     // The guide assumes an existing project.
     shell.run("django-admin startproject mysite .");
@@ -156,19 +202,63 @@ fn django_guide_publishes_events() {
     shell.write_file("# append to mysite/settings.py\nINSTALLED_APPS += ['shop']");
     shell.run("python manage.py makemigrations && python manage.py migrate");
     shell.run("python manage.py shell -c \"from shop.models import Order; Order.objects.create(state='placed')\"");
-    shell.follow(split_at_heading(page, "Django").1);
-    shell.await_events(&["order.updated", "order.paid"]);
+    assert_contains(&shell.follow(&page("docs/frameworks/django.md")), "Ran 1 test");
+    shell.await_posted(&["order.updated", "order.paid"]);
+    // The migration also runs on a database that already has the tables.
+    shell.run("python manage.py migrate shop 0001 && python manage.py migrate && outboxd db check");
 }
 
 #[test]
-fn node_guide_publishes_events() {
+fn node_guide_tests_and_delivers_events() {
     let packages = node_programs();
     let mut shell = Shell::new(&packages);
-    for name in ["node_modules", "package.json"] {
-        std::os::unix::fs::symlink(packages.join(name), shell.home().join(name)).expect("link the packages");
-    }
-    shell.follow(include_str!("../../docs/frameworks/node.md"));
-    shell.await_events(&["order.created", "order.updated", "order.paid"]);
+    link_packages(&packages, &shell.home());
+    assert_contains(&shell.follow(split_at_heading(&page("docs/frameworks/node.md"), "Drizzle").0), "pass 1");
+    shell.await_posted(&["order.paid", "order.created", "order.updated", "order.paid"]);
+}
+
+#[test]
+fn drizzle_guide_creates_the_tables() {
+    let packages = packages("frameworks-drizzle", DRIZZLE, |dir| {
+        std::fs::write(dir.join("package.json"), DRIZZLE).expect("write package.json");
+        npm_install(dir, "");
+    });
+    let mut shell = Shell::new(&packages);
+    link_packages(&packages, &shell.home());
+    // The guide assumes an existing project.
+    shell.write_file(&format!("// schema.js\n{}", include_str!("applications/drizzle/schema.js")));
+    shell.write_file(
+        "// drizzle.config.js
+        export default { dialect: 'sqlite', schema: './schema.js', dbCredentials: { url: 'file:shop.db' } };",
+    );
+    shell.run("npx drizzle-kit generate");
+    shell.follow(split_at_heading(&page("docs/frameworks/node.md"), "Drizzle").1);
+    let emit = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('a', 1, 'b', '{}')";
+    application::open(&shell.home().join("shop.db")).expect("open the database").execute_batch(emit).expect("emit");
+    shell.run("outboxd db check --database shop.db");
+}
+
+const DRIZZLE: &str = include_str!("applications/drizzle/package.json");
+
+/// Installs `packages` in `dir`, or those of its `package.json`.
+fn npm_install(dir: &Path, packages: &str) {
+    let line = format!("npm install --no-audit --no-fund --ignore-scripts --loglevel error {packages}");
+    let status = Command::new("sh").args(["-c", &line]).current_dir(dir).stdin(Stdio::null()).status();
+    assert!(status.expect("run npm").success());
+}
+
+#[test]
+fn examples_page_delivers_signed_events_to_the_webhook_example() {
+    let mut shell = Shell::new(Path::new("/usr/bin"));
+    std::os::unix::fs::symlink(example(""), shell.home().join("examples")).expect("link the examples");
+    let address = format!("127.0.0.1:{}", unused_port().expect("find a free port"));
+    shell.follow(&page("examples/README.md").replace("127.0.0.1:3000", &address));
+    shell.await_events(&["order.placed", "order.shipped"]);
+    assert_eq!(shell.run("sqlite3 sales.db 'SELECT * FROM sales'"), "Ann|1250\n");
+
+    let unsigned = format!("curl --silent --output /dev/null --write-out '%{{http_code}}' --data '{{}}' {address}");
+    let headers = "--header \"webhook-timestamp: $(date +%s)\" --header 'webhook-signature: v1,AAAA'";
+    assert_eq!([shell.run(&unsigned), shell.run(&format!("{unsigned} {headers}"))], ["401", "401"]);
 }
 
 /// Starts the guide's HTTP receiver `name`, publishes an event, and waits for it in the receiver's database.
@@ -212,7 +302,7 @@ fn assert_receives(page: &str, name: &str, interpreter: &Path, prepare: impl FnO
 
 #[test]
 fn flask_receiver_accepts_posted_events() {
-    assert_receives(include_str!("../../docs/frameworks/python.md"), "receive.py", &python().join("python"), |_| ());
+    assert_receives(&page("docs/frameworks/python.md"), "receive.py", &python().join("python"), |_| ());
 }
 
 #[test]
@@ -220,60 +310,58 @@ fn express_receiver_accepts_posted_events() {
     const PACKAGES: &str = "express@5.1.0 standardwebhooks@1.4.2";
     let sqlite = node_programs().join("node_modules/better-sqlite3");
     let packages = packages("frameworks-express", PACKAGES, |dir| {
-        let line = format!("npm install --no-audit --no-fund --ignore-scripts --loglevel error {PACKAGES}");
-        let status = Command::new("sh").args(["-c", &line]).current_dir(dir).stdin(Stdio::null()).status();
-        assert!(status.expect("run npm").success());
+        npm_install(dir, PACKAGES);
         std::os::unix::fs::symlink(&sqlite, dir.join("node_modules/better-sqlite3")).expect("link better-sqlite3");
     });
-    assert_receives(include_str!("../../docs/frameworks/node.md"), "receive.js", Path::new("node"), |dir| {
+    assert_receives(&page("docs/frameworks/node.md"), "receive.js", Path::new("node"), |dir| {
         std::os::unix::fs::symlink(packages.join("node_modules"), dir.join("node_modules")).expect("link the packages");
         std::fs::write(dir.join("package.json"), r#"{"type":"module"}"#).expect("write package.json");
     });
 }
 
 #[test]
-fn go_guide_publishes_events() {
+fn go_guide_tests_and_delivers_events() {
     let mut shell = Shell::new(&go());
-    shell.follow(include_str!("../../docs/frameworks/go.md"));
-    shell.await_events(&["order.created", "order.updated", "order.paid"]);
+    assert_contains(&shell.follow(&page("docs/frameworks/go.md")), "PASS\nok");
+    shell.await_posted(&["order.placed", "order.created", "order.placed"]);
 }
 
-/// A substitute for `bin/rails runner` that needs only Debian's Active Record.
-const RUNNER: &str = r##"#!/usr/bin/ruby
-require "active_record"
-ActiveRecord::Base.establish_connection(adapter: "sqlite3", database: "storage/development.sqlite3", timeout: 30_000)
-class ApplicationRecord < ActiveRecord::Base
-  self.abstract_class = true
-end
-Dir["./{config/initializers,app/models}/*.rb"].sort.each { |file| require file }
-code = ARGV.last
-File.exist?(code) ? load(code) : eval(code)
-"##;
+/// Creates the application that the Rails guide assumes, from Debian's gems and with the paths of Rails 8.
+const RAILS_APPLICATION: &str = r#"
+rails new . --api --minimal --skip-bundle --skip-git --skip-listen --quiet
+printf 'gem "%s"\n' railties activerecord sqlite3 > Gemfile
+mkdir -p storage
+sed -i 's#database: db/#database: storage/#' config/database.yml
+bin/rails generate model Order state:string --no-fixture
+mv db/migrate/*_create_orders.rb db/migrate/20250101000000_create_orders.rb
+bin/rails db:migrate
+bin/rails runner 'Order.create!(state: "placed")'
+"#;
 
 #[test]
-fn rails_guide_publishes_and_consumes_events() {
+fn rails_guide_tests_delivers_and_consumes_events() {
     let mut shell = Shell::new(Path::new("/usr/bin"));
-    // The guide assumes an existing application.
-    shell.write_file("# app/models/order.rb\nclass Order < ApplicationRecord; end");
-    std::fs::create_dir(shell.home().join("storage")).expect("create the directory");
-    std::fs::create_dir(shell.home().join("bin")).expect("create the directory");
-    write_script(&shell.home().join("bin/rails"), RUNNER).expect("write bin/rails");
-    let table = "create_table(:orders) { |t| t.string :customer; t.string :state; t.timestamps }";
-    shell.run(&format!("bin/rails runner 'ActiveRecord::Schema.define {{ {table} }}'"));
-
-    shell.follow(include_str!("../../docs/frameworks/rails.md"));
-    shell.await_events(&["order.created", "order.updated", "order.paid"]);
-    let schema = shell.run("bin/rails runner 'ActiveRecord::SchemaDumper.dump'");
+    shell.try_run(RAILS_APPLICATION).expect("create the application");
+    const PASSED: &str = "1 runs, 1 assertions, 0 failures, 0 errors";
+    assert_contains(&shell.follow(&page("docs/frameworks/rails.md")), PASSED);
+    shell.await_posted(&["order.updated", "order.paid"]);
+    let schema = shell.run("cat db/schema.rb");
     assert!(schema.contains("orders") && !schema.contains("outbox") && !schema.contains("_events"), "{schema}");
+    // Parallel tests truncate every table of a database that they reuse.
+    for _ in 0..2 {
+        assert_contains(&shell.run("PARALLEL_WORKERS=2 bin/rails test"), PASSED);
+    }
+    shell.run("DATABASE_URL=sqlite3:storage/new.sqlite3 bin/rails db:schema:load");
+    shell.run("outboxd db check --database storage/new.sqlite3");
 
-    // The guide left its worker running.
-    let event = "'p1', 'payment.received', 's', CAST('{\"aggregate_id\": 1}' AS BLOB), 'stored'";
-    let insert = format!("INSERT INTO inbox_events (event_id, event_type, subject, payload, state) VALUES ({event})");
+    // The guide left its worker running. The first event is about an order that does not exist.
+    let insert = "INSERT INTO inbox_events (event_id, event_type, aggregate_id, subject, payload, state)
+        VALUES ('p1', 'payment.received', '9', 's', '', 'stored'), ('p2', 'payment.received', '1', 's', '', 'stored')";
     let database = shell.home().join("storage/development.sqlite3");
-    application::open(&database).expect("open the database").execute_batch(&insert).expect("insert the event");
+    application::open(&database).expect("open the database").execute_batch(insert).expect("insert the events");
     eventually("the worker processes the event", s(30), || {
-        match application::query_string(&database, "SELECT state FROM inbox_events") {
-            Ok(state) if state == "done" => Ok(()),
+        match application::query_string(&database, "SELECT group_concat(state) FROM inbox_events") {
+            Ok(state) if state == "done,done" => Ok(()),
             Ok(state) => Err(state),
             Err(error) => Err(error.to_string()),
         }
