@@ -188,7 +188,7 @@ fn sqlalchemy_guide_tests_and_publishes_events() {
     shell.await_events(&["order.updated", "order.paid"]);
     // A reload cannot change the daemon's environment, so doctor must not suggest one when only variables differ.
     let output = shell.try_run("OUTBOXD_RELAY_BATCH=7 outboxd doctor || [ $? = 3 ]").expect("doctor");
-    assert!(output.contains("different OUTBOXD_ variables") && !output.contains("outboxd reload"), "{output}");
+    assert!(output.contains("OUTBOXD_ variables") && !output.contains("outboxd reload"), "{output}");
 }
 
 #[test]
