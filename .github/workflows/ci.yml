@@ -1,5 +1,10 @@
 name: ci
-on: [push, pull_request]
+# A tag runs these jobs as part of the release.
+on:
+  push:
+    branches: ["**"]
+  pull_request:
+  workflow_call:
 permissions:
   contents: read
 

@@ -1,5 +1,5 @@
-# A tag such as v1.2.3 creates a draft release with the output of tools/release for each architecture. A maintainer
-# publishes it.
+# A tag such as v1.2.3 creates a draft release with the output of tools/release for each architecture, if the tests pass.
+# A maintainer publishes it.
 name: release
 on:
   push:
@@ -8,6 +8,9 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    uses: ./.github/workflows/ci.yml
+
   build:
     strategy:
       matrix:
@@ -25,7 +28,7 @@ jobs:
           path: dist
 
   draft:
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
