@@ -134,7 +134,9 @@ mod tests {
         assert_eq!(next(&mut signals).await, Signal::Stop, "waiting for a stop must not consume it");
         kill_process(getpid(), Number::HUP).unwrap();
         assert_eq!(next(&mut signals).await, Signal::Reload);
-        tokio::time::sleep(DEBOUNCE).await;
+        tokio::time::pause();
+        tokio::time::advance(DEBOUNCE).await;
+        tokio::time::resume();
         kill_process(getpid(), Number::TERM).unwrap();
         assert_eq!(next(&mut signals).await, Signal::StopNow);
     }

@@ -139,6 +139,8 @@ struct WatcherThread {
     own_writes: (u64, bool),
     /// The shortest recent time from another process's first write to the end of its commit.
     commit_time: Duration,
+    /// The interval of the fallback poll.
+    safety_poll: Duration,
 }
 
 impl WatcherThread {
@@ -174,6 +176,7 @@ impl WatcherThread {
             postponed_until: None,
             own_writes: (0, true),
             commit_time,
+            safety_poll: limits::SAFETY_POLL,
         })
     }
 
@@ -181,7 +184,7 @@ impl WatcherThread {
         // The relay may have read before this connection was opened, and a commit may have come in between.
         self.poll(report);
         while !self.stop.load(Ordering::Relaxed) {
-            let is_woken = self.wal_watcher.wait(limits::SAFETY_POLL);
+            let is_woken = self.wal_watcher.wait(self.safety_poll);
             let identity = FileIdentity::from_path(self.store.path());
             if std::mem::replace(&mut self.identity, identity) != identity {
                 self.store.record_if_fatal(&StoreError::Replaced { path: self.store.path().to_owned() });
@@ -358,6 +361,33 @@ mod tests {
                 waiter.join().unwrap()
             });
             assert!(is_reported, "{is_embedded}");
+        }
+    }
+
+    #[tokio::test]
+    async fn commits_of_another_process_are_reported_without_the_fallback_poll() {
+        const PROGRAM: &str = "import sqlite3, sys
+with sqlite3.connect(sys.argv[1]) as db: db.execute(sys.argv[2].replace('?1', '?'), sys.argv[3:] * 2)";
+        let (_dir, store) = open_store().await;
+        let mut watch = WatcherThread::new(store.clone(), CommitSource::OtherProcesses, false).unwrap();
+        watch.safety_poll = Duration::from_secs(3_600);
+        let (sender, work) = std::sync::mpsc::channel();
+        let (stop, wal_watcher) = (watch.stop.clone(), watch.wal_watcher.clone());
+        let report = move |event| {
+            if matches!(event, WatchEvent::Work { .. }) {
+                let _ = sender.send(());
+            }
+        };
+        let _watcher =
+            CommitWatcher { stop, wal_watcher, thread: Some(std::thread::spawn(move || watch.run(&report))) };
+        let await_work = || work.recv_timeout(Duration::from_secs(30)).expect("a report");
+        // The first poll always reports work.
+        await_work();
+        for n in 0..5 {
+            let mut application = std::process::Command::new("python3");
+            application.args(["-c", PROGRAM]).arg(store.path()).arg(EVENT).arg(n.to_string());
+            assert!(application.status().unwrap().success());
+            await_work();
         }
     }
 

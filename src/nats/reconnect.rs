@@ -256,6 +256,31 @@ mod tests {
     }
 
     #[test]
+    fn lost_connection_is_retried_every_probe_interval() {
+        let (nats, stop) = (Config::default().nats, Shutdown::new());
+        let handler = ChangingHandler { nats, stop, targets: 0, reasons: RefCell::default() };
+        let mut schedule = ReconnectSchedule::new();
+        for end in [SessionEnd::Lost { reason: String::new() }, failed(String::new()), failed(String::new())] {
+            schedule.on_session_end(end, &handler);
+            assert_eq!(schedule.next_attempt - schedule.last_attempt, limits::PROBE_INTERVAL);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changed_credential_file_ends_the_backoff() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let nats = Nats { token_file: Some(file.path().to_owned()), ..Config::default().nats };
+        std::fs::write(&file, "wrong").unwrap();
+        for (token, expected) in [("wrong", MAX_REJECTED_BACKOFF), ("right", limits::PROBE_INTERVAL)] {
+            let (secrets, started) = (Secrets::read(&nats).ok(), Instant::now());
+            let next_attempt = started + MAX_REJECTED_BACKOFF;
+            std::fs::write(&file, token).unwrap();
+            ReconnectSchedule { secrets, next_attempt, ..ReconnectSchedule::new() }.wait(&nats).await;
+            assert_eq!(started.elapsed(), expected, "{token}");
+        }
+    }
+
+    #[test]
     fn only_consecutive_rejections_increase_the_delay() {
         assert_eq!(retry_delay(0), limits::PROBE_INTERVAL);
         let seconds: Vec<u64> = (1..9).map(|n| retry_delay(n).as_secs()).collect();

@@ -275,12 +275,12 @@ mod tests {
             written += 1;
             assert!(written < 10_000, "the pipe never filled up");
         }
-        let start = Instant::now();
-        for _ in 0..1_000 {
+        // Only the line that found the pipe full has waited. If these did too, they would take over half an hour.
+        let deadline = Instant::now() + std::time::Duration::from_secs(60);
+        for _ in 0..100_000 {
             assert!(!sink.write_line(&writer, &line));
+            assert!(Instant::now() < deadline, "every line waits for the pipe");
         }
-        // Only the line that found the pipe full has waited. A thousand waits would take 20 s.
-        assert!(start.elapsed().as_secs() < 10, "{:?}", start.elapsed());
         let mut buffer = vec![0; written * line.len()];
         reader.read_exact(&mut buffer).unwrap();
         assert!(sink.write_line(&writer, b"back\n"));

@@ -152,14 +152,14 @@ async fn standby_replaces_a_frozen_leader_only_after_its_leases_expire() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pause_in_the_database_applies_without_a_notification() {
-    let fixture = Fixture::start(FakeServer::new(up(1, false)), Options::default()).await;
+    let fixture = Fixture::start(FakeServer::new(up(1, false)), Options::with_short_lease()).await;
     let write = |sql: &'static str| fixture.sql(sql);
     // Another process writes the pause, and this one is not notified of it.
     write("INSERT INTO outboxd_meta (key, value) VALUES ('paused_until_ms', 9223372036854775807)");
     for version in 1..=20 {
         fixture.insert(&[("a0", version), ("a1", version)]);
-        tokio::time::sleep(Duration::from_millis(10)).await;
     }
+    fixture.await_rounds(2).await;
     assert_eq!((fixture.count("outboxd_leases"), fixture.server.sent.load(Ordering::Relaxed)), (0, 0));
     write("DELETE FROM outboxd_meta WHERE key = 'paused_until_ms'");
     await_published(&fixture, 40).await;
@@ -170,7 +170,7 @@ async fn pause_in_the_database_applies_without_a_notification() {
 async fn pause_is_confirmed_once_nothing_is_in_flight() {
     let server = FakeServer::new(up(1, false));
     server.intercept(|_| no_ack());
-    let fixture = Fixture::start(server, Options::default()).await;
+    let fixture = Fixture::start(server, Options::with_short_lease()).await;
     insert_many(&fixture, 3, 4);
     fixture.eventually("events are sent without an ack", || fixture.server.sent.load(Ordering::Relaxed) > 0).await;
     // Check in the same transaction, because the relay may see the pause in the database before it is notified.
@@ -184,7 +184,7 @@ async fn pause_is_confirmed_once_nothing_is_in_flight() {
     fixture.tree.reconfigure(outboxd::daemon::supervisor::SettingsUpdate::Paused(true));
     fixture.eventually("the pause is confirmed", is_confirmed).await;
     let sent = fixture.server.sent.load(Ordering::Relaxed);
-    tokio::time::sleep(Duration::from_millis(600)).await;
+    fixture.await_rounds(3).await;
     assert_eq!(fixture.server.sent.load(Ordering::Relaxed), sent, "events were sent after the pause was confirmed");
     assert!(fixture.count("outboxd_suspects") > 0, "in-doubt events are recorded for a later lookup");
 }

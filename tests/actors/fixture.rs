@@ -44,6 +44,8 @@ pub(crate) struct FakeServer {
     connection: watch::Sender<ConnectionState>,
     /// The number of messages looked up so far.
     pub(crate) looked_up: AtomicUsize,
+    /// The number of lookups, each of any number of messages.
+    pub(crate) lookups: AtomicUsize,
     /// The number of messages sent so far, whether or not they were stored.
     pub(crate) sent: AtomicUsize,
 }
@@ -56,6 +58,7 @@ impl FakeServer {
             ack_stream: Mutex::new(|_| "EVENTS"),
             connection: watch::channel(connection).0,
             looked_up: AtomicUsize::new(0),
+            lookups: AtomicUsize::new(0),
             sent: AtomicUsize::new(0),
         })
     }
@@ -145,6 +148,7 @@ impl Broker for FakeBroker {
     }
 
     fn look_up(&self, requests: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
+        self.0.lookups.fetch_add(1, Ordering::Relaxed);
         self.0.looked_up.fetch_add(requests.len(), Ordering::Relaxed);
         let stream = self.0.stored();
         let find = |s: &LookupRequest| match stream.iter().position(|id| *id == s.msg_id) {
@@ -224,6 +228,13 @@ pub(crate) struct Options {
     pub(crate) ordered: bool,
     pub(crate) max_attempts: u32,
     pub(crate) lease: Duration,
+}
+
+impl Options {
+    /// Returns options with which the leader has a round every 300 ms. See [`Fixture::await_rounds`].
+    pub(crate) fn with_short_lease() -> Self {
+        Self { lease: Duration::from_millis(900), ..Self::default() }
+    }
 }
 
 impl Default for Options {
@@ -362,6 +373,25 @@ impl Fixture {
                 self.rows()
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Waits for `count` rounds of the leader, in which the relay has had its turn to act on earlier changes. They are
+    /// visible as the heartbeats with which it answers those of a standby.
+    pub(crate) async fn await_rounds(&self, count: usize) {
+        const ASK: &str = "PRAGMA synchronous = OFF;
+            INSERT INTO outboxd_meta (key, value) VALUES ('standby_seen_ms', 1)
+            ON CONFLICT (key) DO UPDATE SET value = value + 1";
+        const ANSWER: &str = "SELECT coalesce(max(value + 0), 0) FROM outboxd_meta WHERE key = 'owner_seen_ms'";
+        let standby = rusqlite::Connection::open(self.store.path()).unwrap();
+        standby.busy_timeout(Duration::from_secs(20)).unwrap();
+        for _ in 0..count {
+            let previous = self.query_i64(ANSWER);
+            self.eventually("a heartbeat of the leader", || {
+                standby.execute_batch(ASK).unwrap();
+                self.query_i64(ANSWER) != previous
+            })
+            .await;
         }
     }
 

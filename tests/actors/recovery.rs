@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outboxd::daemon::supervisor::SettingsUpdate;
 use outboxd::database::writer::JobKind;
@@ -33,11 +33,11 @@ async fn restarted_relay_keeps_the_current_settings_and_pause() {
         seen.lock().unwrap().push(message.head.subject().to_owned());
         None
     });
-    let fixture = Fixture::start(server, Options::default()).await;
+    let fixture = Fixture::start(server, Options::with_short_lease()).await;
     insert_many(&fixture, 1, 1);
     await_published(&fixture, 1).await;
 
-    let mut changed = relay_settings(&Options::default());
+    let mut changed = relay_settings(&Options::with_short_lease());
     changed.template = SubjectTemplate::parse("events.v2.{aggregate_id}").unwrap();
     fixture.tree.reconfigure(SettingsUpdate::Relay(Arc::new(changed)));
     fixture.tree.reconfigure(SettingsUpdate::Paused(true));
@@ -51,9 +51,9 @@ async fn restarted_relay_keeps_the_current_settings_and_pause() {
         await_restarted_relay(&fixture, old_id).await;
     }
     fixture.insert(&[("a0", 2)]);
-    // A publisher that had missed the pause would lease and send the event during this sleep.
-    fixture.eventually("the event is pending", || fixture.count("outbox_events WHERE status = 'pending'") == 1).await;
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    // A publisher that had missed the pause would lease and send the event meanwhile.
+    fixture.await_rounds(2).await;
+    assert_eq!(fixture.count("outbox_events WHERE status = 'pending'"), 1);
     assert_eq!(fixture.count("outboxd_leases"), 0, "nothing is leased while paused");
     fixture.tree.reconfigure(SettingsUpdate::Paused(false));
     await_published(&fixture, 2).await;
@@ -71,19 +71,21 @@ async fn stall_beyond_the_duplicate_window_is_resolved_in_one_lookup() {
     let fixture = Fixture::start(server, Options::default()).await;
     insert_many(&fixture, 60, 1);
     fixture.eventually("events are sent without an ack", || fixture.server.sent.load(Ordering::Relaxed) >= 30).await;
-    tokio::time::sleep(Duration::from_millis(150)).await;
+    let lookups = || fixture.server.lookups.load(Ordering::Relaxed);
+    fixture.eventually("the duplicate window has passed", || lookups() > 0).await;
     drop_acks.store(false, Ordering::Relaxed);
-    let start = Instant::now();
+    let before = lookups();
     await_published(&fixture, 60).await;
-    // With one lookup per probe, each event would take 250 ms.
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+    // With one lookup per probe, each of the 60 events would have its own.
+    assert!(lookups() - before < 20, "{} lookups", lookups() - before);
     assert_in_order(&fixture, 60, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_write_lock_does_not_trigger_failover() {
     let server = FakeServer::new(up(1, false));
-    let options = Options { lease: Duration::from_millis(900), ..Options::default() };
+    let options = Options::with_short_lease();
+    let lease = options.lease;
     let first = Fixture::start(server.clone(), options.clone()).await;
     insert_many(&first, 2, 1);
     await_published(&first, 2).await;
@@ -100,7 +102,8 @@ async fn foreign_write_lock_does_not_trigger_failover() {
     other.busy_timeout(Duration::from_secs(10)).unwrap();
     other.execute_batch("BEGIN IMMEDIATE").unwrap();
     let while_locked = first.query_i64(HEARTBEAT);
-    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    let is_locked_out = || first.store.writes().waiting_since().is_some_and(|since| since.elapsed() > 3 * lease);
+    first.eventually("the leader has been unable to write for three leases", is_locked_out).await;
     other.execute_batch("ROLLBACK").unwrap();
     for _ in 0..3 {
         let seen = first.query_i64(HEARTBEAT).max(while_locked);

@@ -1,6 +1,6 @@
 //! Checks the architectural rules that the compiler cannot enforce. ARCHITECTURE.md explains them.
 //!
-//! The rules apply to production code. Inline `#[cfg(test)]` modules and `tests.rs` files are exempt.
+//! Except for [`waits`], the rules apply to production code. Inline `#[cfg(test)]` modules and `tests.rs` files are exempt.
 
 mod boundaries;
 mod conventions;
@@ -9,6 +9,7 @@ mod imports;
 mod public_api;
 mod source;
 mod suggestions;
+mod waits;
 
 #[track_caller]
 fn assert_none(violations: impl IntoIterator<Item = String>) {

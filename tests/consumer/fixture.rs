@@ -2,6 +2,8 @@
 
 #![allow(dead_code, unreachable_pub)]
 
+#[path = "../support/proxy.rs"]
+pub mod proxy;
 #[path = "../support/raw.rs"]
 mod raw;
 
@@ -292,18 +294,22 @@ impl TestStream {
         stream.consumer_info("hub").await.ok()
     }
 
-    /// Waits until the consumer has no unacked or pending messages.
-    pub async fn await_idle(&self) {
+    /// Waits until the consumer's state on the server satisfies `predicate`.
+    pub async fn await_consumer(&self, what: &str, predicate: impl Fn(&jetstream::consumer::Info) -> bool) {
         let deadline = std::time::Instant::now() + TIMEOUT;
         loop {
             let info = self.consumer().await;
-            let counts = info.as_ref().map(|i| (i.num_ack_pending, i.num_pending));
-            if counts == Some((0, 0)) {
+            if info.as_ref().is_some_and(&predicate) {
                 return;
             }
-            assert!(std::time::Instant::now() < deadline, "unacked and pending messages remain: {counts:?}");
+            assert!(std::time::Instant::now() < deadline, "{what}: {info:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
+    }
+
+    /// Waits until the consumer has no unacked or pending messages.
+    pub async fn await_idle(&self) {
+        self.await_consumer("no messages remain", |info| (info.num_ack_pending, info.num_pending) == (0, 0)).await;
     }
 }
 

@@ -41,9 +41,12 @@ async fn busy_database_causes_no_redelivery() {
     eventually("pulling", true, || hub.is_connected()).await;
     let lock_holder = db.conn();
     lock_holder.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let observer = feed.client().await;
+    let acks = observer.subscribe("$JS.ACK.>").await.unwrap();
     feed.publish(&Event::many(20, 1, 1)).await;
-    // This is longer than `ack_wait` (2 s) times `max_deliver` (3).
-    tokio::time::sleep(Duration::from_secs(7)).await;
+    // Each message gets three progress acks per `ack_wait`, so ten take longer than `ack_wait` times `max_deliver` (3).
+    let progress = tokio::time::timeout(TIMEOUT, acks.take(20 * 10).collect::<Vec<_>>()).await.expect("progress acks");
+    assert!(progress.iter().all(|ack| ack.payload == "+WPI"), "{progress:?}");
     assert_eq!(feed.consumer().await.map(|info| (info.num_ack_pending, info.num_redelivered)), Some((20, 0)));
     lock_holder.execute_batch("COMMIT").unwrap();
     eventually("effects", 20, || db.effects()).await;
@@ -204,6 +207,7 @@ async fn frozen_server_causes_no_duplicate_effects() {
     let (mut feed, db) = (TestStream::start().await, TestDatabase::new());
     let mut config = hub_config(&feed.server.url());
     config.inbox.batch = 10;
+    config.nats.ping_interval = Duration::from_secs(1);
     feed.publish(&Event::many(20, 1, 20)).await;
     let hub = Hub::start(&db.path, &config).await;
     let deadline = Instant::now() + TIMEOUT;
@@ -212,10 +216,28 @@ async fn frozen_server_causes_no_duplicate_effects() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     feed.server.freeze().unwrap();
-    // This is longer than `ack_wait`.
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    // Two unanswered pings take longer than `ack_wait`.
+    eventually("connected", false, || hub.is_connected()).await;
     feed.server.thaw().unwrap();
     eventually("effects", 400, || db.effects()).await;
+    feed.await_idle().await;
+    assert_eq!(db.duplicated_and_reordered(), (0, 0));
+    hub.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redelivery_after_late_acks_causes_no_duplicate_effects() {
+    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let proxy = proxy::Proxy::start(feed.server.port());
+    let hub = Hub::start(&db.path, &hub_config(&proxy.url())).await;
+    feed.await_consumer("a pull request", |info| info.num_waiting > 0).await;
+    proxy.hold_requests();
+    feed.publish(&Event::many(5, 1, 2)).await;
+    // On a busy machine, the hub may give up on the connection first.
+    feed.await_consumer("a redelivery", |info| info.num_redelivered > 0 || !hub.is_connected()).await;
+    proxy.resume();
+    feed.publish(&Event::many(5, 3, 2)).await;
+    eventually("effects", 20, || db.effects()).await;
     feed.await_idle().await;
     assert_eq!(db.duplicated_and_reordered(), (0, 0));
     hub.stop().await;

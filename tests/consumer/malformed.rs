@@ -1,6 +1,6 @@
 //! Malformed messages become dead letters without affecting the inbox or other messages.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -50,10 +50,11 @@ async fn unparsable_headers_become_dead_letters_without_long_delays() {
         feed.publish_block("events.hostile", block, b"{}");
     }
     feed.publish(&Event::many(5, 1, 20)).await;
-    let started = Instant::now();
-    let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
+    // An inbox that waited for a redelivery or for a ping to fail would outlast the test.
+    let mut config = hub_config(&feed.server.url());
+    (config.inbox.ack_wait, config.nats.ping_interval) = (Duration::from_secs(600), Duration::from_secs(600));
+    let hub = Hub::start(&db.path, &config).await;
     eventually("effects and dead rows", (105, 5), || (db.effects(), db.dead_letters())).await;
-    assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
     let reasons = db.query_strings("SELECT reason FROM inbox_events ORDER BY stream_seq");
     assert!(reasons.iter().all(|reason| reason.starts_with("unreadable headers: ")), "{reasons:?}");
 

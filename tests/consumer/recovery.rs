@@ -30,7 +30,9 @@ fn config_with_login(feed: &TestStream) -> Config {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_permission_is_reported_and_loses_no_events() {
     let (mut feed, db) = (TestStream::start_with(&users(&[])).await, TestDatabase::new());
-    let hub = Hub::start(&db.path, &config_with_login(&feed)).await;
+    let (proxy, mut config) = (proxy::Proxy::start(feed.server.port()), config_with_login(&feed));
+    config.nats.urls = vec![proxy.url()];
+    let hub = Hub::start(&db.path, &config).await;
     feed.publish(&Event::many(5, 1, 1)).await;
     eventually("effects", 5, || db.effects()).await;
 
@@ -41,11 +43,13 @@ async fn revoked_permission_is_reported_and_loses_no_events() {
     })
     .await;
     feed.publish(&Event::many(5, 2, 1)).await;
-    // The status must not flap back to connected.
-    for _ in 0..40 {
+    // The status must not flap back to connected during the next attempt, which has ended once another one starts.
+    let attempts = proxy.accepted() + 2;
+    eventually("two more attempts", true, || {
         assert!(!hub.is_connected(), "{}", hub.reason());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        proxy.accepted() >= attempts
+    })
+    .await;
     feed.server.reconfigure(&users(&[])).unwrap();
     eventually_within("effects", Duration::from_secs(40), 10, || db.effects()).await;
     eventually("the status", (true, String::new()), || (hub.is_connected(), hub.reason())).await;

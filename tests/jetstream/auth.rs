@@ -5,9 +5,10 @@ mod account_limits;
 mod encodings;
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::proxy::Proxy;
+use super::recovery::assert_backs_off;
 use super::{TIMEOUT, TestBroker, TestServer, message, stored};
 use outboxd::nats::PublishSettings;
 use outboxd::ports::ConnectionState;
@@ -207,14 +208,9 @@ fn untrusted_certificate_is_retried_with_backoff() {
     settings.nats.tls.ca_file = Some(other.path("ca.pem"));
     let fixture = TestBroker::start(settings);
     fixture.await_down("certificate");
-    std::thread::sleep(Duration::from_secs(6));
-    // Attempts are made at 0, 1, 3 and 7 seconds.
-    let attempts = proxy.accepted();
-    assert!((2..=4).contains(&attempts), "{attempts} connections in six seconds: {:?}", fixture.state());
+    assert_backs_off(&proxy);
     std::fs::copy(pki.path("ca.pem"), other.path("ca.pem")).expect("copied");
-    let started = Instant::now();
     fixture.await_up();
-    assert!(started.elapsed() < Duration::from_secs(4), "a new file is tried at once: {:?}", started.elapsed());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! publishing resumes without intervention.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::{TIMEOUT, TestBroker, TestServer, lookup_request, message, rejection, settings, stored};
 use async_nats::jetstream::stream::DiscardPolicy;
@@ -120,10 +120,11 @@ fn stored_message_with_a_timed_out_ack_is_found_by_lookup() {
     let mut site = TestServer::new();
     let mut settings = site.settings();
     settings.ack_wait = Duration::from_secs(1);
+    // Only the ack timeout can complete the requests within the test.
+    settings.nats.ping_interval = Duration::from_secs(600);
     let mut fixture = TestBroker::connected(settings);
     assert_eq!(fixture.send(0, message("a", "0", "{}")), stored(1));
     site.server.freeze().expect("frozen");
-    let started = Instant::now();
     let messages: Vec<_> = (1..=20).map(|n| message("a", &n.to_string(), "{}")).collect();
     for (request_id, message) in (1..).zip(&messages) {
         fixture.submit(request_id, message.clone());
@@ -135,11 +136,6 @@ fn stored_message_with_a_timed_out_ack_is_found_by_lookup() {
             "{result:?}"
         );
     }
-    assert!(
-        started.elapsed() < Duration::from_secs(8),
-        "the ack timeout must fire before the ping timeout: {:?}",
-        started.elapsed()
-    );
     assert_eq!(fixture.broker.ack_timeouts(), 20);
     fixture.await_unusable("");
     assert_eq!(

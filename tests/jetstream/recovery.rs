@@ -9,24 +9,24 @@ use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_lab::server::ServerOptions;
 use outboxd_lab::wait;
 
+/// Waits for two more attempts to connect. They are at least a second apart, and not a probe interval.
+pub(super) fn assert_backs_off(proxy: &Proxy) {
+    let started = Instant::now();
+    proxy.await_connections(2);
+    assert!(started.elapsed() >= Duration::from_secs(1), "two attempts in {:?}", started.elapsed());
+}
+
+/// The unit tests of `ReconnectSchedule` check how soon.
 #[test]
-fn reconnects_within_a_second_of_a_server_restart() {
+fn reconnects_after_a_server_restart() {
     let mut site = TestServer::new();
     let fixture = TestBroker::connected(site.settings());
-    let mut waits = Vec::new();
     for round in 0..7 {
         if round % 2 == 0 { site.server.kill() } else { site.server.stop() }.expect("stopped");
         fixture.await_state("disconnected", |link| matches!(link, ConnectionState::Down { .. }));
-        // Restart at a different point of the retry interval each time.
-        std::thread::sleep(Duration::from_millis(150 * round));
         site.server.restart().expect("restarted");
-        let recovered_at = Instant::now();
         fixture.await_up();
-        waits.push(recovered_at.elapsed());
     }
-    waits.sort();
-    // Use the median, because a busy machine delays some rounds while a built-in delay affects all of them.
-    assert!(waits[3] < Duration::from_millis(600), "{waits:?}");
 }
 
 #[test]
@@ -67,18 +67,23 @@ fn full_server_or_account_is_an_outage_until_space_is_freed() {
 #[test]
 fn hung_connection_attempt_does_not_delay_recovery() {
     let site = TestServer::new();
-    let proxy = Proxy::start(site.server.port());
-    proxy.blackhole();
-    let mut settings = site.settings();
-    settings.nats.urls = vec![proxy.url()];
-    let fixture = TestBroker::start(settings);
-    wait::until("an attempt to connect", TIMEOUT, || if proxy.accepted() > 0 { Ok(()) } else { Err("none") })
-        .unwrap_or_else(|timeout| panic!("{timeout}"));
-    proxy.resume();
-    let recovered_at = Instant::now();
-    fixture.await_up();
-    // The hung attempt only times out after five seconds.
-    assert!(recovered_at.elapsed() < Duration::from_millis(3_500), "{:?}", recovered_at.elapsed());
+    // A busy machine can let the hung attempt time out first. Without parallel attempts, it always does.
+    wait::until("a connection before the hung attempt fails", TIMEOUT, || {
+        let proxy = Proxy::start(site.server.port());
+        proxy.blackhole();
+        let mut settings = site.settings();
+        settings.nats.urls = vec![proxy.url()];
+        let fixture = TestBroker::start(settings);
+        let connecting = fixture.state();
+        wait::until("a second attempt", TIMEOUT, || if proxy.accepted() > 1 { Ok(()) } else { Err("none") })
+            .unwrap_or_else(|timeout| panic!("{timeout}"));
+        proxy.resume();
+        match fixture.await_state("a result", |link| *link != connecting) {
+            ConnectionState::Up { .. } => Ok(()),
+            failed => Err(format!("{failed:?}")),
+        }
+    })
+    .unwrap_or_else(|timeout| panic!("{timeout}"));
 }
 
 #[test]
@@ -91,10 +96,7 @@ fn rejected_credentials_are_retried_with_backoff() {
     settings.nats.password_file = Some(site.write_file("pw", "wrong\n"));
     let fixture = TestBroker::start(settings);
     fixture.await_down("refuses the credentials");
-    std::thread::sleep(Duration::from_secs(6));
-    // Attempts are made at 0, 1, 3 and 7 seconds.
-    let attempts = proxy.accepted();
-    assert!((2..=4).contains(&attempts), "{attempts} connections in six seconds");
+    assert_backs_off(&proxy);
     site.write_file("pw", "right\n");
     fixture.await_up();
 }
@@ -118,15 +120,13 @@ fn oversized_messages_cause_few_connections() {
 #[test]
 fn oversized_message_fails_in_time_if_no_server_responds() {
     let site = TestServer::new();
-    let proxies = [(); 3].map(|()| Proxy::start(site.server.port()));
+    // Each address takes five seconds to time out, so trying them all would take longer than the test waits.
+    let proxies = [(); 20].map(|()| Proxy::start(site.server.port()));
     let mut settings = site.settings();
     settings.nats.urls = proxies.iter().map(Proxy::url).collect();
     settings.ack_wait = Duration::from_secs(1);
     let mut fixture = TestBroker::connected(settings);
     proxies.iter().for_each(Proxy::blackhole);
-    let started = Instant::now();
     let result = fixture.send(1, message("a", "1", &"x".repeat(2 << 20)));
     assert_eq!(rejection(&result).0, ErrorClass::Event, "{result:?}");
-    // Each of the three addresses would take five seconds to time out.
-    assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
 }

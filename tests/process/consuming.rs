@@ -6,7 +6,7 @@ mod tables;
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 
-use super::support::{World, eventually, executable, s};
+use super::support::{World, await_status, eventually, executable, s};
 
 /// Publishes events as a third-party producer would, with an envelope in the body and no outboxd headers.
 fn publish(world: &World, events: &mut EventGenerator, count: usize) {
@@ -118,6 +118,7 @@ fn only_leader_consumes_and_standby_takes_over() {
     standby.add_handler("asset.*", "sql", "INSERT INTO effects (event_id) VALUES (:event_id)");
     for node in [&mut leader, &mut standby] {
         node.set("relay.enabled", true).set("inbox.ack_wait", "2s").set("inbox.batch", 20);
+        node.set("nats.ping_interval", "1s");
     }
     world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
     leader.start().expect("start daemon");
@@ -138,16 +139,20 @@ fn only_leader_consumes_and_standby_takes_over() {
                 Err(e) => Err(e.to_string()),
             }
         });
+        let await_connection = |expected: bool| {
+            await_status(&standby, "the connection state", s(30), |status| status["nats"]["connected"] == expected);
+        };
+        await_connection(true);
         if round == 2 {
             leader.kill().expect("kill");
         }
-        // Delay the acks of committed events for longer than `ack_wait`, which causes redeliveries.
+        // Two unanswered pings take longer than `ack_wait`, so committed events are redelivered.
         world.nats.freeze().expect("freeze");
-        std::thread::sleep(s(3));
+        await_connection(false);
         world.nats.thaw().expect("thaw");
     }
     assert_applied_once_and_drained(&world, &leader, 900);
-    assert_eq!(connected(&standby), Some(true));
+    await_status(&standby, "the new leader to pull", s(30), |status| status["inbox"]["connected"] == true);
     let out_of_order = "SELECT count(*) FROM (SELECT event_id, lag(event_id) OVER
         (PARTITION BY CAST(substr(event_id, -9) AS INTEGER) % 3 ORDER BY n) AS before FROM effects) WHERE before > event_id";
     assert_eq!(

@@ -2,7 +2,7 @@
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
+use super::support::proxy::Proxy;
 use super::support::{
     World, assert_delivered, await_published, await_status, count_by_status, eventually, http_get, processed_count, s,
 };
@@ -83,13 +84,13 @@ fn hanging_drain() -> (World, Node) {
 #[test]
 fn second_signal_aborts_a_hanging_drain() {
     let (mut world, mut node) = hanging_drain();
-    // A signal counts as a second one only if it arrives more than 500 ms after the first.
-    std::thread::sleep(Duration::from_millis(600));
-    let started = Instant::now();
-    node.signal(Signal::TERM).expect("sent again");
-    let exit = node.daemon().expect("started").wait(s(10)).expect("daemon exits immediately");
+    // Signals that closely follow the first one count as the same request.
+    let exit = eventually("the daemon to exit", s(30), || {
+        let _ = node.signal(Signal::TERM);
+        node.daemon().expect("started").try_wait().ok_or("still draining")
+    });
     assert_eq!(exit.code(), Some(1), "a forced shutdown exits with 1: {}", node.log());
-    assert!(started.elapsed() < s(5), "{:?}", started.elapsed());
+    assert!(node.log().contains("received another stop request"), "{}", node.log());
 
     world.nats.thaw().expect("thawed");
     node.set("relay.lease", "3s").set("relay.ack_wait", "1s");
@@ -131,15 +132,15 @@ fn signals_within_milliseconds_count_as_one() {
 fn shutdown_does_not_wait_for_a_foreign_write_lock() {
     let world = World::new();
     let mut node = world.node("plant-a");
+    // A daemon that waited for the busy timeout would outlast the test.
+    node.set("database.busy_timeout", "10m").write_config().expect("config.toml");
     let other = application::open(&node.database()).expect("a connection");
     other.execute_batch("BEGIN IMMEDIATE").expect("locked");
     node.spawn().expect("started");
     await_status(&node, "leader election blocked on the write lock", s(20), |status| {
         status["database"]["locked_seconds"].as_f64() > Some(0.0)
     });
-    let started = Instant::now();
     let exit = node.stop(s(20)).expect("daemon exits");
-    assert!(started.elapsed() < s(4), "{:?}: {}", started.elapsed(), node.log());
     assert_eq!(exit.code(), Some(1), "{}", node.log());
     assert!(node.log().contains("the database is still locked"), "{}", node.log());
 }
@@ -222,7 +223,8 @@ fn shutdown_at_random_points_loses_and_duplicates_nothing() {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut world = World::new();
     let mut node = world.node("plant-a");
-    node.write_config().expect("written");
+    // A shutdown that waited for a ping to fail would exceed the grace period, and exit with 1.
+    node.set("nats.ping_interval", "10m").write_config().expect("written");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 40);
     const EVENTS_PER_ROUND: usize = 200;
@@ -244,12 +246,10 @@ fn shutdown_at_random_points_loses_and_duplicates_nothing() {
         if round % 4 == 3 {
             world.nats.freeze().expect("frozen");
         }
-        let started = Instant::now();
         let exit = node.stop(s(25)).expect("daemon exits");
         // The daemon may not have installed its signal handlers yet.
         let is_early = progress == 0 && exit.signal() == Some(Signal::TERM.as_raw());
         assert!(is_early || exit.code() == Some(0), "round {round}, seed {seed}: {exit}, {}", node.log());
-        assert!(started.elapsed() < s(10), "round {round}, seed {seed}: {:?}", started.elapsed());
         assert_eq!(leases(&node), 0, "round {round}, seed {seed}: all leases are released");
         if round % 4 == 3 {
             world.nats.thaw().expect("thawed");
@@ -309,8 +309,21 @@ fn unwritable_log_does_not_stop_the_daemon() {
     assert_delivered(&world);
 }
 
+/// Waits until other processes have opened `path` at least `count` more times.
+#[cfg(target_os = "linux")]
+fn await_opens(path: &std::path::Path, count: usize) {
+    use rustix::fs::inotify;
+
+    let watcher = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC).expect("inotify");
+    inotify::add_watch(&watcher, path, inotify::WatchFlags::OPEN).expect("watched");
+    for _ in 0..count {
+        eventually("the file to be opened", s(20), || rustix::io::read(&watcher, &mut [0; 1_024]));
+    }
+}
+
 /// The lock may belong to a program that uses `PRAGMA locking_mode = EXCLUSIVE`, or to a repair in progress.
 #[test]
+#[cfg(target_os = "linux")]
 fn startup_waits_for_a_locked_database() {
     let world = World::new();
     let mut node = world.node("plant-a");
@@ -328,8 +341,7 @@ fn startup_waits_for_a_locked_database() {
     assert_eq!(node.stop(s(10)).expect("daemon exits").code(), Some(0), "SIGTERM works while waiting: {}", node.log());
 
     node.spawn().expect("started again");
-    // This is long enough for about a dozen attempts.
-    std::thread::sleep(s(5));
+    await_opens(&node.database(), 12);
     assert!(node.daemon().expect("started").try_wait().is_none(), "{}", node.log());
     assert!(node.log().lines().count() < 10, "retries are not logged individually: {}", node.log());
     drop(other);
@@ -353,6 +365,8 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
     let mut node = world.node("plant-a");
     let password = node.dir().join("password");
     std::fs::write(&password, "wrong").expect("written");
+    let proxy = Proxy::start(world.nats.port());
+    node.set("nats.urls", vec![proxy.url()]);
     node.set("nats.user", "hub").set("nats.password_file", "password");
     node.set("inbox.own_events", "apply").add_handler("*", "store", "");
     node.set("http.listen", "127.0.0.1:0").start().expect("daemon starts");
@@ -365,13 +379,14 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
         });
     };
     await_status_text(&node, "nats", "uthori");
-    std::thread::sleep(s(5));
+    // The relay and the inbox each try twice more.
+    proxy.await_connections(4);
     assert_eq!(count_by_status(&node, "pending"), 30);
 
     std::fs::write(&password, "right").expect("written");
     await_published(&node, 30, s(60));
     await_status_text(&node, "inbox", "the user in [nats] may not publish to $JS.API.CONSUMER.CREATE.EVENTS.outboxd");
-    std::thread::sleep(s(5));
+    proxy.await_connections(2);
     assert_eq!(processed_count(&node), 0);
 
     world.nats.reconfigure(&users("")).expect("allowed");
@@ -383,6 +398,9 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
     let (_, metrics) = http_get(&node.http_address().expect("an HTTP address"), "/metrics");
     let crashes = metrics.lines().filter(|l| l.starts_with("outboxd_actor_restarts_total") && !l.ends_with(" 0"));
     assert_eq!(crashes.count(), 0, "no actor was restarted: {metrics}");
-    assert!(node.log().lines().count() < 40, "state changes are logged, retries are not: {}", node.log());
+    let log = node.log();
+    let mentions = |text: &str| log.lines().filter(|line| line.contains(text)).count();
+    let counts = (mentions("uthori"), mentions("may not publish"), log.lines().count());
+    assert!(matches!(counts, (1..=2, 1, ..40)), "state changes are logged, retries are not: {log}");
     assert_delivered(&world);
 }

@@ -148,7 +148,7 @@ fn daemon_stays_responsive_during_maintenance() {
     node.set("relay.batch", 7).write_config().expect("config.toml");
     node.signal(Signal::HUP).expect("sent");
 
-    // Watchdog pings continue beyond the time after which a stopped loop would count as stuck.
+    // The pings, one per second, continue beyond the time after which a stopped loop would count as stuck.
     manager.set_read_timeout(Some(s(10))).expect("set");
     let receive = || {
         let mut buffer = [0; 1_024];
@@ -156,8 +156,7 @@ fn daemon_stays_responsive_during_maintenance() {
         String::from_utf8_lossy(&buffer[..size]).into_owned()
     };
     while receive() != "STATUS=maintenance" {}
-    let start = std::time::Instant::now();
-    while start.elapsed() < outboxd::limits::STALL + s(2) {
+    for _ in 0..outboxd::limits::STALL.as_secs() + 2 {
         assert_eq!(receive(), "WATCHDOG=1");
     }
     assert_eq!(node.status().expect("a status")["stuck"], serde_json::json!([]));

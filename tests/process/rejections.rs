@@ -6,6 +6,7 @@ mod size_limits;
 use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
+use super::support::proxy::Proxy;
 use super::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
 
 /// Returns the number of events that have failed or had a failed attempt counted.
@@ -57,6 +58,8 @@ fn full_stream_leaves_events_pending_without_flooding_the_log() {
         let world = World::new();
         let mut node = world.node("plant-a");
         node.set("relay.max_attempts", 1).set("relay.min_failing_for", "100ms");
+        let proxy = Proxy::start(world.nats.port());
+        node.set("nats.urls", vec![proxy.url()]);
         let client = world.client();
         client
             .create_stream("EVENTS", &["events.>"], |config| {
@@ -72,8 +75,7 @@ fn full_stream_leaves_events_pending_without_flooding_the_log() {
             Ok(status) => Err(status["nats"].to_string()),
             Err(e) => Err(e.to_string()),
         });
-        // This is long enough for about a dozen probes.
-        std::thread::sleep(s(3));
+        proxy.await_requests(16);
         let stored = client.count("EVENTS").expect("readable") as i64;
         assert!((1..10).contains(&stored), "{stored} stored");
         assert_eq!(

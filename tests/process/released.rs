@@ -43,6 +43,16 @@ fn recordings(part: &str) -> impl Iterator<Item = PathBuf> {
     LATER_RELEASES.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))
 }
 
+/// Records a part of the scenario, and asserts that the recording can be continued and has every name that a release
+/// has recorded for that part.
+fn assert_recording_continues(part: &str, record: fn(&Path, &Path), assert_continues: fn(&Path)) {
+    let dir = Workdir::new("released").expect("a directory");
+    let (executable, fixture) = scenario::recording_target(dir.path(), part);
+    record(&executable, &fixture);
+    assert_continues(&fixture);
+    recordings(part).for_each(|released| interface::assert_kept(&released, &fixture));
+}
+
 /// Returns the rows of a query that has one text column.
 fn rows(database: &Path, query: &str) -> Vec<String> {
     let conn = application::open(database).expect("open");

@@ -307,7 +307,7 @@ fn in_doubt_events_are_found_under_their_old_subject_and_format_after_a_crash() 
     let mut node = node_with_in_doubt_events(&world, &proxy, |node| _ = node.set("stream.duplicate_window", "1s"));
     node.kill().expect("killed");
     // After the duplicate window, only a lookup in the stream can prevent duplicates.
-    std::thread::sleep(s(3));
+    world.await_duplicate_window();
     node.set("relay.format", "cloudevents");
     node.start().expect("daemon restarts");
     assert_stored_once(&world, &node);

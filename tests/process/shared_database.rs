@@ -2,7 +2,7 @@
 
 mod yielding;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
@@ -10,7 +10,8 @@ use outboxd_lab::producer::Producer;
 use rustix::process::Signal;
 
 use super::support::{
-    World, assert_delivered, await_published, count_by_status, eventually, freeze_outside_transaction, s, standby_node,
+    World, assert_delivered, await_locked_out, await_published, count_by_status, eventually,
+    freeze_outside_transaction, s, standby_node,
 };
 
 fn await_role(node: &Node, expected: &str, timeout: Duration) {
@@ -42,12 +43,10 @@ fn standby_takes_over_when_the_leader_is_killed() {
     });
     first.kill().expect("killed");
     let published = count_by_status(&first, "published");
-    let started = Instant::now();
     eventually("the standby publishes", s(10), || match count_by_status(&first, "published") {
         n if n > published + 50 => Ok(()),
         n => Err(n),
     });
-    println!("failover took {:?}", started.elapsed());
     await_role(&standby, "active", s(10));
 
     // The former leader restarts as a standby.
@@ -180,22 +179,22 @@ fn standby_reloads_on_takeover_and_keeps_its_config_if_rejected() {
 
 #[test]
 fn long_foreign_write_lock_counts_no_attempts() {
-    let world = World::new();
+    let mut world = World::new();
     let mut node = world.node("plant-a");
     node.set("database.busy_timeout", "500ms");
     node.start().expect("daemon starts");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("warm", 5).take(5)).expect("committed");
     await_published(&node, 5, s(20));
+    // The results cannot be recorded before the lock is taken.
+    world.nats.freeze().expect("frozen");
     application.commit(&EventGenerator::new("asset", 20).take(200)).expect("committed");
     let locker = application::open(&node.database()).expect("a connection");
     locker.execute_batch("BEGIN IMMEDIATE").expect("locked");
-    let locked_at = Instant::now();
-    while locked_at.elapsed() < s(4) {
-        // Read-only commands still work.
-        let status = node.status().expect("status");
-        assert_eq!(status["outbox"]["failed"], 0);
-    }
+    world.nats.thaw().expect("thawed");
+    // This is longer than the lease. Read-only commands still work.
+    await_locked_out(&node, s(4));
+    assert_eq!(node.status().expect("status")["outbox"]["failed"], 0);
     locker.execute_batch("ROLLBACK").expect("released");
     await_published(&node, 205, s(20));
     const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
@@ -233,21 +232,18 @@ fn blocked_checkpoint_and_vacuum_count_no_attempts() {
 fn application_can_commit_while_the_relay_waits_for_the_broker() {
     let mut world = World::new();
     let mut node = world.node("plant-a");
-    node.set("relay.ack_wait", "2s").set("relay.lease", "10s");
+    // The relay waits until the broker is thawed, so a commit would time out if it held the lock meanwhile.
+    node.set("relay.ack_wait", "5m").set("relay.lease", "20m").set("nats.ping_interval", "10m");
     node.start().expect("daemon starts");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("warm", 5).take(5)).expect("committed");
     await_published(&node, 5, s(20));
     world.nats.freeze().expect("frozen");
     application.commit(&EventGenerator::new("leased", 50).take(50)).expect("committed");
-    let mut slowest = Duration::ZERO;
     let mut events = EventGenerator::new("asset", 20);
     for _ in 0..200 {
-        let started = Instant::now();
         application.commit(&events.take(1)).expect("committed");
-        slowest = slowest.max(started.elapsed());
     }
-    assert!(slowest < s(1), "a commit took {slowest:?}: the lock is held while the relay waits for the network");
     world.nats.thaw().expect("thawed");
     await_published(&node, 255, s(30));
     assert_delivered(&world);

@@ -1,12 +1,12 @@
 //! The database file: retention of a long history, WAL growth, corruption, a moved directory, and schema changes under
 //! a running daemon.
 
+use std::collections::BTreeSet;
 use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outboxd_lab::application::{self, EventGenerator};
-use outboxd_lab::checker::percentile;
 use outboxd_lab::history::{self, History};
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
@@ -19,13 +19,14 @@ use super::support::{
 
 const MIB: u64 = 1 << 20;
 
+/// `outboxd bench retention` measures how long commits take during a purge.
 #[test]
 fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
     const OLD: usize = 60_000;
     let world = World::new();
     let mut node = world.node("plant-a");
     history::write(&node.database(), History { published: OLD, ..History::default() }, 300).expect("a history");
-    node.set("retention.published", "1h");
+    node.set("retention.published", "1h").set("http.listen", "127.0.0.1:0");
     let producer =
         Producer::start(world.application(&node), EventGenerator::new("asset", 20), 1, Duration::from_millis(20));
     let old_rows = |node: &Node| {
@@ -36,24 +37,27 @@ fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
     eventually("the purge has started", s(30), || {
         if old_rows(&node) < OLD as i64 - 2_000 { Ok(()) } else { Err(old_rows(&node)) }
     });
-    let started = Instant::now();
     assert_eq!(node.stop(s(20)).expect("daemon exits").code(), Some(0), "{}", node.log());
-    assert!(started.elapsed() < s(5), "shutdown during a purge took {:?}", started.elapsed());
     let left = old_rows(&node);
-    assert!(left > 0, "the purge finished before the shutdown, so the test proves nothing");
+    assert!(left > 0, "the shutdown waited for the purge");
     node.start().expect("daemon restarts");
     let (wal, mut largest) = (node.dir().join("app.db-wal"), 0);
+    // The application's progress, as it was seen while the purge was in progress.
+    let mut progress = BTreeSet::new();
     eventually("the history is purged", s(200), || {
         largest = largest.max(std::fs::metadata(&wal).map_or(0, |wal| wal.len()));
-        if old_rows(&node) == 0 { Ok(()) } else { Err(old_rows(&node)) }
+        let (has_resumed, committed, remaining) = (old_rows(&node) < left, world.expected.count(), old_rows(&node));
+        progress.extend((has_resumed && remaining > 0).then_some(committed));
+        if remaining == 0 { Ok(()) } else { Err(remaining) }
     });
-    let latencies = producer.stop_timed().expect("every commit succeeds");
-    let [p50, p99, longest] = [0.5, 0.99, 1.0].map(|fraction| percentile(&latencies, fraction));
-    println!("{} commits during a purge: p50 {p50:?}, p99 {p99:?}, longest {longest:?}", latencies.len());
-    assert!(p99 < Duration::from_millis(250), "{p99:?}");
-    assert!(longest < s(5), "most drivers time out after 5 s: {longest:?}");
+    let committed = producer.stop().expect("every commit succeeds");
+    assert!(progress.len() >= 5, "the purge locked the application out: {progress:?}");
+    let (_, metrics) = http_get(&node.http_address().expect("an HTTP address"), "/metrics");
+    let count = |line: &str| line.strip_prefix("outboxd_write_lock_seconds_count{holder=\"retention\"} ")?.parse().ok();
+    let transactions: i64 = metrics.lines().find_map(count).expect("the metric");
+    assert!(left / transactions <= 1_000, "{left} rows were deleted in {transactions} transactions");
     assert!(largest < 64 * MIB, "the WAL grew to {largest} bytes");
-    await_published(&node, latencies.len(), s(30));
+    await_published(&node, committed, s(30));
     assert!(!node.log().contains("ERROR"), "{}", node.log());
     assert_delivered(&world);
 }
@@ -176,7 +180,8 @@ fn wal_stays_small_under_continuous_commits() {
 fn shutdown_is_quick_while_another_program_holds_the_write_lock() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.set("database.busy_timeout", "500ms");
+    // A daemon that waited for the busy timeout would outlast the test.
+    node.set("database.busy_timeout", "10m");
     node.start().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("asset", 5).take(20)).expect("committed");
     await_published(&node, 20, s(20));
@@ -184,9 +189,7 @@ fn shutdown_is_quick_while_another_program_holds_the_write_lock() {
 
     // An idle daemon has nothing to write, so it does not wait for the lock.
     locker.execute_batch("BEGIN IMMEDIATE").expect("locked");
-    let started = Instant::now();
     assert_eq!(node.stop(s(20)).expect("daemon exits").code(), Some(0), "{}", node.log());
-    assert!(started.elapsed() < s(5), "{:?}", started.elapsed());
     locker.execute_batch("ROLLBACK").expect("released");
 
     world.application(&node).commit(&EventGenerator::new("more", 5).take(20)).expect("committed");
@@ -196,10 +199,9 @@ fn shutdown_is_quick_while_another_program_holds_the_write_lock() {
     await_status(&node, "the lock holder in the status", s(20), |status| {
         status["database"]["locked_by"].as_str().is_some_and(|text| text.contains(&this_process))
     });
-    let started = Instant::now();
     let exit = node.stop(s(20)).expect("daemon exits");
     assert!(exit.code() == Some(0) || exit.code() == Some(1), "{exit:?}: {}", node.log());
-    assert!(started.elapsed() < s(8), "{:?}", started.elapsed());
+    assert!(!node.log().contains("the grace period ended"), "{}", node.log());
     locker.execute_batch("ROLLBACK").expect("released");
     assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
     node.start().expect("daemon starts");

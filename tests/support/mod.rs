@@ -5,6 +5,8 @@
 #![allow(dead_code, unreachable_pub)]
 
 pub mod doctor;
+pub mod fake_systemd;
+pub mod latency;
 pub mod orders;
 pub mod proxy;
 pub mod raw;
@@ -42,6 +44,13 @@ pub fn await_status(node: &Node, what: &str, timeout: Duration, predicate: impl 
         Ok(status) => Err(status.to_string()),
         Err(e) => Err(e.to_string()),
     })
+}
+
+/// Waits until the daemon reports that another process has kept it from writing for `duration`.
+pub fn await_locked_out(node: &Node, duration: Duration) {
+    await_status(node, "the wait for the write lock", duration + s(60), |status| {
+        status["database"]["locked_seconds"].as_f64() > Some(duration.as_secs_f64())
+    });
 }
 
 /// Shorthand for [`Duration::from_secs`].
@@ -111,6 +120,22 @@ impl World {
     /// Connects a NATS client to the server.
     pub fn client(&self) -> Client {
         Client::connect(&self.nats.url()).expect("connect")
+    }
+
+    /// Waits until the server has forgotten the IDs of the messages that are now in the stream, so that it would store
+    /// them again. A message in a second stream with a slightly longer duplicate window shows when that is.
+    pub fn await_duplicate_window(&self) {
+        let client = self.client();
+        let window = client.stream("EVENTS").expect("read stream").cached_info().config.duplicate_window;
+        let created = client.create_stream("CANARY", &["canary"], |config| config.duplicate_window = window * 5 / 4);
+        created.expect("create stream");
+        eventually("a duplicate to be stored", window + s(60), || {
+            match client.publish("canary", &[("Nats-Msg-Id", "canary")], b"") {
+                Ok(2) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+        client.delete_stream("CANARY").expect("delete stream");
     }
 
     /// Compares the messages in the stream with the committed events.

@@ -1,4 +1,4 @@
-//! A TCP proxy that injects network faults: it can throttle, close or blackhole connections.
+//! A TCP proxy that injects network faults: it can throttle, delay, close or blackhole connections.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -7,10 +7,16 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use outboxd_lab::wait;
+
 const PASS: u8 = 0;
 const CUT: u8 = 1;
 const DROP_ALL: u8 = 2;
 const DROP_RESPONSES: u8 = 3;
+const HOLD_REQUESTS: u8 = 4;
+
+/// How long to wait for clients, allowing for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A proxy on an ephemeral port. Dropping it closes all connections.
 pub struct Proxy {
@@ -18,11 +24,14 @@ pub struct Proxy {
     shared: Arc<Shared>,
 }
 
+#[derive(Default)]
 struct Shared {
     mode: AtomicU8,
     /// Limit per connection and direction, or 0 for no limit.
     bytes_per_second: AtomicU64,
     accepted: AtomicU64,
+    /// How often data has arrived from a client.
+    requests: AtomicU64,
     open: Mutex<Vec<TcpStream>>,
 }
 
@@ -31,8 +40,7 @@ impl Proxy {
     pub fn start(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
         let port = listener.local_addr().expect("local address").port();
-        let (mode, bytes_per_second, accepted) = (AtomicU8::new(PASS), AtomicU64::new(0), AtomicU64::new(0));
-        let shared = Arc::new(Shared { mode, bytes_per_second, accepted, open: Mutex::default() });
+        let shared = Arc::new(Shared::default());
         let weak = Arc::downgrade(&shared);
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -58,6 +66,16 @@ impl Proxy {
     /// Returns the number of connections accepted so far.
     pub fn accepted(&self) -> u64 {
         self.shared.accepted.load(Ordering::Relaxed)
+    }
+
+    /// Waits for `count` further connections, which are a client's attempts while it is refused.
+    pub fn await_connections(&self, count: u64) {
+        await_increase("connections", &self.shared.accepted, count);
+    }
+
+    /// Waits until clients have sent data `count` more times. During an outage, this counts a client's probes.
+    pub fn await_requests(&self, count: u64) {
+        await_increase("requests", &self.shared.requests, count);
     }
 
     /// Resumes forwarding and closes the existing connections, which would also be dead after a firewall outage.
@@ -87,6 +105,11 @@ impl Proxy {
         self.shared.mode.store(DROP_RESPONSES, Ordering::Relaxed);
     }
 
+    /// Delays data from clients until [`Self::resume`], so that a consumer's acks arrive late.
+    pub fn hold_requests(&self) {
+        self.shared.mode.store(HOLD_REQUESTS, Ordering::Relaxed);
+    }
+
     fn close_all(&self) {
         for socket in self.shared.open.lock().expect("lock").drain(..) {
             let _ = socket.shutdown(Shutdown::Both);
@@ -102,6 +125,22 @@ impl Drop for Proxy {
     }
 }
 
+fn await_increase(what: &str, counter: &AtomicU64, count: u64) {
+    let before = counter.load(Ordering::Relaxed);
+    let increased =
+        wait::until(format!("{count} {what}"), TIMEOUT, || match counter.load(Ordering::Relaxed) - before {
+            increase if increase >= count => Ok(()),
+            increase => Err(increase),
+        });
+    increased.unwrap_or_else(|timeout| panic!("{timeout}"));
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Requests,
+    Responses,
+}
+
 fn connect(shared: &Arc<Shared>, client: TcpStream, target: u16) {
     let Ok(server) = TcpStream::connect(("127.0.0.1", target)) else { return };
     let Ok(pair) = client.try_clone().and_then(|c| Ok((c, server.try_clone()?))) else { return };
@@ -109,19 +148,26 @@ fn connect(shared: &Arc<Shared>, client: TcpStream, target: u16) {
     open.extend([&client, &server].into_iter().flat_map(|s| s.try_clone()));
     drop(open);
     let (client_clone, server_clone) = pair;
-    pump(shared.clone(), client, server, [DROP_ALL, DROP_ALL]);
-    pump(shared.clone(), server_clone, client_clone, [DROP_ALL, DROP_RESPONSES]);
+    pump(shared.clone(), client, server, Direction::Requests);
+    pump(shared.clone(), server_clone, client_clone, Direction::Responses);
 }
 
-/// Spawns a thread that copies data until either side closes. Data is discarded in any of the `drop_modes`.
-fn pump(shared: Arc<Shared>, mut from: TcpStream, mut to: TcpStream, drop_modes: [u8; 2]) {
+/// Spawns a thread that copies data until either side closes.
+fn pump(shared: Arc<Shared>, mut from: TcpStream, mut to: TcpStream, direction: Direction) {
     thread::spawn(move || {
         let mut buffer = [0; 4 * 1024];
         while let Ok(n) = from.read(&mut buffer) {
             if n == 0 {
                 break;
             }
-            if drop_modes.contains(&shared.mode.load(Ordering::Relaxed)) {
+            let mode = || shared.mode.load(Ordering::Relaxed);
+            if direction == Direction::Requests {
+                shared.requests.fetch_add(1, Ordering::Relaxed);
+                while mode() == HOLD_REQUESTS {
+                    thread::sleep(Duration::from_millis(10));
+                }
+            }
+            if matches!((mode(), direction), (DROP_ALL, _) | (DROP_RESPONSES, Direction::Responses)) {
                 continue;
             }
             if to.write_all(&buffer[..n]).is_err() {

@@ -6,7 +6,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Instant;
 
 use outboxd_lab::http::HttpClient;
 use outboxd_lab::nats_client::Client;
@@ -209,10 +208,9 @@ fn compose_publishes_orders_and_stops_cleanly() {
     let dashboard = engine.podman(&["exec", &container("outboxd"), "outboxd", "dashboard"]);
     assert!(dashboard.starts_with("http://127.0.0.1:8787/#key="), "{dashboard}");
 
-    let started = Instant::now();
-    engine.podman(&["stop", &container("outboxd")]);
+    // A container that outlasts the stop timeout is killed, and its exit code is not 0.
+    engine.podman(&["stop", "--time", "8", &container("outboxd")]);
     assert_eq!(engine.wait_for_exit(&container("outboxd")), "0", "{}", logs("outboxd"));
-    assert!(started.elapsed() < s(8), "{:?}", started.elapsed());
     compose(&["down"]);
 }
 

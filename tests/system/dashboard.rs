@@ -314,7 +314,19 @@ fn viewing_is_open_but_actions_require_a_key() {
 #[test]
 fn page_polls_only_while_visible_and_reports_a_stopped_daemon() {
     let mut fixture = Fixture::new();
-    let request_count = "return performance.getEntriesByType('resource').length";
+    // Tracks the page's timers and requests. Without either, nothing can start another round of polling.
+    const TRACK: &str = "window.pending = new Set();
+        const [set, clear, get] = [setTimeout, clearTimeout, fetch].map((f) => f.bind(window));
+        const track = (work) => (pending.add(work), work);
+        window.setTimeout = (run, ms) => {
+          const id = track(set(() => (pending.delete(id), run()), ms / 10));
+          return id;
+        };
+        window.clearTimeout = (id) => (pending.delete(id), clear(id));
+        window.fetch = (...args) => {
+          const request = track(get(...args));
+          return request.finally(() => pending.delete(request));
+        };";
     let hide = |hidden: bool| {
         fixture.browser.run(&format!(
             "Object.defineProperty(document, 'hidden', {{ configurable: true, get: () => {hidden} }});
@@ -325,14 +337,16 @@ fn page_polls_only_while_visible_and_reports_a_stopped_daemon() {
     fixture.browser.await_text("0 retained");
     fixture.commit(&EventGenerator::new("asset", 5).take(20));
     fixture.browser.await_text("20 retained");
+    fixture.browser.run(TRACK);
+    // This restarts every round, so that its timer is tracked.
+    hide(false);
+    assert_ne!(fixture.browser.run("return pending.size"), 0);
     hide(true);
-    // Let the requests that were in flight finish.
-    let final_count = wait::until_stable("requests", Duration::from_secs(3), Duration::from_secs(20), || {
-        fixture.browser.run(request_count).to_string()
-    });
-    // No request may follow for more than two polling intervals.
-    std::thread::sleep(Duration::from_secs(5));
-    assert_eq!(fixture.browser.run(request_count).to_string(), final_count.expect("polling stops"));
+    let has_stopped = || match fixture.browser.run("return pending.size") {
+        pending if pending == 0 => Ok(()),
+        pending => Err(pending),
+    };
+    wait::until("polling stops", Duration::from_secs(30), has_stopped).unwrap_or_else(|timeout| panic!("{timeout}"));
     hide(false);
     fixture.nats.stop().expect("stopped");
     fixture.browser.await_text("NATS is unreachable");

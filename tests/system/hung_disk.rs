@@ -3,13 +3,13 @@
 //! The file system is frozen, so every write blocks in the kernel, as on an unreachable network disk. Needs root to
 //! mount and freeze it.
 
-use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use outboxd_lab::application::{self, Application, EventGenerator};
 
+use super::support::fake_systemd::FakeSystemd;
 use super::support::{World, assert_delivered, eventually, http_get, s};
 
 fn run(command: &str, arguments: &[&Path]) {
@@ -57,18 +57,10 @@ fn hung_disk_fails_liveness_until_it_recovers() {
     let world = World::new();
     let disk = LoopDisk::mount(world.path().join("disk"));
     let database = disk.0.join("app.db");
-    let socket = world.path().join("notify");
-    let manager = UnixDatagram::bind(&socket).expect("bound");
-    manager.set_nonblocking(true).expect("set");
-    let pings = || {
-        let mut buffer = [0; 4_096];
-        let next = || manager.recv(&mut buffer).ok().map(|size| String::from_utf8_lossy(&buffer[..size]).into_owned());
-        std::iter::from_fn(next).filter(|message| message.contains("WATCHDOG=1")).count()
-    };
     let mut node = world.bare_node("plant-a");
     node.set("database.path", database.display().to_string()).set("http.listen", "127.0.0.1:0");
     node.set("admin.socket", node.dir().join("socket").display().to_string());
-    node.set_env("NOTIFY_SOCKET", socket.display().to_string()).set_env("WATCHDOG_USEC", "1000000");
+    let systemd = FakeSystemd::watch(&mut node);
     node.write_config().expect("written");
     node.init(&["--example"]).expect("db init");
     node.start().expect("up");
@@ -86,23 +78,14 @@ fn hung_disk_fails_liveness_until_it_recovers() {
     let scheduled: Vec<_> = events.take(50).into_iter().map(|event| (event, due)).collect();
     application.schedule(&scheduled).expect("committed");
     let frozen = disk.freeze();
-    let start = Instant::now();
-    let body = eventually("/livez fails", s(30), || {
-        // Drain the socket. It queues only ten datagrams, and a blocked ping would arrive late.
-        pings();
-        match http_get(&address, "/livez") {
-            (503, body) => Ok(body),
-            (status, body) => Err(format!("{status} {body}")),
-        }
+    let body = eventually("/livez fails", s(30), || match http_get(&address, "/livez") {
+        (503, body) => Ok(body),
+        (status, body) => Err(format!("{status} {body}")),
     });
     assert!(body.contains("loop writer has made no progress"), "{body}");
-    println!("/livez failed {:?} after the disk was frozen", start.elapsed());
     // The application blocks too, and its commit succeeds after the thaw.
     let blocked_commit = std::thread::spawn(move || application.commit(&events.take(50)).map(|_| application));
-    pings();
-    // No ping may arrive for three watchdog periods.
-    std::thread::sleep(Duration::from_secs(3));
-    assert_eq!(pings(), 0, "a hung daemon pinged the watchdog");
+    systemd.assert_stuck_without_pings();
     assert!(!blocked_commit.is_finished(), "the disk is not frozen, so the test proves nothing");
 
     drop(frozen);
@@ -112,7 +95,7 @@ fn hung_disk_fails_liveness_until_it_recovers() {
         (status, body) => Err(format!("{status} {body}")),
     });
     eventually("all published", s(30), || if published() == 200 { Ok(()) } else { Err(published()) });
-    eventually("the watchdog is pinged again", s(10), || if pings() > 0 { Ok(()) } else { Err("no ping") });
+    systemd.await_pings(1);
     assert!(node.daemon().expect("started").try_wait().is_none(), "the daemon exited");
     assert_delivered(&world);
     // Close the database before the disk is unmounted.

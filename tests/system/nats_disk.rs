@@ -6,6 +6,7 @@ use std::process::Command;
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::server::ServerOptions;
 
+use super::support::proxy::Proxy;
 use super::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
 
 /// A small tmpfs that is unmounted on drop.
@@ -33,7 +34,8 @@ fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
     let disk = disk.expect("mounted");
     let mut node = world.node("plant-a");
     node.set("relay.max_attempts", 1).set("relay.min_failing_for", "100ms").set("nats.ping_interval", "1s");
-    node.start().expect("up");
+    let proxy = Proxy::start(world.nats.port());
+    node.set("nats.urls", vec![proxy.url()]).start().expect("up");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("first", 10).take(50)).expect("committed");
     await_published(&node, 50, s(20));
@@ -49,7 +51,7 @@ fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
     });
     // The reason must stay set while the relay probes for free space.
     for _ in 0..25 {
-        std::thread::sleep(std::time::Duration::from_millis(200));
+        proxy.await_requests(1);
         let nats = node.status().expect("status")["nats"].clone();
         assert_ne!(nats["reason"], "", "{nats}");
     }

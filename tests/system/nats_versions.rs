@@ -47,7 +47,7 @@ fn run_scenario(executable: PathBuf, atomic: bool) {
         Err(e) => Err(e.to_string()),
     });
     node.kill().expect("killed");
-    std::thread::sleep(s(1));
+    world.await_duplicate_window();
     proxy.reset();
     node.start().expect("restarted");
     await_published(&node, 2_560, s(60));

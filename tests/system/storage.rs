@@ -16,6 +16,7 @@ use outboxd_lab::application::{self, Application, EventGenerator};
 use super::fixture;
 use super::http::combined_output;
 use super::machine::DATABASE;
+use super::support::fake_systemd::FakeSystemd;
 use super::support::{World, assert_delivered, eventually, http_get, s};
 
 /// A small tmpfs that is unmounted on drop.
@@ -76,6 +77,7 @@ fn full_disk_pauses_publishing_and_counts_no_attempts() {
     let socket = node.dir().join("socket").display().to_string();
     node.set("database.path", database.display().to_string()).set("admin.socket", socket);
     node.set("http.listen", "127.0.0.1:0");
+    let systemd = FakeSystemd::watch(&mut node);
     node.write_config().expect("written");
     node.init(&["--example"]).expect("db init");
     node.start().expect("up");
@@ -102,10 +104,10 @@ fn full_disk_pauses_publishing_and_counts_no_attempts() {
     });
     assert!(unready.contains("the disk is full"), "{unready}");
     // While no result can be recorded, publishing would resend the same events over and over.
-    let (client, seconds) = (world.client(), 3);
+    let client = world.client();
     let subscription = client.subscribe("events.>").expect("listening");
-    std::thread::sleep(s(seconds));
-    assert!(subscription.count() < 2_000, "{} messages in {seconds} s on a full disk", subscription.count());
+    systemd.await_pings(4);
+    assert!(subscription.count() < 2_000, "{} messages on a full disk", subscription.count());
     assert!(node.daemon().expect("started").try_wait().is_none(), "{}", node.log());
     assert!(node.log().lines().count() < 60, "{}", node.log());
 

@@ -1,4 +1,4 @@
-//! Runs the examples of `docs/consuming.md`.
+//! Runs the examples of the pages on consuming.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -11,7 +11,8 @@ use outboxd_core::maintenance;
 use rusqlite::Connection;
 
 fn code_blocks(language: &str) -> Vec<String> {
-    let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/consuming.md")).unwrap();
+    let page =
+        concat!(include_str!("../../../docs/consuming.md"), include_str!("../../../docs/consuming/other-producers.md"));
     let start = format!("```{language}\n");
     let blocks = page.split(&start).skip(1).map(|rest| rest.split("\n```").next().unwrap().to_owned());
     blocks.collect()
@@ -91,12 +92,11 @@ fn example_worker_reacts_within_milliseconds_and_survives_a_crash() {
     let insert =
         "INSERT INTO inbox_events (event_type, subject, payload, state) VALUES ('order.placed', 's', '{}', 'stored')";
     let wait_until_processed = || {
-        let start = Instant::now();
+        let deadline = Instant::now() + Duration::from_secs(30);
         while conn.query_row("SELECT 1 FROM inbox_events WHERE state = 'stored'", [], |_| Ok(())).is_ok() {
-            assert!(start.elapsed() < Duration::from_secs(30), "the worker did not process the event");
+            assert!(Instant::now() < deadline, "the worker did not process the event");
             std::thread::sleep(Duration::from_millis(1));
         }
-        start.elapsed()
     };
 
     // The first worker exits with uncommitted changes.
@@ -107,15 +107,14 @@ fn example_worker_reacts_within_milliseconds_and_survives_a_crash() {
     let mut crashing = Worker::start(&program, &path);
     assert_eq!(crashing.0.wait().unwrap().code(), Some(9));
 
-    std::fs::write(&program, code).unwrap();
+    // The second worker exits if it pauses for 50 ms or more, so the last events would not be processed.
+    let short_pauses = "import time\ntime.sleep = lambda s, sleep=time.sleep: sleep(s) if s < 0.05 else exit(1)\n";
+    std::fs::write(&program, format!("{short_pauses}{code}")).unwrap();
     let _worker = Worker::start(&program, &path);
     wait_until_processed();
-    // Only the fastest attempt counts, because a busy machine can delay any single one.
-    let latencies = (0..20).map(|_| {
+    for _ in 0..20 {
         conn.execute(insert, []).unwrap();
-        wait_until_processed()
-    });
-    let fastest = latencies.min().unwrap();
-    assert!(fastest < Duration::from_millis(50), "{fastest:?}");
+        wait_until_processed();
+    }
     assert_eq!(conn.query_row("SELECT count(*) FROM inbox_events WHERE state = 'done'", [], |row| row.get(0)), Ok(21));
 }

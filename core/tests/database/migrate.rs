@@ -620,7 +620,7 @@ fn kill_during_migration(mode: &str) {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let began = Instant::now();
+    let deadline = Instant::now() + Duration::from_secs(120);
     // Wait until the new table is partly written. The commit comes only after its last page.
     let written = loop {
         let written = bytes() - small;
@@ -628,7 +628,7 @@ fn kill_during_migration(mode: &str) {
             break written;
         }
         assert!(child.try_wait().unwrap().is_none(), "the child exited after {written} bytes, before it was killed");
-        assert!(began.elapsed() < Duration::from_secs(120), "it wrote only {written} bytes");
+        assert!(Instant::now() < deadline, "it wrote only {written} bytes");
         std::thread::yield_now();
     };
     child.kill().unwrap();

@@ -1,7 +1,5 @@
 //! Tests of access control: tokens and anonymous callers on each kind of listener, host names, and idle connections.
 
-use std::time::Instant;
-
 use axum::http::Method;
 
 use super::routes::Role;
@@ -204,9 +202,10 @@ async fn idle_connections_neither_block_new_ones_nor_evict_busy_ones() {
         }
         idle.push(stream);
     }
-    let started = Instant::now();
     assert_eq!((server.get("/livez").await.0, server.get("/metrics").await.0), (200, 200));
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+    // If the requests had waited for the idle timeout, it would have closed this connection too.
+    let recent = idle[limits::HTTP_CONNECTIONS - 10].try_read(&mut first_byte);
+    assert_eq!(recent.map_err(|error| error.kind()), Err(std::io::ErrorKind::WouldBlock));
 
     busy.write_all(format!("{}0\r\n\r\n", line("e2", 2)).as_bytes()).await.unwrap();
     let mut response = String::new();

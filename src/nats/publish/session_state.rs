@@ -212,6 +212,7 @@ mod tests {
         assert!(!checks.end(1, true), "a later check has succeeded");
         checks.request();
         assert_eq!(checks.due(SessionState::Up, false, now), Some(now + MIN_INTERVAL));
+        assert_eq!(checks.due(SessionState::Up, true, now), Some(now + MIN_INTERVAL_FOR_ACKS));
         (checks.last, checks.requested) = (240, false);
         assert_eq!(
             checks.due(SessionState::Unusable, false, now),

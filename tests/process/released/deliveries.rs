@@ -7,7 +7,7 @@ use outboxd_lab::receiver::{Receiver, Response};
 use outboxd_lab::workdir::Workdir;
 
 use super::scenario::{self, json, run, sql};
-use super::{await_rows, interface, recordings, rows};
+use super::{assert_recording_continues, await_rows, interface, recordings, rows};
 use crate::support::webhooks::{TIMEOUT, await_webhook};
 use crate::support::{eventually, executable};
 
@@ -167,9 +167,5 @@ fn webhooks_continue_where_each_release_stopped() {
 
 #[test]
 fn recording_can_be_continued_and_has_every_released_name() {
-    let dir = Workdir::new("released").expect("a directory");
-    let (executable, fixture) = scenario::recording_target(dir.path(), PART);
-    record(&executable, &fixture);
-    assert_continues(&fixture);
-    recordings(PART).for_each(|released| interface::assert_kept(&released, &fixture));
+    assert_recording_continues(PART, record, assert_continues);
 }

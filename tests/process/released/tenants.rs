@@ -7,10 +7,9 @@ use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Request};
 use outboxd_lab::server::ServerOptions;
-use outboxd_lab::workdir::Workdir;
 
 use super::scenario::{self, json, run, sql};
-use super::{await_rows, interface, recordings, rows};
+use super::{assert_recording_continues, await_rows, interface, recordings, rows};
 use crate::support::webhooks::TIMEOUT;
 use crate::support::{World, eventually, executable};
 
@@ -163,9 +162,5 @@ fn tenants_and_their_copy_continue_where_each_release_stopped() {
 
 #[test]
 fn recording_can_be_continued_and_has_every_released_name() {
-    let dir = Workdir::new("released").expect("a directory");
-    let (executable, fixture) = scenario::recording_target(dir.path(), PART);
-    record(&executable, &fixture);
-    assert_continues(&fixture);
-    recordings(PART).for_each(|released| interface::assert_kept(&released, &fixture));
+    assert_recording_continues(PART, record, assert_continues);
 }

@@ -1,12 +1,13 @@
 //! The daemon's writes yield to deferred transactions that read before they write, but do not wait for plain readers.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use rusqlite::{Connection, ErrorCode};
 
+use crate::support::latency::await_undelayed_events;
 use crate::support::{World, assert_delivered, await_published, eventually, s};
 
 const ROUNDS: usize = 40;
@@ -106,34 +107,20 @@ fn continuous_readers_do_not_delay_the_relay() {
     let [permanent, first, second] = [(); 3].map(|()| application::open(&node.database()).expect("a reader"));
     const READ: &str = "BEGIN; SELECT count(*) FROM outbox_events";
     permanent.execute_batch(READ).expect("read");
-    let (is_done, deadline) = (&AtomicBool::new(false), Instant::now() + s(60));
-    let mut latencies: Vec<_> = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
+        let (_running, stopped) = mpsc::channel::<()>();
         scope.spawn(move || {
             // Each transaction begins before the other one ends.
             let (mut reading, mut idle) = (first, second);
             reading.execute_batch(READ).expect("read");
-            while !is_done.load(Ordering::Relaxed) && Instant::now() < deadline {
+            while stopped.recv_timeout(Duration::from_micros(100)) == Err(RecvTimeoutError::Timeout) {
                 idle.execute_batch(READ).expect("read");
                 reading.execute_batch("COMMIT").expect("committed");
                 std::mem::swap(&mut reading, &mut idle);
-                std::thread::sleep(Duration::from_micros(100));
             }
         });
-        let publish = |sent| {
-            application.commit(&events.take(1)).expect("committed");
-            let committed = Instant::now();
-            eventually("the event is in the stream", s(20), || match client.count("EVENTS") {
-                Ok(count) if count == sent => Ok(committed.elapsed()),
-                other => Err(format!("{other:?}")),
-            })
-        };
-        let latencies = (1..=ROUNDS as u64).map(publish).collect();
-        is_done.store(true, Ordering::Relaxed);
-        latencies
+        await_undelayed_events(&client, &mut application, &mut events);
     });
-    latencies.sort_unstable();
-    // Waiting for these readers would delay each event by 250 ms.
-    assert!(latencies[ROUNDS / 2] < Duration::from_millis(200), "{latencies:?}");
     assert_delivered(&world);
 }
 

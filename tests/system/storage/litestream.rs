@@ -3,34 +3,16 @@
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Application, EventGenerator};
-use outboxd_lab::nats_client::Client;
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::process::Process;
 use rusqlite::types::Value;
 use rustix::process::Signal;
 
+use crate::support::latency::await_undelayed_events;
 use crate::support::{World, assert_delivered, await_published, eventually, s};
 
-const SINGLE_EVENTS: usize = 30;
 const BACKLOG: usize = 10_000;
-
-/// Commits events one at a time and returns the median time until one is in the stream.
-fn median_latency(client: &Client, application: &mut Application, events: &mut EventGenerator) -> Duration {
-    let before = eventually("the stream exists", s(20), || client.count("EVENTS"));
-    let publish = |sent| {
-        application.commit(&events.take(1)).expect("committed");
-        let committed = Instant::now();
-        eventually("the event is in the stream", s(20), || match client.count("EVENTS") {
-            Ok(count) if count == before + sent => Ok(committed.elapsed()),
-            other => Err(format!("{other:?}")),
-        })
-    };
-    let mut latencies: Vec<_> = (1..=SINGLE_EVENTS as u64).map(publish).collect();
-    latencies.sort_unstable();
-    latencies[SINGLE_EVENTS / 2]
-}
 
 /// Returns every row of the outbox, with all columns.
 fn outbox(database: &Path) -> Vec<Vec<Value>> {
@@ -51,7 +33,7 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     let (client, mut application) = (world.client(), world.application(&node));
     application.connection().execute_batch("PRAGMA wal_autocheckpoint = 0").expect("set");
     let mut events = EventGenerator::new("asset", 100);
-    let baseline = median_latency(&client, &mut application, &mut events);
+    await_undelayed_events(&client, &mut application, &mut events);
 
     let (replica, log) =
         (format!("file://{}", world.path().join("replica").display()), world.path().join("litestream.log"));
@@ -87,15 +69,13 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     };
     await_restored("the first snapshot is replicated");
 
-    let latency = median_latency(&client, &mut application, &mut events);
-    // Waiting for Litestream's read transaction would cost each event 250 ms.
-    assert!(latency < baseline + Duration::from_millis(100), "{latency:?} with Litestream, {baseline:?} without it");
+    await_undelayed_events(&client, &mut application, &mut events);
     let size = || std::fs::metadata(node.database()).expect("the database").len();
     let size_before = size();
     for _ in 0..BACKLOG / 200 {
         application.commit(&events.take(200)).expect("committed");
     }
-    let total = 2 * SINGLE_EVENTS + BACKLOG;
+    let total = world.expected.count();
     await_published(&node, total, s(60));
     await_restored("the backlog is replicated");
     stop(litestream);
