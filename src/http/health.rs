@@ -1,4 +1,4 @@
-//! Handlers for health checks, metrics, status and the OpenAPI document.
+//! Handlers for health checks, metrics and status.
 
 use std::time::Duration;
 
@@ -19,13 +19,6 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// How long a request waits for the database before reporting it as unavailable.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The OpenAPI 3.1 description of the API.
-pub(super) const OPENAPI: &str = include_str!("openapi.json");
-
-pub(super) async fn openapi() -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], OPENAPI).into_response()
-}
 
 /// The result of a liveness check.
 #[derive(Debug, Serialize, JsonSchema)]

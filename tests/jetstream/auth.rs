@@ -5,7 +5,6 @@ mod account_limits;
 mod encodings;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use super::proxy::Proxy;
 use super::recovery::assert_backs_off;

@@ -129,7 +129,7 @@ pub(super) fn restart(tx: &Transaction<'_>) -> Result<String> {
     Ok(format!(
         "the progress of the webhooks was lost, so they restart with the pending events; if the relay has a stream, \
          send published events that a webhook has missed with `{}`",
-        suggest!(EventsReplay, "--webhook", "NAME", "--since", "1h")
+        suggest!(EventsReplay, "--webhook", "NAME", "--from", "1h")
     ))
 }
 

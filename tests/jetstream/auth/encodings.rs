@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use super::{Operator, Pki, TOKEN, UNLIMITED, USER, nkey};
 use crate::{TestBroker, TestServer};
 use outboxd::nats::PublishSettings;
-use outboxd::ports::ConnectionState;
 
 /// Returns `text` in various encodings, line endings and paddings.
 fn saved_forms(text: &str) -> Vec<Vec<u8>> {
