@@ -50,6 +50,8 @@ pub enum SchedulerInput {
     Inspected(TenantName, Inspection),
     /// A file that was to be opened is closed, whether or not that was requested. This also answers an inspection.
     Closed(TenantName, CloseOutcome),
+    /// A webhook of an open file has asked for its turn at the endpoint, so the file has had enough time to start.
+    Requesting(TenantName),
     /// Whether requests of operators need the file to be open.
     SetRequested(TenantName, bool),
     /// The tasks that cannot be done now, because their destination is down.
@@ -198,6 +200,7 @@ impl Scheduler {
                 }
                 self.advance(&name);
             }
+            SchedulerInput::Requesting(name) => self.update(&name, |tenant| tenant.on_requesting(now)),
             SchedulerInput::SetRequested(name, is_requested) => {
                 if is_requested {
                     self.on_notice(&name, Cause::FollowUp);

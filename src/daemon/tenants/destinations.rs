@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
@@ -33,6 +34,7 @@ mod dispatcher;
 pub(super) struct TenantMemory {
     marker: ComparedMarker,
     webhooks: Arc<Mutex<Vec<RememberedWebhook>>>,
+    has_asked: Arc<AtomicBool>,
 }
 
 struct RememberedWebhook {
@@ -45,6 +47,11 @@ struct RememberedWebhook {
 }
 
 impl TenantMemory {
+    /// Returns whether a webhook has asked for a turn at its endpoint since the last call.
+    pub(super) fn take_request(&self) -> bool {
+        self.has_asked.swap(false, Ordering::Relaxed)
+    }
+
     /// Returns whether a webhook was failing at the end of the last opening. It is false if that opening was too short
     /// for the webhook to start.
     pub(super) fn take_refusal(&self) -> bool {
@@ -184,6 +191,7 @@ impl WebhookEndpoint for TenantEndpoint {
 
 impl EndpointShare for TenantEndpoint {
     fn wait_for_turn(&self, bytes: usize, is_retry: bool) -> BoxFuture<'static, EndpointTurn> {
+        self.memory.has_asked.store(true, Ordering::Relaxed);
         let (reply, granted) = oneshot::channel();
         let request = TurnRequest { tenant: self.tenant.clone(), bytes, is_retry };
         let (webhook, dispatcher) = (self.webhook.clone(), self.dispatcher.clone());

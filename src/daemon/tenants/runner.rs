@@ -170,6 +170,10 @@ impl Runner {
                 if let (Some(file), Inspection::Ready(state)) = (self.open.get_mut(&name), &inspection) {
                     file.has_backlog = state.has_backlog;
                 }
+                // An open file is inspected several times per second, and a closed one before it is opened again.
+                if self.files.get(&name).is_some_and(|file| file.history.take_request()) {
+                    self.step(SchedulerInput::Requesting(name.clone()));
+                }
                 self.step(SchedulerInput::Inspected(name, inspection));
             }
             RunnerMsg::Closed(name, result) => self.on_closed(name, result),

@@ -59,7 +59,7 @@ struct Occupant {
     name: TenantName,
     /// `None` if it is idle.
     class: Option<WorkClass>,
-    /// Since when it is idle, or else open.
+    /// Since when it is idle, or else since when it has its turn.
     since: Millis,
 }
 
@@ -98,7 +98,7 @@ impl Scheduler {
             let tenant = self.tenants.get(name)?;
             let Phase::Open { since, idle_since } = tenant.phase else { return None };
             let class = tenant.work_class(self.clocks, &self.unavailable);
-            Some(Occupant { name: name.clone(), class, since: idle_since.unwrap_or(since) })
+            Some(Occupant { name: name.clone(), class, since: idle_since.or(tenant.started_late_at).unwrap_or(since) })
         };
         let mut occupants: Vec<_> = self.open.iter().filter_map(occupant).collect();
         occupants.sort_by_key(|occupant| (occupant.class.is_some(), occupant.since));

@@ -109,6 +109,8 @@ pub(super) struct Tenant {
     /// The same for openings that failed. New work does not end this delay.
     failures: u32,
     failed_until: Millis,
+    /// When a webhook started in this opening, if the last one was too short. An ordinary turn begins then.
+    pub(super) started_late_at: Option<Millis>,
     is_requested: bool,
     /// Until when the file stays open for the next request.
     requested_until: Millis,
@@ -164,7 +166,8 @@ impl Tenant {
         let classes = due.map(|(task, _)| match task {
             Task::Housekeeping => WorkClass::Slow,
             Task::Deliver(_) if self.refusals > 0 => WorkClass::Retry,
-            Task::Publish | Task::Deliver(_) if self.stalls > 0 => WorkClass::Slow,
+            Task::Deliver(_) if self.stalls > 0 && self.started_late_at.is_none() => WorkClass::Slow,
+            Task::Publish if self.stalls > 0 => WorkClass::Slow,
             Task::Publish | Task::Deliver(_) if state.has_backlog => WorkClass::Backlog,
             Task::Publish | Task::Deliver(_) => WorkClass::Prompt,
         });
@@ -183,6 +186,12 @@ impl Tenant {
 
     pub(super) fn cancel_backoff(&mut self) {
         self.stalled_until = 0;
+    }
+
+    pub(super) fn on_requesting(&mut self, now: Millis) {
+        if self.stalls > 0 && matches!(self.phase, Phase::Open { .. }) {
+            self.started_late_at.get_or_insert(now);
+        }
     }
 
     pub(super) fn set_requested(&mut self, is_requested: bool, now: Millis) {
@@ -279,7 +288,7 @@ impl Tenant {
         let now = clocks.monotonic;
         (self.phase, self.is_outdated, self.inspecting, self.fruitless) = (Phase::Closed, true, None, (0, now));
         self.settles_at = now + SETTLING_TIME;
-        (self.closed_at, self.checkpoint_attempts) = (Some(now), 0);
+        (self.closed_at, self.checkpoint_attempts, self.started_late_at) = (Some(now), 0, None);
         self.request_inspection(Cause::FollowUp);
         if outcome == CloseOutcome::Failure {
             self.failed_until = now + doubled(20, self.failures, MAX_RETRY_DELAY);

@@ -21,6 +21,9 @@ struct File {
     has_backlog: bool,
     /// Work that succeeds once the file has been open for this long.
     work: Option<(Task, Millis)>,
+    /// How long the webhook takes to start.
+    start_time: Millis,
+    has_started: bool,
     opened_at: Option<Millis>,
     has_progressed: bool,
 }
@@ -44,9 +47,10 @@ impl File {
 
     fn close(&mut self) -> CloseOutcome {
         self.opened_at = None;
+        let has_started = std::mem::take(&mut self.has_started);
         match std::mem::take(&mut self.has_progressed) {
             true => CloseOutcome::Progress,
-            false if self.is_refused => CloseOutcome::Refused,
+            false if self.is_refused && has_started => CloseOutcome::Refused,
             false => CloseOutcome::NoProgress,
         }
     }
@@ -60,11 +64,16 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// Starts with the tenants `t0` to `t39`, which the webhook refuses.
-    fn with_refused_tenants(has_backlog: bool) -> Self {
+    fn new() -> Self {
         let scheduler = Scheduler::new(SLOTS, Clocks { system: 0, monotonic: 0 });
         let mut daemon = Self { scheduler, files: BTreeMap::new(), now: 0, openings: 0 };
         daemon.step(SchedulerInput::Notice(FileNotice::ListingComplete));
+        daemon
+    }
+
+    /// Starts with the tenants `t0` to `t39`, which the webhook refuses.
+    fn with_refused_tenants(has_backlog: bool) -> Self {
+        let mut daemon = Self::new();
         for tenant in 0..REFUSED_TENANTS {
             daemon.change(&format!("t{tenant}"), |file| (file.is_refused, file.has_backlog) = (true, has_backlog));
         }
@@ -105,10 +114,15 @@ impl Daemon {
         let start = self.now;
         while condition(self) && self.now < start + 20 * SETTLED {
             self.now += STEP;
-            for file in self.files.values_mut() {
+            let mut started = Vec::new();
+            for (name, file) in &mut self.files {
                 let open_for = file.opened_at.map_or(0, |at| self.now - at);
+                if file.is_refused && open_for > file.start_time && !std::mem::replace(&mut file.has_started, true) {
+                    started.push(name.clone());
+                }
                 file.has_progressed |= file.work.take_if(|(_, needed)| open_for >= *needed).is_some();
             }
+            started.into_iter().for_each(|name| self.step(SchedulerInput::Requesting(name)));
             self.step(SchedulerInput::Tick);
         }
         self.now - start
@@ -183,4 +197,20 @@ fn refused_tenant_whose_file_is_written_all_the_time_keeps_its_place() {
         let next = daemon.now + STEP;
         daemon.run_while(|daemon| daemon.now < next);
     }
+}
+
+#[test]
+fn refused_tenants_do_not_use_up_their_long_turns_on_a_machine_where_every_file_is_slow_to_start() {
+    let mut daemon = Daemon::new();
+    let add_refused = |daemon: &mut Daemon, tenant| {
+        daemon.change(&format!("t{tenant}"), |file| (file.is_refused, file.start_time) = (true, 1_200));
+    };
+    (0..REFUSED_TENANTS / 2).for_each(|tenant| add_refused(&mut daemon, tenant));
+    daemon.run_while(|daemon| daemon.now < STEP);
+    daemon.change("healthy", |file| file.work = Some((deliver(), 1_200)));
+    daemon.run_while(|daemon| daemon.now < 2 * STEP);
+    (REFUSED_TENANTS / 2..REFUSED_TENANTS).for_each(|tenant| add_refused(&mut daemon, tenant));
+    let waited = daemon.run_while(|daemon| daemon.files["healthy"].work.is_some());
+    // With turns of ten seconds in two slots, the twenty tenants ahead would take 100 s.
+    assert!((2_200..25_000).contains(&waited), "{waited} ms");
 }
