@@ -161,11 +161,14 @@ impl Inspector<'_> {
             if has_frames(path) {
                 return self.read_with_wal(claim);
             }
+            // The wait for a repair must go on although the file is written all the time.
+            let earlier =
+                InspectCache { file: self.cache.file, schema: self.cache.schema.clone(), ..Default::default() };
             let findings = connection::open_immutable(path).and_then(|conn| self.read(&conn, path));
             if FileStamp::read(path) == stamp && claim.is_in_place() {
                 return findings;
             }
-            *self.cache = InspectCache::default();
+            *self.cache = earlier;
         }
         Ok(Inspection::Unavailable(format!("{} is being written or replaced", self.path.display())).into())
     }
