@@ -18,10 +18,9 @@ use tokio::sync::Mutex;
 
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
-use crate::telemetry::humanize::{abridged, shortlist};
 use crate::telemetry::routine;
 use debounce::{Debounce, Due};
-use outboxd_core::capture::backfill::missed::{self, MissedChanges};
+use outboxd_core::capture::backfill::missed;
 use outboxd_core::capture::health::{self, CaptureHealth, CaptureProblem, SchemaStamp, TableDefinition};
 use outboxd_core::capture::{self, CaptureResult, sidecar};
 use outboxd_core::event::{Millis, time};
@@ -251,17 +250,9 @@ impl Monitor {
         }
         let mut missed = store.read_for_monitoring(missed::list).await.unwrap_or_default();
         missed.retain(|missed| now - missed.to < ALERT_MILLIS);
-        let CaptureHealth { broken, drifted, .. } = &state.health;
-        let uncaptured = (describe_gaps(broken, &missed), list_gaps(broken, &missed));
-        let drift = (describe_drift(drifted), list_drift(drifted));
-        let dropped = match &state.dropped_tables[..] {
-            [] => String::new(),
-            tables => outboxd_core::tenants::inspect::SchemaWarning::DroppedTables(tables.to_vec()).to_string(),
-        };
         shared_status.update(|status| {
-            (status.problems.uncaptured, status.problems.uncaptured_tables) = uncaptured;
-            (status.problems.capture_drift, status.problems.drifted_tables) = drift;
-            status.problems.dropped = dropped;
+            (status.captures, status.missed_changes) = (state.health.clone(), missed);
+            status.dropped_tables.clone_from(&state.dropped_tables);
         });
     }
 }
@@ -334,55 +325,6 @@ fn format_time(at: Option<Millis>) -> String {
     at.map_or("an unknown time".into(), time::rfc3339)
 }
 
-/// Describes the changes that have no event, in a line whose length does not depend on the number of tables.
-fn describe_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> String {
-    let mut parts = Vec::new();
-    if let Some(first) = broken.first() {
-        let why = if broken.len() == 1 {
-            first.fault.to_string()
-        } else {
-            format!("see `{list}` for the reasons", list = suggest!(CaptureList))
-        };
-        parts.push(format!(
-            "changes to {} produce no events: {why}",
-            abridged(&Vec::from_iter(broken.iter().map(|problem| &problem.table)))
-        ));
-    }
-    if let Some(to) = missed.iter().map(|missed| missed.to).max() {
-        let tables = abridged(&Vec::from_iter(missed.iter().map(|missed| &missed.table)));
-        let (from, to) = (format_time(missed.iter().map(|missed| missed.from).min().flatten()), time::rfc3339(to));
-        parts.push(format!(
-            "changes to {tables} from {from} to {to} may have no event; run `{}`",
-            suggest!(CaptureBackfill, "--missed")
-        ));
-    }
-    parts.join("; ")
-}
-
-/// Like [`describe_gaps`], with a line for each table.
-fn list_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> Vec<String> {
-    let missed = missed.iter().filter(|missed| broken.iter().all(|problem| problem.table != missed.table));
-    let missed = missed.map(|MissedChanges { table, from, to }| {
-        format!("{table}: between {} and {}", format_time(*from), time::rfc3339(*to))
-    });
-    shortlist(broken.iter().map(|CaptureProblem { table, fault }| format!("{table}: {fault}")).chain(missed))
-}
-
-fn describe_drift(drifted: &[CaptureProblem]) -> String {
-    let Some(first) = drifted.first() else { return String::new() };
-    let what = if drifted.len() == 1 {
-        first.fault.with_remedy()
-    } else {
-        format!("`{list}` shows what has changed", list = suggest!(CaptureList))
-    };
-    format!("{}: {what}", abridged(&Vec::from_iter(drifted.iter().map(|problem| &problem.table))))
-}
-
-/// Like [`describe_drift`], with a line for each table and without the remedy, which they share.
-fn list_drift(drifted: &[CaptureProblem]) -> Vec<String> {
-    shortlist(drifted.iter().map(|CaptureProblem { table, fault }| format!("{table}: {fault}")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -440,20 +382,5 @@ mod tests {
         assert_eq!(confirm(Due::Settled, &["a"]), ["a"]);
         assert_eq!(confirm(Due::Busy, &["a", "b", "c"]), ["a"]);
         assert_eq!(confirm(Due::Busy, &["a", "c", "d"]), ["a", "c"]);
-    }
-
-    #[test]
-    fn gap_description_abbreviates_long_table_lists() {
-        let missed = |n: i64| MissedChanges { table: format!("t{n}"), from: Some(n * 1_000), to: n * 2_000 };
-        assert_eq!(
-            describe_gaps(&[], &Vec::from_iter((1..=30).map(missed))),
-            "changes to t1, t2, t3 and 27 more from 1970-01-01T00:00:01.000Z to 1970-01-01T00:01:00.000Z may have no \
-             event; run `outboxd capture backfill --missed`"
-        );
-        let broken = Vec::from_iter((1..=9).map(|n| problem(&format!("t{n}"))));
-        assert_eq!(
-            describe_gaps(&broken, &[]),
-            "changes to t1, t2, t3 and 6 more produce no events: see `outboxd capture list` for the reasons"
-        );
     }
 }

@@ -274,11 +274,13 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     let full_in = facts.status.and_then(|status| status.database.disk_full_in_seconds);
     found.extend(full_in.filter(|left| *left < DISK_WARNING_SECONDS).map(|seconds| Problem::DiskFilling { seconds }));
     found.extend(present(&problems.wal_kept).map(|why| Problem::WalKept { why }));
-    if problems.uncaptured.is_empty() {
-        found.extend(any(missed).map(|tables| Problem::ChangesMissed { tables }));
+    let (described, others) = if problems.uncaptured.is_empty() || problems.omits_missed_changes {
+        (&[][..], missed)
     } else {
-        found.push(Problem::ChangesUncaptured { problems, missed });
-    }
+        (missed, &[][..])
+    };
+    found.extend(present(&problems.uncaptured).map(|_| Problem::ChangesUncaptured { problems, missed: described }));
+    found.extend(any(others).map(|tables| Problem::ChangesMissed { tables }));
     found.extend(present(&problems.capture_drift).map(|_| Problem::CaptureOutdated { problems }));
     found
         .extend(facts.status.and_then(|status| present(&status.relay.twin)).map(|host| Problem::SourceShared { host }));
@@ -692,7 +694,7 @@ impl Problem<'_> {
                 .in_list(format!("it lacks outboxd's tables, so nothing is published; run `{init}`"))
             }
             Self::TenantUncaptured { name, tables } => {
-                let add = suggest!(CaptureAdd).args(tables.iter().take(1));
+                let add = suggest!(CaptureAdd, tables.first().map_or("TABLE", String::as_str));
                 let reason = format!(
                     "changes to {} produce no events, unlike those of other tenants; run `{add}` with their options, \
                      then `{}`",

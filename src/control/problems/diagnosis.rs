@@ -22,14 +22,13 @@ impl Diagnosis {
     pub fn of_status(status: &Status) -> Vec<Self> {
         let facts = Facts::from(status);
         let mut found: Vec<Self> = catalog::find(&facts).iter().map(Self::of_problem).collect();
-        if let Some(worst) = status.tenant.as_ref().and_then(Self::of_tenant).filter(|worst| !worst.is_in(&found)) {
-            found.push(worst);
-        }
         let is_new = |kind: ProblemKind| kind == ProblemKind::Unknown || found.iter().all(|known| known.kind != kind);
         let others =
             status.troubles.iter().filter_map(|trouble| Some((trouble.kind.filter(|kind| is_new(*kind))?, trouble)));
         let others: Vec<Self> = others.map(|(kind, trouble)| Self::of_trouble(kind, trouble)).collect();
         found.extend(others);
+        let worst = status.tenant.as_ref().and_then(Self::of_tenant).filter(|worst| !worst.is_in(&found));
+        found.extend(worst);
         found
     }
 

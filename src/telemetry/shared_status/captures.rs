@@ -16,6 +16,7 @@ impl DatabaseProblems {
     ) {
         if !broken.is_empty() || !missed.is_empty() {
             (self.uncaptured, self.uncaptured_tables) = (describe_gaps(broken, missed), list_gaps(broken, missed));
+            self.omits_missed_changes = missed.is_empty();
         }
         if !drifted.is_empty() {
             (self.capture_drift, self.drifted_tables) = (describe_drift(drifted), list_drift(drifted));

@@ -196,6 +196,9 @@ pub struct DatabaseProblems {
     /// The same for `capture_drift`.
     #[serde(skip)]
     pub drifted_tables: Vec<String>,
+    /// Whether `uncaptured` is known to describe only broken captures, and no missed changes.
+    #[serde(skip)]
+    pub omits_missed_changes: bool,
 }
 
 /// The current state of a database. Every status request clones it, so it must stay small.
