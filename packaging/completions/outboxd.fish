@@ -29,9 +29,9 @@ complete -c outboxd -n "__fish_outboxd_needs_command" -l database -d 'Database f
 complete -c outboxd -n "__fish_outboxd_needs_command" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
 complete -c outboxd -n "__fish_outboxd_needs_command" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_needs_command" -s V -l version -d 'Print version'
-complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "run" -d 'Run the daemon, which publishes the outbox and consumes into the inbox'
-complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "dev" -d 'Set up a database for development, start a private nats-server, and print each event with its data'
-complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "status" -d 'Show the state of the daemon, the NATS connection, the outbox and the inbox'
+complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "run" -d 'Run the daemon, which delivers the outbox\'s events and consumes into the inbox'
+complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "dev" -d 'Set up a database for development, deliver to a webhook or a private nats-server, and print each event'
+complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "status" -d 'Show the state of the daemon, its destinations, the outbox and the inbox'
 complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "tenants" -d 'List the tenants with their state and backlog, worst first, or remove one'
 complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "db" -d 'Initialize, migrate, check, back up and restore the database'
 complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "events" -d 'Inspect, retry, replay and discard outbox events'
@@ -47,8 +47,8 @@ complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "reload" -d 'Reload 
 complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "dashboard" -d 'Print the dashboard URL, with a key that allows retrying, discarding and pausing'
 complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "token" -d 'Create and print a token for the HTTP API'
 complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "audit" -d 'Show the audit log of operator actions, newest first'
-complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "verify" -d 'Check that the stream contains every published event'
-complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "doctor" -d 'Diagnose the configuration, database, NATS and daemon, and suggest fixes'
+complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "verify" -d 'Check that the NATS stream contains every published event'
+complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "doctor" -d 'Diagnose the configuration, database, destinations and daemon, and suggest fixes'
 complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "config" -d 'Validate and inspect the configuration'
 complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "demo" -d 'Run a local demo with crashes and outages, and verify that no event is lost'
 complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "bench" -d 'Benchmark throughput and latency on this machine against raw SQLite and NATS'
@@ -112,7 +112,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand db; and not __fish_seen_
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and not __fish_seen_subcommand_from init migrate schema check backup restore new-source prune uninstall help" -f -a "schema" -d 'Print the schema as SQL, for use in your own migrations'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and not __fish_seen_subcommand_from init migrate schema check backup restore new-source prune uninstall help" -f -a "check" -d 'Check the database\'s integrity, tables, triggers and indexes; exit with 1 on failure'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and not __fish_seen_subcommand_from init migrate schema check backup restore new-source prune uninstall help" -f -a "backup" -d 'Back up the database while it is in use'
-complete -c outboxd -n "__fish_outboxd_using_subcommand db; and not __fish_seen_subcommand_from init migrate schema check backup restore new-source prune uninstall help" -f -a "restore" -d 'Restore the database from a backup, and advance aggregate versions past those in the stream'
+complete -c outboxd -n "__fish_outboxd_using_subcommand db; and not __fish_seen_subcommand_from init migrate schema check backup restore new-source prune uninstall help" -f -a "restore" -d 'Restore the database from a backup, and advance aggregate versions past those already published'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and not __fish_seen_subcommand_from init migrate schema check backup restore new-source prune uninstall help" -f -a "new-source" -d 'Give a tenant a source of its own, if its file is held because it is a copy of another tenant\'s'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and not __fish_seen_subcommand_from init migrate schema check backup restore new-source prune uninstall help" -f -a "prune" -d 'Remove old rows now, according to the [retention] settings'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and not __fish_seen_subcommand_from init migrate schema check backup restore new-source prune uninstall help" -f -a "uninstall" -d 'List outboxd\'s objects in the database, and remove them with --yes'
@@ -121,6 +121,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subc
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from init" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from init" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from init" -l example -d 'Also create the example table `assets`'
+complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from init" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from init" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from migrate" -l failed -d 'With `hold`, existing failed rows block the later events of their aggregate; by default they do not' -r -f -a "hold\t''"
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from migrate" -l compat -d 'With `debezium`, add a view `outbox` that accepts inserts in Debezium\'s layout' -r -f -a "debezium\t''"
@@ -133,6 +134,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subc
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from schema" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from schema" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from schema" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from schema" -l for-migration -d 'Print SQL that runs inside a migration\'s transaction, any number of times'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from schema" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from check" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from check" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
@@ -142,14 +144,17 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subc
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from backup" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from backup" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from backup" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from backup" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from backup" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from restore" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from restore" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from restore" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from restore" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from restore" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from new-source" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from new-source" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from new-source" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from new-source" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from new-source" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from prune" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from prune" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
@@ -168,7 +173,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subc
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from help" -f -a "schema" -d 'Print the schema as SQL, for use in your own migrations'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from help" -f -a "check" -d 'Check the database\'s integrity, tables, triggers and indexes; exit with 1 on failure'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from help" -f -a "backup" -d 'Back up the database while it is in use'
-complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from help" -f -a "restore" -d 'Restore the database from a backup, and advance aggregate versions past those in the stream'
+complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from help" -f -a "restore" -d 'Restore the database from a backup, and advance aggregate versions past those already published'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from help" -f -a "new-source" -d 'Give a tenant a source of its own, if its file is held because it is a copy of another tenant\'s'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from help" -f -a "prune" -d 'Remove old rows now, according to the [retention] settings'
 complete -c outboxd -n "__fish_outboxd_using_subcommand db; and __fish_seen_subcommand_from help" -f -a "uninstall" -d 'List outboxd\'s objects in the database, and remove them with --yes'
@@ -181,75 +186,96 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand events; and not __fish_s
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and not __fish_seen_subcommand_from list show tail retry replay discard help" -f -a "show" -d 'Show all details of an event'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and not __fish_seen_subcommand_from list show tail retry replay discard help" -f -a "tail" -d 'Print new events as they are committed, until interrupted'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and not __fish_seen_subcommand_from list show tail retry replay discard help" -f -a "retry" -d 'Retry failed events, and make events that wait for a retry due now'
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and not __fish_seen_subcommand_from list show tail retry replay discard help" -f -a "replay" -d 'Republish published events; they enter the stream after later events of their aggregate'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and not __fish_seen_subcommand_from list show tail retry replay discard help" -f -a "replay" -d 'Send published events again; they arrive after later events of their aggregate'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and not __fish_seen_subcommand_from list show tail retry replay discard help" -f -a "discard" -d 'Remove failed or pending events, and record them in the audit log'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and not __fish_seen_subcommand_from list show tail retry replay discard help" -f -a "help" -d 'Print this message or the help of the given subcommand(s)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l status -d 'Only list events with this status' -r -f -a "pending\t''
 published\t''
-failed\t''"
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l aggregate -d 'Only list events of this aggregate, such as asset/asset-042' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l type -d 'Only list events of this type' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l older-than -d 'Only list events older than this, such as 10m' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l webhook -d 'List the events of this webhook, with their status and error there' -r
+failed\t''
+retrying\t'Pending events that were refused and wait for a retry'"
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l limit -d 'Maximum number of events to show' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l aggregate -d 'Events of this aggregate, such as asset/asset-042' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l type -d 'Events of this type, in which * stands for any text, such as \'order.*\'; can be repeated' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l subject -d 'Events whose NATS subject matches, such as \'events.asset.>\'' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l webhook -d 'Work on this webhook only, with the status that events have there' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l from -l since -d 'Events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l to -d 'Events created at or before TIME: as for --from, but a date means the end of the day' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l older-than -d 'Events older than this, such as 1h' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l json -d 'Print JSON (see docs/reference/json.md)'
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -s h -l help -d 'Print help'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -l all -d 'All events that the command is for'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from list" -s h -l help -d 'Print help (see more with \'--help\')'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from show" -l seq -d 'Show the event with this number, as `events list` and `events tail` print it' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from show" -l webhook -d 'Show the status, attempts and error at this webhook' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from show" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from show" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from show" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from show" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from show" -s h -l help -d 'Print help'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l after -d 'Start after the event with this number instead of the newest; 0 prints all events' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l aggregate -d 'Events of this aggregate, such as asset/asset-042' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l type -d 'Events of this type, in which * stands for any text, such as \'order.*\'; can be repeated' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l subject -d 'Events whose NATS subject matches, such as \'events.asset.>\'' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l webhook -d 'Work on this webhook only, with the status that events have there' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l data -d 'Also print each event\'s data; long data is shortened, except with --json'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -l json -d 'Print one JSON object per line'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from tail" -s h -l help -d 'Print help'
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l aggregate -d 'Select the events of this aggregate' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l type -d 'Select the events of this type' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l older-than -d 'Select the events older than this, such as 1h' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l webhook -d 'Act on this webhook only' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l aggregate -d 'Events of this aggregate, such as asset/asset-042' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l type -d 'Events of this type, in which * stands for any text, such as \'order.*\'; can be repeated' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l subject -d 'Events whose NATS subject matches, such as \'events.asset.>\'' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l webhook -d 'Work on this webhook only, with the status that events have there' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l from -l since -d 'Events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l to -d 'Events created at or before TIME: as for --from, but a date means the end of the day' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l older-than -d 'Events older than this, such as 1h' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l all -d 'Select all events: failed and retrying ones for retry, failed or --pending ones for discard'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l dry-run -d 'Show what would be done without changing anything'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l json -d 'Print JSON (see docs/reference/json.md)'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -l all -d 'All events that the command is for'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from retry" -s h -l help -d 'Print help'
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l from -d 'Replay events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l to -d 'Replay events created at or before TIME: as for --from, but a date means the end of the day' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l subject -d 'Only replay events whose subject matches, such as \'events.asset.>\'' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l webhook -d 'Send the events to this webhook only' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l aggregate -d 'Events of this aggregate, such as asset/asset-042' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l type -d 'Events of this type, in which * stands for any text, such as \'order.*\'; can be repeated' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l subject -d 'Events whose NATS subject matches, such as \'events.asset.>\'' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l webhook -d 'Work on this webhook only, with the status that events have there' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l from -l since -d 'Events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l to -d 'Events created at or before TIME: as for --from, but a date means the end of the day' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l older-than -d 'Events older than this, such as 1h' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l as-new-msg-id -d 'Use a new Nats-Msg-Id to bypass the stream\'s duplicate window; ce-id is unchanged'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l as-new-msg-id -d 'Use a new Nats-Msg-Id to bypass a stream\'s duplicate window; ce-id is unchanged'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l dry-run -d 'Show what would be done without changing anything'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l json -d 'Print JSON (see docs/reference/json.md)'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -l all -d 'All events that the command is for'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from replay" -s h -l help -d 'Print help'
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l aggregate -d 'Select the events of this aggregate' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l type -d 'Select the events of this type' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l older-than -d 'Select the events older than this, such as 1h' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l webhook -d 'Act on this webhook only' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l reason -d 'Reason for the audit log; optional for failed events given by ID' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l aggregate -d 'Events of this aggregate, such as asset/asset-042' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l type -d 'Events of this type, in which * stands for any text, such as \'order.*\'; can be repeated' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l subject -d 'Events whose NATS subject matches, such as \'events.asset.>\'' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l webhook -d 'Work on this webhook only, with the status that events have there' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l from -l since -d 'Events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l to -d 'Events created at or before TIME: as for --from, but a date means the end of the day' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l older-than -d 'Events older than this, such as 1h' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l all -d 'Select all events: failed and retrying ones for retry, failed or --pending ones for discard'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l pending -d 'Select pending events instead of failed ones, including scheduled ones; their payloads are not kept'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l even-if-stored -d 'Also discard events that are or may be in the stream, to free their ID or version'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l dry-run -d 'Show what would be done without changing anything'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l json -d 'Print JSON (see docs/reference/json.md)'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -l all -d 'All events that the command is for'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from discard" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from help" -f -a "list" -d 'List events, newest first (oldest first for pending and failed events)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from help" -f -a "show" -d 'Show all details of an event'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from help" -f -a "tail" -d 'Print new events as they are committed, until interrupted'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from help" -f -a "retry" -d 'Retry failed events, and make events that wait for a retry due now'
-complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from help" -f -a "replay" -d 'Republish published events; they enter the stream after later events of their aggregate'
+complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from help" -f -a "replay" -d 'Send published events again; they arrive after later events of their aggregate'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from help" -f -a "discard" -d 'Remove failed or pending events, and record them in the audit log'
 complete -c outboxd -n "__fish_outboxd_using_subcommand events; and __fish_seen_subcommand_from help" -f -a "help" -d 'Print this message or the help of the given subcommand(s)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand webhook; and not __fish_seen_subcommand_from list test remove help" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
@@ -294,7 +320,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_s
 stored\t''
 done\t''
 waiting\t''"
-complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from list" -l type -d 'Select the messages of this event type' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from list" -l type -d 'Select the messages of this event type, in which * stands for any text' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from list" -l matching -d 'Select the messages whose reason contains this text' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from list" -l limit -d 'Maximum number of messages to show' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from list" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
@@ -309,7 +335,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_s
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from show" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from retry" -l state -d 'Select among the dead letters, which is the default, or among the waiting events' -r -f -a "dead\t''
 waiting\t''"
-complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from retry" -l type -d 'Select the messages of this event type' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from retry" -l type -d 'Select the messages of this event type, in which * stands for any text' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from retry" -l matching -d 'Select the messages whose reason contains this text' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from retry" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from retry" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
@@ -320,7 +346,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_s
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from retry" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from discard" -l state -d 'Select among the dead letters, which is the default, or among the waiting events' -r -f -a "dead\t''
 waiting\t''"
-complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from discard" -l type -d 'Select the messages of this event type' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from discard" -l type -d 'Select the messages of this event type, in which * stands for any text' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from discard" -l matching -d 'Select the messages whose reason contains this text' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from discard" -l reason -d 'Reason for the audit log' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand inbox; and __fish_seen_subcommand_from discard" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
@@ -417,6 +443,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand copy; and __fish_seen_su
 complete -c outboxd -n "__fish_outboxd_using_subcommand copy; and __fish_seen_subcommand_from init" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand copy; and __fish_seen_subcommand_from init" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand copy; and __fish_seen_subcommand_from init" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand copy; and __fish_seen_subcommand_from init" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand copy; and __fish_seen_subcommand_from init" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand copy; and __fish_seen_subcommand_from schema" -l table -d 'Only this captured table; may be repeated' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand copy; and __fish_seen_subcommand_from schema" -l source-column -d 'Column that names the source of each row, in a copy that merges several sources' -r
@@ -478,11 +505,13 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand pause" -l webhook -d 'Pa
 complete -c outboxd -n "__fish_outboxd_using_subcommand pause" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand pause" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand pause" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand pause" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand pause" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand resume" -l webhook -d 'End the pause of this webhook instead of the global pause' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand resume" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand resume" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand resume" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand resume" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand resume" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand reload" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand reload" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
@@ -493,10 +522,12 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand reload" -s h -l help -d 
 complete -c outboxd -n "__fish_outboxd_using_subcommand dashboard" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand dashboard" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand dashboard" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand dashboard" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand dashboard" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand token" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand token" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand token" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand token" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand token" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand audit" -l limit -d 'Maximum number of entries to show' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand audit" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
@@ -528,6 +559,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand config; and not __fish_s
 complete -c outboxd -n "__fish_outboxd_using_subcommand config; and __fish_seen_subcommand_from check" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand config; and __fish_seen_subcommand_from check" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand config; and __fish_seen_subcommand_from check" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand config; and __fish_seen_subcommand_from check" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand config; and __fish_seen_subcommand_from check" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand config; and __fish_seen_subcommand_from show" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand config; and __fish_seen_subcommand_from show" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
@@ -573,6 +605,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -s h -l help -d '
 complete -c outboxd -n "__fish_outboxd_using_subcommand explain" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand explain" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand explain" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand explain" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand explain" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand completions" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand completions" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
@@ -585,10 +618,11 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand man" -s h -l help -d 'Pr
 complete -c outboxd -n "__fish_outboxd_using_subcommand version" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand version" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand version" -l tenant -d 'Work on this tenant\'s file, if the database path contains {tenant}' -r -f
+complete -c outboxd -n "__fish_outboxd_using_subcommand version" -l json -d 'Print JSON (see docs/reference/json.md)'
 complete -c outboxd -n "__fish_outboxd_using_subcommand version" -s h -l help -d 'Print help'
-complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "run" -d 'Run the daemon, which publishes the outbox and consumes into the inbox'
-complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "dev" -d 'Set up a database for development, start a private nats-server, and print each event with its data'
-complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "status" -d 'Show the state of the daemon, the NATS connection, the outbox and the inbox'
+complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "run" -d 'Run the daemon, which delivers the outbox\'s events and consumes into the inbox'
+complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "dev" -d 'Set up a database for development, deliver to a webhook or a private nats-server, and print each event'
+complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "status" -d 'Show the state of the daemon, its destinations, the outbox and the inbox'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "tenants" -d 'List the tenants with their state and backlog, worst first, or remove one'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "db" -d 'Initialize, migrate, check, back up and restore the database'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "events" -d 'Inspect, retry, replay and discard outbox events'
@@ -604,8 +638,8 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_see
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "dashboard" -d 'Print the dashboard URL, with a key that allows retrying, discarding and pausing'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "token" -d 'Create and print a token for the HTTP API'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "audit" -d 'Show the audit log of operator actions, newest first'
-complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "verify" -d 'Check that the stream contains every published event'
-complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "doctor" -d 'Diagnose the configuration, database, NATS and daemon, and suggest fixes'
+complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "verify" -d 'Check that the NATS stream contains every published event'
+complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "doctor" -d 'Diagnose the configuration, database, destinations and daemon, and suggest fixes'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "config" -d 'Validate and inspect the configuration'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "demo" -d 'Run a local demo with crashes and outages, and verify that no event is lost'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and not __fish_seen_subcommand_from run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help" -f -a "bench" -d 'Benchmark throughput and latency on this machine against raw SQLite and NATS'
@@ -621,7 +655,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_su
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from db" -f -a "schema" -d 'Print the schema as SQL, for use in your own migrations'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from db" -f -a "check" -d 'Check the database\'s integrity, tables, triggers and indexes; exit with 1 on failure'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from db" -f -a "backup" -d 'Back up the database while it is in use'
-complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from db" -f -a "restore" -d 'Restore the database from a backup, and advance aggregate versions past those in the stream'
+complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from db" -f -a "restore" -d 'Restore the database from a backup, and advance aggregate versions past those already published'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from db" -f -a "new-source" -d 'Give a tenant a source of its own, if its file is held because it is a copy of another tenant\'s'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from db" -f -a "prune" -d 'Remove old rows now, according to the [retention] settings'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from db" -f -a "uninstall" -d 'List outboxd\'s objects in the database, and remove them with --yes'
@@ -629,7 +663,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_su
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from events" -f -a "show" -d 'Show all details of an event'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from events" -f -a "tail" -d 'Print new events as they are committed, until interrupted'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from events" -f -a "retry" -d 'Retry failed events, and make events that wait for a retry due now'
-complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from events" -f -a "replay" -d 'Republish published events; they enter the stream after later events of their aggregate'
+complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from events" -f -a "replay" -d 'Send published events again; they arrive after later events of their aggregate'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from events" -f -a "discard" -d 'Remove failed or pending events, and record them in the audit log'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from webhook" -f -a "list" -d 'List the webhooks with their state, backlog and last error'
 complete -c outboxd -n "__fish_outboxd_using_subcommand help; and __fish_seen_subcommand_from webhook" -f -a "test" -d 'Send a sample event to a webhook, and explain the response'

@@ -76,11 +76,14 @@ impl Context {
 
     /// Applies `--tenant`.
     pub(super) fn select(self, options: &LoadOptions, presence: Presence) -> Result<Self, CliError> {
-        let all = if self.config.tenant_pattern().is_some() { Tenants::All } else { Tenants::None };
-        options.target(all).install();
-        let Some(name) = &options.tenant else { return Ok(self) };
+        let Some(name) = &options.tenant else {
+            if self.config.tenant_pattern().is_some() {
+                Target::for_tenants(Tenants::All).install_for_thread();
+            }
+            return Ok(self);
+        };
         selection::check(&self.config, name, presence)?;
-        Target::for_tenant(name).install();
+        Target::for_tenant(name).install_for_thread();
         Ok(self.for_tenant(name))
     }
 

@@ -21,13 +21,16 @@ use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::lock::ExclusiveLock;
 use outboxd_core::maintenance::migrate::MigrateOptions;
 use outboxd_core::schema;
+use outboxd_core::suggestion::Target;
 
 pub(super) fn dispatch(load: LoadOptions, command: DbCommand) -> Result<Exit, CliError> {
     let existing = || Context::load_any(&load)?.valid();
     let creatable = |load: &LoadOptions| Context::load_with(load, Presence::Optional)?.valid();
     match command {
         DbCommand::Init { file, example, json } => {
-            let context = creatable(&LoadOptions { database: file.or(load.database.clone()), ..load.clone() })?;
+            let load = LoadOptions { database: file.or(load.database.clone()), ..load.clone() };
+            load.target(Target::current().tenants.clone()).install();
+            let context = creatable(&load)?;
             Scope::of(context)?.run("init", FileUse::Initialize, json, |context| init::init(context, example, json))
         }
         DbCommand::Migrate { dry_run, failed, compat, json } => {

@@ -30,10 +30,12 @@ impl Section {
         })
     }
 
-    /// Returns the codes (`exit 78: ..`, `10054, 10097 JetStream: ..`) or the alert name at the start of the heading.
+    /// Returns the codes (`exit 78: ..`, `10054, 10097 JetStream: ..`) or the name at the start of the heading.
     fn names(self) -> impl Iterator<Item = &'static str> {
         let words = self.heading.trim_start_matches("exit ").split([' ', ',', ':']).filter(|word| !word.is_empty());
-        let is_name = |word: &&str| word.bytes().all(|b| b.is_ascii_digit()) || word.starts_with("Outboxd");
+        let is_name = |word: &&str| {
+            word.bytes().all(|b| b.is_ascii_digit()) || word.starts_with("Outboxd") || *word == "Problems"
+        };
         words.take_while(is_name)
     }
 

@@ -113,7 +113,7 @@ fn silence_nats_header_panics() {
 fn dispatch(cli: Cli) -> Result<Exit, CliError> {
     // Commands that talk to the daemon load leniently, so that an invalid file does not lock the operator out.
     let load = LoadOptions { tenant: cli.tenant, ..LoadOptions::from_process(cli.config, cli.database) };
-    load.target(Tenants::None).install();
+    load.target(load.tenant.clone().map_or(Tenants::None, Tenants::One)).install();
     let find = || Context::load_any(&load);
     let available = || Context::load_lenient(&load).and_then(maintenance::reject_during_maintenance);
     let scope = || find().and_then(Scope::available);

@@ -25,7 +25,7 @@ use crate::cli::report::Report;
 use crate::cli::{CliError, Exit, maintenance};
 use outboxd_core::maintenance::lock;
 use outboxd_core::suggest;
-use outboxd_core::suggestion::{Target, Tenants};
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::claim::FileClaim;
 use outboxd_core::tenants::inspect::{self, Findings, InspectCache, InspectSettings};
 use outboxd_core::tenants::pattern::TenantPattern;
@@ -89,14 +89,6 @@ pub(super) struct TenantSet {
     settings: InspectSettings,
 }
 
-/// Whom the commands address that a job's messages suggest.
-#[derive(Clone, Copy)]
-enum Audience {
-    EachTenant,
-    /// The messages are printed once for all tenants that have them.
-    AllTenants,
-}
-
 /// What became of one file.
 enum Visit<T> {
     Done(T),
@@ -151,26 +143,11 @@ impl TenantSet {
         label: &'static str,
         file_use: FileUse,
         job: impl Fn(&Context) -> Result<T, CliError> + Sync,
-        collect: impl FnMut(TenantName, T),
-    ) -> Summary<'_> {
-        self.visit_for(Audience::EachTenant, label, file_use, job, collect)
-    }
-
-    fn visit_for<T: Send>(
-        &self,
-        audience: Audience,
-        label: &'static str,
-        file_use: FileUse,
-        job: impl Fn(&Context) -> Result<T, CliError> + Sync,
         mut collect: impl FnMut(TenantName, T),
     ) -> Summary<'_> {
         let mut summary = Summary::new(&self.pattern);
         let visit = |name: &TenantName| {
-            let target = match audience {
-                Audience::AllTenants if self.len() > 1 => Target::for_tenants(Tenants::All),
-                Audience::AllTenants | Audience::EachTenant => Target::for_tenant(name),
-            };
-            target.enter(|| self.visit_file(name, file_use, &job)).unwrap_or_else(Visit::Failed)
+            Target::for_tenant(name).enter(|| self.visit_file(name, file_use, &job)).unwrap_or_else(Visit::Failed)
         };
         self.in_parallel(label, visit, |name, visit| match visit {
             Visit::Done(value) => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::control::webhook_test::Sample;
+use crate::control::webhook_test::TestEvent;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::waiting::browse::WaitingId;
@@ -75,7 +75,7 @@ pub enum Request {
     /// Sends a sample event to one of the daemon's webhooks, whose URL and secrets stay in the daemon.
     WebhookTest {
         name: String,
-        sample: Sample,
+        sample: TestEvent,
     },
     Pause {
         /// The duration in milliseconds, or `None` to pause until `resume`.

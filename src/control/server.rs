@@ -16,7 +16,7 @@ use crate::control::operate::series::{self, FrontEnd};
 use crate::control::operate::{self, Outcome, OutcomeKind};
 use crate::control::protocol::{DashboardAccess, Fault, Reply, Request, RequestEnvelope};
 use crate::control::socket::{self, RequestHandler, SocketListener};
-use crate::control::webhook_test::{self, Sample, WebhookTester};
+use crate::control::webhook_test::{self, TestEvent, WebhookTester};
 use crate::control::{ControlMsg, Services};
 use crate::database::writer::JobKind;
 use crate::limits;
@@ -191,7 +191,7 @@ impl ControlHandler {
         }
     }
 
-    async fn test_webhook(&self, name: &str, sample: &Sample) -> Reply {
+    async fn test_webhook(&self, name: &str, sample: &TestEvent) -> Reply {
         let webhooks = self.webhooks.borrow().clone();
         let result = match webhooks.iter().find(|webhook| webhook.name() == name) {
             Some(webhook) => webhook.send(sample, self.services.clock.now()).await,

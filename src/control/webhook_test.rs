@@ -23,7 +23,7 @@ pub const EVENT_TYPE: &str = "outboxd.test";
 
 /// The content and the sender of a sample event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sample {
+pub struct TestEvent {
     /// A JSON object, as the operator wrote it.
     pub data: String,
     pub source: String,
@@ -80,7 +80,7 @@ impl WebhookTester {
     ///
     /// # Errors
     /// Fails if no request can be built from the sample.
-    pub async fn send(&self, sample: &Sample, now: Millis) -> Result<WebhookTest, Fault> {
+    pub async fn send(&self, sample: &TestEvent, now: Millis) -> Result<WebhookTest, Fault> {
         let request = self.request(sample, now)?;
         let (webhook_id, started) = (request.id.clone(), Instant::now());
         let posted = self.endpoint.post(request, now).await;
@@ -106,7 +106,7 @@ impl WebhookTester {
     }
 
     /// Builds the request for a sample, which bypasses `event_types` and `filter`.
-    fn request(&self, sample: &Sample, now: Millis) -> Result<WebhookRequest, Fault> {
+    fn request(&self, sample: &TestEvent, now: Millis) -> Result<WebhookRequest, Fault> {
         let data: &RawValue = serde_json::from_str(&sample.data)
             .map_err(|error| Fault::new(2, format!("the data is invalid JSON: {error}"), "pass a JSON object"))?;
         let settings =

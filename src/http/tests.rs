@@ -113,15 +113,14 @@ async fn start_server_with(config: Http) -> TestServer {
 }
 
 async fn wait_until<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
-    let mut last = String::new();
-    for _ in 0..1_000 {
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
+    loop {
         match check() {
             Ok(value) => return value,
-            Err(state) => last = state,
+            Err(state) => assert!(tokio::time::Instant::now() < deadline, "{what}: timed out, last: {state}"),
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("{what}: not within 10 s, last: {last}");
 }
 
 impl TestServer {

@@ -147,7 +147,11 @@ pub(crate) mod tests {
         conn.execute_batch(EMPTY).unwrap();
         assert!(!holds(five, &conn) && !holds(gone, &conn), "after a reset");
         // With more rows than before, the highest `seq` alone cannot reveal the reset.
-        std::thread::sleep(std::time::Duration::from_millis(2));
+        let clock = || conn.query_one("SELECT unixepoch('subsec')", [], |row| row.get::<_, f64>(0)).unwrap();
+        let reset_at = clock();
+        while clock() == reset_at {
+            std::thread::yield_now();
+        }
         insert(&conn, 1..=8);
         for generation in [three, gone, five] {
             assert!(!holds(generation, &conn), "after seq values were reused: {generation:?}");

@@ -61,6 +61,11 @@ impl Target {
         *PROCESS.write() = Some(self);
     }
 
+    /// Makes this the current target for the rest of this thread.
+    pub fn install_for_thread(self: Arc<Self>) {
+        ENTERED.set(Some(self));
+    }
+
     /// Calls `work` with this as the current target.
     pub fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         /// Restores the outer target, also after a panic.

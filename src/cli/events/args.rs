@@ -18,7 +18,8 @@ pub(in crate::cli) enum EventsCommand {
     /// Print new events as they are committed, until interrupted
     Tail(TailOptions),
     /// Retry failed events, and make events that wait for a retry due now
-    #[command(group = required_selection(), override_usage = "outboxd events retry [OPTIONS] <IDS...|SELECTORS>")]
+    #[command(group = required_selection())]
+    #[command(override_usage = "outboxd events retry [OPTIONS] <IDS...|--all|--type <TYPE>|...>")]
     Retry {
         #[command(flatten)]
         change: ChangeFlags,
@@ -26,10 +27,12 @@ pub(in crate::cli) enum EventsCommand {
         which: EventSelector,
     },
     /// Send published events again; they arrive after later events of their aggregate
-    #[command(group = required_selection(), override_usage = "outboxd events replay [OPTIONS] <IDS...|SELECTORS>")]
+    #[command(group = required_selection())]
+    #[command(override_usage = "outboxd events replay [OPTIONS] <IDS...|--all|--type <TYPE>|...>")]
     Replay(ReplayOptions),
     /// Remove failed or pending events, and record them in the audit log
-    #[command(group = required_selection(), override_usage = "outboxd events discard [OPTIONS] <IDS...|SELECTORS>")]
+    #[command(group = required_selection())]
+    #[command(override_usage = "outboxd events discard [OPTIONS] <IDS...|--all|--type <TYPE>|...>")]
     Discard(DiscardOptions),
 }
 
@@ -52,6 +55,8 @@ pub(super) enum ListedStatus {
     Pending,
     Published,
     Failed,
+    /// Pending events that were refused and wait for a retry
+    Retrying,
 }
 
 #[derive(Debug, clap::Args)]
@@ -112,9 +117,6 @@ pub(in crate::cli) struct ReplayOptions {
     pub(super) which: EventSelector,
 }
 
-/// The heading of the selectors in the help.
-const HEADING: &str = "Selectors";
-
 /// The arguments that select events in place of their IDs.
 const SELECTORS: [&str; 7] = ["aggregate", "event_types", "subject", "from", "to", "older_than", "all"];
 
@@ -132,16 +134,16 @@ pub(in crate::cli) struct EventSelector {
     #[command(flatten)]
     pub(super) matching: EventMatch,
     /// Events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)
-    #[arg(long, visible_alias = "since", value_name = "TIME", help_heading = HEADING)]
+    #[arg(long, visible_alias = "since", value_name = "TIME")]
     pub(super) from: Option<String>,
     /// Events created at or before TIME: as for --from, but a date means the end of the day
-    #[arg(long, value_name = "TIME", help_heading = HEADING)]
+    #[arg(long, value_name = "TIME")]
     pub(super) to: Option<String>,
     /// Events older than this, such as 1h
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = HEADING)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) older_than: Option<Duration>,
     /// All events that the command is for
-    #[arg(long, help_heading = HEADING)]
+    #[arg(long)]
     pub(super) all: bool,
 }
 
@@ -149,13 +151,13 @@ pub(in crate::cli) struct EventSelector {
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct EventMatch {
     /// Events of this aggregate, such as asset/asset-042
-    #[arg(long, value_name = "TYPE/ID", help_heading = HEADING)]
+    #[arg(long, value_name = "TYPE/ID")]
     pub(super) aggregate: Option<String>,
     /// Events of this type, in which * stands for any text, such as 'order.*'; can be repeated
-    #[arg(long = "type", value_name = "TYPE", help_heading = HEADING)]
+    #[arg(long = "type", value_name = "TYPE")]
     pub(super) event_types: Vec<String>,
     /// Events whose NATS subject matches, such as 'events.asset.>'
-    #[arg(long, value_name = "PATTERN", value_parser = NonEmptyStringValueParser::new(), help_heading = HEADING)]
+    #[arg(long, value_name = "PATTERN", value_parser = NonEmptyStringValueParser::new())]
     pub(super) subject: Option<String>,
     /// Work on this webhook only, with the status that events have there
     #[arg(long, value_name = "NAME")]

@@ -36,6 +36,7 @@ pub(super) fn list(scope: &Scope, options: &ListOptions) -> Result<Exit, CliErro
         ListedStatus::Pending => StatusFilter::Pending,
         ListedStatus::Published => StatusFilter::Published,
         ListedStatus::Failed => StatusFilter::Failed,
+        ListedStatus::Retrying => StatusFilter::Retrying,
     });
     let filter = EventFilter { status, ..options.which.filter()? };
     match scope {

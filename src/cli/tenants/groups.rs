@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cli::render::escape_control;
-use outboxd_core::suggestion::shell;
+use outboxd_core::suggestion::{Target, shell};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
@@ -39,14 +39,20 @@ impl<K: Ord> Groups<K> {
     }
 }
 
-/// Replaces a tenant's path with the pattern, so that a text can stand for several files.
-pub(super) fn with_pattern(text: &str, pattern: &TenantPattern, name: &str) -> String {
-    text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string())
+/// Replaces a tenant's path with the pattern, and its `--tenant` with `option`.
+fn generalize(text: &str, pattern: &TenantPattern, name: &str, option: &str) -> String {
+    let own = format!(" {}", shell::option("--tenant", name));
+    text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string()).replace(&own, option)
 }
 
-/// Returns a key that is equal for messages that differ only in their tenant. It is for comparing, not for printing.
+/// Returns a text that is equal for messages that differ only in their tenant. Its commands cover all tenants.
 pub(super) fn key(text: &str, pattern: &TenantPattern, name: &str) -> String {
-    with_pattern(text, pattern, name).replace(&shell::option("--tenant", name), "")
+    generalize(text, pattern, name, "")
+}
+
+/// Makes one tenant's message stand for several, of which the reader chooses one.
+pub(super) fn with_placeholder(text: &str, pattern: &TenantPattern, name: &str) -> String {
+    generalize(text, pattern, name, &format!(" {}", shell::option("--tenant", Target::PLACEHOLDER)))
 }
 
 /// Lists tenants that have a problem, such as `a, b and 12 more`.

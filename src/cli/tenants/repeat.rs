@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::groups::{self, Groups};
-use super::{Audience, FileUse, TenantSet};
+use super::{FileUse, Summary, TenantSet};
 use crate::cli::context::Context;
 use crate::cli::render::{self, escape_control};
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::to_json;
 use crate::telemetry::humanize::{abridged, count};
-use outboxd_core::suggestion::Target;
+use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
@@ -26,11 +26,10 @@ impl TenantSet {
         json: bool,
         command: impl Fn(&Context) -> Result<R, CliError> + Sync,
     ) -> Result<Exit, CliError> {
-        let audience = if json { Audience::EachTenant } else { Audience::AllTenants };
         let render: fn(&R, &mut Output) = if json { R::json_notes } else { R::text };
         let [mut complete, mut incomplete] = [(); 2].map(|()| Merged::new(&self.pattern, render));
         let (mut objects, mut incomplete_count) = (Vec::new(), 0);
-        let mut summary = self.visit_for(audience, label, file_use, command, |name, report| {
+        let mut summary = self.visit(label, file_use, command, |name, report| {
             if json {
                 objects.extend(elements(to_json(&report)).into_iter().map(|object| (name.clone(), object)));
             }
@@ -40,7 +39,7 @@ impl TenantSet {
         });
         summary.incomplete = incomplete_count;
         let flags = if json { "--tenant" } else { "--tenant or --json" };
-        let text = complete.describe(flags) + &incomplete.describe(flags);
+        let text = complete.describe(&summary, flags) + &incomplete.describe(&summary, flags);
         if json {
             print_as_note(&text);
             return summary.finish_json(objects, "done");
@@ -59,9 +58,8 @@ impl TenantSet {
         step: impl Fn(&Context) -> Result<Vec<String>, CliError> + Sync,
     ) -> Result<Exit, CliError> {
         let mut merged = Merged::new(&self.pattern, |notes: &Vec<String>, out| out.notes(notes));
-        let summary =
-            self.visit_for(Audience::AllTenants, label, file_use, step, |name, notes| merged.add(name, notes));
-        print_as_note(&merged.describe("--tenant"));
+        let summary = self.visit(label, file_use, step, |name, notes| merged.add(name, notes));
+        print_as_note(&merged.describe(&summary, "--tenant"));
         summary.finish_after(Ok(Exit::Ok), done)
     }
 }
@@ -82,8 +80,8 @@ struct Merged<'a, R> {
     pattern: &'a TenantPattern,
     render: fn(&R, &mut Output),
     groups: Groups<String>,
-    /// One report of each group.
-    reports: BTreeMap<String, R>,
+    /// One report of each group, with its tenant.
+    reports: BTreeMap<String, (TenantName, R)>,
 }
 
 impl<'a, R> Merged<'a, R> {
@@ -92,19 +90,26 @@ impl<'a, R> Merged<'a, R> {
     }
 
     fn add(&mut self, name: TenantName, report: R) {
-        let text = groups::with_pattern(&text(self.render, &report), self.pattern, &name);
-        self.reports.entry(text.clone()).or_insert(report);
+        let own = Target::for_tenant(&name).enter(|| text(self.render, &report));
+        let text = groups::key(&own, self.pattern, &name);
+        self.reports.entry(text.clone()).or_insert((name.clone(), report));
         self.groups.add(text, name);
     }
 
     /// Returns each text below the names of the tenants that have it. `flags` are those that show the rarest texts.
-    fn describe(self, flags: &str) -> String {
+    fn describe(self, summary: &Summary<'_>, flags: &str) -> String {
         let (common, others) = self.groups.most_common();
         let mut description = String::new();
         for (shared, names) in common.into_iter().filter(|(text, _)| !text.is_empty()) {
-            let output = match names.as_slice() {
-                [name] => Target::for_tenant(name).enter(|| text(self.render, &self.reports[&shared])),
-                _ => shared,
+            let (name, report) = &self.reports[&shared];
+            let render_for = |tenants| Target::for_tenants(tenants).enter(|| text(self.render, report));
+            // Without `--tenant`, a command would also act on the tenants that the text is not about.
+            let output = match names.len() {
+                1 => render_for(Tenants::One(name.to_string())),
+                all if all == summary.done + summary.failed.len() => {
+                    groups::key(&render_for(Tenants::All), self.pattern, name)
+                }
+                _ => groups::with_placeholder(&render_for(Tenants::Unknown), self.pattern, name),
             };
             description += &format!("{}:\n", escape_control(&abridged(&names)));
             description.extend(output.lines().map(|line| format!("  {line}\n")));

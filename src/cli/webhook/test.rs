@@ -15,7 +15,7 @@ use crate::cli::{CliError, Exit, verify};
 use crate::config::{DEFAULT_WEBHOOK, Webhook};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
-use crate::control::webhook_test::{self, EVENT_TYPE, Sample, TestResult, WebhookTest, WebhookTester};
+use crate::control::webhook_test::{self, EVENT_TYPE, TestEvent, TestResult, WebhookTest, WebhookTester};
 use crate::http_client::{ClientOptions, HttpClient};
 use outboxd_core::maintenance::direct;
 use outboxd_core::suggest;
@@ -39,14 +39,14 @@ fn parse_data(text: &str) -> Result<Box<RawValue>, String> {
 
 pub(super) fn test(context: &Context, args: &TestArgs) -> Result<WebhookTest, CliError> {
     let tenant = context.config().tenant.as_deref().map(String::from);
-    let sample = Sample { data: args.data.get().into(), source: source(context), tenant };
+    let sample = TestEvent { data: args.data.get().into(), source: source(context), tenant };
     match context.config().webhook(&args.name) {
         Some(webhook) => send(webhook, &sample),
         None => ask_daemon(context, &args.name, sample),
     }
 }
 
-fn send(webhook: &Webhook, sample: &Sample) -> Result<WebhookTest, CliError> {
+fn send(webhook: &Webhook, sample: &TestEvent) -> Result<WebhookTest, CliError> {
     let client = HttpClient::new(ClientOptions::from(webhook))
         .map_err(|error| CliError::config(format!("webhook {}: {error}", webhook.name)))?;
     let (tester, runtime) = (WebhookTester::new(webhook, client.origin(), Arc::new(client)), verify::runtime()?);
@@ -57,7 +57,7 @@ fn send(webhook: &Webhook, sample: &Sample) -> Result<WebhookTest, CliError> {
 }
 
 /// Has the daemon send the sample, if it has the webhook.
-fn ask_daemon(context: &Context, name: &str, sample: Sample) -> Result<WebhookTest, CliError> {
+fn ask_daemon(context: &Context, name: &str, sample: TestEvent) -> Result<WebhookTest, CliError> {
     let running = match context.ask::<Status>(&Request::Status) {
         Err(error) if name == DEFAULT_WEBHOOK => return Err(error),
         status => status.ok().flatten().map(|status| status.webhooks).unwrap_or_default(),
