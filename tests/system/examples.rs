@@ -246,7 +246,9 @@ fn consumers_skip_the_readme_event_and_others_that_are_not_sales() {
     let headers = [("ce-id", "1"), ("ce-source", "other"), ("ce-type", "order.placed")];
     client.publish("events.order.1.placed", &headers, b"\xff").expect("publish a body that is not JSON");
     client.publish("events.order.2.placed", &[], b"").expect("publish a message without headers");
-    database.execute(INSERT, (100, r#"{"data":{"customer":"Ann","cents":5}}"#)).expect("insert the sale");
+    const SALE: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+        VALUES ('order', '42', 'order.placed', json_object('customer', 'Ann', 'cents', 5))";
+    database.execute_batch(SALE).expect("insert the sale");
 
     let clients = Consumer::start_clients(&world);
     let sql_node = sql_consumer(&world);
