@@ -328,7 +328,7 @@ fn dead_letters_are_selected_by_id_or_filter_with_a_dry_run() {
     let partial = states(&["inbox", "discard", "1", "3", "99", "--reason", "a test"]);
     assert_eq!(partial, (Some(3), vec![entry(1, "discarded"), entry(3, "left"), entry(99, "left")]));
     assert_eq!(states(&["inbox", "discard", "--all"]), (Some(0), vec![entry(2, "discarded")]));
-    assert_eq!(fixture.run(&["inbox", "retry", "--all"]).2, "no dead letters match\nnone\n");
+    assert_eq!(fixture.run(&["inbox", "retry", "--all"]).2, "no dead letters match\n");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 
 use outboxd_lab::application;
-use support::{World, await_published, eventually, s};
+use support::{World, await_published, s};
 
 /// Decodes a protobuf message into its field numbers and values. A varint becomes eight little-endian bytes.
 fn fields(mut bytes: &[u8]) -> Vec<(u64, Vec<u8>)> {

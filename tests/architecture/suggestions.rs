@@ -15,12 +15,14 @@ use crate::source::{Source, sources};
 const GENERAL_TEXT: &[&str] = &[
     // Help, and the comments of the default configuration.
     "src/cli/capture/args.rs",
+    "src/cli/events/args.rs",
     "src/cli/examples.rs",
     "src/config/generate.rs",
     "src/config/keys.rs",
-    // Settings that go into the application's own files.
+    // Settings and SQL that go into the application's own files.
     "core/src/schema/frameworks.rs",
     "core/src/schema/migration_tools.rs",
+    "core/src/schema/portable/migration.rs",
     // The error of an application that uses the library.
     "core/src/enqueue.rs",
     // Reasons that are stored with a failed event.

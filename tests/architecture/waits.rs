@@ -29,9 +29,14 @@ const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
     ("lab/src/lock_sampler.rs", "held_lock_is_always_sampled_and_free_lock_never"),
 ];
 
-/// The functions that may compare the elapsed time with a limit, because they run for a configured time.
-const TIMED_RUNS: &[(&str, &str)] =
-    &[("tests/process/chaos.rs", "random_faults_and_operator_actions_preserve_guarantees")];
+/// The functions that may compare the elapsed time with a limit.
+const TIMED_RUNS: &[(&str, &str)] = &[
+    // It runs for a configured time.
+    ("tests/process/chaos.rs", "random_faults_and_operator_actions_preserve_guarantees"),
+    // A lock is reported only after the busy timeout, so that cannot be made long enough to outlast the test.
+    ("tests/process/lifecycle.rs", "shutdown_does_not_wait_for_a_foreign_write_lock"),
+    ("tests/process/storage.rs", "shutdown_is_quick_while_another_program_holds_the_write_lock"),
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {

@@ -2,7 +2,7 @@
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
@@ -132,15 +132,15 @@ fn signals_within_milliseconds_count_as_one() {
 fn shutdown_does_not_wait_for_a_foreign_write_lock() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    // A daemon that waited for the busy timeout would outlast the test.
-    node.set("database.busy_timeout", "10m").write_config().expect("config.toml");
     let other = application::open(&node.database()).expect("a connection");
     other.execute_batch("BEGIN IMMEDIATE").expect("locked");
     node.spawn().expect("started");
     await_status(&node, "leader election blocked on the write lock", s(20), |status| {
         status["database"]["locked_seconds"].as_f64() > Some(0.0)
     });
+    let started = Instant::now();
     let exit = node.stop(s(20)).expect("daemon exits");
+    assert!(started.elapsed() < s(4), "{:?}: {}", started.elapsed(), node.log());
     assert_eq!(exit.code(), Some(1), "{}", node.log());
     assert!(node.log().contains("the database is still locked"), "{}", node.log());
 }
@@ -399,7 +399,7 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
     let crashes = metrics.lines().filter(|l| l.starts_with("outboxd_actor_restarts_total") && !l.ends_with(" 0"));
     assert_eq!(crashes.count(), 0, "no actor was restarted: {metrics}");
     let log = node.log();
-    let mentions = |text: &str| log.lines().filter(|line| line.contains(text)).count();
+    let mentions = |text: &str| log.lines().filter(|line| line.contains(" outboxd::") && line.contains(text)).count();
     let counts = (mentions("uthori"), mentions("may not publish"), log.lines().count());
     assert!(matches!(counts, (1..=2, 1, ..40)), "state changes are logged, retries are not: {log}");
     assert_delivered(&world);

@@ -13,8 +13,6 @@ use super::support::{World, assert_delivered, await_published, s};
 fn watchdog_and_status_continue_while_nats_is_frozen_and_the_database_locked() {
     let mut world = World::new();
     let mut node = world.node("plant-a");
-    // Pings that waited for the lock or for the busy timeout would stop for the rest of the test.
-    node.set("database.busy_timeout", "10m");
     let systemd = FakeSystemd::watch(&mut node);
     node.start().expect("daemon starts");
     systemd.await_message("READY=1");

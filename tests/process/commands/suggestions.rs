@@ -64,7 +64,9 @@ fn start(site: &Site, node: &mut Node, files: &[PathBuf]) -> Receiver {
     let receiver = site.webhook(node, "hook");
     files.iter().for_each(|file| emit(file, "o1", "order.paid"));
     node.start().expect("the daemon starts");
-    receiver.wait_for_accepted(files.len(), TIMEOUT).expect("delivered");
+    // The events of different files have the same ID.
+    let requests = || Some(receiver.requests().len()).filter(|count| *count >= files.len()).ok_or("too few");
+    crate::support::eventually("a request for each file", TIMEOUT, requests);
     receiver
 }
 

@@ -37,7 +37,7 @@ t: k = 'd' is missing from the copy
 t: k = 'e' differs: k is 'e' in the source and 'E' in the copy
 t: k = 'z' is only in the copy
 the copy differs in 1 of 1 table
-to resend the rows of a table, run `outboxd capture backfill TABLE` on the source
+to resend the rows of a table, run `outboxd capture backfill TABLE --database ../site/app.db` on the source
 a backfill does not remove extra rows; delete them from the copy
 ";
     let output = pair.command("compare", &[]);
