@@ -32,6 +32,7 @@ mod schema_repair;
 mod settings;
 mod shutdown;
 mod start;
+mod stream_loss;
 pub mod supervisor;
 mod tenants;
 mod webhooks;

@@ -15,6 +15,7 @@ use rusqlite::Connection;
 use tokio::sync::watch;
 
 use super::reported_connection::ReportedConnection;
+use super::stream_loss::LossCheck;
 use crate::config::Config;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
@@ -92,6 +93,7 @@ impl RestoreGate {
             let _ = tokio::time::timeout(TAKEOVER_WAIT, epochs.wait_for(|epoch| *epoch > 0)).await;
         }
         let (mut compared, mut failures) = (0, 0_u32);
+        let mut loss = LossCheck::default();
         loop {
             let (state, epoch) = (connection.borrow_and_update().clone(), *epochs.borrow_and_update());
             let is_up = state.capabilities().is_some();
@@ -104,11 +106,12 @@ impl RestoreGate {
                     failures = failures.saturating_add(1);
                 }
             }
+            loss.update(&self.broker, &context, &state, epoch).await;
             self.connection.forward(state, compared);
             tokio::select! {
                 changed = connection.changed() => if changed.is_err() { return },
                 _ = epochs.changed() => {}
-                () = tokio::time::sleep(limits::PROBE_INTERVAL), if compared != epoch && is_up => {}
+                () = tokio::time::sleep(limits::PROBE_INTERVAL), if (compared != epoch && is_up) || loss.is_reporting() => {}
             }
         }
     }

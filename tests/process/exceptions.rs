@@ -4,7 +4,8 @@ use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use serde_json::Value;
 
-use super::support::{World, await_status, s};
+use super::support::doctor::DoctorReport;
+use super::support::{World, await_published, await_status, s};
 
 /// Publishes events as another producer would.
 fn publish(world: &World, events: &mut EventGenerator, count: usize) {
@@ -65,4 +66,25 @@ fn status_reports_a_capture_record_that_cannot_be_read() {
     conn.execute_batch("UPDATE outboxd_captures SET spec = '{}'").expect("damage the record");
     node.start().expect("start daemon");
     await_problem(&node, "the record of the captured table notes cannot be read");
+}
+
+#[test]
+fn status_reports_a_deleted_stream_until_it_is_repaired() {
+    let world = World::new();
+    let mut node = world.node("shop");
+    let (mut application, mut events) = (world.application(&node), EventGenerator::new("asset", 3));
+    node.start().expect("start daemon");
+    application.commit(&events.take(5)).expect("commit");
+    await_published(&node, 5, s(60));
+    assert_eq!(node.status().expect("status")["troubles"], Value::Array(Vec::new()));
+
+    world.client().delete_stream("EVENTS").expect("delete stream");
+    application.commit(&events.take(9)).expect("commit");
+    await_published(&node, 14, s(60));
+    let status = await_problem(&node, "stream_lost_events");
+    assert!(status["troubles"].to_string().contains("verify --repair"), "{status}");
+    DoctorReport::run(&node).assert_finding("published events", "warn", "sequence 5", "verify --repair");
+
+    node.cli(&["verify", "--repair"]).expect("run command");
+    await_status(&node, "no problem", s(60), |status| status["troubles"] == Value::Array(Vec::new()));
 }

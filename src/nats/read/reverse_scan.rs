@@ -96,6 +96,11 @@ impl ReverseScan {
         Some(Self::new(reader, self.filters.clone()))
     }
 
+    /// Returns the last sequence of the stream.
+    pub fn last_seq(&self) -> u64 {
+        self.reader.info.state.last_seq
+    }
+
     /// Returns the name of the stream.
     pub fn stream(&self) -> &str {
         &self.reader.context.api.stream

@@ -186,6 +186,9 @@ pub struct DatabaseProblems {
     pub dropped: String,
     /// Why the WAL is large and cannot be truncated.
     pub wal_kept: String,
+    /// Why the stream must have lost events that it acknowledged. Absent if there is no sign of that.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stream_lost: String,
     /// Changes to captured tables that have no event.
     pub uncaptured: String,
     /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).
