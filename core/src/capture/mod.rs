@@ -130,10 +130,9 @@ pub(crate) fn add_on_trial(
     }
     if dry_run {
         install::check_names(tx, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
-        if result.state != CaptureState::Unchanged {
-            let triggers = plan.triggers().into_iter().map(|(_, sql)| sql);
-            result.sql = triggers.chain([record::statement(&plan.table, &spec)]).collect();
-        }
+        let triggers = plan.triggers().into_iter().map(|(_, sql)| sql);
+        let missed = backfill::missed::statement(&plan.table, &spec.aggregate_type);
+        result.sql = triggers.chain([missed, record::statement(&plan.table, &spec)]).collect();
     } else if existing.as_ref().is_none_or(|drift| drift.needs_update(&spec, &plan)) {
         install::install(tx, existing.as_ref(), &spec, &plan)?;
         let verb = if options.refresh { "capture refresh" } else { "capture add" };
@@ -365,6 +364,11 @@ pub fn list(conn: &Connection) -> Result<Vec<CaptureInfo>> {
         })
     };
     Drift::detect_all(conn, Initiator::Operator)?.into_iter().map(show).collect()
+}
+
+/// Returns the options of `capture add` that correspond to the stored record of `table`.
+pub(crate) fn flags_of_record(table: &str, record: &str) -> Vec<String> {
+    serde_json::from_str::<CaptureSpec>(record).map(|spec| spec.flags(table)).unwrap_or_default()
 }
 
 fn withheld_from_events(spec: &CaptureSpec) -> Vec<String> {

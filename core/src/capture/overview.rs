@@ -11,7 +11,7 @@ use super::backfill::position::BackfillPosition;
 use super::drift::{Drift, Initiator};
 use super::secrets::{extends, suggests_secret};
 use super::spec::{CaptureSpec, contains};
-use super::{Image, recorded};
+use super::{CaptureFault, Image, recorded, sidecar};
 use crate::sqlite::error::{Result, Step};
 
 /// A captured table.
@@ -75,7 +75,7 @@ pub struct CaptureDrift {
 pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("list the captures")?;
     let (started, missed) = (Instant::now(), missed::list(conn)?);
-    let describe = |(table, recorded): (String, CaptureSpec)| {
+    let describe = |(table, recorded): (String, CaptureSpec)| -> Result<CaptureOverview> {
         let backfill = BackfillPosition::read(conn, &table, &recorded, time_limit.saturating_sub(started.elapsed()))?;
         let refreshed = Drift::detect(conn, table.clone(), recorded.clone(), Initiator::Operator)?;
         let drift = refreshed
@@ -93,7 +93,17 @@ pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOvervi
             backfill,
         })
     };
-    recorded(conn)?.into_iter().map(describe).collect()
+    let recorded = recorded(conn)?;
+    let mut all = Vec::new();
+    for lost in sidecar::lost(conn, &recorded)? {
+        let detail = CaptureFault::Lost { table: lost.0.clone() }.to_string();
+        all.push(CaptureOverview { drift: Some(CaptureDrift { detail, is_refreshable: false }), ..describe(lost)? });
+    }
+    for record in recorded {
+        all.push(describe(record)?);
+    }
+    all.sort_by(|a, b| a.table.cmp(&b.table));
+    Ok(all)
 }
 
 fn column(table: &str, spec: &CaptureSpec, name: &str) -> CapturedColumn {

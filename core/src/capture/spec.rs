@@ -112,6 +112,27 @@ impl CaptureSpec {
         serde_json::to_string(self).expect("a spec has only strings as keys")
     }
 
+    /// Returns the options of `capture add` that give another file's `table` the same events.
+    pub(super) fn flags(&self, table: &str) -> Vec<String> {
+        let hidden = [&self.exclude[..], &self.withheld].concat();
+        let image = match self.image {
+            Image::After => None,
+            Image::Both => Some("both".to_owned()),
+            Image::Key => Some("key".to_owned()),
+        };
+        let values = [
+            ("--type", (self.aggregate_type != table).then(|| self.aggregate_type.clone())),
+            ("--key", (!self.key_is_primary).then(|| self.key.join(","))),
+            ("--image", image),
+            ("--exclude", (!hidden.is_empty()).then(|| hidden.join(","))),
+            ("--columns", self.only.as_ref().map(|only| only.join(","))),
+        ];
+        let switches =
+            [("--skip-unchanged", self.skip_unchanged), ("--no-follow", !self.follow), ("--inbound", self.inbound)];
+        let values = values.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
+        values.chain(switches.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned())).collect()
+    }
+
     /// Applies an operator's options. `self.columns` must be the table's current columns.
     pub(super) fn with_options(mut self, options: &CaptureOptions) -> Result<Self> {
         self.aggregate_type = options.aggregate_type.clone().unwrap_or(self.aggregate_type);

@@ -6,7 +6,7 @@ use rusqlite::Transaction;
 
 use super::BackfillStep;
 use outboxd_core::capture::backfill::{self, BackfillKind, missed};
-use outboxd_core::capture::{self, CaptureOptions, CaptureResult};
+use outboxd_core::capture::{self, CaptureOptions, CaptureResult, CaptureState};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::locks;
 
@@ -19,6 +19,11 @@ pub(super) fn add(
 ) -> Result<CaptureResult> {
     match capture::add(tx, actor, definition, dry_run) {
         Ok(result) if !dry_run => record_missed(tx, result),
+        // The script for all tables has only what is missing.
+        Ok(mut result) if skip_refused && result.state == CaptureState::Unchanged => {
+            result.sql.clear();
+            Ok(result)
+        }
         Err(StoreError::Refused(why)) if skip_refused => Ok(CaptureResult::skipped(&definition.table, why)),
         result => result,
     }

@@ -5,8 +5,10 @@
 
 use rusqlite::{Connection, Transaction};
 
+use crate::capture::triggers::literal;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
 
 /// The key of the record of the capture `c`.
@@ -35,6 +37,20 @@ pub fn mark(tx: &Transaction<'_>, table: &str, from: Option<Millis>) -> Result<(
     );
     tx.execute_cached(&sql, (table, from)).step(STEP)?;
     super::clear_cursor(tx, table)
+}
+
+/// Returns the statement with which a migration that creates the triggers of `table` records missed changes. If the
+/// table has a capture and rows already, it was rebuilt without events. SQLite 3.35 can run it.
+pub(in crate::capture) fn statement(table: &str, aggregate_type: &str) -> String {
+    format!(
+        "INSERT INTO outboxd_meta (key, value)\n\
+         SELECT {}, json_object('from', NULL, 'to', strftime('%s', 'now') * 1000)\n\
+         FROM outboxd_captures WHERE table_name = {} AND EXISTS (SELECT 1 FROM {})\n\
+         ON CONFLICT (key) DO NOTHING",
+        literal(&format!("missed {aggregate_type}")),
+        literal(table),
+        quote(table)
+    )
 }
 
 /// Removes the record of `table`, if it has one. The table must still be captured.

@@ -204,7 +204,7 @@ fn table_rebuilt_by_a_migration_is_detected() {
 fn a_dry_run_shows_the_triggers_and_changes_nothing() {
     let mut file = file("CREATE TABLE t (id INTEGER PRIMARY KEY, n)");
     let done = file.change(|tx| capture::add(tx, "uid 1", &of("t"), true)).unwrap();
-    assert_eq!((done.sql.len(), file.list().len(), browse::audit_entries(&file.conn, 9).unwrap().len()), (8, 0, 0));
+    assert_eq!((done.sql.len(), file.list().len(), browse::audit_entries(&file.conn, 9).unwrap().len()), (9, 0, 0));
     for sql in &done.sql {
         file.run(sql);
     }

@@ -202,6 +202,21 @@ fn damaged_sidecar_is_replaced_and_uninstall_removes_it() {
 }
 
 #[test]
+fn rebuild_that_pastes_the_triggers_again_has_missed_changes() {
+    let mut file = file(USERS);
+    let dry_run = |file: &mut TestDb| file.change(|tx| capture::add(tx, "", &without_pin(), true)).unwrap().sql;
+    let script = dry_run(&mut file);
+    file.run("INSERT INTO users DEFAULT VALUES");
+    script.iter().for_each(|sql| file.run(sql));
+    assert_eq!(backfill::missed::list(&file.conn).unwrap(), []);
+    assert_eq!(dry_run(&mut file), script, "a table that is captured has the same script");
+
+    file.run(&format!("DROP TABLE users; {USERS}; INSERT INTO users DEFAULT VALUES"));
+    script.iter().for_each(|sql| file.run(sql));
+    assert_eq!(backfill::missed::list(&file.conn).unwrap()[0].table, "users");
+}
+
+#[test]
 fn capture_pasted_into_a_migration_survives_a_rebuild() {
     let script = file(USERS).change(|tx| capture::add(tx, "", &without_pin(), true)).unwrap().sql;
     let mut at_once = file(USERS);
