@@ -57,6 +57,8 @@ catalog! {
         "locked_long", Locked, FAIL, Check::new("write lock", Warn), Some(Stalled);
     NatsUnavailable { nats: &'a NatsStatus } =>
         "nats_unavailable", Nats, FAIL, Check::probed("nats", Warn), None;
+    StreamLostEvents { why: &'a str } =>
+        "stream_lost_events", Nats, FAIL, Check::new("published events", Warn), Some(Warning);
     DiskLow { free: u64 } =>
         "disk_low", Disk, FAIL, Check::probed("disk", Warn), None;
     DiskFilling { seconds: f64 } =>
@@ -136,7 +138,7 @@ catalog! {
         "tenant_wal_large", Tenants, WARN, Check::probed("write-ahead log", Warn), Some(Warning);
     TenantUninitialized { name: &'a str } =>
         "tenant_uninitialized", Tenants, WARN, Check::probed("database", Warn), Some(Incomplete);
-    TenantUncaptured { name: &'a str, tables: &'a [String] } =>
+    TenantUncaptured { name: &'a str, tables: &'a [String], options: &'a [String] } =>
         "tenant_uncaptured", Tenants, WARN, Check::new("captured tables", Warn), Some(Incomplete);
 
     TenantsFailed { tenants: &'a TenantsStatus } =>
@@ -247,7 +249,7 @@ fn find_in_daemon<'a>(status: &'a Status, found: &mut Vec<Problem<'a>>) {
 }
 
 fn find_in_tenant<'a>(tenant: &'a TenantFacts<'a>, found: &mut Vec<Problem<'a>>) {
-    let TenantFacts { name, wal_bytes: size, .. } = *tenant;
+    let TenantFacts { name, wal_bytes: size, capture_options: options, .. } = *tenant;
     found.extend(match tenant.condition {
         Condition::Failed(why) => Some(Problem::TenantUnusable { name, why }),
         Condition::Locked(why) => Some(Problem::TenantLocked { name, why }),
@@ -257,7 +259,7 @@ fn find_in_tenant<'a>(tenant: &'a TenantFacts<'a>, found: &mut Vec<Problem<'a>>)
     });
     found.extend(any(tenant.warnings).map(|warnings| Problem::TenantSchema { name, warnings }));
     found.extend((size > LARGE_WAL_BYTES).then_some(Problem::TenantWalLarge { name, size }));
-    found.extend(any(tenant.missing_captures).map(|tables| Problem::TenantUncaptured { name, tables }));
+    found.extend(any(tenant.missing_captures).map(|tables| Problem::TenantUncaptured { name, tables, options }));
 }
 
 fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
@@ -273,6 +275,7 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     found.extend(facts.paused_until.map(|until| Problem::Paused { until }));
     let full_in = facts.status.and_then(|status| status.database.disk_full_in_seconds);
     found.extend(full_in.filter(|left| *left < DISK_WARNING_SECONDS).map(|seconds| Problem::DiskFilling { seconds }));
+    found.extend(present(&problems.stream_lost).map(|why| Problem::StreamLostEvents { why }));
     found.extend(present(&problems.wal_kept).map(|why| Problem::WalKept { why }));
     let (described, others) = if problems.uncaptured.is_empty() || problems.omits_missed_changes {
         (&[][..], missed)
@@ -353,6 +356,12 @@ fn find_in_webhook<'a>(webhook: &'a WebhookFacts<'a>, facts: &Facts<'_>, found: 
 }
 
 impl Problem<'_> {
+    /// Returns whether a check of `doctor` finds the same problem by itself.
+    pub(in crate::control) fn is_probed(&self) -> bool {
+        let is_only_broken = matches!(self, Self::ChangesUncaptured { missed: [], .. });
+        self.kind().policy().doctor.is_probed || is_only_broken
+    }
+
     /// Returns what each view says. Suggested commands are those for the current target.
     pub(in crate::control) fn describe(&self) -> Description {
         let see_status = || format!("see `{}`", suggest!(Status));
@@ -402,6 +411,13 @@ impl Problem<'_> {
                         format!("the daemon cannot publish{reason}"),
                         "compare the daemon's [nats] and environment with this shell's; it retries automatically",
                     )
+            }
+            Self::StreamLostEvents { why } => {
+                let fix = format!("run `{}` to publish them again", suggest!(Verify, "--repair"));
+                let lost = format!("the stream has lost events: {why}");
+                Description::new("The stream has lost events", format!("The {why}; {fix}."))
+                    .in_list(format!("{lost}; {fix}"))
+                    .in_doctor(lost, fix)
             }
             Self::DiskLow { free } => Description::new(
                 "The disk is nearly full",
@@ -693,11 +709,10 @@ impl Problem<'_> {
                 )
                 .in_list(format!("it lacks outboxd's tables, so nothing is published; run `{init}`"))
             }
-            Self::TenantUncaptured { name, tables } => {
-                let add = suggest!(CaptureAdd, tables.first().map_or("TABLE", String::as_str));
+            Self::TenantUncaptured { name, tables, options } => {
+                let add = suggest!(CaptureAdd, tables.first().map_or("TABLE", String::as_str)).args(options);
                 let reason = format!(
-                    "changes to {} produce no events, unlike those of other tenants; run `{add}` with their options, \
-                     then `{}`",
+                    "changes to {} produce no events, unlike those of other tenants; run `{add}`, then `{}`",
                     abridged(tables),
                     suggest!(CaptureBackfill, "--all")
                 );

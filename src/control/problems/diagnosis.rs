@@ -12,6 +12,8 @@ pub struct Diagnosis {
     pub finding: Finding,
     /// The webhook concerned. The check of the others is not affected.
     pub webhook: Option<String>,
+    /// A check of `doctor` finds the same problem by itself.
+    is_probed: bool,
 }
 
 impl Diagnosis {
@@ -44,7 +46,7 @@ impl Diagnosis {
             FailedEvents => return None,
         };
         let finding = Finding { check, level, detail: tenant.reason.clone(), fix: see_status() };
-        Some(Self { kind, finding, webhook: None })
+        Some(Self { kind, finding, webhook: None, is_probed: kind.policy().doctor.is_probed })
     }
 
     /// Returns whether one of `others` reports the same kind of problem at least as severely.
@@ -56,15 +58,20 @@ impl Diagnosis {
         let (kind, description) = (problem.kind(), problem.describe());
         let Check { name: check, level, .. } = kind.policy().doctor;
         let (detail, fix) = description.doctor.unwrap_or((description.headline, description.detail));
-        Self { kind, finding: Finding { check, level, detail, fix }, webhook: description.webhook }
+        Self {
+            kind,
+            finding: Finding { check, level, detail, fix },
+            webhook: description.webhook,
+            is_probed: problem.is_probed(),
+        }
     }
 
     fn of_trouble(kind: ProblemKind, trouble: &StatusProblem) -> Self {
-        let Check { name: check, level, .. } = kind.policy().doctor;
+        let Check { name: check, level, is_probed } = kind.policy().doctor;
         let is_unknown_failure = kind == ProblemKind::Unknown && trouble.level == ProblemLevel::Fail;
         let level = if is_unknown_failure { Level::Fail } else { level };
         let detail = format!("{}: {}", trouble.text, trouble.detail);
-        Self { kind, finding: Finding { check, level, detail, fix: see_status() }, webhook: None }
+        Self { kind, finding: Finding { check, level, detail, fix: see_status() }, webhook: None, is_probed }
     }
 }
 
@@ -75,9 +82,9 @@ fn see_status() -> String {
 /// Adds problems to the findings of `doctor`'s own checks. A check that one of them concerns no longer passes.
 pub fn merge(findings: &mut Vec<Finding>, problems: impl IntoIterator<Item = Diagnosis>) {
     let failing: Vec<&str> = findings.iter().filter(|own| own.level != Level::Ok).map(|own| own.check).collect();
-    for Diagnosis { kind, finding, webhook } in problems {
+    for Diagnosis { kind, finding, webhook, is_probed } in problems {
         let check = kind.policy().doctor;
-        if check.is_probed && failing.contains(&check.name) {
+        if is_probed && failing.contains(&check.name) {
             continue;
         }
         let contradicts = |own: &Finding| own.check == check.name && own.level == Level::Ok && webhook.is_none();

@@ -42,6 +42,8 @@ pub(in crate::control) struct TenantFacts<'a> {
     pub should_be_initialized: bool,
     /// Its tables that it does not capture, although the other tenants do.
     pub missing_captures: &'a [String],
+    /// Their options for the first of those tables.
+    pub capture_options: &'a [String],
 }
 
 #[derive(Debug, Default)]

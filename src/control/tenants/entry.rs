@@ -145,8 +145,10 @@ impl<'a> Row<'a> {
         let reading = entry.reading.as_deref();
         let is_set_up = || entry.found_at.is_none_or(|at| at.elapsed() >= SETUP_TIME);
         let missing_captures = entry.profile().map(|profile| peers.missing_captures(profile));
+        let first_missing = missing_captures.and_then(<[String]>::first);
         TenantFacts {
             name,
+            capture_options: first_missing.map_or(&[], |table| peers.options(table)),
             condition: &entry.condition,
             warnings: reading.map_or(&[], |reading| reading.warnings.as_slice()),
             wal_bytes: reading.map_or(0, |reading| reading.stats.sizes.wal_bytes),

@@ -38,6 +38,8 @@ pub(super) struct Peers {
     sets: BTreeSet<Arc<TableSets>>,
     /// The expected captures that are missing, by [`Profile::key`].
     missing_captures: HashMap<usize, Vec<String>>,
+    /// The options of `capture add` that most tenants have for a table.
+    options: BTreeMap<String, Vec<String>>,
     expects_tables: bool,
 }
 
@@ -70,6 +72,23 @@ impl Peers {
         };
         let missing = |group: &Group<'_>| group.tables.uncaptured.iter().filter(is_expected).cloned().collect();
         self.missing_captures = groups.iter().map(|(key, group)| (*key, missing(group))).collect();
+        let mut votes = BTreeMap::<(&String, Option<&Vec<String>>), u64>::new();
+        for Group { tables, all, .. } in groups.values() {
+            tables
+                .captured
+                .iter()
+                .for_each(|table| *votes.entry((table, tables.options.get(table))).or_default() += all);
+        }
+        let mut votes = Vec::from_iter(votes);
+        votes.sort_by_key(|(_, tenants)| *tenants);
+        // The last entry of each table wins.
+        let options =
+            votes.into_iter().map(|((table, options), _)| (table.clone(), options.cloned().unwrap_or_default()));
+        self.options = options.collect();
+    }
+
+    pub(super) fn options(&self, table: &str) -> &[String] {
+        self.options.get(table).map_or(&[], Vec::as_slice)
     }
 
     /// Returns whether a file should have outboxd's tables.
@@ -100,7 +119,8 @@ mod tests {
         let mut profile = |is_captured: bool, initialized_at| {
             let (orders, none) = (vec!["orders".to_owned()], Vec::new());
             let (captured, uncaptured) = if is_captured { (orders, none) } else { (none, orders) };
-            let (tables, captured_at) = (TableSets { captured, uncaptured }, is_captured.then_some(20));
+            let (tables, captured_at) =
+                (TableSets { captured, uncaptured, ..TableSets::default() }, is_captured.then_some(20));
             peers.profile(CaptureCoverage { tables, initialized_at: Some(initialized_at), captured_at })
         };
         let kinds = [(profile(true, 10), capturing), (profile(false, 10), older), (profile(false, 30), newer)];

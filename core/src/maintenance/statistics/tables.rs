@@ -1,7 +1,10 @@
 //! Which of the application's tables are captured, for comparing the files of tenants.
 
+use std::collections::BTreeMap;
+
 use rusqlite::Connection;
 
+use crate::capture;
 use crate::event::{Millis, time};
 use crate::schema::{self, dependents};
 use crate::sqlite::error::{Result, Step};
@@ -12,6 +15,8 @@ use crate::sqlite::statements::CachedStatements;
 pub struct TableSets {
     pub captured: Vec<String>,
     pub uncaptured: Vec<String>,
+    /// The options of `capture add` for each captured table that has any.
+    pub options: BTreeMap<String, Vec<String>>,
 }
 
 /// What a file captures, and since when.
@@ -27,7 +32,7 @@ pub struct CaptureCoverage {
 impl CaptureCoverage {
     pub(super) fn read(conn: &Connection) -> Result<Self> {
         const STEP: &str = "list the captured tables";
-        const CAPTURED: &str = "SELECT lower(table_name), created_at FROM outboxd_captures ORDER BY 1";
+        const CAPTURED: &str = "SELECT table_name, created_at, spec FROM outboxd_captures ORDER BY lower(table_name)";
         // Earlier releases recorded a removal only in the audit log.
         const UNCAPTURED: &str = "SELECT lower(name) FROM sqlite_master
             WHERE type = 'table' AND lower(name) NOT GLOB 'sqlite_*'
@@ -36,13 +41,16 @@ impl CaptureCoverage {
             EXCEPT SELECT lower(target) FROM (SELECT verb, target FROM outboxd_audit ORDER BY id DESC LIMIT 1000)
                 WHERE verb = 'capture remove'
             ORDER BY 1";
-        let captures: Vec<(String, String)> = conn.fetch_all(CAPTURED, [], |row| row.try_into()).step(STEP)?;
-        let captured_at = captures.iter().filter_map(|(_, at)| time::parse(at)).min();
-        let captured = captures.into_iter().map(|(table, _)| table).collect();
+        let captures: Vec<(String, String, String)> = conn.fetch_all(CAPTURED, [], |row| row.try_into()).step(STEP)?;
+        let captured_at = captures.iter().filter_map(|(_, at, _)| time::parse(at)).min();
+        let captured = captures.iter().map(|(table, ..)| table.to_ascii_lowercase()).collect();
+        let options =
+            captures.iter().map(|(table, _, spec)| (table.to_ascii_lowercase(), capture::flags_of_record(table, spec)));
+        let options = options.filter(|(_, flags)| !flags.is_empty()).collect();
         let mut uncaptured: Vec<String> = conn.fetch_all(UNCAPTURED, [], |row| row.get(0)).step(STEP)?;
         uncaptured.retain(|table| !dependents::is_ours(table));
         let initialized_at = schema::meta_get(conn, "created_at")?.as_deref().and_then(time::parse);
-        Ok(Self { tables: TableSets { captured, uncaptured }, initialized_at, captured_at })
+        Ok(Self { tables: TableSets { captured, uncaptured, options }, initialized_at, captured_at })
     }
 }
 
@@ -67,7 +75,10 @@ mod tests {
         }
         capture::remove(&tx, "test", "drafts", false, false).unwrap();
         let coverage = CaptureCoverage::read(&tx).unwrap();
-        assert_eq!(coverage.tables, TableSets { captured: vec!["orders".into()], uncaptured: vec!["notes".into()] });
+        assert_eq!(
+            coverage.tables,
+            TableSets { captured: vec!["orders".into()], uncaptured: vec!["notes".into()], ..TableSets::default() }
+        );
         assert!(coverage.initialized_at.is_some() && coverage.initialized_at <= coverage.captured_at, "{coverage:?}");
     }
 }

@@ -57,6 +57,7 @@ impl Scene {
             Locked => database.locked_since = Some(NOW - 2_000),
             LockedLong => database.locked_since = Some(NOW - 40_000),
             NatsUnavailable => (process.nats.connected, process.nats.reason) = (false, why()),
+            StreamLostEvents => database.problems.stream_lost = why(),
             DiskLow => stats.sizes.disk_free_bytes = Some(1),
             DiskFilling => database.disk_full_at = Some(NOW + 180_000),
             WalKept => database.problems.wal_kept = why(),
@@ -120,7 +121,7 @@ impl Scene {
         table.set_established("a");
         open.update(|open| *open = self.live.database.clone());
         if self.is_stuck {
-            let _heartbeat = open.loops().register("writer", std::time::Duration::ZERO);
+            drop(open.loops().register("writer", std::time::Duration::ZERO));
             while open.loops().stuck().is_empty() {
                 std::thread::yield_now();
             }
@@ -149,6 +150,7 @@ impl Scene {
 fn coverage(is_captured: bool) -> Option<Box<CaptureCoverage>> {
     let mut tables = TableSets::default();
     (if is_captured { &mut tables.captured } else { &mut tables.uncaptured }).push("orders".into());
+    tables.options.extend(is_captured.then(|| ("orders".into(), vec!["--exclude".into(), "pw".into()])));
     Some(Box::new(CaptureCoverage { tables, initialized_at: Some(9), captured_at: is_captured.then_some(5) }))
 }
 
@@ -244,4 +246,10 @@ fn troubleshooting_page_lists_every_kind_with_its_levels() {
         format!(" `{}`  {status}  {doctor} ", policy.name)
     };
     assert_eq!(documented, ProblemKind::ALL.iter().map(row).collect());
+}
+
+#[test]
+fn command_for_a_new_tenant_has_the_options_of_the_others() {
+    let tenant = Scene::with(ProblemKind::TenantUncaptured).table().list("a", 0, 1, NOW).tenants.remove(0);
+    assert!(tenant.reason.contains("capture add --tenant a orders --exclude pw`"), "{}", tenant.reason);
 }
