@@ -112,7 +112,12 @@ pub(super) async fn status(State(AppState { services, .. }): State<AppState>, ur
         let status = services.tenant_status(&name).map_err(|error| Problem::from_store_error(&error))?;
         return Ok(json_response(StatusCode::OK, &json!(status)));
     }
-    let status = with_timeout(services.status()).await;
+    let has_lost_tables = || services.database.status.update(|status| !status.dropped_tables.is_empty());
+    let read = async {
+        let status = services.status().await;
+        status.or_else(|error| if has_lost_tables() { Ok(services.status_without_stats(&error)) } else { Err(error) })
+    };
+    let status = with_timeout(read).await;
     let status = status.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error).retry_after(1))?;
     Ok(json_response(StatusCode::OK, &json!(status)))
 }

@@ -399,7 +399,8 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
     let crashes = metrics.lines().filter(|l| l.starts_with("outboxd_actor_restarts_total") && !l.ends_with(" 0"));
     assert_eq!(crashes.count(), 0, "no actor was restarted: {metrics}");
     let log = node.log();
-    let mentions = |text: &str| log.lines().filter(|line| line.contains(" outboxd::") && line.contains(text)).count();
+    let mentions =
+        |text: &str| log.lines().filter(|line| line.contains(" outboxd::nats") && line.contains(text)).count();
     let counts = (mentions("uthori"), mentions("may not publish"), log.lines().count());
     assert!(matches!(counts, (1..=2, 1, ..40)), "state changes are logged, retries are not: {log}");
     assert_delivered(&world);

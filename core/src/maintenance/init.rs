@@ -5,10 +5,11 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use crate::capture::{self, CaptureFault, sidecar};
-use crate::maintenance::{dropped_tables, upgrade};
+use crate::maintenance::{dev, dropped_tables, upgrade};
 use crate::schema;
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::lock_file;
 use crate::suggest;
 
 /// What [`init`] did.
@@ -51,7 +52,9 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
             (false, dropped_tables::restore_outbox(&tx, path, source)?)
         }
         Err(StoreError::NoTables { .. }) => {
-            schema::create(&tx, source)?;
+            // A daemon that has outlived a reset goes on publishing under its source.
+            let running = lock_file::last_source(path).filter(|_| source.is_empty() && dev::has_relay(path));
+            schema::create(&tx, running.as_deref().unwrap_or(source))?;
             (true, Vec::new())
         }
         Err(StoreError::Older { found, .. }) if upgrade::has_lost_tables(&tx, found)? => {

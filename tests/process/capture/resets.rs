@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::{World, application, eventually, open, run, s};
 use crate::support::await_status;
+use crate::support::http_get;
 
 const NOTES: &str = "CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT, pin TEXT);";
 const CAPTURE: &str = "capture add notes --exclude pin";
@@ -32,7 +33,7 @@ impl Scenario {
             true => Tenants::configure(&mut node, FLAT).and_then(|tenants| tenants.create("acme")).expect("tenant"),
             false => node.database(),
         };
-        node.start().expect("start daemon");
+        node.set("http.listen", "127.0.0.1:0").start().expect("start daemon");
         let scenario = Self { node, file, _world: world };
         scenario.assert_captured();
         scenario
@@ -151,6 +152,9 @@ fn capture_erased_by_a_reset_is_reported_until_it_is_refreshed() {
         let drop_all = scenario.for_all_tables("DROP TABLE");
         scenario.execute(&format!("DROP VIEW outboxd_emit; {drop_all} {NOTES} {}", migration_script()));
         scenario.await_report("its capture was lost");
+        let path = if has_tenants { "/v1/captures?tenant=acme" } else { "/v1/captures" };
+        let (_, captures) = http_get(&scenario.node.http_address().expect("an HTTP address"), path);
+        assert!(captures.contains("its capture was lost"), "{captures}");
         run(&scenario.node, if has_tenants { "capture refresh --tenant acme notes" } else { "capture refresh notes" });
         scenario.assert_captured();
         await_status(&scenario.node, "the repair", s(60), |status| !status.to_string().contains("capture was lost"));
@@ -177,4 +181,17 @@ fn changes_that_a_newer_trigger_may_have_suppressed_are_reported() {
     let scenario = Scenario::start(false);
     scenario.execute("CREATE TRIGGER skip AFTER INSERT ON notes WHEN NEW.body = '' BEGIN SELECT RAISE(IGNORE); END");
     await_status(&scenario.node, "the missed changes", s(60), |status| status["capture"]["missed"] == json!(["notes"]));
+}
+
+#[test]
+fn full_reset_is_in_the_status_over_http_and_keeps_the_source_of_the_running_daemon() {
+    const SOURCE: &str = "SELECT CAST(value AS TEXT) FROM outboxd_meta WHERE key = 'source'";
+    let scenario = Scenario::start(false);
+    let source = application::query_string(&scenario.file, SOURCE).expect("query");
+    scenario.execute(&format!("DROP VIEW outboxd_emit; {}", scenario.for_all_tables("DROP TABLE")));
+    scenario.await_report("tables_dropped");
+    let (code, status) = http_get(&scenario.node.http_address().expect("an HTTP address"), "/v1/status");
+    assert!(code == 200 && status.contains("tables_dropped"), "{code} {status}");
+    outboxd_core::maintenance::init(&scenario.file, "", false).expect("init");
+    assert_eq!(application::query_string(&scenario.file, SOURCE).expect("query"), source);
 }
