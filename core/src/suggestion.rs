@@ -57,7 +57,10 @@ impl Suggestion {
 
     /// Returns the command line for `target`.
     pub fn render(&self, target: &Target) -> String {
-        let reach = self.command.reach();
+        let has = |option: &str| self.arguments.iter().any(|argument| argument == option);
+        // The tenants share a webhook's endpoint, so this form of the command covers them all.
+        let retries_at_webhook = self.command == Command::EventsRetry && has("--webhook") && has("--all");
+        let reach = if retries_at_webhook { Reach::AnyFiles } else { self.command.reach() };
         let tenant = match (&target.tenants, reach) {
             (Tenants::None, _) | (_, Reach::Nothing | Reach::Daemon) | (Tenants::All, Reach::AnyFiles) => None,
             (Tenants::One(name), _) => Some(name.as_str()),

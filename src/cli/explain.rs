@@ -116,7 +116,14 @@ fn unknown(code: &str) -> CliError {
 
 fn find(code: &str) -> Option<Section> {
     let query = code.trim().trim_start_matches("exit").trim();
+    let query = section_of_problem(query).unwrap_or(query);
     Section::all().find(|section| section.names().any(|name| name.eq_ignore_ascii_case(query)))
+}
+
+/// Returns the name of the section that the table of problems links to for this kind.
+fn section_of_problem(kind: &str) -> Option<&'static str> {
+    let row = PAGES[1].lines().find(|line| line.starts_with(&format!("| `{kind}` |")))?;
+    Some(row.split_once("](#").and_then(|(_, link)| link.split(')').next()).unwrap_or("Problems"))
 }
 
 #[cfg(test)]
@@ -133,6 +140,13 @@ mod tests {
             let section = find(&exit.code().to_string()).unwrap_or_else(|| panic!("{exit:?} is not explained"));
             assert!(section.heading.starts_with(&format!("exit {}:", exit.code())), "{}", section.heading);
         }
+    }
+
+    #[test]
+    fn every_problem_has_an_explanation() {
+        let kinds = crate::control::problems::ProblemKind::ALL.iter().map(|kind| kind.policy().name);
+        assert_eq!(Vec::from_iter(kinds.filter(|kind| find(kind).is_none())), [""; 0]);
+        assert_eq!(find("webhook_rejecting").unwrap().heading, "OutboxdWebhookRejecting");
     }
 
     #[test]

@@ -182,7 +182,7 @@ fn other_backlogs(reader: &EventReader<'_>, pending: &EventFilter) -> Result<Vec
 }
 
 /// Returns the filter narrowed to each webhook, or nothing if it is narrowed already.
-fn at_each_webhook(conn: &Connection, filter: &EventFilter) -> Result<Vec<EventFilter>, CliError> {
+pub(super) fn at_each_webhook(conn: &Connection, filter: &EventFilter) -> Result<Vec<EventFilter>, CliError> {
     let webhooks = if filter.webhook.is_none() { store::list(conn)? } else { Vec::new() };
     Ok(webhooks.into_iter().map(|webhook| EventFilter { webhook: Some(webhook.name), ..filter.clone() }).collect())
 }

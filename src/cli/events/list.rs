@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::args::{ListOptions, ListedStatus};
+use super::change::at_each_webhook;
 use super::selection::EventReader;
 use crate::cli::context::{self, Context};
 use crate::cli::render::{Listing, cells};
@@ -43,7 +44,7 @@ pub(super) fn list(scope: &Scope, options: &ListOptions) -> Result<Exit, CliErro
         Scope::File(context) => {
             let reader = EventReader::open(context, &options.which.matching)?;
             let found = find(&reader, options, &filter)?;
-            let hints = if found.is_empty() { reader.misspelled_types()? } else { Vec::new() };
+            let hints = if found.is_empty() { hints(&reader, &filter)? } else { Vec::new() };
             // Writing the output may block.
             drop(reader);
             let events = found.into_iter().map(|event| ListedEvent { tenant: None, event }).collect();
@@ -51,6 +52,19 @@ pub(super) fn list(scope: &Scope, options: &ListOptions) -> Result<Exit, CliErro
         }
         Scope::Tenants(tenants) => list_tenants(tenants, options, &filter),
     }
+}
+
+/// Explains an empty list.
+fn hints(reader: &EventReader<'_>, filter: &EventFilter) -> Result<Vec<String>, CliError> {
+    let mut hints = reader.misspelled_types()?;
+    if matches!(filter.status, Some(StatusFilter::Failed | StatusFilter::Retrying)) {
+        for filter in at_each_webhook(&reader.conn, filter)? {
+            if let (Some(name), false) = (&filter.webhook, reader.first(&filter, 1)?.is_empty()) {
+                hints.push(format!("webhook {name} has such events; use --webhook {name} to list them"));
+            }
+        }
+    }
+    Ok(hints)
 }
 
 fn is_oldest_first(filter: &EventFilter) -> bool {

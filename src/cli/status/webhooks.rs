@@ -34,7 +34,8 @@ pub(super) fn details(webhook: &WebhookStatus) -> Vec<String> {
         &count_if_nonzero(backlog.scheduled, "of them scheduled"),
         &format!("oldest due {}", duration(backlog.oldest_pending_age_seconds)),
     ]);
-    let blocked = count(backlog.held_aggregates, "aggregate");
+    let behind_retries = webhook.retries.as_ref().map_or(0, |retries| retries.blocked_aggregates);
+    let blocked = count(backlog.held_aggregates + behind_retries, "aggregate");
     let mut lines = vec![format!("{pending}; {} failed; {blocked} blocked", backlog.failed)];
     if let Some(until) = &webhook.retry_after {
         lines.push(format!("Retry-After: no requests until {until}"));
