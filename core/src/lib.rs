@@ -83,6 +83,9 @@ pub mod leader;
 pub mod limits;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
+pub mod log_reader;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
 pub mod maintenance;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]

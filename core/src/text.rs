@@ -98,6 +98,15 @@ pub fn sanitize_reason(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_REASON_CHARS).collect()
 }
 
+/// Returns whether `text` matches a pattern, in which `*` stands for any text.
+pub fn matches_pattern(pattern: &str, text: &str) -> bool {
+    let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == text };
+    let (inner, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let middle = text.strip_prefix(prefix).and_then(|text| text.strip_suffix(suffix));
+    let find_all = |text| inner.split('*').try_fold(text, |text: &str, part| Some(text.split_once(part)?.1));
+    middle.and_then(find_all).is_some()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@
 mod add_all;
 mod args;
 mod backfill;
+mod from_log;
 mod report;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};

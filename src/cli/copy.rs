@@ -18,9 +18,10 @@ use crate::cli::progress::Progress;
 use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
 use crate::config::LoadOptions;
+use outboxd_core::capture::external::report as external;
 use outboxd_core::maintenance::copy::{CopyBacklog, CopyOptions, CopyPlan, TableComparison, TableDdl};
 use outboxd_core::maintenance::{self, direct, lock};
-use outboxd_core::sqlite::connection::FileIdentity;
+use outboxd_core::sqlite::connection::{Access, FileIdentity};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
@@ -119,14 +120,35 @@ fn source_target(source: &Path) -> Arc<Target> {
     Arc::new(Target { database: Some(source.to_string_lossy().into_owned()), ..Target::default() })
 }
 
-fn open_source(path: &Path) -> Result<Connection, CliError> {
+/// The captured tables and their outbox, which may be in different files.
+struct SourceFiles {
+    outbox: Connection,
+    application: Option<Connection>,
+}
+
+impl SourceFiles {
+    fn tables(&self) -> &Connection {
+        self.application.as_ref().unwrap_or(&self.outbox)
+    }
+
+    fn plan(&self, receiver: Option<&Connection>, options: &CopyOptions) -> Result<CopyPlan, StoreError> {
+        CopyPlan::read_with_outbox(self.tables(), &self.outbox, receiver, options)
+    }
+}
+
+/// Opens the source. For a capture from another file, `path` may be either of the two.
+fn open_source(path: &Path) -> Result<SourceFiles, CliError> {
     lock::check(path)?;
-    open(path, "pass the file that has the captured tables as SOURCE")
+    let of_log = external::open_application(path, Access::Read).and_then(|conn| external::outbox_path(&conn));
+    let path = of_log.ok().flatten().unwrap_or_else(|| path.into());
+    let outbox = open(&path, "pass the file that has the captured tables, or their outbox, as SOURCE")?;
+    let application = external::application_path(&outbox)?.map(|path| external::open_application(&path, Access::Read));
+    Ok(SourceFiles { outbox, application: application.transpose()? })
 }
 
 /// Pairs the tables of two databases, and prints those that are left out.
-fn plan(source: &Connection, receiver: Option<&Connection>, options: &CopyOptions) -> Result<CopyPlan, CliError> {
-    let plan = CopyPlan::read(source, receiver, options)?;
+fn plan(source: &SourceFiles, receiver: Option<&Connection>, options: &CopyOptions) -> Result<CopyPlan, CliError> {
+    let plan = source.plan(receiver, options)?;
     plan.skipped.iter().for_each(|line| render::stderr(&escape_control(line)));
     Ok(plan)
 }
@@ -141,8 +163,8 @@ fn require_two_files(source: &Path, copy: &Path, options: &CopyOptions) -> Resul
         .fix("pass the copy's file as the second argument"))
 }
 
-fn generate(source: &Connection, plan: &CopyPlan) -> Result<Vec<TableDdl>, StoreError> {
-    plan.tables.iter().map(|table| TableDdl::generate(source, table)).collect()
+fn generate(source: &SourceFiles, plan: &CopyPlan) -> Result<Vec<TableDdl>, StoreError> {
+    plan.tables.iter().map(|table| TableDdl::generate(source.tables(), table)).collect()
 }
 
 fn print_schema(source: &Path, selection: CopySelection) -> Result<Exit, CliError> {
@@ -160,7 +182,7 @@ fn init(source_path: &Path, context: &Context, selection: CopySelection) -> Resu
     let source = at_source.enter(|| open_source(source_path))?;
     require_two_files(source_path, path, &options)?;
     // A request that the source refuses must not leave a new file behind.
-    at_source.enter(|| generate(&source, &CopyPlan::read(&source, None, &options)?))?;
+    at_source.enter(|| generate(&source, &source.plan(None, &options)?))?;
     let mut lines = maintenance::init(path, &context.config().source, false)?.all_notes();
     let receiver = direct::open(path)?;
     let tables = generate(&source, &at_source.enter(|| plan(&source, Some(&receiver), &options))?)?;
@@ -188,20 +210,20 @@ fn compare(
     let init = suggest!(CopyInit, source_path.display(), context.database().display());
     let receiver = open(context.database(), &format!("create the copy with `{init}`"))?;
     let plan = at_source.enter(|| plan(&source, Some(&receiver), &options))?;
-    let name = source_name.or(identity::tenant(&source)?).unwrap_or(identity::source(&source)?);
-    let before = CopyBacklog::read(&source, &receiver)?;
+    let name = source_name.or(identity::tenant(&source.outbox)?).unwrap_or(identity::source(&source.outbox)?);
+    let before = CopyBacklog::read(&source.outbox, &receiver)?;
     let progress = Progress::bar(context, "compare", plan.tables.len() as u64, "tables");
     let mut tables = Vec::new();
     for table in &plan.tables {
         progress.set_message(escape_control(&table.target));
-        tables.push(TableComparison::run(&source, &receiver, table, &name)?);
+        tables.push(TableComparison::run(source.tables(), &receiver, table, &name)?);
         progress.advance(1);
     }
     drop(progress);
     let equal = tables.iter().all(TableComparison::is_equal);
     // An event that has arrived during the comparison can still explain a difference.
     let backlog =
-        if equal || before == CopyBacklog::default() { CopyBacklog::read(&source, &receiver)? } else { before };
+        if equal || before == CopyBacklog::default() { CopyBacklog::read(&source.outbox, &receiver)? } else { before };
     let source_name = plan.tables.iter().any(|table| table.source_column.is_some()).then_some(name);
     Ok(CompareReport { equal, source_name, tables, backlog, at_source })
 }

@@ -25,6 +25,12 @@ pub struct RunArgs {
     /// Sign the requests of --webhook with the secret in this file
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, requires = "webhook")]
     webhook_secret_file: Option<PathBuf>,
+    /// Capture tables of this file from outside; the outbox is then in --database, by default outboxd.db
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    capture_from: Option<PathBuf>,
+    /// Capture this table, or those that match a pattern with *; can be repeated
+    #[arg(long, value_name = "TABLE", value_parser = NonEmptyStringValueParser::new())]
+    capture: Vec<String>,
     /// Apply the captured changes in the stream to this database's tables of the same names
     #[arg(long)]
     copy: bool,
@@ -35,15 +41,15 @@ pub struct RunArgs {
 
 /// Loads the configuration, initializes logging and runs the daemon until it exits.
 pub fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
-    let RunArgs { grace, webhook, webhook_secret_file, copy, source_column } = args;
-    let load = LoadOptions { webhook, webhook_secret_file, copy, source_column, ..load };
+    let RunArgs { grace, webhook, webhook_secret_file, capture_from, capture, copy, source_column } = args;
+    let load = LoadOptions { webhook, webhook_secret_file, capture_from, capture, copy, source_column, ..load };
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
     // The log is read in other directories.
     let absolute = |path: &Option<PathBuf>| path.as_ref().and_then(|path| std::path::absolute(path).ok());
     let tenants = if loaded.config.tenant_pattern().is_some() { Tenants::Unknown } else { Tenants::None };
-    LoadOptions { path: absolute(&load.path), database: absolute(&load.database), ..load.clone() }
-        .target(tenants)
-        .install();
+    let is_implied = load.capture_from.is_some() && loaded.is_without_file();
+    let database = absolute(&load.database).or(is_implied.then(|| loaded.config.database.path.clone()));
+    LoadOptions { path: absolute(&load.path), database, ..load.clone() }.target(tenants).install();
     let logging = init_logging(&loaded.config.log.level, loaded.config.log.format)?;
     Ok(Exit::from_code(daemon::run(loaded, RunOptions { grace, load, handlers: Handlers::default() }, Some(logging))))
 }

@@ -248,7 +248,34 @@ pub fn text(status: &Status) -> String {
     if let Some(left) = database.disk_full_in_seconds {
         line("disk", &format!("full in {} at the current rate of growth", duration(left)));
     }
-    let CaptureStatus { missed, withheld } = &status.capture;
+    let CaptureStatus { missed, withheld, skipped, external, log } = &status.capture;
+    if let Some(external) = external {
+        let unread =
+            log.as_ref().map_or(String::new(), |log| format!("{} in the change log", count(log.unread, "unread row")));
+        line("capture", &join(&[&format!("{} of {}", count(external.tables, "table"), external.database), &unread]));
+        if let [first, others @ ..] = &external.comparing[..] {
+            let total = first.total.map_or(String::new(), |total| format!(" of {total}"));
+            let waiting = if others.is_empty() {
+                String::new()
+            } else {
+                format!("{} to follow", count(others.len() as u64, "table"))
+            };
+            let progress = format!("{}: {}{total} rows read", first.table, first.rows);
+            line("comparing", &join(&[&progress, &count(first.events, "event"), &waiting]));
+        }
+    }
+    // Those that are declared by name are a problem.
+    let unnamed = Vec::from_iter(skipped.iter().filter(|table| !table.is_named));
+    unnamed
+        .iter()
+        .take(WITHHELD_SHOWN)
+        .for_each(|skipped| line("skipped", &format!("{}: {}", skipped.table, skipped.reason)));
+    if unnamed.len() > WITHHELD_SHOWN {
+        line(
+            "skipped",
+            &Vec::from_iter(unnamed[WITHHELD_SHOWN..].iter().map(|skipped| skipped.table.as_str())).join(", "),
+        );
+    }
     // An earlier release reports missed changes as a problem only for an hour.
     let is_listed = status.troubles.iter().any(|problem| problem.kind == Some(ProblemKind::ChangesMissed));
     if !missed.is_empty() && !is_listed && database.problems.uncaptured.is_empty() {

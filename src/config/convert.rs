@@ -5,10 +5,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::config::keys::{self, Config, Handler, Http, Inbox, MaxRate, Relay, Webhook};
+use crate::config::keys::{self, Capture, CaptureTable, Config, Handler, Http, Inbox, MaxRate, Relay, Webhook};
 use crate::config::value::{Apply, OnFailed};
 use crate::config::{endpoint_url, validate};
 use outboxd_core::backoff::Backoff;
+use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::{CaptureOptions, Image};
 use outboxd_core::inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings, TableTarget};
 use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::publisher::next_action::RetryPolicy;
@@ -22,6 +24,40 @@ impl MaxRate {
         let bytes = (self.bytes > 0).then(|| format!("{} bytes", self.bytes));
         let limits: Vec<String> = events.into_iter().chain(bytes).collect();
         if limits.is_empty() { String::new() } else { format!("at most {} per second", limits.join(" and ")) }
+    }
+}
+
+impl Capture {
+    /// Returns the declared captures, wherever their tables are.
+    pub fn declarations(&self) -> Declarations {
+        let options = |table: &CaptureTable| {
+            let list = |names: &Vec<String>| (!names.is_empty()).then(|| names.clone());
+            CaptureOptions {
+                table: table.name.clone(),
+                key: list(&table.key),
+                aggregate_type: (!table.r#type.is_empty()).then(|| table.r#type.clone()),
+                image: (table.image != Image::After).then_some(table.image),
+                exclude: list(&table.exclude),
+                include: list(&table.include),
+                columns: list(&table.columns),
+                skip_unchanged: table.skip_unchanged.then_some(true),
+                follow: (!table.follow).then_some(false),
+                by_name: table.by_name.then_some(true),
+                inbound: table.inbound.then_some(true),
+                refresh: false,
+            }
+        };
+        Declarations {
+            tables: self.tables.clone(),
+            skip_tables: self.skip_tables.clone(),
+            backfill: self.backfill,
+            options: self.table.iter().map(options).collect(),
+        }
+    }
+
+    /// Returns the declared captures of the tables in `database.path`.
+    pub fn inline_declarations(&self) -> Declarations {
+        if self.database.is_some() { Declarations::default() } else { self.declarations() }
     }
 }
 

@@ -12,9 +12,10 @@ use outboxd_core::event::fnv1a;
 /// How much of a file is fingerprinted.
 const MAX_FINGERPRINT_BYTES: usize = 4 << 20;
 
-/// Returns the path in the value of a key that names a file other than the database.
+/// Returns the path in the value of a key that names a file other than a database.
 fn named_file<'a, T>(key: &Key<T>, value: &'a Value) -> Option<&'a Path> {
     match (key.kind, value) {
+        _ if key.path == "capture.database" => None,
         (ValueKind::Path { required: false }, Value::Text(path)) if !path.is_empty() => Some(Path::new(path)),
         _ => None,
     }
@@ -27,7 +28,7 @@ impl Config {
         handlers.map(EndpointFiles::from).chain(self.webhooks.iter().map(EndpointFiles::from))
     }
 
-    /// Calls `visit` with the key and path of each file except the database. A returned path replaces the configured
+    /// Calls `visit` with the key and path of each file except the databases. A returned path replaces the configured
     /// one.
     pub fn visit_files(&mut self, mut visit: impl FnMut(&str, &Path) -> Option<PathBuf>) {
         let mut replace = |name: &str, path: &Path| Some(Value::Text(visit(name, path)?.display().to_string()));

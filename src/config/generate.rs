@@ -92,7 +92,7 @@ pub fn schema() -> Json {
         }
     }
     for table in REPEATED_TABLES {
-        let node = &mut root["properties"][table.name];
+        let node = table.name.split('.').fold(&mut root, |node, part| &mut node["properties"][part]);
         node["items"] = node.clone();
         node["type"] = json!(["object", "array"]);
         if table.max < usize::MAX {

@@ -16,6 +16,7 @@ use crate::config::value::{
 };
 use crate::config::{endpoint_url, normalize, tables, validate};
 use outboxd_core::backoff::Jitter;
+use outboxd_core::capture::Image;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
@@ -196,8 +197,14 @@ macro_rules! key {
             $($rest)*
         )
     };
+    ([[$outer:ident . $repeated:ident]] $name:ident, $($rest:tt)*) => {
+        key!(@ [$outer $repeated] $name, field: |config, index| &mut config.$outer.$repeated[index].$name, $($rest)*)
+    };
     (($($table:ident).*) $name:ident, $($rest:tt)*) => {
         key!(@ [$($table)*] $name, field: |item, _| &mut item.$name, $($rest)*)
+    };
+    (@ [$($table:ident)*] r#type, $($what:ident: $value:expr),*) => {
+        Key { path: concat!($(stringify!($table), ".",)* "type"), $($what: $value),* }
     };
     (@ [$($table:ident)*] $name:ident, $($what:ident: $value:expr),*) => {
         Key { path: concat!($(stringify!($table), ".",)* stringify!($name)), $($what: $value),* }
@@ -273,6 +280,14 @@ const FILTERS: ValueKind = TextList {
 };
 const SQL_NAME: ValueKind =
     Text { description: "a name without SQL quotes, or \"\"", normalize: normalize::trim, check: |_| Ok(()) };
+const TABLE_PATTERNS: ValueKind = TextList {
+    min_len: 0,
+    description: "table names or patterns such as \"order*\"",
+    normalize: normalize::trim,
+    check: validate::sql_name,
+};
+const COLUMNS: ValueKind =
+    TextList { min_len: 0, description: "column names", normalize: normalize::trim, check: validate::sql_name };
 const ATTEMPTS: ValueKind = Count { min: 1, max: 1_000_000 };
 const ENDPOINT_URL: ValueKind = Text {
     description: "a URL such as \"https://example.com/events\"",
@@ -320,7 +335,7 @@ keys! {
 
     [database] Database {
         path: PathBuf, Path { required: true }, "\"outboxd.db\"", Restart,
-            "The application's SQLite database. The outbox is stored in it, next to the application's tables. \
+            "The SQLite database that has the outbox: the application's, or outboxd's own if capture.database is set. \
              With {tenant} in a file or directory name, as in \"tenants/{tenant}.db\", every matching file is served.";
         synchronous: Synchronous, Choice(names::<Synchronous>), "\"full\"", Hot,
             "Durability of recorded publish results. \"full\" syncs every commit. With \"normal\", a power failure \
@@ -612,9 +627,51 @@ keys! {
     }
 
     [capture] Capture {
+        database: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Restart,
+            "The application's database, to capture its tables from outside. It then gets only a change log and short \
+             triggers, and database.path is outboxd's own file, which is created if it is missing. If empty, the \
+             captured tables are in database.path.";
+        tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
+            "The tables to capture, including those that appear later. In a pattern, * matches any text. Taking a table \
+             out of the list removes its triggers. Captures made with `outboxd capture add` are left alone.";
+        skip_tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
+            "Tables that are not captured although `tables` matches them.";
+        backfill: bool, Bool, "false", Hot,
+            "Write a snapshot for each existing row of a newly declared table. The rows of a table that appears later \
+             always get events.";
         restore: bool, Bool, "true", Restart,
             "Update a capture's triggers when a migration changes or rebuilds its table. If false, the difference is \
-             only reported.";
+             only reported. A capture from another file is always updated.";
+        + table: Vec<CaptureTable>;
+    }
+
+    [[capture.table]] CaptureTable {
+        name(Required): String,
+            Text { description: "a table name without SQL quotes", normalize: normalize::trim, check: validate::sql_name },
+            "\"users\"", Hot,
+            "A table to capture with the options below. For several, repeat the table as [[capture.table]].";
+        key: Vec<String>, COLUMNS, "[]", Hot,
+            "The columns that identify a row. If empty, the primary key, or else a unique constraint on NOT NULL columns.";
+        r#type: String, SQL_NAME, "\"\"", Hot,
+            "The aggregate type and prefix of the event types. If empty, the name of the table.";
+        image: Image, Choice(names::<Image>), "\"after\"", Hot,
+            "What `data` holds: the row \"after\" the change, \"both\" the row before and after it, or only its \"key\".";
+        exclude: Vec<String>, COLUMNS, "[]", Hot,
+            "Columns that no event carries.";
+        include: Vec<String>, COLUMNS, "[]", Hot,
+            "Columns to publish although they look like secrets.";
+        columns: Vec<String>, COLUMNS, "[]", Hot,
+            "If not empty, only these columns and the key are published, even if columns are added later.";
+        skip_unchanged: bool, Bool, "false", Hot,
+            "Write no event for an UPDATE that changes no published column.";
+        follow: bool, Bool, "true", Hot,
+            "Publish added columns and the new names of renamed ones. If false, they wait until another key of this \
+             table changes.";
+        by_name: bool, Bool, "false", Hot,
+            "Let a migration rename a column and then drop it, as `capture add --by-name` does. A capture from another \
+             file always allows that.";
+        inbound: bool, Bool, "false", Hot,
+            "Also capture the changes that the inbox makes to database.path.";
     }
 
     [retention] Retention {

@@ -40,6 +40,10 @@ pub struct LoadOptions {
     pub copy: bool,
     /// `--source-column`: the `source_column` of that handler.
     pub source_column: Option<String>,
+    /// `--capture-from`: the value of `capture.database`.
+    pub capture_from: Option<PathBuf>,
+    /// `--capture`: the value of `capture.tables`, unless it is empty.
+    pub capture: Vec<String>,
     /// The port of the nats-server of `outboxd dev`, which replaces the configured server and its credentials.
     pub private_broker: Option<u16>,
     /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.
@@ -83,7 +87,8 @@ impl LoadOptions {
     }
 
     fn names_database(&self) -> bool {
-        self.database.is_some() || self.variable("OUTBOXD_DATABASE_PATH").is_some()
+        let is_set = |flag: &Option<PathBuf>, variable| flag.is_some() || self.variable(variable).is_some();
+        is_set(&self.database, "OUTBOXD_DATABASE_PATH") || is_set(&self.capture_from, "OUTBOXD_CAPTURE_DATABASE")
     }
 
     /// Iterates over the environment. An env file with a byte order mark leaves it in its first name.

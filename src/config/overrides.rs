@@ -70,6 +70,7 @@ impl ConfigParser {
             self.config.use_private_broker(port);
             self.keys.locations.retain(|(path, _), _| !describes_server(path));
         }
+        self.read_capture_flags(options);
         if options.copy {
             self.read_copy_flag(options.source_column.as_deref());
         }
@@ -85,6 +86,29 @@ impl ConfigParser {
             self.read_key(&source, key("webhook.secret_file"), index, &string(&path.to_string_lossy()));
         }
         self.disable_unconfigured_nats(&flag);
+    }
+
+    fn read_capture_flags(&mut self, options: &LoadOptions) {
+        if let Some(path) = &options.capture_from {
+            let flag = ValueSource::Argument("--capture-from");
+            match path.to_str().filter(|text| !text.trim().is_empty()) {
+                Some(text) => self.read_key(&flag, key("capture.database"), 0, &string(text)),
+                None => self.add_problem(
+                    &flag,
+                    0..0,
+                    "the path is empty or not UTF-8; name the application's database".into(),
+                ),
+            }
+        }
+        if !options.capture.is_empty() {
+            let tables = key("capture.tables");
+            self.read_key(
+                &ValueSource::Argument("--capture"),
+                tables,
+                0,
+                &parse_env_value(&tables.kind, &options.capture.join(",")),
+            );
+        }
     }
 
     /// Adds the handler of `--copy` to those of the first inbox, in place of any other for `*`.
@@ -145,6 +169,10 @@ impl ConfigParser {
                 continue;
             };
             if options.private_broker.is_some() && describes_server(key.path) {
+                continue;
+            }
+            if key.path.starts_with("capture.table.") {
+                self.warn(&source, 0..0, "ignored, because [[capture.table]] can only be set in the file".into());
                 continue;
             }
             let Some(index) = (if is_webhook_key(key) { webhook } else { Some(0) }) else { continue };

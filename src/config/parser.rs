@@ -247,8 +247,9 @@ impl ConfigParser {
             ValueSource::Argument(_) => PathOrigin::Argument,
         };
         let resolver = PathResolver { origin, home: self.home.as_deref() };
-        let resolved = if key == DATABASE_PATH { resolver.database(text) } else { resolver.file(text) }?;
-        if key != DATABASE_PATH {
+        let is_database = [DATABASE_PATH, "capture.database"].contains(&key);
+        let resolved = if is_database { resolver.database(text) } else { resolver.file(text) }?;
+        if !is_database {
             paths::reject_inline_secret(text, &resolved.path)?;
         }
         if let Some(warning) = resolved.warning {

@@ -25,6 +25,17 @@ pub(super) fn validate(parser: &mut ConfigParser, brings_handlers: bool) {
     for (index, webhook) in config.webhooks.iter().enumerate() {
         report(parser, index, webhook_errors(webhook, &config.webhooks[..index]), webhook_warnings(webhook));
     }
+    for (index, table) in config.capture.table.iter().enumerate() {
+        let is_repeated =
+            config.capture.table[..index].iter().any(|other| other.name.eq_ignore_ascii_case(&table.name));
+        let message = || format!("two [[capture.table]] are named \"{}\"; merge them", table.name);
+        report(
+            parser,
+            index,
+            Vec::from_iter(is_repeated.then(|| (&["capture.table.name"][..], message()))),
+            Vec::new(),
+        );
+    }
     let mut taken = Vec::new();
     for (index, inbox) in config.inboxes().enumerate() {
         if parser.problems.len() > MAX_PROBLEMS {
@@ -111,6 +122,8 @@ fn errors(config: &Config) -> Vec<Violation> {
         violations.push((&["relay.subject", "stream.subjects", "relay.enabled", "source"], message));
     }
     tenant_errors(config, &mut violations);
+    violations
+        .extend(capture_error(config).map(|message| (&["capture.database", "database.path"][..], message.into())));
     let is_public = validate::address(&http.listen).ok().flatten().is_some_and(|address| !address.ip().is_loopback());
     // A Unix socket counts as public, because a proxy forwards remote clients to it.
     if (is_public || http.listen.starts_with(super::UNIX_PREFIX)) && http.token_file.is_none() && http.tokens.is_none()
@@ -124,6 +137,22 @@ fn errors(config: &Config) -> Vec<Violation> {
         violations.push((&["http.listen", "http.tokens", "http.token_file"], message));
     }
     violations
+}
+
+fn capture_error(config: &Config) -> Option<&'static str> {
+    let (own, application) = (&config.database.path, config.capture.database.as_ref()?);
+    if config.tenant_pattern().is_some() || application.to_string_lossy().contains("{tenant}") {
+        return Some(
+            "capture.database cannot be used with {tenant}; remove it and set database.path to the tenants' files, in \
+             which capture.tables are then captured",
+        );
+    }
+    let is_same = own == application
+        || own.canonicalize().is_ok_and(|own| application.canonicalize().is_ok_and(|other| own == other));
+    is_same.then_some(
+        "capture.database and database.path are the same file; set database.path to a file for outboxd alone, or remove \
+         capture.database to keep the outbox in the application's",
+    )
 }
 
 fn tenant_errors(config: &Config, violations: &mut Vec<Violation>) {
@@ -237,6 +266,10 @@ fn warnings(config: &Config) -> Vec<Violation> {
         nats_warnings(config, &mut violations);
     } else {
         stream_only_warnings(&config.relay, &mut violations);
+    }
+    if config.capture.database.is_some() && config.capture.declarations().is_empty() {
+        let message = "capture.database is set, but no table is declared; set capture.tables, or pass --capture TABLE";
+        violations.push((&["capture.database"], message.into()));
     }
     retention_warnings(config, &mut violations);
     http_warnings(config, &mut violations);

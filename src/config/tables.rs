@@ -3,7 +3,7 @@
 //! A key of a repeated table, or of a table nested in one, has a value per table. It is addressed by its [`Key`] and
 //! the index of the table. Every other key has the index 0.
 
-use crate::config::keys::{Config, Inbox, KEYS, Key, Webhook};
+use crate::config::keys::{CaptureTable, Config, Inbox, KEYS, Key, Webhook};
 use crate::config::value::Value;
 
 /// The maximum number of `[[webhook]]` tables.
@@ -39,7 +39,15 @@ pub const WEBHOOK: RepeatedTable = RepeatedTable {
     label: Some(|config, index| &config.webhooks[index].name),
 };
 
-pub const REPEATED_TABLES: [&RepeatedTable; 2] = [&INBOX, &WEBHOOK];
+pub const CAPTURE_TABLE: RepeatedTable = RepeatedTable {
+    name: "capture.table",
+    max: 4_096,
+    len: |config| config.capture.table.len(),
+    push: |config| config.capture.table.push(CaptureTable::default()),
+    label: Some(|config, index| &config.capture.table[index].name),
+};
+
+pub const REPEATED_TABLES: [&RepeatedTable; 3] = [&INBOX, &WEBHOOK, &CAPTURE_TABLE];
 
 pub(super) fn inbox(config: &mut Config, index: usize) -> &mut Inbox {
     match index {
@@ -55,7 +63,8 @@ pub(super) fn webhook(config: &mut Config, index: usize) -> &mut Webhook {
 impl RepeatedTable {
     /// Returns the repeated table that a dotted path names or lies in.
     pub fn of(path: &str) -> Option<&'static Self> {
-        REPEATED_TABLES.into_iter().find(|table| path.split('.').next() == Some(table.name))
+        let is_inside = |rest: &str| rest.is_empty() || rest.starts_with('.');
+        REPEATED_TABLES.into_iter().find(|table| path.strip_prefix(table.name).is_some_and(is_inside))
     }
 
     /// Returns whether the default configuration has no such table.

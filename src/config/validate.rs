@@ -246,6 +246,11 @@ pub(super) fn event_pattern(text: &str) -> Result<(), String> {
     }
 }
 
+/// Checks the name of a table or column.
+pub(super) fn sql_name(text: &str) -> Result<(), String> {
+    if text.is_empty() { Err("it is empty".into()) } else { Ok(()) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::config::keys::{HANDLER_KEYS, Handler, Key};
 use outboxd_core::backoff::Jitter;
+use outboxd_core::capture::Image;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
@@ -261,6 +262,7 @@ macro_rules! choices {
 }
 
 choices! {
+    Image { After = "after", Both = "both", Key = "key" }
     Synchronous { Full = "full", Normal = "normal" }
     BodyFormat { Envelope = "envelope", CloudEvents = "cloudevents" }
     Jitter { Full = "full", None = "none" }

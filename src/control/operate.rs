@@ -125,6 +125,11 @@ pub fn execute(
         Request::WaitingDiscard { ids, reason } => {
             Outcome::Rows(waiting::discard(tx, inboxes, actor, ids, reason, now)?)
         }
+        Request::CaptureAdd { .. } | Request::CaptureRefresh { .. } | Request::CaptureRemove { .. }
+            if let Err(refusal) = capture::external::report::require_inline(tx) =>
+        {
+            return Err(refusal);
+        }
         Request::CaptureAdd { definition, dry_run, skip_refused } => {
             Outcome::Captures(vec![captures::add(tx, actor, definition, *dry_run, *skip_refused)?])
         }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::Services;
 use crate::control::status::Status;
-pub use catalog::{LATE_SECONDS, ProblemKind, STARTUP_SECONDS, backlog, finish_maintenance};
+pub use catalog::{LATE_SECONDS, LONG_LOG_ROWS, ProblemKind, STARTUP_SECONDS, backlog, finish_maintenance};
 pub(super) use catalog::{Problem, find};
 use description::Description;
 pub use diagnosis::{Diagnosis, merge};

@@ -14,13 +14,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
+use crate::daemon::declared_captures;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::routine;
 use debounce::{Debounce, Due};
 use outboxd_core::capture::backfill::missed;
+use outboxd_core::capture::declared::Declarations;
 use outboxd_core::capture::health::{self, CaptureHealth, CaptureProblem, SchemaStamp, TableDefinition};
 use outboxd_core::capture::{self, CaptureResult, sidecar};
 use outboxd_core::event::{Millis, time};
@@ -49,20 +51,32 @@ const ACTOR: &str = "outboxd";
 pub(super) async fn run(
     context: DatabaseContext,
     may_update: bool,
+    mut declarations: watch::Receiver<Arc<Declarations>>,
     settled: Option<SettledSchema>,
     updating: Arc<Mutex<()>>,
 ) {
     let mut debounce = settled.map(|settled| Debounce::resume(settled, Instant::now())).unwrap_or_default();
     let mut monitor = Monitor { context, may_update, state: CheckState::default() };
-    let mut seen = None;
+    let (mut seen, mut is_declared) = (None, false);
     loop {
-        let now = monitor.context.clock.now();
+        let (now, next) = (monitor.context.clock.now(), Instant::now() + POLL_INTERVAL);
+        is_declared &= !declarations.has_changed().unwrap_or(false);
         // Other tasks report a database that cannot be read.
         if let Ok(stamp) = monitor.context.store.read_for_monitoring(SchemaStamp::read).await {
             if seen.replace(stamp) != Some(stamp) {
                 monitor.handle_change().await;
             }
-            if let Some(due) = debounce.observe(stamp, Instant::now()) {
+            let due = debounce.observe(stamp, Instant::now());
+            // A schema that keeps changing may have tables that exist only during a migration, but must not wait forever.
+            if due.is_some() || !is_declared && debounce.is_finished() {
+                let (_updating, declared) = (updating.lock().await, declarations.borrow_and_update().clone());
+                is_declared = match declared_captures::apply(&monitor.context, &declared).await {
+                    // The check of the captures reports what is wrong with their records.
+                    Ok(()) | Err(StoreError::Refused(_)) => true,
+                    Err(_) => false,
+                };
+            }
+            if let Some(due) = due {
                 let _updating = updating.lock().await;
                 match monitor.check(due, stamp).await {
                     Ok(Some(checked)) => debounce.finish(checked),
@@ -79,7 +93,14 @@ pub(super) async fn run(
             }
             monitor.report(now).await;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        if debounce.is_finished() && !declarations.borrow().is_empty() {
+            let _updating = updating.lock().await;
+            if let Err(error) = declared_captures::backfill(&monitor.context, next).await {
+                let tenant = monitor.context.shared_status.tenant();
+                tracing::warn!(tenant, error = %chain(&error), "cannot backfill a declared table; retrying");
+            }
+        }
+        tokio::time::sleep_until(next.into()).await;
     }
 }
 

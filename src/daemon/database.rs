@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use crate::config::{Config, Watch};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::inboxes::{self, HandlerProblem, RunningInboxes};
+use crate::daemon::log_capture::LogCapture;
 use crate::daemon::monitors::Monitors;
 use crate::daemon::pause::follow_pause;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
@@ -46,6 +47,8 @@ pub(super) struct Database {
     /// Notified when the pause stored in the database may have changed.
     pub(super) pause_changed: Arc<Notify>,
     pub(super) monitors: Monitors,
+    /// Present if another file is captured.
+    log_capture: Option<LogCapture>,
     context: DatabaseContext,
     relay: ActorSlot<RelayMsg>,
     watcher: Option<CommitWatcher>,
@@ -82,6 +85,7 @@ impl Database {
         // Without a relay there is no leader election, so the consumers need not wait for one.
         let is_leader = watch::Sender::new(!has_relay);
         let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &is_leader);
+        let leadership = is_leader.subscribe();
         let gate = broker.restore_gate(&context, &config).await;
         let args = RootArgs {
             context: context.clone(),
@@ -109,8 +113,9 @@ impl Database {
             tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
             tasks.spawn(gate.run(context.clone(), source.clone(), has_relay));
         }
-        let mut monitors = Monitors::new(context.clone(), config.capture.restore);
+        let mut monitors = Monitors::new(context.clone(), &config.capture);
         if config.tenant.is_none() {
+            monitors.declare().await;
             monitors.start(None);
         }
         shared_status.update(|status| {
@@ -126,6 +131,7 @@ impl Database {
             inboxes,
             pause_changed,
             monitors,
+            log_capture: None,
             context,
             relay,
             watcher: None,
@@ -133,6 +139,10 @@ impl Database {
         };
         if let Some(commits) = commits {
             database.watch_commits(commits, config.database.watch).await.map_err(store_failure)?;
+        }
+        if config.tenant.is_none() {
+            database.log_capture =
+                LogCapture::start(&database.context, &config, leadership).await.map_err(store_failure)?;
         }
         Ok(database)
     }
@@ -155,6 +165,7 @@ impl Database {
 
     /// Like [`close`](Self::close), but leaves the store open.
     pub(super) async fn stop(&mut self, in_flight: bool) {
+        self.stop_capture().await;
         self.monitors.stop().await;
         self.tasks.shutdown().await;
         self.actors.stop(in_flight).await;
@@ -165,11 +176,20 @@ impl Database {
         }
     }
 
+    /// Stops reading the change log of another file, and closes that file.
+    pub(super) async fn stop_capture(&mut self) {
+        if let Some(capture) = self.log_capture.take() {
+            capture.stop().await;
+        }
+    }
+
     /// Applies a new configuration. It governs everything that is committed after this returns.
     pub(super) async fn reconfigure_actors(&self, config: &Config) {
         self.actors.reconfigure(SettingsUpdate::Durability(durability(config)));
         self.actors.reconfigure(SettingsUpdate::Relay(Arc::new(relay_settings(config, &self.source))));
         self.actors.reconfigure(SettingsUpdate::Retention(retention_policy(config)));
+        self.monitors.reconfigure(&config.capture);
+        self.log_capture.iter().for_each(|capture| capture.reconfigure(config));
         self.actors.flush().await;
         self.status.update(|status| status.rate_limit = describe_rate_limit(config));
     }

@@ -155,6 +155,7 @@ impl Daemon {
         tracing::info!(requested_by = pid, "closing the database for maintenance");
         self.database.status.update(|status| status.phase = DatabasePhase::Maintenance);
         self.store.set(None);
+        self.database.stop_capture().await;
         let Some(is_drained) = self.drain().await else { return ControlFlow::Continue(()) };
         self.close(is_drained).await;
 

@@ -18,9 +18,11 @@
 mod broker;
 mod capture_monitor;
 mod database;
+mod declared_captures;
 mod duplicate_source;
 pub mod embedded;
 mod inboxes;
+mod log_capture;
 mod maintenance;
 mod monitors;
 mod pause;

@@ -6,21 +6,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
-use crate::daemon::{capture_monitor, schema_repair};
+use crate::config::keys::Capture;
+use crate::daemon::{capture_monitor, declared_captures, schema_repair};
 use crate::database::DatabaseContext;
+use outboxd_core::capture::declared::Declarations;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::inspect::SettledSchema;
 
 /// How long closing a file waits for an update of its captures, which may scan a table.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How long the start of the daemon waits for the declared captures.
+const DECLARE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A handle to the tasks, which are aborted when it is dropped.
 pub(super) struct Monitors {
     context: DatabaseContext,
     may_update_captures: bool,
+    declarations: watch::Sender<Arc<Declarations>>,
     /// Names the tenant in the commands that the tasks suggest.
     target: Arc<Target>,
     /// Held during an update of the captures.
@@ -29,10 +35,11 @@ pub(super) struct Monitors {
 }
 
 impl Monitors {
-    pub(super) fn new(context: DatabaseContext, may_update_captures: bool) -> Self {
+    pub(super) fn new(context: DatabaseContext, capture: &Capture) -> Self {
         Self {
             context,
-            may_update_captures,
+            may_update_captures: capture.restore,
+            declarations: watch::Sender::new(Arc::new(capture.inline_declarations())),
             target: Target::current(),
             updating: Arc::default(),
             tasks: JoinSet::new(),
@@ -46,11 +53,30 @@ impl Monitors {
             self.tasks.spawn(self.target.clone().scope(capture_monitor::run(
                 context,
                 self.may_update_captures,
+                self.declarations.subscribe(),
                 settled,
                 updating,
             )));
             self.tasks.spawn(self.target.clone().scope(schema_repair::run(self.context.clone(), settled)));
         }
+    }
+
+    /// Applies the declarations without waiting for the schema to settle, so that the next changes have events.
+    pub(super) async fn declare(&self) {
+        let declarations = self.declarations.borrow().clone();
+        if !declarations.is_empty() {
+            let apply = async {
+                let _updating = self.updating.lock().await;
+                declared_captures::apply(&self.context, &declarations).await
+            };
+            // The monitor tries again.
+            let _ = tokio::time::timeout(DECLARE_TIMEOUT, apply).await;
+        }
+    }
+
+    pub(super) fn reconfigure(&self, capture: &Capture) {
+        let next = Arc::new(capture.inline_declarations());
+        self.declarations.send_if_modified(|current| std::mem::replace(current, next.clone()) != next);
     }
 
     /// Waits for an update in progress. Its first commit makes the file look idle, before missed changes are recorded.

@@ -31,6 +31,7 @@ impl From<&Config> for InspectSettings {
             ordered,
             retention: retention_policy(config),
             updates_captures: config.capture.restore,
+            declarations: Arc::new(config.capture.inline_declarations()),
             checkpoints: config.database.checkpoint != Checkpoint::Off,
             empties_abandoned_wal: true,
         }
@@ -110,7 +111,8 @@ mod tests {
         let (rules, durability, keep) =
             (relay_settings(config, "plant-a"), durability(config), retention_policy(config));
         let text = format!(
-            "{connection:?} {inbox:?} {subscription:?} {rules:?} {durability:?} {keep:?} {:?} {}",
+            "{connection:?} {inbox:?} {subscription:?} {rules:?} {durability:?} {keep:?} {:?} {:?} {}",
+            config.capture.declarations(),
             http_settings(config),
             config.log.level
         );
@@ -143,6 +145,7 @@ mod tests {
         let is_ignored = |key: &Key| ["inbox.on_gap", "inbox.gap_wait"].contains(&key.path);
         for key in KEYS.iter().filter(|key| key.class != ReloadClass::Restart && !is_ignored(key)) {
             let mut config = Config { webhooks: vec![Webhook::default()], ..Config::default() };
+            config.capture.table.push(Default::default());
             let before = component_settings(&config);
             let field = (key.field)(&mut config, 0);
             let value = different(key, field.value());

@@ -38,6 +38,7 @@ impl Daemon {
     /// Shuts down gracefully and returns the exit code.
     pub(super) async fn stop(mut self) -> u8 {
         self.begin_shutdown();
+        self.database.stop_capture().await;
         let (ingest, store) = (self.services.database.ingest.clone(), self.database.store.clone());
         let actors = self.database.actors.drain();
         let drain = async {

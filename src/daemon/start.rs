@@ -240,6 +240,10 @@ async fn open(
     notifier: &Notifier,
 ) -> Result<(Store, Option<SharedLock>), StartError> {
     let (path, may_wait) = (&config.database.path, signals.is_from_process());
+    if config.capture.database.is_some() && path.try_exists().is_ok_and(|exists| !exists) {
+        outboxd_core::maintenance::init(path, &config.source, false).map_err(store_failure)?;
+        tracing::info!(database = %path.display(), "created outboxd's own database");
+    }
     let attempts = async {
         let mut reported = "";
         loop {

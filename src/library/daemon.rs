@@ -243,6 +243,13 @@ impl Builder {
                 run = suggest!(Run)
             )));
         }
+        // Closing the application's file would release the locks that the host's own connections have on it.
+        if loaded.config.capture.database.is_some() {
+            let run = suggest!(Run);
+            return Err(Error::Config(format!(
+                "capture.database needs a process of its own; remove it, or use `{run}`"
+            )));
+        }
         embedded::start(loaded, options).map(|inside| Daemon(Some(inside))).map_err(Error::Ended)
     }
 }

@@ -110,6 +110,20 @@ impl WalNotifier {
 
 /// Has no values, for the same reason as [`WalNotifier`].
 #[derive(Debug)]
+pub(crate) enum FileNotifier {}
+
+impl FileNotifier {
+    pub(crate) fn new(_: &Path) -> io::Result<Option<Self>> {
+        Ok(None)
+    }
+
+    pub(crate) fn wait(&self, _: Duration) -> bool {
+        match *self {}
+    }
+}
+
+/// Has no values, for the same reason as [`WalNotifier`].
+#[derive(Debug)]
 pub(crate) enum DirectoryNotifier {}
 
 impl DirectoryNotifier {

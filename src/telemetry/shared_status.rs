@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::humanize::abridged;
 pub use database::{
-    ConsumerState, ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus,
+    CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus,
     ParkedAggregate, RelayRole, SharedDatabaseStatus, Verdicts,
 };
 use outboxd_core::event::time;

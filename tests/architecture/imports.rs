@@ -23,7 +23,7 @@ const CORE_LAYERS: Layers = &[
     ("schema", &["event", "limits", "sqlite"]),
     ("outbox", &["event", "jetstream", "limits", "schema", "sqlite", "text"]),
     ("enqueue", &["event", "outbox", "sqlite"]),
-    ("capture", &["event", "limits", "outbox", "schema", "sqlite", "suggestion"]),
+    ("capture", &["event", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
     ("example", &["event", "limits", "outbox", "schema", "sqlite"]),
     ("inbox", &["backoff", "capture", "event", "example", "jetstream", "limits", "outbox", "schema", "sqlite", "text"]),
     ("webhook", &["backoff", "event", "inbox", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "suggestion", "text"]),
@@ -31,6 +31,7 @@ const CORE_LAYERS: Layers = &[
     ("leader", &["event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),
     ("maintenance", &["capture", "event", "example", "inbox", "jetstream", "leader", "limits", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
     ("tenants", &["backoff", "capture", "event", "jetstream", "leader", "limits", "maintenance", "outbox", "platform", "schema", "sqlite", "suggestion", "text", "webhook"]),
+    ("log_reader", &["capture", "event", "maintenance", "schema", "sqlite", "tenants"]),
     ("lib", &["enqueue", "maintenance", "sqlite"]),
 ];
 

@@ -51,7 +51,7 @@ pub enum BackfillKind {
 }
 
 impl BackfillKind {
-    fn event_type(self, plan: &TriggerPlan) -> String {
+    pub(super) fn event_type(self, plan: &TriggerPlan) -> String {
         let kind = match self {
             Self::Snapshot => "snapshot",
             Self::Updated => "updated",
@@ -73,7 +73,7 @@ pub struct BackfillProgress {
 /// A value of the cursor, in a form that JSON preserves exactly.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-enum CursorValue {
+pub(super) enum CursorValue {
     Integer(i64),
     Text(String),
     Blob(Vec<u8>),
@@ -315,19 +315,22 @@ impl<'a> BatchWriter<'a> {
     }
 }
 
-/// Explains an error that is caused by a collation or function which only the application defines.
-fn refuse_if_unreadable(table: &str, error: &rusqlite::Error) -> Result<()> {
+/// Returns SQLite's message if a statement needs a collation or function that only the application defines.
+pub(super) fn missing_definition(error: &rusqlite::Error) -> Option<String> {
     let reason = match error {
         rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
         other => other.to_string(),
     };
-    let remedy = if reason.contains("no such collation") {
-        ""
-    } else if reason.contains("no such function") || reason.contains("unknown function") {
-        "exclude the generated column that calls it, or "
-    } else {
-        return Ok(());
-    };
+    ["no such collation", "no such function", "unknown function"]
+        .iter()
+        .any(|text| reason.contains(text))
+        .then_some(reason)
+}
+
+/// Explains an error that is caused by a collation or function which only the application defines.
+fn refuse_if_unreadable(table: &str, error: &rusqlite::Error) -> Result<()> {
+    let Some(reason) = missing_definition(error) else { return Ok(()) };
+    let remedy = if reason.contains("collation") { "" } else { "exclude the generated column that calls it, or " };
     Err(StoreError::Refused(format!(
         "only the application can read the rows of {table} ({reason}); {remedy}let the application update every row"
     )))
@@ -335,7 +338,7 @@ fn refuse_if_unreadable(table: &str, error: &rusqlite::Error) -> Result<()> {
 
 /// Returns the WHERE clause for the rows after a cursor, whose values are the parameters from `?1`. A row with NULL in
 /// its key has no events; the inbox may have written it.
-fn where_after(plan: &TriggerPlan, cursor: &[CursorValue]) -> String {
+pub(super) fn where_after(plan: &TriggerPlan, cursor: &[CursorValue]) -> String {
     let fits = plan.key.iter().map(|key| format!("({})", plan.is_valid_key_part(key, "x")));
     // The collations go with the parameters: SQLite does not search an index for a row value whose columns have a
     // COLLATE.
@@ -348,7 +351,7 @@ fn where_after(plan: &TriggerPlan, cursor: &[CursorValue]) -> String {
     format!("WHERE {}", fits.chain(later).collect::<Vec<_>>().join(" AND "))
 }
 
-fn order_by(plan: &TriggerPlan) -> String {
+pub(super) fn order_by(plan: &TriggerPlan) -> String {
     let terms: Vec<String> = cursor_columns(plan).into_iter().map(|(column, collate)| column + &collate).collect();
     format!("ORDER BY {}", terms.join(", "))
 }
@@ -356,7 +359,7 @@ fn order_by(plan: &TriggerPlan) -> String {
 /// Returns the columns of the cursor, each with its COLLATE clause. They are those of a unique index within the key, so
 /// their order is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not
 /// change.
-fn cursor_columns(plan: &TriggerPlan) -> Vec<(String, String)> {
+pub(super) fn cursor_columns(plan: &TriggerPlan) -> Vec<(String, String)> {
     let in_key = |(name, _): &(String, String)| plan.key.iter().any(|key| key.name.eq_ignore_ascii_case(name));
     let mut terms = plan.key.iter().map(|key| (format!("x.{}", quote(&key.name)), String::new())).collect();
     for unique in &plan.uniques {

@@ -26,18 +26,22 @@ impl UniqueConstraint {
 
     /// Returns a condition that is true for a row `x` that cannot exist beside `NEW`.
     fn conflict(&self) -> String {
+        self.conflict_of(&|name| column("x", name), &|name| column("NEW", name))
+    }
+
+    /// Like [`Self::conflict`], given the expressions for a column of the stored row and of the new one.
+    pub(super) fn conflict_of(&self, stored: &dyn Fn(&String) -> String, new: &dyn Fn(&String) -> String) -> String {
         match self {
             Self::Columns(columns) => {
                 let equal = |(name, collation): &(String, String)| {
-                    format!("{} = {} COLLATE {}", column("x", name), column("NEW", name), quote(collation))
+                    format!("{} = {} COLLATE {}", stored(name), new(name), quote(collation))
                 };
                 columns.iter().map(equal).collect::<Vec<_>>().join(" AND ")
             }
             Self::Rowid(name) => format!("x.{name} = NEW.{name}"),
             Self::Expression { terms, filter, columns } => {
                 // An expression is evaluated for NEW by selecting it from a copy of that row, so it needs no rewriting.
-                let row: Vec<String> =
-                    columns.iter().map(|c| format!("{} AS {}", column("NEW", c), quote(c))).collect();
+                let row: Vec<String> = columns.iter().map(|c| format!("{} AS {}", new(c), quote(c))).collect();
                 let from = if row.is_empty() { String::new() } else { format!(" FROM (SELECT {})", row.join(", ")) };
                 let terms = terms.iter().map(|term| format!("({term}) = (SELECT {term}{from})"));
                 let filter = filter.iter().map(|filter| format!("({filter}) AND (SELECT {filter}{from})"));

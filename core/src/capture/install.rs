@@ -43,8 +43,16 @@ fn replace(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &CaptureSpec, p
     }
     drop_triggers(tx, &plan.table, &KINDS)?;
     drop_triggers(tx, &plan.table, &[TRACKER])?;
+    create_triggers(tx, &plan.table, &plan.triggers())
+}
+
+/// Creates triggers, and checks that the table can still be written.
+///
+/// # Errors
+/// [`StoreError::Refused`] if it cannot. Some of the triggers may exist then.
+pub(super) fn create_triggers(tx: &Transaction<'_>, table: &str, triggers: &[(String, String)]) -> Result<()> {
     // A statement may need a function or collation that only the application has. It cannot be checked then.
-    let mut writes = table::sample_writes(tx, &plan.table)?;
+    let mut writes = table::sample_writes(tx, table)?;
     writes.retain(|sql| tx.prepare(sql).is_ok());
     let unwritable = |error: rusqlite::Error| {
         let reason = match error {
@@ -52,14 +60,13 @@ fn replace(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &CaptureSpec, p
             other => other.to_string(),
         };
         StoreError::Refused(format!(
-            "{} could not be written with capture triggers ({reason}); check the expressions of its unique indexes, \
+            "{table} could not be written with capture triggers ({reason}); check the expressions of its unique indexes, \
              and run `{check}`",
-            plan.table,
             check = suggest!(DbCheck)
         ))
     };
-    for (_, sql) in plan.triggers() {
-        match tx.execute_batch(&sql) {
+    for (_, sql) in triggers {
+        match tx.execute_batch(sql) {
             Err(error @ rusqlite::Error::SqlInputError { .. }) => return Err(unwritable(error)),
             other => other.step(STEP)?,
         }

@@ -111,7 +111,7 @@ impl InstalledTriggers {
 }
 
 /// Returns the columns of `CREATE TRIGGER name BEFORE UPDATE OF columns ON`.
-fn tracked_columns(sql: &str) -> Vec<String> {
+pub(super) fn tracked_columns(sql: &str) -> Vec<String> {
     let list = tokens(sql).into_iter().skip(6).take_while(|token| !token.text.eq_ignore_ascii_case("on"));
     list.step_by(2).map(|token| unquoted(token.text).into_owned()).collect()
 }

@@ -8,6 +8,8 @@
 //! | `installed`, `drift`, `columns`, `secrets` | Detect schema changes and decide what to publish afterwards |
 //! | `fault`, `health` | Say what is wrong with a capture, and find those that need attention |
 //! | `install`, `recover` | Create the triggers, and recover a record that was lost |
+//! | `declared` | Apply the captures that the configuration declares |
+//! | `external` | Capture the tables of another file, through a change log |
 //! | `report` | The results of the commands |
 //! | `backfill` | Write an event for every existing row |
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
@@ -22,8 +24,10 @@
 pub mod backfill;
 mod columns;
 mod conflicts;
+pub mod declared;
 mod drift;
 mod emit;
+pub mod external;
 mod fault;
 pub mod health;
 mod index_sql;
@@ -49,6 +53,7 @@ use rusqlite::{Connection, Transaction};
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 use drift::{Drift, Initiator};
 pub use fault::{CaptureFault, Difference};
 use record::{Record, find, not_captured, recorded};
@@ -57,7 +62,7 @@ pub(crate) use recover::{lost_tables, recover_captures, restore_lost, upgrade_tr
 pub use report::{CaptureInfo, CaptureResult, CaptureState, DriftState};
 pub use spec::CaptureOptions;
 use spec::CaptureSpec;
-pub use table::application_tables;
+pub use table::{application_tables, belongs_to_tool};
 pub use triggers::Image;
 use triggers::{INBOX_APPLIES, KINDS};
 
@@ -346,33 +351,31 @@ pub fn remove(
 pub fn list(conn: &Connection) -> Result<Vec<CaptureInfo>> {
     let show = |drift: Drift| {
         let detail = drift.fault(conn)?.map(|fault| fault.with_remedy());
-        let Drift { name, spec, .. } = drift;
-        Ok(CaptureInfo {
-            table: name,
-            withheld: withheld_from_events(&spec),
-            aggregate_type: spec.aggregate_type,
-            key: spec.key,
-            image: spec.image,
-            exclude: spec.exclude,
-            inbound: spec.inbound,
-            columns: spec.only.unwrap_or_default(),
-            follow: spec.follow,
-            skip_unchanged: spec.skip_unchanged,
-            by_name: spec.by_name,
-            state: if detail.is_some() { DriftState::Drift } else { DriftState::Ok },
-            detail: detail.unwrap_or_default(),
-        })
+        Ok(CaptureInfo::new(drift.name, drift.spec, detail))
     };
+    if let Some(report) = external::report::Report::read(conn)? {
+        return Ok(report.list());
+    }
     Drift::detect_all(conn, Initiator::Operator)?.into_iter().map(show).collect()
+}
+
+/// Returns why `capture add --all` leaves out a table that could be captured by name.
+pub fn reason_to_leave_out(conn: &Connection, table: &str) -> Result<Option<String>> {
+    if find_even_if_lost(conn, table)?.is_some() || table::has_primary_key(conn, table)? {
+        return Ok(None);
+    }
+    let key = split_rejection(table::default_key(conn, table))?.unwrap_or_default();
+    Ok((!key.is_empty()).then(|| {
+        format!(
+            "{table} has no primary key; to capture it by its unique columns, run `{}`",
+            suggest!(CaptureAdd, table, "--key", key.join(","))
+        )
+    }))
 }
 
 /// Returns the options of `capture add` that correspond to the stored record of `table`.
 pub(crate) fn flags_of_record(table: &str, record: &str) -> Vec<String> {
     serde_json::from_str::<CaptureSpec>(record).map(|spec| spec.flags(table)).unwrap_or_default()
-}
-
-fn withheld_from_events(spec: &CaptureSpec) -> Vec<String> {
-    if spec.image == Image::Key { Vec::new() } else { spec.withheld.clone() }
 }
 
 /// Returns the table and text of each warning about what the captures publish.

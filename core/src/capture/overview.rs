@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::backfill::missed;
 use super::backfill::position::BackfillPosition;
 use super::drift::{Drift, Initiator};
+use super::external::report::Report;
 use super::secrets::{extends, suggests_secret};
 use super::spec::{CaptureSpec, contains};
 use super::{CaptureFault, Image, recorded, sidecar};
@@ -74,6 +75,9 @@ pub struct CaptureDrift {
 /// Returns all captures, ordered by table. Counting the rows of unfinished backfills stops after `time_limit`.
 pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("list the captures")?;
+    if let Some(report) = Report::read(conn)? {
+        return report.overview(conn);
+    }
     let (started, missed) = (Instant::now(), missed::list(conn)?);
     let describe = |(table, recorded): (String, CaptureSpec)| -> Result<CaptureOverview> {
         let backfill = BackfillPosition::read(conn, &table, &recorded, time_limit.saturating_sub(started.elapsed()))?;
@@ -84,7 +88,7 @@ pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOvervi
         // The columns are shown as they are published without an operator's refresh.
         let Drift { spec, .. } = Drift::detect(conn, table.clone(), recorded, Initiator::Daemon)?;
         Ok(CaptureOverview {
-            columns: spec.columns.iter().map(|name| column(&table, &spec, name)).collect(),
+            columns: columns(&table, &spec),
             missed: missed.iter().any(|missed| missed.table == table),
             aggregate_type: spec.aggregate_type,
             image: spec.image,
@@ -104,6 +108,10 @@ pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOvervi
     }
     all.sort_by(|a, b| a.table.cmp(&b.table));
     Ok(all)
+}
+
+pub(super) fn columns(table: &str, spec: &CaptureSpec) -> Vec<CapturedColumn> {
+    spec.columns.iter().map(|name| column(table, spec, name)).collect()
 }
 
 fn column(table: &str, spec: &CaptureSpec, name: &str) -> CapturedColumn {

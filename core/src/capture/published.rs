@@ -3,7 +3,7 @@
 use rusqlite::Connection;
 
 use super::drift::{Drift, Initiator};
-use super::triggers::KeyColumn;
+use super::triggers::{KeyColumn, TriggerPlan};
 use super::{capture_of, not_captured, recorded, split_rejection};
 use crate::sqlite::error::Result;
 
@@ -48,8 +48,13 @@ pub(crate) fn list(conn: &Connection, tables: &[String]) -> Result<(Vec<Publishe
 }
 
 fn describe(conn: &Connection, drift: &Drift) -> Result<PublishedTable> {
-    let (_, plan) = drift.plan(conn)?;
-    let labelled = |name: &String| (name.clone(), plan.labels.get(name).unwrap_or(name).clone());
-    let columns = plan.image_columns().into_iter().map(labelled).collect();
-    Ok(PublishedTable { name: plan.table, aggregate_type: plan.aggregate_type, key: plan.key, columns })
+    Ok(drift.plan(conn)?.1.into())
+}
+
+impl From<TriggerPlan> for PublishedTable {
+    fn from(plan: TriggerPlan) -> Self {
+        let labelled = |name: &String| (name.clone(), plan.labels.get(name).unwrap_or(name).clone());
+        let columns = plan.image_columns().into_iter().map(labelled).collect();
+        Self { name: plan.table, aggregate_type: plan.aggregate_type, key: plan.key, columns }
+    }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::fault::Difference;
+use super::spec::CaptureSpec;
 use super::triggers::Image;
 
 /// A capture as `capture list` shows it.
@@ -26,6 +27,27 @@ pub struct CaptureInfo {
     pub state: DriftState,
     /// What has drifted and what to do, or empty.
     pub detail: String,
+}
+
+impl CaptureInfo {
+    /// `fault` says why the capture does not match its table.
+    pub(super) fn new(table: String, spec: CaptureSpec, fault: Option<String>) -> Self {
+        Self {
+            table,
+            withheld: if spec.image == Image::Key { Vec::new() } else { spec.withheld },
+            aggregate_type: spec.aggregate_type,
+            key: spec.key,
+            image: spec.image,
+            exclude: spec.exclude,
+            inbound: spec.inbound,
+            columns: spec.only.unwrap_or_default(),
+            follow: spec.follow,
+            skip_unchanged: spec.skip_unchanged,
+            by_name: spec.by_name,
+            state: if fault.is_some() { DriftState::Drift } else { DriftState::Ok },
+            detail: fault.unwrap_or_default(),
+        }
+    }
 }
 
 /// Whether a capture matches its table.

@@ -84,6 +84,12 @@ pub(crate) struct CaptureSpec {
     /// Without `follow`: renamed columns, and the names that events use for them until `capture refresh`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) labels: BTreeMap<String, String>,
+    /// The options in the configuration that the record was made from. `None` if `capture add` made it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) declared: Option<Box<CaptureOptions>>,
+    /// The table is in another file, and its triggers write to a change log.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_logged: bool,
 }
 
 /// Finds a name as SQLite does, ignoring ASCII case, and returns its spelling in the list.

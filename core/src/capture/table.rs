@@ -52,7 +52,7 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
     let has_rowid_key = !conn.exists("SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'", [table]).step(STEP)?;
     let key_index = key_index(&spec.key, &uniques).unwrap_or_default();
     let key_column = |column: &Column| {
-        check_key_type(table, column, kind.strict)?;
+        check_key_type(table, column, kind.strict, spec.is_logged)?;
         let is_rowid = column.pk > 0 && has_rowid_key;
         let collation = key_index.iter().find(|(name, _)| *name == column.name).map_or("BINARY", |(_, name)| name);
         let is_nullable = !is_rowid && !column.is_not_null;
@@ -103,6 +103,13 @@ pub fn application_tables(conn: &Connection) -> Result<Vec<String>> {
     let mut names: Vec<String> = conn.fetch_all(SQL, [], |r| r.get(0)).step(STEP)?;
     names.retain(|name| !is_outboxd_table(&name.to_ascii_lowercase()));
     Ok(names)
+}
+
+/// Returns whether a table is one that a replication tool or a variant of SQLite keeps for itself.
+pub fn belongs_to_tool(table: &str) -> bool {
+    const PREFIXES: [&str; 7] = ["_litestream_", "_litefs_", "_cf_", "libsql_", "crsql_", "__crsql_", "__marmot__"];
+    let table = table.to_ascii_lowercase();
+    PREFIXES.iter().any(|prefix| table.starts_with(prefix)) || table.contains("__crsql_")
 }
 
 pub(crate) fn is_outboxd_table(lowercase_name: &str) -> bool {
@@ -171,7 +178,10 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
     if lower.starts_with("sqlite_") {
         return refused(format!("{name} is a table of SQLite, which can have no triggers"));
     }
-    if lower == ddl::ASSETS.name && schema::meta_get(conn, "assets")?.is_some() {
+    if lower == ddl::ASSETS.name
+        && schema::stored_sql(conn, "outboxd_meta")?.is_some()
+        && schema::meta_get(conn, "assets")?.is_some()
+    {
         return refused(format!("{name} is the example table of outboxd, whose commands write their own events"));
     }
     if let Some(owner) = unknown_owner(conn, &lower)? {
@@ -256,7 +266,7 @@ fn key<'a>(
         found.push(column);
     }
     if found.is_empty() {
-        found.clone_from(&primary);
+        found = if primary.is_empty() { unique_key(columns, uniques) } else { primary.clone() };
     }
     if found.is_empty() {
         return refused(format!(
@@ -279,6 +289,29 @@ fn key<'a>(
     Ok(found)
 }
 
+/// Returns the columns of the shortest unique constraint that allows no NULL, or nothing.
+fn unique_key<'a>(columns: &'a [Column], uniques: &[UniqueConstraint]) -> Vec<&'a Column> {
+    let find = |name: &String| columns.iter().find(|column| column.name == *name && column.is_not_null);
+    let plain = uniques.iter().filter(|unique| matches!(unique, UniqueConstraint::Columns(_)));
+    let keys = plain.filter_map(|unique| unique.columns().into_iter().map(find).collect::<Option<Vec<_>>>());
+    keys.min_by_key(Vec::len).unwrap_or_default()
+}
+
+pub(super) fn has_primary_key(conn: &Connection, table: &str) -> Result<bool> {
+    conn.exists("SELECT 1 FROM pragma_table_info(?1) WHERE pk", [table]).step(STEP)
+}
+
+/// Returns the columns that identify a row unless others are named, or nothing.
+pub(super) fn default_key(conn: &Connection, table: &str) -> Result<Vec<String>> {
+    let columns = columns(conn, &kind(conn, table)?.name)?;
+    let mut key = Vec::from_iter(columns.iter().filter(|column| column.pk > 0));
+    if key.is_empty() {
+        let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
+        key = unique_key(&columns, &indexes(conn, table, &names)?);
+    }
+    Ok(key.into_iter().map(|column| column.name.clone()).collect())
+}
+
 /// Returns the columns and collations of a unique constraint within the key.
 fn key_index<'a>(key: &[String], uniques: &'a [UniqueConstraint]) -> Option<&'a [(String, String)]> {
     uniques.iter().find_map(|unique| match unique {
@@ -290,7 +323,7 @@ fn key_index<'a>(key: &[String], uniques: &'a [UniqueConstraint]) -> Option<&'a 
 }
 
 /// Follows SQLite's rules for column affinity (<https://www.sqlite.org/datatype3.html>, section 3.1).
-fn check_key_type(table: &str, column: &Column, strict: bool) -> Result<()> {
+fn check_key_type(table: &str, column: &Column, strict: bool, allows_reals: bool) -> Result<()> {
     let declared = column.declared.to_ascii_uppercase();
     let has = |words: &[&str]| words.iter().any(|w| declared.contains(w));
     let name = &column.name;
@@ -299,7 +332,7 @@ fn check_key_type(table: &str, column: &Column, strict: bool) -> Result<()> {
             "the key column {name} of {table} has no type, so 1 and '1' would be two rows with one id; give it a type"
         ));
     }
-    if has(&["REAL", "FLOA", "DOUB"]) && !has(&["INT", "CHAR", "CLOB", "TEXT", "BLOB"]) {
+    if !allows_reals && has(&["REAL", "FLOA", "DOUB"]) && !has(&["INT", "CHAR", "CLOB", "TEXT", "BLOB"]) {
         return refused(format!("the key column {name} of {table} holds real numbers, which cannot identify a row"));
     }
     Ok(())

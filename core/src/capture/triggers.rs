@@ -88,7 +88,7 @@ pub(crate) const PREFIX: &str = crate::schema::CAPTURE_TRIGGER_PREFIX;
 pub(crate) const INBOX_APPLIES: &str = "inbox_applies";
 
 /// The aggregate id of a row whose key is an empty text or blob.
-const EMPTY_KEY: &str = "(empty)";
+pub(super) const EMPTY_KEY: &str = "(empty)";
 
 /// How many saved rows are kept for statements that are not finished; more than any nesting of triggers needs.
 const SAVED_ROWS: u32 = 16;
@@ -357,6 +357,10 @@ impl TriggerPlan {
 
     /// Returns FROM and WHERE for the row `x` with exactly this key.
     pub(super) fn row(&self, key: &[String]) -> String {
+        format!("FROM {} AS x WHERE {}", quote(&self.table), self.key_condition(key))
+    }
+
+    pub(super) fn key_condition(&self, key: &[String]) -> String {
         let equal = |(value, key): (&String, &KeyColumn)| {
             let equal = |collation: &str| format!("{} = {value} COLLATE {collation}", column("x", &key.name));
             if key.collation.eq_ignore_ascii_case("BINARY") {
@@ -366,7 +370,7 @@ impl TriggerPlan {
             format!("{} AND {}", equal(&quote(&key.collation)), equal("BINARY"))
         };
         let equal: Vec<String> = key.iter().zip(&self.key).map(equal).collect();
-        format!("FROM {} AS x WHERE {}", quote(&self.table), equal.join(" AND "))
+        equal.join(" AND ")
     }
 
     pub(super) fn key_of(&self, row: &str) -> Vec<String> {

@@ -213,6 +213,10 @@ fn triggers(conn: &Connection) -> Result<Finding> {
 
 fn captures(conn: &Connection) -> Result<Finding> {
     const NAME: &str = "captured tables";
+    // The daemon repairs those of another file, and the status reports what it cannot.
+    if let Some(report) = capture::external::report::Report::read(conn)? {
+        return Ok(Finding::ok(NAME, report.tables().join(", ")));
+    }
     let all = capture::list(conn)?;
     let drifted: Vec<_> = all.iter().filter(|c| c.state != capture::DriftState::Ok).collect();
     if drifted.is_empty() {

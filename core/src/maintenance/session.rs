@@ -11,6 +11,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::backfill::missed;
+use crate::capture::external::report;
 use crate::capture::reconcile::{self, baseline};
 use crate::capture::{self, CaptureResult, Difference, sidecar};
 use crate::maintenance;
@@ -75,6 +76,12 @@ impl Maintenance {
             audit::write(tx, &self.actor, "maintenance", program, "started")?;
             if drop_triggers { capture::drop_triggers(tx, &self.actor) } else { Ok(()) }
         })?;
+        if let Some(path) = report::application_path(&conn)?.filter(|path| drop_triggers && path.exists()) {
+            let mut application = report::open_application(&path, Access::Write)?;
+            let tx = connection::begin(&mut application, &path)?;
+            report::drop_triggers(&tx)?;
+            tx.commit().step("drop the triggers")?;
+        }
         // The command may copy or replace the file, so this applies even if checkpoints are off. SQLite skips it while
         // a replicator is attached.
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).step("enable the final checkpoint")?;

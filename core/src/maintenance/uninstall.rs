@@ -1,9 +1,11 @@
 //! Removes outboxd's tables, triggers and files from a database (`db uninstall`).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
+use crate::capture::external::LOG_TABLE;
+use crate::capture::external::report::{self, Report};
 use crate::maintenance;
 use crate::maintenance::upgrade;
 use crate::schema::dependents::{self, Dependents};
@@ -12,6 +14,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
+use crate::suggest;
 use crate::text::count_with;
 use crate::webhook::{removal, store};
 
@@ -43,9 +46,14 @@ const FILE: &str = "file";
 pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPlan> {
     const STEP: &str = "remove outboxd's schema objects";
     let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    if !report::objects(&conn)?.is_empty() && !schema::was_initialized(&conn)? {
+        return uninstall_log(&mut conn, path, execute, force);
+    }
     let tx = connection::begin(&mut conn, path)?;
     upgrade::outdated(&tx, path)?;
     let mut plan = plan_uninstall(&tx)?;
+    let own_objects = plan.removes.clone();
+    let captured = plan_captured_file(&tx, &mut plan)?;
     let files = [lock_file::lock_path(path)].into_iter().chain(maintenance::session::files(path));
     let files: Vec<_> = files.filter(|file| file.exists()).collect();
     plan.removes.extend(files.iter().map(|file| (FILE.into(), file.display().to_string())));
@@ -64,7 +72,11 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     if !reasons.is_empty() {
         return Err(StoreError::Refused(format!("nothing was removed: {}", reasons.join("; "))));
     }
-    for (kind, name) in plan.removes.iter().filter(|(kind, _)| kind != FILE) {
+    // Without the outbox, nothing would record where the triggers are.
+    if let Some((mut application, path)) = captured {
+        remove_log(&mut application, &path)?;
+    }
+    for (kind, name) in &own_objects {
         tx.execute_batch(&format!("DROP {kind} {}", quote(name))).step(STEP)?;
     }
     if plan.keeps.iter().any(|k| k.starts_with(ddl::OUTBOX.name)) {
@@ -78,6 +90,48 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     }
     plan.done = true;
     Ok(plan)
+}
+
+/// Adds the objects in the file that this outbox captures from, and returns that file.
+fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Option<(Connection, PathBuf)>> {
+    if let Some(outbox) = report::outbox_path(conn)? {
+        plan.keeps.push(format!("{LOG_TABLE} and its triggers: they belong to the outbox {}", outbox.display()));
+    }
+    let Some(report) = Report::read(conn)?.filter(|report| report.application_path().try_exists().unwrap_or(true))
+    else {
+        return Ok(None);
+    };
+    let path = report.application_path();
+    let application = report::open_application(path, Access::Write)?;
+    if !report.owns(&application)? {
+        plan.keeps.push(format!("the triggers in {}: they belong to another outbox", path.display()));
+        return Ok(None);
+    }
+    let objects = report::objects(&application)?.into_iter();
+    plan.removes.extend(objects.map(|(kind, name)| (kind.into(), format!("{name} in {}", path.display()))));
+    plan.unpublished += report.unread(&application)?.unwrap_or(0);
+    Ok(Some((application, path.into())))
+}
+
+/// Uninstalls from an application's file that has only the change log.
+fn uninstall_log(conn: &mut Connection, path: &Path, execute: bool, force: bool) -> Result<UninstallPlan> {
+    let removes = report::objects(conn)?.into_iter().map(|(kind, name)| (kind.into(), name)).collect();
+    let blocker = report::outbox_path(conn)?.filter(|outbox| outbox.exists() && !force).map(|outbox| {
+        let uninstall = suggest!(DbUninstall, "--database", outbox.display());
+        format!("the outbox {} captures this file; run `{uninstall}` instead, or use --force", outbox.display())
+    });
+    match &blocker {
+        _ if !execute => {}
+        Some(reason) => return Err(StoreError::Refused(format!("nothing was removed: {reason}"))),
+        None => remove_log(conn, path)?,
+    }
+    Ok(UninstallPlan { removes, blockers: Vec::from_iter(blocker), done: execute, ..UninstallPlan::default() })
+}
+
+fn remove_log(conn: &mut Connection, path: &Path) -> Result<()> {
+    let tx = connection::begin(conn, path)?;
+    report::uninstall(&tx)?;
+    tx.commit().step("remove the change log")
 }
 
 fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {

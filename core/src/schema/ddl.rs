@@ -174,9 +174,40 @@ pub const IDEMPOTENCY: SchemaObject = table(
 )",
 );
 
-/// Optional tables. Two are created on first use, and two are left over from schema 5, since an upgrade keeps them.
-pub const OPTIONAL_TABLES: [&str; 4] =
-    [IDEMPOTENCY.name, ASSET_VERSIONS.name, "outboxd_inbox_failures", "outboxd_inbox_versions"];
+/// The state of a capture from another file. Created on first use.
+pub const LOG_TABLES: [SchemaObject; 3] = [
+    table(
+        "CREATE TABLE outboxd_log_captures (
+    id             INTEGER PRIMARY KEY,
+    aggregate_type TEXT NOT NULL UNIQUE,
+    record         TEXT NOT NULL,
+    known_rows     INTEGER NOT NULL DEFAULT 0,
+    comparison     TEXT
+)",
+    ),
+    table("CREATE TABLE outboxd_log_layouts (id INTEGER PRIMARY KEY, layout TEXT NOT NULL)"),
+    table(
+        "CREATE TABLE outboxd_log_rows (
+    capture INTEGER NOT NULL,
+    id      TEXT NOT NULL,
+    hash    INTEGER NOT NULL,
+    layout  INTEGER NOT NULL,
+    key     BLOB NOT NULL,
+    PRIMARY KEY (capture, id)
+) WITHOUT ROWID",
+    ),
+];
+
+/// Optional tables. The last two are left over from schema 5, since an upgrade keeps them.
+pub const OPTIONAL_TABLES: [&str; 7] = [
+    IDEMPOTENCY.name,
+    ASSET_VERSIONS.name,
+    LOG_TABLES[0].name,
+    LOG_TABLES[1].name,
+    LOG_TABLES[2].name,
+    "outboxd_inbox_failures",
+    "outboxd_inbox_versions",
+];
 
 /// All required tables except the outbox and `processed_events`.
 pub static TABLES: &[SchemaObject] = &[

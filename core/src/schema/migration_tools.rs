@@ -43,7 +43,6 @@ impl fmt::Display for MigrationTool {
 
 /// Returns the migration tools that manage this database.
 pub fn find(conn: &Connection) -> Result<Vec<MigrationTool>> {
-    const SQL: &str = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?1";
     let known = [
         ("alembic_version", "Alembic", ALEMBIC.to_owned()),
         ("django_migrations", "Django", DJANGO.to_owned()),
@@ -51,6 +50,38 @@ pub fn find(conn: &Connection) -> Result<Vec<MigrationTool>> {
         ("_prisma_migrations", PRISMA, prisma(conn)?),
         ("__drizzle_migrations", "Drizzle", DRIZZLE.to_owned()),
     ];
+    select(conn, known)
+}
+
+/// Like [`find`], for a database that has only the change log.
+pub fn find_for_log(conn: &Connection) -> Result<Vec<MigrationTool>> {
+    let known = [
+        (
+            "alembic_version",
+            "Alembic",
+            "in env.py, give both calls of context.configure this argument: include_name=lambda name, *_: name != \"outboxd_changes\"",
+        ),
+        (
+            "ar_internal_metadata",
+            "Rails",
+            "in config/initializers/outboxd.rb: ActiveRecord::SchemaDumper.ignore_tables += [\"outboxd_changes\"]",
+        ),
+        (
+            "_prisma_migrations",
+            PRISMA,
+            "in prisma.config.ts: experimental: { externalTables: true }, tables: { external: [\"outboxd_changes\"] }",
+        ),
+        ("__drizzle_migrations", "Drizzle", "in drizzle.config.ts: tablesFilter: [\"!outboxd_changes\"]"),
+    ];
+    select(conn, known.map(|(table, name, advice)| (table, name, advice.to_owned())))
+}
+
+/// Returns the tools whose bookkeeping table exists.
+fn select(
+    conn: &Connection,
+    known: impl IntoIterator<Item = (&'static str, &'static str, String)>,
+) -> Result<Vec<MigrationTool>> {
+    const SQL: &str = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?1";
     let mut found = Vec::new();
     for (table, name, advice) in known {
         if conn.exists(SQL, [table]).step("detect migration tools")? {

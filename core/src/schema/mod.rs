@@ -275,6 +275,17 @@ pub(crate) fn meta_set(tx: &Transaction<'_>, key: &str, value: impl ToSql) -> Re
     tx.execute_cached(SQL, (key, value)).map(drop).step("write outboxd_meta")
 }
 
+/// Writes a value to `outboxd_meta` as JSON, or deletes it.
+pub(crate) fn meta_set_json(tx: &Transaction<'_>, key: &str, value: Option<&impl serde::Serialize>) -> Result<()> {
+    match value.map(serde_json::to_string) {
+        Some(Ok(json)) => meta_set(tx, key, json),
+        Some(Err(error)) => Err(StoreError::Refused(format!("cannot store the {key}: {error}"))),
+        None => {
+            tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [key]).map(drop).step("write outboxd_meta")
+        }
+    }
+}
+
 /// Returns the column names of a table or view in order, or an empty list if it does not exist.
 pub(crate) fn columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     conn.fetch_all("SELECT name FROM pragma_table_xinfo(?1) ORDER BY cid", [table], |r| r.get(0))

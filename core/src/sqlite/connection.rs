@@ -332,7 +332,7 @@ fn is_wal(conn: &Connection) -> Result<bool> {
 }
 
 /// Converts the database to WAL mode if necessary. Returns whether it was converted.
-fn ensure_wal_mode(conn: &Connection, path: &Path) -> Result<bool> {
+pub(crate) fn ensure_wal_mode(conn: &Connection, path: &Path) -> Result<bool> {
     if is_wal(conn)? {
         return Ok(false);
     }

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rusqlite::Connection;
 
+use crate::capture::declared::Declarations;
 use crate::capture::health::SchemaStamp;
 use crate::event::Millis;
 use crate::maintenance::retention::clock::ProcessTime;
@@ -58,6 +59,7 @@ pub struct InspectSettings {
     pub retention: [(RetentionClass, Duration); 4],
     /// The value of `capture.restore`.
     pub updates_captures: bool,
+    pub declarations: Arc<Declarations>,
     /// False if a replicator may manage the WAL.
     pub checkpoints: bool,
     /// Whether a WAL is emptied even without `checkpoints` if no other process, and so no replicator, has the file open.
@@ -391,7 +393,7 @@ fn wait_for_commit(path: &Path) {
 }
 
 /// Returns the system time of the last write to a database or its WAL.
-fn last_write(path: &Path) -> Option<Millis> {
+pub(super) fn last_write(path: &Path) -> Option<Millis> {
     // Readers create an empty WAL.
     let wal = sidecar(path, "-wal").metadata().ok().filter(|wal| wal.len() > 0);
     let latest = path.metadata().into_iter().chain(wal).filter_map(|file| file.modified().ok()).max()?;

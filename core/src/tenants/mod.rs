@@ -11,6 +11,7 @@ pub mod inspect;
 pub mod pattern;
 pub mod removal;
 pub mod scheduler;
+pub mod setup;
 pub mod stamp;
 pub mod types;
 

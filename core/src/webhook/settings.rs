@@ -47,13 +47,7 @@ impl WebhookSettings {
 
 /// Returns whether any pattern matches the event type. In a pattern, `*` stands for any text, including dots.
 pub fn matches_event_type(patterns: &[String], event_type: &str) -> bool {
-    patterns.iter().any(|pattern| {
-        let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == event_type };
-        let (inner, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
-        let middle = event_type.strip_prefix(prefix).and_then(|text| text.strip_suffix(suffix));
-        let find_all = |text| inner.split('*').try_fold(text, |text: &str, part| Some(text.split_once(part)?.1));
-        middle.and_then(find_all).is_some()
-    })
+    patterns.iter().any(|pattern| crate::text::matches_pattern(pattern, event_type))
 }
 
 #[cfg(test)]

@@ -14,7 +14,9 @@ use outboxd_core::maintenance::direct;
 
 /// Captures every table of the application with the same options.
 pub(super) fn run(context: &Context, options: &CaptureOptions, dry_run: bool) -> Result<CaptureReport, CliError> {
-    let names = direct::read(context.database(), capture::application_tables)?;
+    direct::read(context.database(), capture::external::report::require_inline)?;
+    let mut names = direct::read(context.database(), capture::application_tables)?;
+    names.retain(|name| !capture::belongs_to_tool(name));
     let progress = Progress::bar(context, "capture", names.len() as u64, "tables");
     let (mut session, mut tables) = (Session::new(context), Vec::new());
     for table in names {

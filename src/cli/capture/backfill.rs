@@ -16,7 +16,9 @@ use crate::control::protocol::Request;
 use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::capture;
 use outboxd_core::capture::backfill::{self, BackfillKind, BackfillProgress, missed};
+use outboxd_core::capture::external::report as external;
 use outboxd_core::maintenance::direct;
+use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
 
 /// Backfills one table.
@@ -26,7 +28,7 @@ pub(super) fn backfill_table(
     kind: BackfillKind,
     dry_run: bool,
 ) -> Result<TableReport, CliError> {
-    let mut result = direct::read(context.database(), |conn| backfill::remaining(conn, table, kind))?;
+    let mut result = direct::read(context.database(), |conn| remaining(conn, table, kind))?;
     if !dry_run {
         Backfill::new(context, kind, result.rows)
             .run(&mut result)
@@ -103,7 +105,19 @@ pub(super) fn backfill_tables(
     Ok(TablesReport { tables: outcomes, if_empty, dry_run, is_partial })
 }
 
+fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress, StoreError> {
+    match external::Report::read(conn)? {
+        Some(report) => {
+            report.backfill_size(&external::open_application(report.application_path(), Access::Read)?, table, kind)
+        }
+        None => backfill::remaining(conn, table, kind),
+    }
+}
+
 fn select(conn: &Connection, which: TableSelection<'_>) -> Result<Vec<String>, StoreError> {
+    if let Some(report) = external::Report::read(conn)? {
+        return Ok(if which == TableSelection::Missed { report.missed() } else { report.tables() });
+    }
     let mut tables = backfill::captured_tables(conn)?;
     if which == TableSelection::Missed {
         // A table without triggers is currently missing changes. Select it so that the summary shows the fix.
@@ -131,7 +145,7 @@ fn run(context: &Context, tables: &[String], kind: BackfillKind, dry_run: bool) 
     for table in tables {
         let empty = BackfillProgress { table: table.clone(), event_type: String::new(), rows: 0, finished: false };
         let mut outcome = TableResult { result: empty, skipped: false, detail: String::new() };
-        match backfill::remaining(&conn, table, kind) {
+        match remaining(&conn, table, kind) {
             Ok(result) => outcome.result = result,
             Err(error) => outcome.skip(error.into())?,
         }
@@ -202,6 +216,7 @@ impl Report for TablesReport {
 
 /// Sends the requests of a backfill.
 struct Backfill<'a> {
+    context: &'a Context,
     session: Session<'a>,
     kind: BackfillKind,
     progress: Progress,
@@ -213,11 +228,16 @@ struct Backfill<'a> {
 impl<'a> Backfill<'a> {
     fn new(context: &'a Context, kind: BackfillKind, rows: i64) -> Self {
         let progress = Progress::bar(context, "backfill", rows.unsigned_abs(), "rows").or_lines("backfill", "rows");
-        Self { session: Session::new(context), kind, progress, pacer: Pacer::default(), events: 0 }
+        Self { context, session: Session::new(context), kind, progress, pacer: Pacer::default(), events: 0 }
     }
 
     /// Backfills `result.table`. Afterwards `result.rows` is the number of events written, also after an error.
     fn run(&mut self, result: &mut BackfillProgress) -> Result<(), CliError> {
+        if direct::read(self.context.database(), external::application_path)?.is_some() {
+            super::from_log::backfill(self.context, &result.table, self.kind, &self.progress)?;
+            (self.events, result.finished) = (self.events + result.rows, true);
+            return Ok(());
+        }
         result.rows = 0;
         while !result.finished {
             let started = Instant::now();

@@ -45,6 +45,9 @@ pub(super) struct DevArgs {
     /// Capture this table, unless it is already captured; can be repeated
     #[arg(long, value_name = "TABLE")]
     capture: Vec<String>,
+    /// Capture the tables of this file from outside; the outbox is then in --database, by default outboxd.db
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    capture_from: Option<std::path::PathBuf>,
     /// Post events to this URL instead of starting a nats-server
     #[arg(long, value_name = "URL", value_hint = ValueHint::Url)]
     webhook: Option<String>,
@@ -53,7 +56,15 @@ pub(super) struct DevArgs {
 /// Runs `dev` until it is interrupted or its output is closed.
 pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     // Nothing can connect to port 0, which stands in until the server has started.
-    let mut load = LoadOptions { webhook: args.webhook, private_broker: Some(0), ..load };
+    let mut load =
+        LoadOptions { webhook: args.webhook, capture_from: args.capture_from, private_broker: Some(0), ..load };
+    let mut tables = args.capture;
+    // The tables of another file are declared. Those of the outbox's own get a capture that outlasts this command.
+    let is_external = Context::load_quietly(&load)
+        .map_or(load.capture_from.is_some(), |context| context.config().capture.database.is_some());
+    if is_external {
+        load.capture = std::mem::take(&mut tables);
+    }
     let context = maintenance::reject_during_maintenance(Context::load_any(&load)?.valid()?)?;
     if let Some(pattern) = context.config().tenant_pattern() {
         return Err(CliError::usage(format!("dev works on one database, and {pattern} is a pattern")).fix(format!(
@@ -63,7 +74,7 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     }
     let (database, has_stream) = (context.database(), context.config().nats.enabled);
     let directory = DevDirectory::of(database);
-    let survey = setup::check(&context, &directory, &args.capture)?;
+    let survey = setup::check(&context, &directory, &tables)?;
     if has_stream {
         PrivateServer::find()?;
     }

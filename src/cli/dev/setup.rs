@@ -10,15 +10,22 @@ use crate::cli::{CliError, Exit, capture, render};
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use outboxd_core::capture::CaptureOptions;
+use outboxd_core::capture::external::report as external;
 use outboxd_core::maintenance::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
+use outboxd_core::sqlite::connection::Access;
 use outboxd_core::suggest;
 
 /// Makes every check that can refuse the database, without changing anything.
 pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[String]) -> Result<Survey, CliError> {
     let database = context.database();
     let shown = shell_path(database);
+    let application = context.config().capture.database.as_deref();
+    application.map(|path| external::open_application(path, Access::Read)).transpose()?;
     if database.try_exists().is_ok_and(|exists| !exists) {
+        if application.is_some() {
+            return Ok(Survey::default());
+        }
         return Err(CliError::unavailable(format!("{} does not exist", database.display())).fix(format!(
             "pass your application's file with --database, or create an empty one with `{init}`",
             init = suggest!(DbInit)
@@ -83,6 +90,11 @@ pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, Cl
     };
     let additions = dev::record_start(database, new, config.nats.enabled)?;
     print(|out| out.lines(&done.restored))?;
+    if let Some(application) = &config.capture.database {
+        let (from, into) = (shell_path(application), shell_path(database));
+        print(|out| out.line(format!("{from}: gets a change log and triggers; the outbox is in {into}")))?;
+        return Ok(additions);
+    }
     if done.created_tables {
         let (tools, settings) = (advice::migration_tools(database)?, ApplicationAdvice::read(database)?);
         print(|out| {
@@ -94,7 +106,7 @@ pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, Cl
     for table in survey.uncaptured {
         report::print(&capture::add(context, CaptureOptions { table, ..CaptureOptions::default() }, false)?, false)?;
     }
-    if direct::read(database, outboxd_core::capture::list)?.is_empty() {
+    if direct::read(database, outboxd_core::capture::list)?.is_empty() && config.capture.declarations().is_empty() {
         let hint = "no table is captured, so only custom events appear; add --capture TABLE to see a table's changes";
         print(|out| out.line(hint))?;
     }

@@ -17,6 +17,9 @@ pub(super) fn add(
     dry_run: bool,
     skip_refused: bool,
 ) -> Result<CaptureResult> {
+    if skip_refused && let Some(why) = capture::reason_to_leave_out(tx, &definition.table)? {
+        return Ok(CaptureResult::skipped(&definition.table, why));
+    }
     match capture::add(tx, actor, definition, dry_run) {
         Ok(result) if !dry_run => record_missed(tx, result),
         // The script for all tables has only what is missing.

@@ -12,6 +12,7 @@ use crate::telemetry::humanize::{abridged, bytes, count, count_with, duration, s
 use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerState, DaemonState, DatabaseProblems, LastReload, NatsStatus, RelayRole, WebhookState,
 };
+use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::Level::{Fail, Warn};
 use outboxd_core::maintenance::statistics::{FileSizes, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
@@ -31,6 +32,9 @@ const DISK_WARNING_SECONDS: f64 = 3.0 * 86_400.0;
 
 /// The size at which a tenant's WAL is a problem. The total size cannot tell one large WAL from many small ones.
 const LARGE_WAL_BYTES: u64 = 256 << 20;
+
+/// The number of unread rows at which a change log is reported.
+pub const LONG_LOG_ROWS: u64 = 100_000;
 
 /// How long the first attempt to connect may take before it counts as an outage.
 pub const STARTUP_SECONDS: f64 = 10.0;
@@ -97,6 +101,13 @@ catalog! {
         "changes_missed", Capture, WARN, Check::new("captured tables", Warn), Some(Warning);
     CaptureOutdated { problems: &'a DatabaseProblems } =>
         "capture_outdated", Capture, WARN, Check::probed("captured tables", Warn), Some(Warning);
+    CaptureStopped { why: &'a str } =>
+        "capture_stopped", Capture, FAIL, Check::new("capture", Fail), None;
+    CaptureBehind { unread: u64 } =>
+        "capture_behind", Capture, WARN, Check::probed("change log", Warn), None;
+    /// Tables that are declared by name are not captured.
+    TablesSkipped { tables: &'a [SkippedTable] } =>
+        "tables_skipped", Capture, WARN, Check::new("declared tables", Warn), Some(Warning);
 
     InboxDisconnected { reason: &'a str } =>
         "inbox_disconnected", Inbox, WARN, Check::probed("inbox", Warn), None;
@@ -284,6 +295,13 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     };
     found.extend(present(&problems.uncaptured).map(|_| Problem::ChangesUncaptured { problems, missed: described }));
     found.extend(any(others).map(|tables| Problem::ChangesMissed { tables }));
+    if let Some(log) = facts.status.and_then(|status| status.capture.log.as_ref()) {
+        found.extend(present(&log.problem).map(|why| Problem::CaptureStopped { why }));
+        found.extend((log.unread >= LONG_LOG_ROWS).then_some(Problem::CaptureBehind { unread: log.unread }));
+    }
+    found.extend(
+        facts.skipped.iter().any(|table| table.is_named).then_some(Problem::TablesSkipped { tables: facts.skipped }),
+    );
     found.extend(present(&problems.capture_drift).map(|_| Problem::CaptureOutdated { problems }));
     found
         .extend(facts.status.and_then(|status| present(&status.relay.twin)).map(|host| Problem::SourceShared { host }));
@@ -418,6 +436,23 @@ impl Problem<'_> {
                 Description::new("The stream has lost events", format!("The {why}; {fix}."))
                     .in_list(format!("{lost}; {fix}"))
                     .in_doctor(lost, fix)
+            }
+            Self::CaptureStopped { why } => Description::new(
+                "The application's changes are not being captured",
+                format!("{why}. No change is lost."),
+            )
+            .in_doctor(why, "remove the cause; the daemon retries, and then sends what has changed"),
+            Self::CaptureBehind { unread } => Description::new(
+                format!("The change log has {}", count(unread, "unread row")),
+                "The daemon is catching up. Until then, the log takes space in the application's file.",
+            ),
+            Self::TablesSkipped { tables } => {
+                let named = tables.iter().filter(|table| table.is_named);
+                let reasons = Vec::from_iter(named.map(|skipped| format!("{}: {}", skipped.table, skipped.reason)));
+                let headline =
+                    format!("{} not captured as declared", count_with(reasons.len() as u64, "table is", "tables are"));
+                Description::new(&headline, shortlist(reasons.iter()).join(". "))
+                    .in_list(format!("{headline}: {}", reasons[0]))
             }
             Self::DiskLow { free } => Description::new(
                 "The disk is nearly full",

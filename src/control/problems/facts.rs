@@ -2,6 +2,7 @@
 
 use crate::control::status::{PauseEnd, Status, WebhookStatus};
 use crate::telemetry::shared_status::{DatabaseProblems, WebhookState};
+use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::statistics::{OutboxCounts, Retries, WebhookBacklog};
 use outboxd_core::tenants::inspect::SchemaWarning;
@@ -28,6 +29,7 @@ pub(in crate::control) struct Facts<'a> {
     pub parked: ParkedFacts<'a>,
     /// The captured tables that need a backfill.
     pub missed: &'a [String],
+    pub skipped: &'a [SkippedTable],
     pub webhooks: Vec<WebhookFacts<'a>>,
 }
 
@@ -87,6 +89,7 @@ impl<'a> From<&'a Status> for Facts<'a> {
                 first: parked.map(|parked| (parked.aggregate.as_str(), parked.reason.as_str())).collect(),
             },
             missed: &status.capture.missed,
+            skipped: &status.capture.skipped,
             webhooks: status.webhooks.iter().map(WebhookFacts::from).collect(),
         }
     }

@@ -2,7 +2,11 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
+use crate::telemetry::shared_status::CaptureLog;
+use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::report::ExternalCaptures;
 use outboxd_core::maintenance::statistics::{CaptureStats, WithheldTable};
 use outboxd_core::suggest;
 
@@ -14,6 +18,15 @@ pub struct CaptureStatus {
     pub missed: Vec<String>,
     /// New columns that may hold a secret.
     pub withheld: Vec<WithheldColumns>,
+    /// Declared tables that are not captured. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<SkippedTable>,
+    /// Present if the tables of another file are captured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external: Option<Box<ExternalCaptures>>,
+    /// Present if this daemon reads the change log of that file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log: Option<CaptureLog>,
 }
 
 /// Columns that are not published until an operator runs one of the two commands.
@@ -23,7 +36,7 @@ pub struct WithheldColumns {
     pub table: String,
     /// The names of the columns.
     pub columns: Vec<String>,
-    /// The command that publishes them.
+    /// The command that publishes them, or for a declared capture the setting.
     pub include_command: String,
     /// The command that excludes them for good.
     pub exclude_command: String,
@@ -31,12 +44,23 @@ pub struct WithheldColumns {
 
 impl CaptureStatus {
     pub fn new(captures: &CaptureStats) -> Self {
-        Self { missed: captures.missed.clone(), withheld: captures.withheld.iter().map(WithheldColumns::new).collect() }
+        let CaptureStats { missed, withheld, skipped, external } = captures.clone();
+        Self { missed, withheld: withheld.iter().map(WithheldColumns::new).collect(), skipped, external, log: None }
     }
 }
 
 impl WithheldColumns {
-    fn new(WithheldTable { table, columns, exclude, .. }: &WithheldTable) -> Self {
+    fn new(WithheldTable { table, columns, exclude, declared, .. }: &WithheldTable) -> Self {
+        if let Some(options) = declared {
+            let setting = |key: &str, listed: &Option<Vec<String>>| {
+                let (name, columns) =
+                    (Value::from(table.as_str()), Value::from_iter(listed.iter().flatten().chain(columns).cloned()));
+                format!("set {key} = {columns} in a [[capture.table]] with name = {name}, and reload")
+            };
+            let (include_command, exclude_command) =
+                (setting("include", &options.include), setting("exclude", &options.exclude));
+            return Self { table: table.clone(), columns: columns.clone(), include_command, exclude_command };
+        }
         // --exclude replaces the list, so the command must repeat the columns that are excluded already.
         let excluded = [exclude.as_slice(), columns].concat();
         Self {

@@ -197,6 +197,7 @@ impl<'a> Row<'a> {
                 first: vec![(first.aggregate.as_str(), first.reason.as_str())],
             }),
             missed: &captures.missed,
+            skipped: &captures.skipped,
             webhooks: webhooks.collect(),
         };
         let mut found = problems::find(&facts);

@@ -13,6 +13,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::maintenance::lock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::tenants::inspect::{self, Findings, InspectCache, SettledSchema};
+use outboxd_core::tenants::setup::{self, Setup};
 use outboxd_core::tenants::stamp::FileStamp;
 use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
 
@@ -26,6 +27,8 @@ struct Remembered {
     /// Why the file failed while it was open, and its state afterwards. An inspection reads few pages and writes none,
     /// so it may find nothing wrong.
     failure: Option<(String, Option<FileStamp>)>,
+    /// Since when the file has been found without outboxd's tables.
+    uninitialized_since: Option<Millis>,
 }
 
 impl InspectionMemory {
@@ -67,9 +70,31 @@ impl Inspector {
         }
         let path = settings.pattern.path(&name);
         // The lock is not held during the inspection, so that the runner never waits for it.
-        let Remembered { mut cache, failure } = std::mem::take(&mut *memory.lock());
+        let Remembered { mut cache, failure, mut uninitialized_since } = std::mem::take(&mut *memory.lock());
         let failure = failure.filter(|(_, stamp)| stamp.is_some() && *stamp == FileStamp::read(&path));
-        let inspect = || inspect::inspect_file(&path, &name, &settings.inspect, &mut cache, with_stats, now);
+        let inspect = || {
+            let mut inspect = || inspect::inspect_file(&path, &name, &settings.inspect, &mut cache, with_stats, now);
+            let findings = inspect();
+            let since = uninitialized_since.take().unwrap_or(now);
+            if findings.inspection != Inspection::Uninitialized {
+                return findings;
+            }
+            uninitialized_since = Some(since);
+            match setup::initialize(&path, &settings.inspect.declarations, since, now) {
+                Ok(Setup::NotDeclared) => {
+                    uninitialized_since = None;
+                    findings
+                }
+                Ok(Setup::TooEarly) => {
+                    Inspection::Unavailable("the application is still writing the new file".into()).into()
+                }
+                Ok(Setup::Initialized) => {
+                    tracing::info!(tenant = &*name, "initialized a new file for its declared captures");
+                    inspect()
+                }
+                Err(error) => Inspection::Unavailable(format!("cannot initialize the file: {}", chain(&error))).into(),
+            }
+        };
         let mut findings = catch_unwind(AssertUnwindSafe(inspect)).unwrap_or_else(|panic| Findings {
             inspection: Inspection::Unusable(chain(&StoreError::panicked(&*panic))),
             stats: None,
@@ -78,7 +103,7 @@ impl Inspector {
         if let (Some((reason, _)), Inspection::Ready(_)) = (&failure, &findings.inspection) {
             findings.inspection = Inspection::Unusable(reason.clone());
         }
-        *memory.lock() = Remembered { cache, failure };
+        *memory.lock() = Remembered { cache, failure, uninitialized_since };
         RunnerMsg::Inspected(name, Box::new(findings))
     }
 

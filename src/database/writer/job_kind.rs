@@ -21,6 +21,8 @@ pub enum JobKind {
     ApplyFew,
     Asset,
     Enqueue,
+    /// A batch from the change log of another file.
+    Capture,
     Prune,
     Operate,
 }
@@ -41,6 +43,7 @@ impl JobKind {
             | JobKind::ApplyFew
             | JobKind::Asset
             | JobKind::Enqueue
+            | JobKind::Capture
             | JobKind::Prune
             | JobKind::Operate => false,
         }
@@ -53,7 +56,7 @@ impl JobKind {
                 WriteLockHolder::relay
             }
             JobKind::Apply | JobKind::ApplyFew => WriteLockHolder::inbox,
-            JobKind::Asset | JobKind::Enqueue => WriteLockHolder::ingest,
+            JobKind::Asset | JobKind::Enqueue | JobKind::Capture => WriteLockHolder::ingest,
             JobKind::Prune => WriteLockHolder::retention,
             JobKind::Operate => WriteLockHolder::operator,
         }
@@ -72,6 +75,7 @@ impl JobKind {
             | JobKind::ApplyFew
             | JobKind::Asset
             | JobKind::Enqueue
+            | JobKind::Capture
             | JobKind::Operate => Duration::ZERO,
         }
     }
@@ -124,6 +128,8 @@ impl Durability {
             JobKind::Lease if !self.barrier => SyncPoint::Deferred,
             // Rows that reappear after a power failure are deleted again.
             JobKind::Prune => SyncPoint::Deferred,
+            // The log is read again, and the barrier syncs the events before they are sent.
+            JobKind::Capture => SyncPoint::Deferred,
             JobKind::Record(NextWrite::Chunk) => SyncPoint::Deferred,
             JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Webhook | JobKind::Leadership => {
                 SyncPoint::BeforeReply

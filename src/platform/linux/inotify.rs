@@ -76,6 +76,48 @@ impl WalNotifier {
     }
 }
 
+/// Watches a database that this process may not have open, and that may not exist.
+#[derive(Debug)]
+pub(crate) struct FileNotifier {
+    inotify: OwnedFd,
+    path: PathBuf,
+}
+
+impl FileNotifier {
+    /// Returns `None` only on a platform without notifications.
+    pub(crate) fn new(database: &Path) -> io::Result<Option<Self>> {
+        let notifier =
+            Self { inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?, path: database.into() };
+        notifier.watch();
+        Ok(Some(notifier))
+    }
+
+    /// Watches the files that have the names now. The caller's own polling covers any that cannot be watched.
+    fn watch(&self) {
+        let database = self.path.canonicalize().unwrap_or_else(|_| self.path.clone());
+        let _ = inotify::add_watch(&self.inotify, parent_dir(&database), NEW_FILES);
+        let _ = inotify::add_watch(&self.inotify, &database, WRITES | WatchFlags::CLOSE_WRITE);
+        let _ = inotify::add_watch(&self.inotify, sidecar(&database, "-wal"), WRITES);
+    }
+
+    /// Blocks until the database is created, written or closed, or `timeout` has passed. Returns whether it was written.
+    pub(crate) fn wait(&self, timeout: Duration) -> bool {
+        let limit = Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
+        let is_ready = poll(&mut [PollFd::new(&self.inotify, PollFlags::IN)], Some(&limit)).unwrap_or(0) > 0;
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
+        let (mut is_written, mut has_new_file) = (false, !is_ready && !timeout.is_zero());
+        while let Ok(event) = reader.next() {
+            is_written |= event.events().contains(inotify::ReadFlags::MODIFY);
+            has_new_file |= event.file_name().is_some();
+        }
+        if has_new_file {
+            self.watch();
+        }
+        is_written
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

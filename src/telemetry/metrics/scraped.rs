@@ -73,6 +73,9 @@ const DAEMON_GAUGES: MetricTable<fn(&LiveStatus, Millis) -> f64> = &[
     ("config_last_reload_success_timestamp_seconds", "When the running configuration took effect", |live, _| {
         seconds(live.process.config_applied_at.unwrap_or(live.process.started_at))
     }),
+    ("capture_log_unread", "Rows of the change log in the application's file that are not events yet", |live, _| {
+        live.database.capture_log.as_ref().map_or(0.0, |log| log.unread as f64)
+    }),
     ("tenants_paused", "Tenants whose publishing is paused", |live, _| tenants(live).paused as f64),
     (
         "tenants_late",
@@ -100,6 +103,9 @@ const DATABASE_GAUGES: MetricTable<fn(&DatabaseStats) -> f64> = &[
     }),
     ("held_aggregates", "Aggregates blocked by a failed event", |stats| stats.counts.outbox.held_aggregates as f64),
     ("leased_events", "Events currently leased by this daemon", |stats| stats.counts.leased as f64),
+    ("capture_comparisons", "Captured tables that are being compared with their events", |stats| {
+        stats.captures.external.as_ref().map_or(0.0, |external| external.comparing.len() as f64)
+    }),
     ("db_bytes", "Size of the database file", |stats| stats.sizes.bytes as f64),
     ("db_wal_bytes", "Size of the write-ahead log", |stats| stats.sizes.wal_bytes as f64),
     ("disk_free_bytes", "Free space on the file system that holds the database", |stats| {

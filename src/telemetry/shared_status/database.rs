@@ -204,6 +204,16 @@ pub struct DatabaseProblems {
     pub omits_missed_changes: bool,
 }
 
+/// The change log in the application's file, as its reader sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CaptureLog {
+    /// The rows of the log that have not been turned into events.
+    pub unread: u64,
+    /// Why changes are not being captured. Empty if they are.
+    pub problem: String,
+}
+
 /// The current state of a database. Every status request clones it, so it must stay small.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LiveDatabaseStatus {
@@ -234,6 +244,8 @@ pub struct LiveDatabaseStatus {
     /// Those of the last hour.
     pub missed_changes: Vec<MissedChanges>,
     pub dropped_tables: Vec<&'static str>,
+    /// Present while this daemon is responsible for the change log of another file.
+    pub capture_log: Option<CaptureLog>,
     /// Since when another process has held the write lock.
     pub locked_since: Option<Millis>,
     /// When the disk will be full at the growth rate of the last hour, if it is filling up.

@@ -14,6 +14,7 @@ mod definition;
 
 use rusqlite::Connection;
 
+use crate::capture::external::report::Report;
 use crate::capture::published::{self, PublishedTable};
 use crate::inbox::identity::HandlerRoutes;
 use crate::inbox::types::{HandlerAction, InboxSettings, TableTarget};
@@ -59,7 +60,20 @@ impl CopyPlan {
     /// Returns [`StoreError::NotFound`] if a named table is not captured or there is nothing to copy, and
     /// [`StoreError::Refused`] if a table cannot be copied with these options.
     pub fn read(source: &Connection, receiver: Option<&Connection>, options: &CopyOptions) -> Result<Self> {
-        let (captured, mut skipped) = published::list(source, &options.tables)?;
+        Self::read_with_outbox(source, source, receiver, options)
+    }
+
+    /// Like [`CopyPlan::read`], for a source whose outbox may be in another file.
+    pub fn read_with_outbox(
+        source: &Connection,
+        outbox: &Connection,
+        receiver: Option<&Connection>,
+        options: &CopyOptions,
+    ) -> Result<Self> {
+        let (captured, mut skipped) = match Report::read(outbox)? {
+            Some(report) => report.published(source, &options.tables)?,
+            None => published::list(source, &options.tables)?,
+        };
         let has_handlers = options
             .inboxes
             .iter()

@@ -3,8 +3,10 @@
 use rusqlite::Connection;
 use serde::Deserialize;
 
-use crate::capture::Image;
 use crate::capture::backfill::missed;
+use crate::capture::declared::{SkippedTable, Survey};
+use crate::capture::external::report::{ExternalCaptures, Report};
+use crate::capture::{CaptureOptions, Image};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -14,6 +16,9 @@ pub struct CaptureStats {
     /// Tables that need a backfill.
     pub missed: Vec<String>,
     pub withheld: Vec<WithheldTable>,
+    /// Declared tables that are not captured.
+    pub skipped: Vec<SkippedTable>,
+    pub external: Option<Box<ExternalCaptures>>,
 }
 
 /// A table with columns that are not published until an operator decides.
@@ -27,6 +32,8 @@ pub struct WithheldTable {
     /// The columns that are excluded already.
     pub exclude: Vec<String>,
     pub image: Image,
+    /// Present if the configuration declares the capture.
+    pub declared: Option<Box<CaptureOptions>>,
 }
 
 impl CaptureStats {
@@ -34,14 +41,22 @@ impl CaptureStats {
     pub fn read(conn: &Connection) -> Result<Self> {
         const SQL: &str =
             "SELECT table_name, spec FROM outboxd_captures WHERE instr(spec, '\"withheld\"') ORDER BY table_name";
-        let records: Vec<(String, String)> =
+        let mut records: Vec<(String, String)> =
             conn.fetch_all(SQL, [], |r| r.try_into()).step("read the captured tables")?;
+        let mut missed = Vec::from_iter(missed::list(conn)?.into_iter().map(|missed| missed.table));
+        let report = Report::read(conn)?;
+        if let Some(report) = &report {
+            records.extend(report.records_as_json());
+            missed.extend(report.missed());
+        }
         let parse =
             |(table, spec): (String, String)| Some(WithheldTable { table, ..serde_json::from_str(&spec).ok()? });
         // Events that hold only the key have no other column anyway.
         let matters = |table: &WithheldTable| !table.columns.is_empty() && table.image != Image::Key;
         Ok(Self {
-            missed: missed::list(conn)?.into_iter().map(|missed| missed.table).collect(),
+            missed,
+            skipped: Survey::read(conn)?.unwrap_or_default().skipped,
+            external: report.map(|report| report.summary(conn).map(Box::new)).transpose()?,
             withheld: records.into_iter().filter_map(parse).filter(matters).collect(),
         })
     }

@@ -1,11 +1,13 @@
 //! Finds what a migration has done to our schema objects and captures. An intact schema is checked only once.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::Connection;
 
 use super::{InspectCache, Inspector, SettledSchema, last_write};
+use crate::capture::declared::{Declarations, inline};
 use crate::capture::health::{self, CaptureProblem, SchemaStamp};
 use crate::capture::{self, sidecar};
 use crate::event::Millis;
@@ -60,6 +62,7 @@ impl fmt::Display for SchemaWarning {
 pub(super) struct SchemaCheck {
     stamp: SchemaStamp,
     updates_captures: bool,
+    declarations: Arc<Declarations>,
     /// The latest time at which the schema can have changed.
     changed_at: Millis,
     /// Since when every version of the schema has needed a repair, if this one does.
@@ -100,6 +103,7 @@ impl Inspector<'_> {
         // The record of a capture can be updated, and a lost one removed, without a change to the stamp.
         let is_final = |known: &&SchemaCheck| {
             known.updates_captures == updates_captures
+                && known.declarations == self.settings.declarations
                 && known.damaged_since.is_none()
                 && (known.warnings.is_empty() || self.with_stats == WithStats::Never)
         };
@@ -119,12 +123,14 @@ impl Inspector<'_> {
                 }
                 checked => checked?,
             };
-            (is_outdated || !repair::missing(conn)?.is_empty(), warnings)
+            let is_undeclared = inline::has_work(conn, &self.settings.declarations).unwrap_or(false);
+            (is_outdated || is_undeclared || !repair::missing(conn)?.is_empty(), warnings)
         } else {
             (false, vec![SchemaWarning::DroppedTables(dropped)])
         };
         let damaged_since = needs_repair.then_some(since);
-        let check = SchemaCheck { stamp, updates_captures, changed_at, damaged_since, warnings };
+        let declarations = self.settings.declarations.clone();
+        let check = SchemaCheck { stamp, updates_captures, declarations, changed_at, damaged_since, warnings };
         Ok(self.cache.schema.insert(check).clone())
     }
 }

@@ -37,6 +37,7 @@ impl TenantFile {
     fn missing() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let settings = InspectSettings {
+            declarations: Default::default(),
             has_stream: true,
             webhooks: Vec::new(),
             block_on_failure: true,

@@ -8,10 +8,12 @@ use serde::Deserialize;
 use crate::control::problems::{self, Diagnosis, ProblemKind, ProblemLevel, gauges, merge};
 use crate::control::status::{Status, TenantsStatus};
 use crate::control::tenants::TenantTable;
+use crate::telemetry::shared_status::CaptureLog;
 use crate::telemetry::shared_status::{
     ConsumerState, ConsumerStatus, DatabasePhase, LastReload, LiveStatus, LiveWebhookStatus, ParkedAggregate,
     RelayRole, SharedDatabaseStatus,
 };
+use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::statistics::{CaptureCoverage, DatabaseStats, Retries, TableSets, WebhookCounts};
@@ -77,6 +79,9 @@ impl Scene {
             }
             ChangesUncaptured => database.problems.uncaptured = why(),
             ChangesMissed => stats.captures.missed = vec!["orders".into()],
+            CaptureStopped => database.capture_log = Some(CaptureLog { problem: why(), unread: 0 }),
+            CaptureBehind => database.capture_log = Some(CaptureLog { unread: 1 << 20, ..Default::default() }),
+            TablesSkipped => stats.captures.skipped = vec![SkippedTable { is_named: true, ..Default::default() }],
             CaptureOutdated => database.problems.capture_drift = why(),
             InboxDisconnected => {
                 database.inboxes = vec![ConsumerStatus { state: ConsumerState::Failing, ..Default::default() }];

@@ -1,0 +1,243 @@
+//! Declared captures: the tables that the configuration names, and the record that each of them should have.
+//!
+//! [`inline`] applies them to the database that has the outbox, and [`external`](super::external) to another file.
+
+pub mod inline;
+
+use rusqlite::{Connection, Transaction};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::secrets::suggests_secret;
+use super::spec::{CaptureOptions, CaptureSpec, contains};
+use super::table;
+use super::triggers::TriggerPlan;
+use crate::schema;
+use crate::sqlite::error::{Result, StoreError};
+use crate::suggestion::spelling::did_you_mean;
+use crate::text::matches_pattern;
+
+/// The key in `outboxd_meta` of the [`Survey`].
+const SURVEY_KEY: &str = "declared";
+
+/// The desired state, from the `[capture]` table of the configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Declarations {
+    /// Names, in which `*` matches any text.
+    pub tables: Vec<String>,
+    pub skip_tables: Vec<String>,
+    /// Whether the existing rows of a newly declared table get snapshots.
+    pub backfill: bool,
+    /// The `[[capture.table]]` tables.
+    pub options: Vec<CaptureOptions>,
+}
+
+impl Declarations {
+    pub fn is_empty(&self) -> bool {
+        self.tables.is_empty() && self.options.is_empty()
+    }
+
+    /// Returns the options of a declared table, without its name.
+    pub fn options_of(&self, table: &str) -> Option<CaptureOptions> {
+        if let Some(options) = self.options.iter().find(|options| options.table.eq_ignore_ascii_case(table)) {
+            return Some(CaptureOptions { table: String::new(), ..options.clone() });
+        }
+        let lowercase = table.to_ascii_lowercase();
+        let matches =
+            |patterns: &[String]| patterns.iter().any(|p| matches_pattern(&p.to_ascii_lowercase(), &lowercase));
+        let is_listed =
+            if table::belongs_to_tool(table) { contains(&self.tables, table) } else { matches(&self.tables) };
+        (is_listed && !matches(&self.skip_tables)).then(CaptureOptions::default)
+    }
+
+    /// Returns the tables that are declared by name, not by a pattern.
+    fn named(&self) -> impl Iterator<Item = &String> {
+        let listed = self.tables.iter().filter(|name| !name.contains('*') && self.options_of(name).is_some());
+        listed.chain(self.options.iter().map(|options| &options.table))
+    }
+
+    pub(super) fn skip(&self, table: &str, reason: String) -> SkippedTable {
+        SkippedTable {
+            table: table.into(),
+            reason,
+            is_named: self.named().any(|name| name.eq_ignore_ascii_case(table)),
+        }
+    }
+
+    /// Returns the named tables that are not among the `existing` ones.
+    pub(super) fn missing(&self, existing: &[String]) -> Vec<SkippedTable> {
+        let describe = |name: &String| {
+            self.skip(
+                name,
+                format!("there is no such table; it is captured once it exists{}", did_you_mean(name, existing)),
+            )
+        };
+        self.named().filter(|name| !contains(existing, name)).map(describe).collect()
+    }
+
+    /// Returns whether a table may be a copy, such as `users_backup`, of one that excludes this column.
+    fn is_excluded_in_original(&self, table: &str, column: &str) -> bool {
+        let table = table.to_ascii_lowercase();
+        self.options.iter().any(|options| {
+            let original = options.table.to_ascii_lowercase();
+            table != original
+                && table.contains(&original)
+                && contains(options.exclude.as_deref().unwrap_or_default(), column)
+        })
+    }
+
+    /// Returns the record and the plan of a declared table. `previous` is its record so far, which must have followed the
+    /// table's columns. `is_logged` is true for a capture from another file.
+    ///
+    /// # Errors
+    /// [`StoreError::Refused`] with the reason why the table cannot be captured with these options.
+    pub(super) fn resolve(
+        &self,
+        conn: &Connection,
+        table: &str,
+        options: &CaptureOptions,
+        previous: Option<&CaptureSpec>,
+        is_logged: bool,
+    ) -> Result<(CaptureSpec, TriggerPlan)> {
+        let spec = match previous {
+            Some(previous) if previous.declared.as_deref() == Some(options) => previous.clone(),
+            _ => CaptureSpec { is_logged, ..self.new_spec(conn, table, options, previous)? },
+        };
+        let with_own_key = || {
+            if table::default_key(conn, table)?.is_empty() {
+                return Err(StoreError::Refused(
+                    "it has no key to identify its rows; give it a primary key or a unique index on NOT NULL columns, or \
+                     add it to capture.skip_tables"
+                        .into(),
+                ));
+            }
+            table::resolve(conn, table, &CaptureSpec { key: Vec::new(), ..spec.clone() })
+        };
+        let (mut spec, plan) = match &options.key {
+            Some(_) => table::resolve(conn, table, &spec)?,
+            None if spec.key_is_primary || spec.key.is_empty() => with_own_key()?,
+            None => table::resolve(conn, table, &spec).or_else(|_| with_own_key())?,
+        };
+        if let Some(key) =
+            plan.key.iter().find(|key| options.key.is_none() && !key.is_rowid && contains(&spec.withheld, &key.name))
+        {
+            return Err(StoreError::Refused(format!(
+                "its key {0} may be a secret; to publish it, set include = [{0:?}] in a [[capture.table]] with name = {table:?}",
+                key.name
+            )));
+        }
+        spec.withheld.retain(|column| !contains(&spec.key, column));
+        Ok((spec.clone(), TriggerPlan { record: spec.to_json(), ..plan }))
+    }
+
+    /// Builds a record from the options alone, except that no column which `previous` hides is published by accident.
+    fn new_spec(
+        &self,
+        conn: &Connection,
+        table: &str,
+        options: &CaptureOptions,
+        previous: Option<&CaptureSpec>,
+    ) -> Result<CaptureSpec> {
+        let mut spec = CaptureSpec::new(table, table::column_names(conn, table)?, table::is_pocketbase(conn)?);
+        let (none, former) = (CaptureSpec::default(), previous.and_then(|previous| previous.declared.as_deref()));
+        let previous = previous.unwrap_or(&none);
+        let named = former.and_then(|former| former.exclude.as_deref()).unwrap_or_default();
+        let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(named, column);
+        let is_doubtful = |column: &&String| {
+            suggests_secret(table, column)
+                || self.is_excluded_in_original(table, column)
+                || contains(&previous.withheld, column)
+                || was_renamed(column)
+        };
+        if options.columns.is_none() {
+            spec.withheld = spec.columns.iter().filter(is_doubtful).cloned().collect();
+        } else {
+            spec.only.clone_from(&previous.only);
+        }
+        spec.retired =
+            previous.retired.iter().chain(named).filter(|name| !contains(&spec.columns, name)).cloned().collect();
+        spec.retired.sort();
+        spec.retired.dedup();
+        // A renamed table keeps its type.
+        if former.is_some_and(|former| former.aggregate_type.is_none()) {
+            spec.aggregate_type.clone_from(&previous.aggregate_type);
+        }
+        let include = options.include.iter().flatten().filter(|name| contains(&spec.columns, name)).cloned().collect();
+        let applied = CaptureOptions { table: table.into(), include: Some(include), ..options.clone() };
+        Ok(CaptureSpec { declared: Some(Box::new(options.clone())), ..spec.with_options(&applied)? })
+    }
+}
+
+/// A declared table that is not captured, or not with its declared options.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct SkippedTable {
+    /// The name of the table.
+    pub table: String,
+    /// Why, and what to do.
+    pub reason: String,
+    /// False if only a pattern declares the table. It is then not reported as a problem.
+    #[serde(rename = "named")]
+    pub is_named: bool,
+}
+
+/// What the daemon found when it last applied the declarations.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// The application's tables. Any other has appeared since.
+    seen: Vec<String>,
+    pub skipped: Vec<SkippedTable>,
+    /// Those of the skipped tables that did not take their triggers.
+    refused: Vec<String>,
+}
+
+impl Survey {
+    /// Returns `None` if no declarations have been applied.
+    pub fn read(conn: &Connection) -> Result<Option<Self>> {
+        Ok(schema::meta_get(conn, SURVEY_KEY)?.and_then(|text| serde_json::from_str(&text).ok()))
+    }
+
+    /// Stores a survey or deletes it. After the default one, every table counts as new.
+    pub fn write(tx: &Transaction<'_>, survey: Option<&Self>) -> Result<()> {
+        schema::meta_set_json(tx, SURVEY_KEY, survey)
+    }
+
+    /// Returns whether a table has appeared after this survey, so that its existing rows need events.
+    pub(super) fn is_new(survey: Option<&Self>, table: &str) -> bool {
+        survey.is_some_and(|survey| !contains(&survey.seen, table))
+    }
+
+    /// Returns the next survey. A new table stays new while it `is_waiting` for its capture.
+    pub(super) fn next(
+        previous: Option<&Self>,
+        tables: &[String],
+        mut skipped: Vec<SkippedTable>,
+        is_waiting: impl Fn(&str) -> bool,
+    ) -> Self {
+        let stays_new = |table: &str| {
+            Self::is_new(previous, table) && (is_waiting(table) || skipped.iter().any(|skipped| skipped.table == table))
+        };
+        let seen = tables.iter().filter(|table| !stays_new(table)).cloned().collect();
+        skipped.sort_by(|a, b| a.table.cmp(&b.table));
+        skipped.dedup();
+        Self { seen, skipped, refused: Vec::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_ignore_case_and_leave_out_skipped_tables_and_those_of_tools() {
+        let names = |names: &[&str]| names.iter().map(ToString::to_string).collect();
+        let declarations = Declarations {
+            tables: names(&["*", "_cf_KV"]),
+            skip_tables: names(&["Sess*"]),
+            options: vec![CaptureOptions { table: "session_log".into(), ..Default::default() }],
+            backfill: false,
+        };
+        let tables = ["Orders", "sessions", "SESSION_LOG", "_litestream_seq", "_cf_KV"];
+        assert_eq!(tables.map(|table| declarations.options_of(table).is_some()), [true, false, true, false, true]);
+    }
+}

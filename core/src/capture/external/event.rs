@@ -1,0 +1,213 @@
+//! Writes the event of a change to the outbox, with the same envelope as the triggers of `capture add`.
+
+use std::io::Write as _;
+
+use rusqlite::types::ValueRef;
+use rusqlite::{CachedStatement, Transaction};
+use serde::{Deserialize, Serialize};
+
+use super::layout::Layout;
+use super::row::{Row, Value, digest, is_absent, push_hex, text};
+use crate::capture::Image;
+use crate::event::{Millis, time};
+use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
+
+/// The largest integer that every JSON parser reads exactly.
+const MAX_EXACT: i64 = (1 << 53) - 1;
+
+/// The end of an event type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Verb {
+    Created,
+    Updated,
+    Deleted,
+    Snapshot,
+}
+
+impl Verb {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Updated => "updated",
+            Self::Deleted => "deleted",
+            Self::Snapshot => "snapshot",
+        }
+    }
+}
+
+/// An event without its version.
+pub(super) struct Draft<'a> {
+    pub(super) layout: &'a Layout,
+    pub(super) verb: Verb,
+    pub(super) row: &'a Row,
+    /// The row before an update, if it is known.
+    pub(super) before: Option<&'a [Value]>,
+    pub(super) at: Millis,
+    /// Determines the event id together with `at` and the row, so a change that is read again keeps its id.
+    pub(super) origin: u64,
+}
+
+/// The statements that insert events in one transaction.
+pub(super) struct EventWriter<'a> {
+    last_version: CachedStatement<'a>,
+    count: CachedStatement<'a>,
+    insert: CachedStatement<'a>,
+    payload: Vec<u8>,
+}
+
+impl<'a> EventWriter<'a> {
+    pub(super) fn new(tx: &'a Transaction<'_>) -> rusqlite::Result<Self> {
+        const LAST_VERSION: &str = "SELECT max(
+            coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version < ?3), 0),
+            coalesce((SELECT max(aggregate_version) FROM outbox_events
+                WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?4), 0))";
+        const COUNT: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
+            ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version";
+        const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
+            event_type, schema_version, payload_json) VALUES (?1, ?2, ?3, ?4, ?5, 1, ?6)";
+        Ok(Self {
+            last_version: tx.prepare_cached(LAST_VERSION)?,
+            count: tx.prepare_cached(COUNT)?,
+            insert: tx.prepare_cached(INSERT)?,
+            payload: Vec::new(),
+        })
+    }
+
+    pub(super) fn write(&mut self, event: &Draft<'_>) -> rusqlite::Result<()> {
+        let (kind, id) = (event.layout.aggregate_type(), text(&event.row.id));
+        let version = 1 + self
+            .last_version
+            .query_row((kind, &id, MAX_VERSION, MAX_FOLLOWED_VERSION), |row| row.get::<_, i64>(0))?;
+        self.count.execute((kind, &id, version))?;
+        let (event_id, event_type) = (event.id(), format!("{kind}.{}", event.verb.as_str()));
+        self.payload.clear();
+        event.write_envelope(&event_id, &event_type, version, &mut self.payload);
+        self.insert.execute((event_id, kind, &id, version, event_type, text(&self.payload))).map(drop)
+    }
+}
+
+impl Draft<'_> {
+    /// Returns a UUID of version 7.
+    fn id(&self) -> String {
+        let [high, low] = [self.origin, !self.origin]
+            .map(|seed| u128::from(digest(seed ^ self.layout.id.cast_unsigned(), &self.row.id)));
+        let mut random = [0; 10];
+        random.copy_from_slice(&(high << 64 | low).to_le_bytes()[3..13]);
+        uuid::Builder::from_unix_timestamp_millis(self.at.unsigned_abs(), &random).into_uuid().to_string()
+    }
+
+    fn write_envelope(&self, event_id: &str, event_type: &str, version: i64, out: &mut Vec<u8>) {
+        let Self { layout, verb, row, .. } = *self;
+        // Writing to a vector cannot fail.
+        let _ = write!(out, "{{\"event_id\":\"{event_id}\",\"event_type\":");
+        push_string(event_type.as_bytes(), out);
+        out.extend(b",\"schema_version\":1,\"aggregate_type\":");
+        push_string(layout.aggregate_type().as_bytes(), out);
+        out.extend(b",\"aggregate_id\":");
+        push_string(&row.id, out);
+        let _ =
+            write!(out, ",\"aggregate_version\":{version},\"occurred_at\":\"{}\",\"data\":", time::rfc3339(self.at));
+        if layout.image() == Image::Both {
+            let (before, after) = match verb {
+                Verb::Deleted => (Some(&row.values[..]), None),
+                Verb::Created | Verb::Updated | Verb::Snapshot => (self.before, Some(&row.values[..])),
+            };
+            for (start, values) in [(&b"{\"before\":"[..], before), (b",\"after\":", after)] {
+                out.extend(start);
+                match values {
+                    Some(values) => self.push_object(self.columns(values, false), push_value, out),
+                    None => out.extend(b"null"),
+                }
+            }
+            out.push(b'}');
+        } else {
+            self.push_object(self.columns(&row.values, false), push_value, out);
+        }
+        out.extend(b",\"capture\":{\"table\":");
+        push_string(layout.table().as_bytes(), out);
+        let image = match layout.image() {
+            Image::After => "",
+            Image::Both => ",\"image\":\"both\"",
+            Image::Key => ",\"image\":\"key\"",
+        };
+        let _ = write!(out, ",\"key\":[{}]{image}", layout.members[..layout.key_len()].join(","));
+        let mut typed =
+            self.columns(&row.values, verb == Verb::Deleted).filter(|(_, value)| needs_type(*value)).peekable();
+        if typed.peek().is_some() {
+            out.extend(b",\"types\":");
+            self.push_object(
+                typed,
+                |value, out| push_string(value.data_type().to_string().to_lowercase().as_bytes(), out),
+                out,
+            );
+        }
+        out.extend(b"}}");
+    }
+
+    /// Returns the index and the value of each column that the event has, in their order there.
+    fn columns<'a>(&'a self, values: &'a [Value], is_key_only: bool) -> impl Iterator<Item = (usize, ValueRef<'a>)> {
+        let is_key_only = is_key_only || self.layout.image() == Image::Key;
+        let (key, all) = if is_key_only { (0..self.layout.key_len(), &[][..]) } else { (0..0, self.layout.order()) };
+        let columns = key.chain(all.iter().copied()).filter_map(|index| Some((index, values.get(index)?.get())));
+        columns.filter(|(_, value)| !is_absent(*value))
+    }
+
+    fn push_object<'a>(
+        &self,
+        columns: impl Iterator<Item = (usize, ValueRef<'a>)>,
+        push: impl Fn(ValueRef<'a>, &mut Vec<u8>),
+        out: &mut Vec<u8>,
+    ) {
+        out.push(b'{');
+        for (count, (index, value)) in columns.enumerate() {
+            out.extend((count > 0).then_some(b','));
+            out.extend(self.layout.members[index].as_bytes());
+            out.push(b':');
+            push(value, out);
+        }
+        out.push(b'}');
+    }
+}
+
+/// Returns whether the JSON of a value does not show its storage class.
+fn needs_type(value: ValueRef<'_>) -> bool {
+    match value {
+        ValueRef::Null | ValueRef::Text(_) => false,
+        ValueRef::Integer(number) => !(-MAX_EXACT..=MAX_EXACT).contains(&number),
+        ValueRef::Real(number) => number.abs() > MAX_EXACT as f64,
+        ValueRef::Blob(_) => true,
+    }
+}
+
+fn push_value(value: ValueRef<'_>, out: &mut Vec<u8>) {
+    match value {
+        ValueRef::Null => out.extend(b"null"),
+        ValueRef::Integer(number) if needs_type(value) => {
+            push_string(itoa::Buffer::new().format(number).as_bytes(), out)
+        }
+        ValueRef::Integer(number) => out.extend(itoa::Buffer::new().format(number).as_bytes()),
+        ValueRef::Real(f64::INFINITY) => out.extend(b"\"Infinity\""),
+        ValueRef::Real(f64::NEG_INFINITY) => out.extend(b"\"-Infinity\""),
+        ValueRef::Real(number) => drop(serde_json::to_writer(out, &(number + 0.0))),
+        ValueRef::Text(bytes) => push_string(bytes, out),
+        ValueRef::Blob(bytes) => {
+            out.push(b'"');
+            push_hex(bytes, out);
+            out.push(b'"');
+        }
+    }
+}
+
+/// Bytes that are not UTF-8 are kept, as by SQLite. The event then fails with that reason, and is not altered in silence.
+fn push_string(bytes: &[u8], out: &mut Vec<u8>) {
+    out.push(b'"');
+    for chunk in bytes.utf8_chunks() {
+        let start = out.len();
+        let _ = serde_json::to_writer(&mut *out, chunk.valid());
+        out.pop();
+        out.remove(start);
+        out.extend(chunk.invalid());
+    }
+    out.push(b'"');
+}

@@ -1,0 +1,184 @@
+//! Reads and changes the triggers in the application's file.
+
+use std::collections::HashMap;
+
+use rusqlite::{Connection, Transaction};
+
+use super::job::VersionCounters;
+use super::log::{self, Marker};
+use super::row::{Value, digest};
+use super::triggers::{self, ESSENTIAL, PREFIX};
+use crate::capture::{install, split_rejection};
+use crate::schema::{self, CAPTURE_TRIGGER_PREFIX};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "change the triggers of the captured tables";
+
+/// The schema of the application's file.
+#[derive(Debug, Default)]
+pub(crate) struct Schema {
+    pub(crate) version: i64,
+    /// By the lowercase name of the table.
+    tables: HashMap<String, TableObjects>,
+}
+
+/// A table with its indexes and triggers.
+#[derive(Debug, Default)]
+pub(super) struct TableObjects {
+    /// Changes with their SQL, and usually when one of them is created again.
+    definition: u64,
+    /// The name and the SQL of each trigger, oldest first.
+    triggers: Vec<(String, String)>,
+}
+
+impl Schema {
+    /// The connection must be in a transaction.
+    pub(crate) fn read(conn: &Connection) -> Result<Self> {
+        const SQL: &str =
+            "SELECT lower(tbl_name), type = 'trigger', name, coalesce(sql, ''), printf('%d %d', rowid, rootpage)
+            FROM sqlite_master ORDER BY rowid";
+        let objects: Vec<(String, bool, String, String, String)> =
+            conn.fetch_all(SQL, [], |row| row.try_into()).step("read the schema")?;
+        let mut tables = HashMap::<String, TableObjects>::new();
+        for (table, is_trigger, name, sql, place) in objects {
+            let objects = tables.entry(table).or_default();
+            objects.definition = digest(digest(objects.definition, sql.as_bytes()), place.as_bytes());
+            objects.triggers.extend(is_trigger.then_some((name, sql)));
+        }
+        Ok(Self { version: schema::cookie(conn)?, tables })
+    }
+
+    pub(super) fn of(&self, table: &str) -> &TableObjects {
+        static NONE: TableObjects = TableObjects { definition: 0, triggers: Vec::new() };
+        self.tables.get(&table.to_ascii_lowercase()).unwrap_or(&NONE)
+    }
+
+    /// Returns a hash of everything that concerns a table, or `None` if it does not exist.
+    pub(crate) fn definition(&self, table: &str) -> Option<i64> {
+        self.tables.get(&table.to_ascii_lowercase()).map(|objects| objects.definition.cast_signed())
+    }
+
+    /// Returns the names of all triggers that write to the log, or belong to those that do.
+    pub(crate) fn log_triggers(&self) -> Vec<String> {
+        let mut names = Vec::from_iter(self.tables.values().flat_map(TableObjects::ours).map(|(name, _)| name.clone()));
+        names.sort();
+        names
+    }
+}
+
+impl TableObjects {
+    fn ours(&self) -> impl Iterator<Item = &(String, String)> {
+        self.triggers.iter().filter(|(name, _)| name.starts_with(PREFIX))
+    }
+
+    pub(super) fn has_trigger(&self, name: &str) -> bool {
+        self.triggers.iter().any(|(found, _)| found.eq_ignore_ascii_case(name))
+    }
+
+    pub(super) fn is_captured(&self) -> bool {
+        ESSENTIAL.iter().all(|kind| self.ours().any(|(name, _)| triggers::is_of_kind(name, kind)))
+    }
+
+    pub(super) fn has_inline_capture(&self) -> bool {
+        self.triggers.iter().any(|(name, _)| name.starts_with(CAPTURE_TRIGGER_PREFIX))
+    }
+
+    /// Returns whether these are its only triggers of ours, and its newest. SQLite runs the newest first.
+    pub(super) fn has_exactly(&self, expected: &[(String, String)]) -> bool {
+        self.triggers.ends_with(expected) && self.ours().count() == expected.len()
+    }
+
+    /// See [`triggers::renamed_columns`].
+    pub(super) fn renamed_columns(&self) -> Vec<(String, String)> {
+        self.ours().flat_map(|(name, sql)| triggers::renamed_columns(name, sql)).collect()
+    }
+}
+
+/// The changes to the application's file.
+#[derive(Debug, Default)]
+pub(crate) struct Installation {
+    /// The schema version that they were planned for.
+    schema: i64,
+    /// Starts the log anew.
+    pub(crate) marker: Option<Marker>,
+    /// The number of values that a row of the log needs.
+    pub(super) width: usize,
+    dropped: Vec<String>,
+    /// Each table with the name and the statement of its new triggers.
+    created: Vec<(String, Vec<(String, String)>)>,
+}
+
+impl Installation {
+    pub(super) fn new(schema: i64) -> Self {
+        Self { schema, ..Self::default() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.marker.is_none() && self.dropped.is_empty() && self.created.is_empty()
+    }
+
+    pub(super) fn replace(&mut self, table: &str, objects: &TableObjects, triggers: Vec<(String, String)>) {
+        // A renamed table may have taken these names along.
+        self.dropped.extend(objects.ours().chain(&triggers).map(|(name, _)| name.clone()));
+        self.created.push((table.into(), triggers));
+    }
+
+    pub(super) fn drop_others(&mut self, schema: &Schema, is_kept: impl Fn(&str) -> bool) {
+        let others = schema.tables.iter().filter(|(table, _)| !is_kept(table));
+        self.dropped.extend(others.flat_map(|(_, objects)| objects.ours()).map(|(name, _)| name.clone()));
+    }
+
+    /// Fails with [`StoreError::Conflict`] if the schema has changed since it was read.
+    pub(crate) fn check(&self, conn: &Connection) -> Result<()> {
+        if schema::cookie(conn)? != self.schema {
+            return Err(StoreError::Conflict("the schema has changed again".into()));
+        }
+        Ok(())
+    }
+
+    /// Returns each table that did not take its triggers, with the reason.
+    pub(crate) fn run(&self, tx: &Transaction<'_>) -> Result<Vec<(String, String)>> {
+        self.check(tx)?;
+        drop_triggers(tx, &self.dropped)?;
+        log::ensure(tx, self.width)?;
+        self.marker.iter().try_for_each(|marker| log::restart(tx, marker))?;
+        let mut refused = Vec::new();
+        for (table, triggers) in &self.created {
+            if let Err(reason) = split_rejection(install::create_triggers(tx, table, triggers))? {
+                drop_triggers(tx, triggers.iter().map(|(name, _)| name))?;
+                refused.push((table.clone(), reason));
+            }
+        }
+        Ok(refused)
+    }
+}
+
+pub(super) fn drop_triggers<'a>(tx: &Transaction<'_>, names: impl IntoIterator<Item = &'a String>) -> Result<()> {
+    names
+        .into_iter()
+        .try_for_each(|name| tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {}", quote(name))).step(STEP))
+}
+
+/// Passes on the version counters that an earlier outbox in the application's file has for this type, in pages.
+pub(crate) fn read_versions(
+    conn: &Connection,
+    aggregate_type: &str,
+    mut visit: impl FnMut(VersionCounters) -> Result<()>,
+) -> Result<()> {
+    const SQL: &str =
+        "SELECT aggregate_id, version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id > ?2
+        ORDER BY aggregate_id LIMIT 5000";
+    if schema::stored_sql(conn, "outboxd_versions")?.is_none() {
+        return Ok(());
+    }
+    let mut after = Value::Text(Box::default());
+    loop {
+        let page = conn.fetch_all(SQL, (aggregate_type, &after), |row| Ok((Value::from(row.get_ref(0)?), row.get(1)?)));
+        let page: Vec<(Value, i64)> = page.step("read the version counters")?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        after = last.clone();
+        visit(VersionCounters(page))?;
+    }
+}

@@ -1,0 +1,249 @@
+//! The transactions of the log reader on outboxd's own file.
+
+use std::collections::HashMap;
+
+use rusqlite::{CachedStatement, OptionalExtension, Transaction};
+
+use super::changes::{Change, Changes, Operation};
+use super::compare::{Chunk, ChunkEnd, Comparison, Pass};
+use super::event::{Draft, EventWriter, Verb};
+use super::layout::Layout;
+use super::plan::{Notice, Revision};
+use super::row::{self, Row, Value};
+use super::store::{self, Cursor, Source, State, WRITE};
+use crate::capture::declared::Survey;
+use crate::event::Millis;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::CachedStatements;
+
+/// One transaction. It can be run again after a rollback.
+#[derive(Debug)]
+pub struct Job {
+    /// The state from which the job was derived.
+    cursor: Cursor,
+    work: Work,
+}
+
+#[derive(Debug)]
+pub(crate) enum Work {
+    /// Creates the tables, and records the application's file.
+    Begin(Source),
+    /// Records that the application's file does not exist yet, so that all its tables will be new.
+    ExpectFile,
+    /// Turns changes and a chunk of a comparison into events. The time is that of the chunk.
+    Batch(Changes, Option<Chunk>, Millis),
+    /// Continues the version counters of an earlier capture: the aggregate type, and each id with its version.
+    Versions(String, VersionCounters),
+    Revise(Box<Revision>),
+    /// Only brings the earlier transactions to disk.
+    Sync,
+}
+
+#[derive(Debug)]
+pub(crate) struct VersionCounters(pub(super) Vec<(Value, i64)>);
+
+impl Job {
+    pub(crate) fn new(cursor: Cursor, work: Work) -> Self {
+        Self { cursor, work }
+    }
+
+    /// Returns whether the commit must be on disk before the reader goes on. A batch that is lost is read again.
+    pub fn must_sync(&self) -> bool {
+        !matches!(self.work, Work::Batch(..) | Work::Versions(..))
+    }
+
+    /// # Errors
+    /// [`StoreError::Conflict`] if another transaction has changed the state since the job was prepared.
+    pub fn run(&self, tx: &Transaction<'_>) -> Result<Vec<Notice>> {
+        if Cursor::read(tx)? != self.cursor {
+            return Err(StoreError::Conflict("the state of the captures has changed".into()));
+        }
+        let mut cursor = Cursor { revision: self.cursor.revision + 1, ..self.cursor };
+        let mut notices = Vec::new();
+        match &self.work {
+            Work::Begin(source) => {
+                store::create_tables(tx)?;
+                source.write(tx)?;
+                // What was noted about a path that was never captured does not apply to another one.
+                if cursor.position.is_none() {
+                    Survey::write(tx, None)?;
+                }
+                (cursor.planned, cursor.schema) = (cursor.revision, None);
+            }
+            Work::ExpectFile => {
+                Survey::write(tx, Some(&Survey::default()))?;
+                cursor.planned = cursor.revision;
+            }
+            Work::Batch(changes, chunk, now) => {
+                let mut batch = Batch::new(tx).step(WRITE)?;
+                changes.changes.iter().try_for_each(|change| batch.apply(change))?;
+                notices
+                    .extend(chunk.as_ref().map(|chunk| batch.compare(chunk, *now, &mut cursor)).transpose()?.flatten());
+                batch.save_counts()?;
+                cursor.position = Some(changes.position);
+                cursor.schema = cursor.schema.filter(|_| !changes.has_gap);
+            }
+            Work::Versions(aggregate_type, VersionCounters(counters)) => {
+                const SQL: &str =
+                    "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
+                    ON CONFLICT DO UPDATE SET version = max(version, excluded.version)";
+                for (id, version) in counters {
+                    tx.execute_cached(SQL, (aggregate_type, id, version)).step(WRITE)?;
+                }
+            }
+            Work::Revise(revision) => {
+                revision.write(tx)?;
+                (cursor.planned, cursor.position, cursor.schema) =
+                    (cursor.revision, Some(revision.position), revision.schema);
+            }
+            Work::Sync => {}
+        }
+        cursor.write(tx)?;
+        Ok(notices)
+    }
+}
+
+/// A capture during a batch.
+#[derive(Clone, Copy)]
+struct Target {
+    id: i64,
+    is_baseline: bool,
+}
+
+/// Writes the events and hashes of one transaction.
+struct Batch<'a> {
+    tx: &'a Transaction<'a>,
+    events: EventWriter<'a>,
+    find: CachedStatement<'a>,
+    save: CachedStatement<'a>,
+    delete: CachedStatement<'a>,
+    /// By aggregate type. `None` for a capture that has been removed.
+    targets: HashMap<&'a str, Option<Target>>,
+    /// By how much the number of hashes of each capture has grown.
+    growth: HashMap<i64, i64>,
+}
+
+impl<'a> Batch<'a> {
+    fn new(tx: &'a Transaction<'a>) -> rusqlite::Result<Self> {
+        const SAVE: &str = "INSERT INTO outboxd_log_rows (capture, id, hash, layout, key) VALUES (?1, ?2, ?3, ?4, ?5)
+            ON CONFLICT DO UPDATE SET hash = excluded.hash, layout = excluded.layout, key = excluded.key";
+        Ok(Self {
+            tx,
+            events: EventWriter::new(tx)?,
+            find: tx.prepare_cached("SELECT hash FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?,
+            save: tx.prepare_cached(SAVE)?,
+            delete: tx.prepare_cached("DELETE FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?,
+            targets: HashMap::new(),
+            growth: HashMap::new(),
+        })
+    }
+
+    fn target(&mut self, aggregate_type: &'a str) -> Result<Option<Target>> {
+        if let Some(target) = self.targets.get(aggregate_type) {
+            return Ok(*target);
+        }
+        let target = store::find(self.tx, aggregate_type)?.map(|(id, comparison)| Target {
+            id,
+            is_baseline: comparison.is_some_and(|comparison| comparison.is_baseline()),
+        });
+        self.targets.insert(aggregate_type, target);
+        Ok(target)
+    }
+
+    /// Stores the hash of a row, and returns the previous one.
+    fn remember(&mut self, capture: i64, layout: &Layout, row: &Row) -> Result<Option<i64>> {
+        let id = row::text(&row.id);
+        let previous = self.find.query_row((capture, &id), |row| row.get(0)).optional().step(WRITE)?;
+        if previous != Some(row.hash) {
+            let key = row::encode_key(&row.values[..layout.key_len()]);
+            self.save.execute((capture, &id, row.hash, layout.id, key)).step(WRITE)?;
+            *self.growth.entry(capture).or_default() += i64::from(previous.is_none());
+        }
+        Ok(previous)
+    }
+
+    /// Deletes the hash of a row, and returns whether it had one.
+    fn forget(&mut self, capture: i64, row: &Row) -> Result<bool> {
+        let was_known = self.delete.execute((capture, row::text(&row.id))).step(WRITE)? > 0;
+        *self.growth.entry(capture).or_default() -= i64::from(was_known);
+        Ok(was_known)
+    }
+
+    fn apply(&mut self, change: &'a Change) -> Result<()> {
+        let Change { layout, operation, row, at, origin, .. } = change;
+        let Some(Target { id, is_baseline }) = self.target(layout.aggregate_type())? else { return Ok(()) };
+        let verb = if *operation == Operation::Delete {
+            self.forget(id, row)?;
+            Verb::Deleted
+        } else {
+            let is_update = *operation == Operation::Update;
+            match self.remember(id, layout, row)? {
+                Some(hash) if hash == row.hash && is_update && layout.skips_unchanged() => return Ok(()),
+                Some(_) => Verb::Updated,
+                None if is_baseline && (is_update || change.before.is_some()) => Verb::Updated,
+                None => Verb::Created,
+            }
+        };
+        let before = change.before.as_deref().filter(|_| verb == Verb::Updated);
+        self.events
+            .write(&Draft { layout, verb, row, before, at: *at, origin: *origin })
+            .step("write the event of a change")
+    }
+
+    /// Writes the events of a chunk and advances its comparison. Returns what that has found, if it is finished.
+    fn compare(&mut self, chunk: &Chunk, at: Millis, cursor: &mut Cursor) -> Result<Option<Notice>> {
+        const STEP: &str = "write the event of a row that differs";
+        let Chunk { capture, layout, .. } = chunk;
+        let Some((_, Some(mut comparison))) = store::find(self.tx, layout.aggregate_type())? else { return Ok(None) };
+        let origin =
+            row::digest(cursor.position.unwrap_or_default().log.cast_unsigned(), &cursor.revision.to_le_bytes());
+        for (layout, row) in &chunk.gone {
+            if self.forget(*capture, row)? {
+                self.events.write(&Draft { layout, verb: Verb::Deleted, row, before: None, at, origin }).step(STEP)?;
+                comparison.findings.count(Verb::Deleted);
+            }
+        }
+        for row in &chunk.rows {
+            let previous = self.remember(*capture, layout, row)?;
+            let differing =
+                previous.map_or(comparison.unknown, |hash| (hash != row.hash).then_some(comparison.differing));
+            let Some(verb) = comparison.backfill.or(differing) else { continue };
+            let before = (verb == Verb::Snapshot || comparison.backfill.is_some()).then_some(&row.values[..]);
+            self.events.write(&Draft { layout, verb, row, before, at, origin }).step(STEP)?;
+            comparison.findings.count(verb);
+        }
+        if matches!(comparison.pass, Pass::Table(_)) {
+            comparison.findings.rows += chunk.examined as u64;
+        }
+        self.save_counts()?;
+        let next = match chunk.end {
+            ChunkEnd::Next(ref pass) => Some(pass.clone()),
+            ChunkEnd::Table { rows, without_key } => {
+                comparison.findings.without_key = without_key.unsigned_abs();
+                (store::known_rows(self.tx, *capture)? != rows).then_some(Pass::Hashes(Vec::new()))
+            }
+            ChunkEnd::Finished => None,
+        };
+        if let Some(pass) = next {
+            return store::save_comparison(self.tx, *capture, Some(&Comparison { pass, ..comparison })).map(|()| None);
+        }
+        store::save_comparison(self.tx, *capture, comparison.is_repeated.then(Comparison::in_background).as_ref())?;
+        if comparison.backfill.is_some()
+            && let Some(mut record) = State::read(self.tx, None)?.and_then(|mut state| state.records.remove(capture))
+        {
+            record.has_missed = false;
+            store::save_record(self.tx, Some(*capture), &record)?;
+            cursor.planned = cursor.revision;
+        }
+        let Comparison { findings, is_urgent, .. } = comparison;
+        Ok((is_urgent || findings.events() > 0).then(|| Notice::Compared { table: layout.table().into(), findings }))
+    }
+
+    fn save_counts(&mut self) -> Result<()> {
+        const SQL: &str = "UPDATE outboxd_log_captures SET known_rows = known_rows + ?2 WHERE id = ?1";
+        for (id, growth) in self.growth.drain().filter(|(_, growth)| *growth != 0) {
+            self.tx.execute_cached(SQL, (id, growth)).step(WRITE)?;
+        }
+        Ok(())
+    }
+}

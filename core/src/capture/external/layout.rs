@@ -1,0 +1,134 @@
+//! What the values of a log row mean.
+//!
+//! Each row's `op` holds the id of its layout, so rows that were logged before a migration can still be read after it.
+
+use serde::{Deserialize, Serialize};
+
+use super::row::digest;
+use crate::capture::triggers::{Image, TriggerPlan};
+
+/// Why a row was logged. It is the low bits of `op`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Entry {
+    /// Only the key of a row that was deleted, or that an UPDATE gave another key.
+    Deleted = 1,
+    /// A row that was inserted, or that has a new key.
+    Inserted = 2,
+    Updated = 3,
+    /// A row that conflicts with one that is about to be written. OR REPLACE may remove it.
+    Conflicting = 4,
+    /// A row that is about to be changed or deleted.
+    Saved = 5,
+}
+
+const ENTRY_BITS: u32 = 3;
+
+/// Splits `op` into the id of a layout and the kind of entry.
+pub(super) fn split(op: i64) -> (i64, Option<Entry>) {
+    let kinds = [Entry::Deleted, Entry::Inserted, Entry::Updated, Entry::Conflicting, Entry::Saved];
+    (op >> ENTRY_BITS, kinds.into_iter().find(|kind| *kind as i64 == op & ((1 << ENTRY_BITS) - 1)))
+}
+
+/// One version of a table's capture.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Definition {
+    table: String,
+    #[serde(rename = "type")]
+    aggregate_type: String,
+    /// The names in events of the logged columns, starting with the key.
+    labels: Vec<String>,
+    key_len: usize,
+    /// The indexes into `labels` in the order of the table's columns.
+    order: Vec<usize>,
+    image: Image,
+    skip_unchanged: bool,
+}
+
+/// A [`Definition`] with what is derived from it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Layout {
+    /// Derived from the definition, so a table that is rebuilt as it was gets the same triggers.
+    pub(super) id: i64,
+    definition: Definition,
+    /// The hash of each label.
+    pub(super) seeds: Vec<u64>,
+    /// Each label as a JSON string.
+    pub(super) members: Vec<String>,
+}
+
+/// Returns the columns that the triggers log: the key, and then the other published columns.
+pub(super) fn logged_columns(plan: &TriggerPlan) -> Vec<&String> {
+    [plan.key_columns(), plan.droppable(&plan.columns)].concat()
+}
+
+impl Layout {
+    pub(super) fn of(plan: &TriggerPlan) -> Self {
+        let logged = logged_columns(plan);
+        Self::new(Definition {
+            table: plan.table.clone(),
+            aggregate_type: plan.aggregate_type.clone(),
+            labels: logged.iter().map(|name| plan.labels.get(*name).unwrap_or(name).clone()).collect(),
+            key_len: plan.key.len(),
+            order: plan.columns.iter().filter_map(|name| logged.iter().position(|logged| *logged == name)).collect(),
+            image: plan.image,
+            skip_unchanged: plan.skip_unchanged,
+        })
+    }
+
+    fn new(definition: Definition) -> Self {
+        let seeds = definition.labels.iter().map(|label| digest(0, label.as_bytes())).collect();
+        let members =
+            definition.labels.iter().map(|label| serde_json::Value::from(label.as_str()).to_string()).collect();
+        let mut layout = Self { id: 0, definition, seeds, members };
+        // With 44 bits, `op` takes six bytes.
+        layout.id = (digest(0, layout.to_json().as_bytes()) >> 20).max(1).cast_signed();
+        layout
+    }
+
+    pub(super) fn from_json(id: i64, json: &str) -> serde_json::Result<Self> {
+        Ok(Self { id, ..Self::new(serde_json::from_str(json)?) })
+    }
+
+    pub(super) fn to_json(&self) -> String {
+        serde_json::to_string(&self.definition).expect("a layout has only strings as keys")
+    }
+
+    pub(super) fn op(&self, entry: Entry) -> i64 {
+        self.id << ENTRY_BITS | entry as i64
+    }
+
+    pub(super) fn table(&self) -> &str {
+        &self.definition.table
+    }
+
+    pub(super) fn aggregate_type(&self) -> &str {
+        &self.definition.aggregate_type
+    }
+
+    /// Returns the number of logged values.
+    pub(super) fn width(&self) -> usize {
+        self.definition.labels.len()
+    }
+
+    pub(super) fn key_len(&self) -> usize {
+        self.definition.key_len
+    }
+
+    pub(super) fn order(&self) -> &[usize] {
+        &self.definition.order
+    }
+
+    pub(super) fn image(&self) -> Image {
+        self.definition.image
+    }
+
+    pub(super) fn skips_unchanged(&self) -> bool {
+        self.definition.skip_unchanged
+    }
+
+    /// Returns whether the events of both have the same columns, in whatever order.
+    pub(super) fn has_columns_of(&self, other: &Self) -> bool {
+        let (own, others) = (&self.definition.labels, &other.definition.labels);
+        own.len() == others.len() && own.iter().all(|label| others.contains(label))
+    }
+}

@@ -1,0 +1,155 @@
+//! The log table in the application's file: its creation, its continuity and its pruning.
+//!
+//! Its first row is a marker without values, which names the log and its reader. Pruning turns the last pruned row into
+//! the marker. A restore or a reset makes `seq` repeat, so a [`Position`] also has the fingerprint of its row.
+
+use std::path::PathBuf;
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+
+use super::row;
+use crate::schema;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+pub const TABLE: &str = "outboxd_changes";
+
+pub(super) const STEP: &str = "read the change log";
+const WRITE: &str = "write to the change log";
+
+/// The columns before the values: `seq`, `op`, `at` and `replaced`.
+pub(super) const FIRST_VALUE: usize = 4;
+
+/// The `op` of the marker, whose values are its [`Marker`] and its fingerprint.
+const MARKER_OP: i64 = 0;
+
+/// The last row that has been read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    /// [`Marker::log`].
+    pub(crate) log: i64,
+    pub(crate) seq: i64,
+    pub(super) fingerprint: i64,
+}
+
+impl Position {
+    /// Returns the position at the start of a new log.
+    pub(crate) fn start(log: i64) -> Self {
+        Self { log, seq: 1, fingerprint: log }
+    }
+}
+
+/// Who reads a log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Marker {
+    /// A random number that changes whenever the log starts anew.
+    pub(crate) log: i64,
+    /// The random number of the outbox that reads it.
+    pub(crate) owner: i64,
+    /// That of the outbox from which it was taken over.
+    pub(crate) predecessor: Option<i64>,
+    /// The paths of both files, as the owner sees them.
+    pub(crate) outbox: PathBuf,
+    pub(crate) application: PathBuf,
+}
+
+/// How the log relates to a position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Continuity {
+    /// The table does not exist.
+    Missing,
+    /// It was emptied, rewound or replaced.
+    Broken(Option<Marker>),
+    /// It was pruned up to here, beyond the position. outboxd's file has therefore lost commits.
+    Pruned(Position),
+    /// The rows after the position follow it. These are the first and the last `seq`.
+    Intact { first: i64, last: i64 },
+}
+
+/// Returns the marker and its position, if the log exists and has one.
+pub(crate) fn marker(conn: &Connection) -> Result<Option<(Marker, Position)>> {
+    if exists(conn)? { read_marker(conn) } else { Ok(None) }
+}
+
+fn read_marker(conn: &Connection) -> Result<Option<(Marker, Position)>> {
+    let read = |row: &rusqlite::Row<'_>| {
+        let json = row.get_ref(2)?.as_str().ok().filter(|_| row.get(1) == Ok(MARKER_OP));
+        let marker = json.and_then(|json| serde_json::from_str::<Marker>(json).ok());
+        let (seq, fingerprint) = (row.get(0)?, row.get(3).unwrap_or(0));
+        Ok(marker.map(|marker| (Position { log: marker.log, seq, fingerprint }, marker)))
+    };
+    let first = conn.fetch_optional("SELECT seq, op, v1, v2 FROM outboxd_changes ORDER BY seq LIMIT 1", [], read);
+    Ok(first.step(STEP)?.flatten().map(|(position, marker)| (marker, position)))
+}
+
+pub(crate) fn exists(conn: &Connection) -> Result<bool> {
+    conn.exists("SELECT 1 FROM pragma_table_info('outboxd_changes')", []).step(STEP)
+}
+
+pub(crate) fn continuity(conn: &Connection, position: Option<Position>) -> Result<Continuity> {
+    if !exists(conn)? {
+        return Ok(Continuity::Missing);
+    }
+    let Some((marker, start)) = read_marker(conn)? else { return Ok(Continuity::Broken(None)) };
+    let Some(position) = position.filter(|position| position.log == marker.log) else {
+        return Ok(Continuity::Broken(Some(marker)));
+    };
+    if position.seq < start.seq {
+        return Ok(Continuity::Pruned(start));
+    }
+    if position != start && fingerprint_at(conn, position.seq)? != Some(position.fingerprint) {
+        return Ok(Continuity::Broken(Some(marker)));
+    }
+    let last = conn.fetch_one("SELECT max(seq) FROM outboxd_changes", [], |row| row.get(0)).step(STEP)?;
+    Ok(Continuity::Intact { first: start.seq, last })
+}
+
+/// Returns the fingerprint of a row of `SELECT *`. Columns that are added later do not change it.
+pub(super) fn fingerprint(row: &rusqlite::Row<'_>) -> i64 {
+    row::hash((0..row.as_ref().column_count()).map(|index| ((index as u64) << 2, row.get_ref_unwrap(index))))
+}
+
+fn fingerprint_at(conn: &Connection, seq: i64) -> Result<Option<i64>> {
+    conn.fetch_optional("SELECT * FROM outboxd_changes WHERE seq = ?1", [seq], |row| Ok(fingerprint(row))).step(STEP)
+}
+
+/// Creates the table if it is missing, and gives it at least `width` value columns.
+pub(super) fn ensure(tx: &Transaction<'_>, width: usize) -> Result<()> {
+    // The type BLOB converts no value.
+    let column = |i| format!("v{i} BLOB");
+    let (width, existing) = (width.max(2), schema::columns(tx, TABLE).step(WRITE)?.len());
+    if existing == 0 {
+        let values = Vec::from_iter((1..=width).map(column)).join(", ");
+        let sql =
+            format!("CREATE TABLE {TABLE} (seq INTEGER PRIMARY KEY, op INTEGER, at REAL, replaced TEXT, {values})");
+        return tx.execute_batch(&sql).step(WRITE);
+    }
+    let mut missing = existing.saturating_sub(FIRST_VALUE) + 1..=width;
+    missing.try_for_each(|i| tx.execute_batch(&format!("ALTER TABLE {TABLE} ADD COLUMN {}", column(i))).step(WRITE))
+}
+
+/// Discards all rows, and starts the log at [`Position::start`].
+pub(super) fn restart(tx: &Transaction<'_>, marker: &Marker) -> Result<()> {
+    tx.execute("DELETE FROM outboxd_changes", []).step(WRITE)?;
+    write_marker(tx, marker, Position::start(marker.log))
+}
+
+fn write_marker(tx: &Transaction<'_>, marker: &Marker, at: Position) -> Result<()> {
+    const SQL: &str = "INSERT INTO outboxd_changes (seq, op, v1, v2) VALUES (?1, ?2, ?3, ?4)";
+    let json = serde_json::to_string(marker).expect("the paths of a marker are UTF-8");
+    tx.execute(SQL, (at.seq, MARKER_OP, json, at.fingerprint)).step(WRITE).map(drop)
+}
+
+/// Deletes the rows up to `seq`, provided that the log still continues at `position`, which must not be before them.
+pub(crate) fn prune(tx: &Transaction<'_>, position: Position, seq: i64) -> Result<()> {
+    let (Continuity::Intact { first, .. }, Some((marker, _))) = (continuity(tx, Some(position))?, marker(tx)?) else {
+        return Ok(());
+    };
+    // An application may have deleted rows of the log.
+    const LAST: &str = "SELECT seq FROM outboxd_changes WHERE seq <= ?1 ORDER BY seq DESC LIMIT 1";
+    let seq = tx.fetch_optional(LAST, [seq], |row| row.get(0)).step(STEP)?.unwrap_or(first);
+    let Some(fingerprint) = fingerprint_at(tx, seq)?.filter(|_| seq > first) else { return Ok(()) };
+    tx.execute("DELETE FROM outboxd_changes WHERE seq <= ?1", [seq]).step(WRITE)?;
+    write_marker(tx, &marker, Position { seq, fingerprint, ..position })
+}

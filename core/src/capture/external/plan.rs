@@ -1,0 +1,388 @@
+//! Decides which triggers the application's tables need, and which tables must be compared. Reads only.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rusqlite::{Connection, Transaction};
+
+use super::compare::{Comparison, Findings, Pass, Scanner};
+use super::event::Verb;
+use super::install::{Installation, Schema, TableObjects};
+use super::layout::Layout;
+use super::log::Position;
+use super::store::{self, Record, Source, State};
+use super::triggers;
+use crate::capture::columns::{self, ColumnPolicy};
+use crate::capture::declared::{Declarations, SkippedTable, Survey};
+use crate::capture::spec::{CaptureOptions, CaptureSpec, contains};
+use crate::capture::triggers::TriggerPlan;
+use crate::capture::{split_rejection, table};
+use crate::sqlite::error::{Result, StoreError};
+use crate::suggest;
+
+/// Something that the operator may want to know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// The application's file was converted to WAL mode.
+    Converted,
+    /// The log has a gap, so all tables are compared.
+    Gap,
+    /// The log had another outbox, whose undelivered changes are lost.
+    TakenOver,
+    Captured {
+        table: String,
+    },
+    /// The table has new triggers. Without `was_captured`, it had none.
+    Updated {
+        table: String,
+        was_captured: bool,
+    },
+    Removed {
+        table: String,
+    },
+    Skipped(SkippedTable),
+    Withheld {
+        table: String,
+        columns: Vec<String>,
+    },
+    Compared {
+        table: String,
+        findings: Findings,
+    },
+    /// How to keep a migration tool from dropping the log.
+    Advice(String),
+}
+
+/// A new state of the captures.
+#[derive(Clone, Debug)]
+pub(crate) struct Revision {
+    source: Source,
+    survey: Survey,
+    captures: Vec<Capture>,
+    removed: Vec<i64>,
+    pub(super) position: Position,
+    /// The schema version for which it holds. `None` until the triggers are in place.
+    pub(super) schema: Option<i64>,
+}
+
+#[derive(Clone, Debug)]
+struct Capture {
+    /// `None` for a new one.
+    id: Option<i64>,
+    record: Record,
+    layout: Option<Arc<Layout>>,
+    comparison: Option<Comparison>,
+}
+
+impl Revision {
+    pub(super) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
+        self.source.write(tx)?;
+        Survey::write(tx, Some(&self.survey))?;
+        self.removed.iter().try_for_each(|id| store::delete(tx, *id))?;
+        for Capture { id, record, layout, comparison } in &self.captures {
+            // A revision is written twice if it installs triggers.
+            let id = id.or(store::find(tx, &record.spec.aggregate_type)?.map(|(id, _)| id));
+            let id = store::save_record(tx, id, record)?;
+            layout.iter().try_for_each(|layout| store::save_layout(tx, layout))?;
+            store::save_comparison(tx, id, comparison.as_ref())?;
+        }
+        Ok(())
+    }
+}
+
+/// What a plan starts from, besides the two files.
+pub(crate) struct Circumstances<'a> {
+    pub(crate) declarations: &'a Declarations,
+    /// Where reading goes on.
+    pub(crate) position: Position,
+    /// Changes before that position were not read.
+    pub(crate) has_gap: bool,
+    /// Another outbox has read the log so far.
+    pub(crate) is_takeover: bool,
+    /// The schema at the previous attempt, if it keeps changing. A table that differs from it is left for later.
+    pub(crate) unsettled: Option<&'a Schema>,
+}
+
+/// The changes to both files.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    /// What must be on disk before the triggers are changed.
+    pub(crate) revision: Revision,
+    pub(crate) installation: Installation,
+    pub(crate) notices: Vec<Notice>,
+    /// The tables that may be in the middle of a migration.
+    deferred: Vec<String>,
+}
+
+impl Plan {
+    pub(crate) fn new(
+        application: &Connection,
+        own: &Connection,
+        schema: &Schema,
+        state: &State,
+        given: &Circumstances<'_>,
+    ) -> Result<Self> {
+        let tables = table::application_tables(application)?;
+        let mut planner = Planner {
+            conn: application,
+            schema,
+            state,
+            given,
+            tables: &tables,
+            unmatched: state.records.iter().map(|(id, record)| (*id, record)).collect(),
+            captures: Vec::new(),
+            removed: Vec::new(),
+            skipped: given.declarations.missing(&tables),
+            deferred: Vec::new(),
+            installation: Installation::new(schema.version),
+            notices: Vec::new(),
+        };
+        let declared = tables.iter().filter_map(|name| Some((name, given.declarations.options_of(name)?)));
+        // A table keeps its aggregate type if a new one asks for it too.
+        let (known, new): (Vec<_>, Vec<_>) =
+            declared.partition(|(name, options)| planner.previous(name, options).is_some());
+        known.iter().chain(&new).try_for_each(|(name, options)| planner.add(name, options))?;
+        planner.finish(own)
+    }
+
+    /// Returns the aggregate types that are captured for the first time.
+    pub(crate) fn new_types(&self) -> impl Iterator<Item = &str> {
+        let new = self.revision.captures.iter().filter(|capture| capture.id.is_none());
+        new.map(|capture| capture.record.spec.aggregate_type.as_str())
+    }
+
+    /// Returns the state once the application has this `schema`. The `refused` tables did not take their triggers.
+    pub(crate) fn complete(mut self, schema: &Schema, refused: Vec<(String, String)>) -> (Revision, Vec<Notice>) {
+        let Revision { captures, survey, source, .. } = &mut self.revision;
+        for Capture { record, .. } in captures.iter_mut().filter(|capture| capture.layout.is_some()) {
+            let is_refused = refused.iter().any(|(table, _)| *table == record.table);
+            record.definition = schema.definition(&record.table).filter(|_| !is_refused);
+            record.has_begun |= !is_refused;
+        }
+        for (table, reason) in refused {
+            let skipped = source.declarations.skip(&table, reason);
+            self.notices.push(Notice::Skipped(skipped.clone()));
+            survey.skipped.push(skipped);
+        }
+        let schema = self.deferred.is_empty().then_some(schema.version);
+        // The ids may belong to new captures by now.
+        let removed = if self.installation.is_empty() { self.revision.removed } else { Vec::new() };
+        (Revision { schema, removed, ..self.revision }, self.notices)
+    }
+}
+
+struct Planner<'a> {
+    conn: &'a Connection,
+    schema: &'a Schema,
+    state: &'a State,
+    given: &'a Circumstances<'a>,
+    tables: &'a [String],
+    /// The records that no table has claimed yet.
+    unmatched: HashMap<i64, &'a Record>,
+    captures: Vec<Capture>,
+    removed: Vec<i64>,
+    skipped: Vec<SkippedTable>,
+    deferred: Vec<String>,
+    installation: Installation,
+    notices: Vec<Notice>,
+}
+
+impl<'a> Planner<'a> {
+    /// Returns the record of a table: the one of its name, or that of a table which is gone and has left it its triggers
+    /// or its aggregate type.
+    fn previous(&self, name: &str, options: &CaptureOptions) -> Option<(i64, &'a Record)> {
+        let find = |matches: &dyn Fn(&Record) -> bool| {
+            self.unmatched
+                .iter()
+                .filter(|(_, record)| matches(record))
+                .map(|(id, record)| (*id, *record))
+                .min_by_key(|(id, _)| *id)
+        };
+        let is_gone = |record: &Record| !contains(self.tables, &record.table);
+        let has_triggers = |record: &Record| self.schema.of(name).has_trigger(&triggers::name("insert", &record.table));
+        let aggregate_type = options.aggregate_type.as_deref().unwrap_or(name);
+        find(&|record| record.table.eq_ignore_ascii_case(name))
+            .or_else(|| find(&|record| is_gone(record) && has_triggers(record)))
+            .or_else(|| find(&|record| is_gone(record) && record.spec.aggregate_type == aggregate_type))
+    }
+
+    fn add(&mut self, name: &str, options: &CaptureOptions) -> Result<()> {
+        let (previous, objects) = (self.previous(name, options), self.schema.of(name));
+        previous.inspect(|(id, _)| _ = self.unmatched.remove(id));
+        let definition = self.schema.definition(name);
+        let is_changing = |before: &Schema| before.definition(name) != definition;
+        if self.given.unsettled.is_some_and(is_changing)
+            && previous.is_none_or(|(_, record)| record.definition != definition)
+        {
+            self.deferred.push(name.into());
+            previous.inspect(|(id, record)| self.keep(*id, (*record).clone()));
+            return Ok(());
+        }
+        let followed = previous.map(|(_, record)| self.follow(name, &record.spec, objects)).transpose();
+        let followed = split_rejection(followed)?.unwrap_or_default();
+        let mut resolved = split_rejection(self.resolve(name, options, followed.as_ref()))?;
+        if let Err(reason) = &resolved {
+            self.skipped.push(self.given.declarations.skip(name, reason.clone()));
+            // A mistake in new options does not end a capture.
+            if let Some(applied) =
+                followed.as_ref().and_then(|spec| spec.declared.as_deref()).filter(|applied| *applied != options)
+            {
+                resolved = split_rejection(self.resolve(name, applied, followed.as_ref()))?;
+            }
+        }
+        let Ok((spec, plan)) = resolved else {
+            // The triggers go, so the record must keep what they tell about renamed columns.
+            if let Some((id, record)) = previous {
+                self.keep(
+                    id,
+                    Record { spec: followed.unwrap_or(record.spec.clone()), definition: None, ..record.clone() },
+                );
+            }
+            return Ok(());
+        };
+        let changes_key = followed.is_some_and(|followed| followed.key != spec.key);
+        let is_same_type = |(_, record): &(i64, &Record)| record.spec.aggregate_type == spec.aggregate_type;
+        self.removed.extend(previous.filter(|previous| !is_same_type(previous)).map(|(id, _)| id));
+        let previous = previous.filter(is_same_type);
+        self.capture(previous, spec, &plan, changes_key);
+        Ok(())
+    }
+
+    /// Brings a record up to date with the columns of its table.
+    fn follow(&self, name: &str, spec: &CaptureSpec, objects: &TableObjects) -> Result<CaptureSpec> {
+        let renamed = objects.renamed_columns();
+        let last_name =
+            |column: &String| renamed.iter().find(|(old, _)| old == column).map_or(column, |(_, new)| new).clone();
+        let last_names = Vec::from_iter(spec.columns.iter().map(last_name));
+        let policy = ColumnPolicy { accepts: spec.follow || !objects.is_captured(), screens: true };
+        Ok(columns::follow(spec, name, &table::column_names(self.conn, name)?, &last_names, policy).0)
+    }
+
+    fn resolve(
+        &self,
+        name: &str,
+        options: &CaptureOptions,
+        previous: Option<&CaptureSpec>,
+    ) -> Result<(CaptureSpec, TriggerPlan)> {
+        if self.schema.of(name).has_inline_capture() {
+            return Err(StoreError::Refused(format!(
+                "it is captured into an outbox in its own file; to move it, stop the application, let that outbox \
+                 drain, and run `{}`",
+                suggest!(CaptureRemove, "--database", self.state.source.path.display(), name)
+            )));
+        }
+        let (spec, plan) = self.given.declarations.resolve(self.conn, name, options, previous, true)?;
+        let records = self.captures.iter().map(|capture| &capture.record).chain(self.unmatched.values().copied());
+        if let Some(other) = records.into_iter().find(|other| other.spec.aggregate_type == spec.aggregate_type) {
+            return Err(StoreError::Refused(format!(
+                "the type {} is already used by the captured table {}; set another type in a [[capture.table]] with name \
+                 = {name:?}",
+                spec.aggregate_type, other.table
+            )));
+        }
+        Scanner::new(self.conn, plan.clone())?;
+        Ok((spec, plan))
+    }
+
+    /// Keeps a capture whose triggers are not updated.
+    fn keep(&mut self, id: i64, record: Record) {
+        let unfinished = self.state.comparison(id);
+        let comparison = if self.given.has_gap {
+            Some(Comparison::new().including(unfinished, record.has_begun))
+        } else {
+            unfinished.cloned()
+        };
+        self.captures.push(Capture { id: Some(id), record, layout: None, comparison });
+    }
+
+    fn capture(&mut self, previous: Option<(i64, &Record)>, spec: CaptureSpec, plan: &TriggerPlan, changes_key: bool) {
+        let (table, layout, objects) = (plan.table.clone(), Layout::of(plan), self.schema.of(&plan.table));
+        let triggers = triggers::generate(plan, &layout);
+        let needs_triggers = !objects.has_exactly(&triggers);
+        let comparison = match previous {
+            None => {
+                self.notices.push(Notice::Captured { table: table.clone() });
+                Some(self.first_comparison(&table))
+            }
+            Some((id, record)) => {
+                let has_gap = self.given.has_gap || !objects.is_captured() || record.definition.is_none();
+                let has_changed = needs_triggers || record.definition != self.schema.definition(&table);
+                let has_same_columns =
+                    self.state.layouts.get(&record.layout).is_some_and(|old| old.has_columns_of(&layout));
+                let needed = if has_gap || has_changed {
+                    let pass = if changes_key { Pass::FormerKeys(Vec::new()) } else { Pass::Table(Vec::new()) };
+                    Some(Comparison {
+                        pass,
+                        differing: if has_same_columns { Verb::Updated } else { Verb::Snapshot },
+                        ..Comparison::new()
+                    })
+                } else {
+                    // Triggers that were dropped and created again can look untouched.
+                    (self.state.cursor.schema != Some(self.schema.version)).then(Comparison::in_background)
+                };
+                self.notices.extend(
+                    needs_triggers
+                        .then(|| Notice::Updated { table: table.clone(), was_captured: objects.is_captured() }),
+                );
+                let unfinished = self.state.comparison(id);
+                needed.map(|needed| needed.including(unfinished, has_gap && record.has_begun)).or(unfinished.cloned())
+            }
+        };
+        let is_new = |column: &&String| previous.is_none_or(|(_, record)| !record.spec.withheld.contains(column));
+        let columns = Vec::from_iter(spec.withheld.iter().filter(is_new).cloned());
+        self.notices.extend((!columns.is_empty()).then(|| Notice::Withheld { table: table.clone(), columns }));
+        if needs_triggers {
+            self.installation.replace(&table, objects, triggers);
+        }
+        let has_missed =
+            previous.map_or(self.given.is_takeover && objects.is_captured(), |(_, record)| record.has_missed);
+        let definition = self.schema.definition(&table).filter(|_| !needs_triggers);
+        let has_begun = previous.is_some_and(|(_, record)| record.has_begun);
+        let record = Record { table, spec, layout: layout.id, definition, has_begun, has_missed };
+        self.captures.push(Capture {
+            id: previous.map(|(id, _)| id),
+            record,
+            layout: Some(Arc::new(layout)),
+            comparison,
+        });
+    }
+
+    fn first_comparison(&self, table: &str) -> Comparison {
+        if Survey::is_new(self.state.survey.as_ref(), table) {
+            return Comparison::new();
+        }
+        let verb = self.given.declarations.backfill.then_some(Verb::Snapshot);
+        Comparison { unknown: verb, backfill: verb, ..Comparison::new() }
+    }
+
+    fn finish(mut self, own: &Connection) -> Result<Plan> {
+        for (id, record) in std::mem::take(&mut self.unmatched) {
+            // A table that was dropped may come back, and is then compared with what it had.
+            let has_state =
+                store::known_rows(own, id)? > 0 || !record.spec.exclude.is_empty() || !record.spec.withheld.is_empty();
+            if has_state && self.given.declarations.options_of(&record.table).is_some() {
+                self.keep(id, Record { definition: None, ..record.clone() });
+            } else {
+                self.removed.push(id);
+                self.notices.push(Notice::Removed { table: record.table.clone() });
+            }
+        }
+        let Self { state, given, captures, deferred, mut installation, mut notices, .. } = self;
+        let is_kept = |table: &str| {
+            let is_captured =
+                |capture: &Capture| capture.layout.is_some() && capture.record.table.eq_ignore_ascii_case(table);
+            contains(&deferred, table) || captures.iter().any(is_captured)
+        };
+        installation.drop_others(self.schema, is_kept);
+        let layouts = state.layouts.values().chain(captures.iter().flat_map(|capture| &capture.layout));
+        installation.width = layouts.map(|layout| layout.width()).max().unwrap_or(0);
+        let survey = Survey::next(state.survey.as_ref(), self.tables, self.skipped, |table| contains(&deferred, table));
+        let is_new =
+            |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
+        notices.extend(survey.skipped.iter().filter(is_new).cloned().map(Notice::Skipped));
+        let source = Source { declarations: given.declarations.clone(), ..state.source.clone() };
+        let revision =
+            Revision { source, survey, captures, removed: self.removed, position: given.position, schema: None };
+        Ok(Plan { revision, installation, notices, deferred })
+    }
+}

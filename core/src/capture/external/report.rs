@@ -1,0 +1,302 @@
+//! What commands read about a capture from another file, and what they change in it.
+//!
+//! outboxd's file records the path of the application's, so none of this needs the configuration.
+
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, Transaction};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::compare::{Comparison, Pass};
+use super::event::Verb;
+use super::install::{self, Schema};
+use super::log::{self, Continuity};
+use super::store::{self, Cursor, Record, Source, State};
+use crate::capture::backfill::position::{BackfillPosition, BackfillRows};
+use crate::capture::backfill::{BackfillKind, BackfillProgress};
+use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
+use crate::capture::published::PublishedTable;
+use crate::capture::{CaptureInfo, split_rejection, table};
+use crate::outbox::audit;
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_text::quote;
+use crate::suggest;
+use crate::suggestion::spelling::did_you_mean;
+
+/// The captures from another file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ExternalCaptures {
+    /// The application's file.
+    pub database: String,
+    /// The number of its tables that are captured.
+    pub tables: u64,
+    /// The tables that are being compared with their last events, or wait for that.
+    pub comparing: Vec<ComparisonProgress>,
+}
+
+/// How far the comparison of a table has come.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ComparisonProgress {
+    /// The name of the table.
+    pub table: String,
+    /// The rows that have been read.
+    pub rows: u64,
+    /// The rows that the table is known to have. Null while it is read for the first time.
+    pub total: Option<u64>,
+    /// The events that the comparison has written.
+    pub events: u64,
+}
+
+/// Returns the application's file, if this database captures from one.
+pub fn application_path(own: &Connection) -> Result<Option<PathBuf>> {
+    Ok(Source::read(own)?.map(|source| source.path))
+}
+
+/// Returns the file of the outbox that captures from this database, if there is one.
+pub fn outbox_path(application: &Connection) -> Result<Option<PathBuf>> {
+    Ok(log::marker(application)?.map(|(marker, _)| marker.outbox))
+}
+
+/// Opens the application's file without changing its journal mode.
+pub fn open_application(path: &Path, access: Access) -> Result<Connection> {
+    connection::open_without_conversion(path, access, &ConnectionSettings::default())
+        .map_err(|error| explain(error, path))
+}
+
+/// Rewords an error whose usual advice is about outboxd's own file.
+pub(crate) fn explain(error: StoreError, path: &Path) -> StoreError {
+    let unsuitable = |why: &str| StoreError::Unsuitable { path: path.into(), why: why.into() };
+    match error.with_path(path) {
+        StoreError::NoFile { .. } => {
+            unsuitable("it does not exist; start the application, or correct capture.database")
+        }
+        StoreError::Corrupt(_) => {
+            unsuitable("it is damaged; check it with PRAGMA integrity_check, or restore a backup")
+        }
+        other => other,
+    }
+}
+
+/// Rejects a command that would change a capture from another file.
+pub fn require_inline(own: &Connection) -> Result<()> {
+    match application_path(own)? {
+        None => Ok(()),
+        Some(path) => Err(StoreError::Refused(format!(
+            "the captures of {} are declared, and the daemon keeps them up to date; change capture.tables or \
+             [[capture.table]] and run `{}`, or restart the daemon with other --capture flags",
+            path.display(),
+            suggest!(Reload)
+        ))),
+    }
+}
+
+/// The state for the views of a database that captures from another file.
+pub struct Report(State);
+
+impl Report {
+    pub fn read(own: &Connection) -> Result<Option<Self>> {
+        Ok(State::read(own, None)?.map(Self))
+    }
+
+    pub fn application_path(&self) -> &Path {
+        &self.0.source.path
+    }
+
+    fn progress(&self, own: &Connection, id: i64, comparison: &Comparison) -> Result<ComparisonProgress> {
+        let known = store::known_rows(own, id)?.unsigned_abs();
+        let findings = comparison.findings;
+        let is_first = comparison.is_baseline() || known <= findings.rows && matches!(comparison.pass, Pass::Table(_));
+        let table = self.0.records.get(&id).map(|record| record.table.clone()).unwrap_or_default();
+        Ok(ComparisonProgress {
+            table,
+            rows: findings.rows,
+            total: (!is_first).then_some(known),
+            events: findings.events(),
+        })
+    }
+
+    pub fn summary(&self, own: &Connection) -> Result<ExternalCaptures> {
+        let is_active = |record: &Record| record.definition.is_some();
+        let comparing = self.0.comparisons.iter().filter(|(id, _)| self.0.records.get(id).is_some_and(is_active));
+        Ok(ExternalCaptures {
+            database: self.application_path().display().to_string(),
+            tables: self.0.records.values().filter(|record| is_active(record)).count() as u64,
+            comparing: comparing.map(|(id, comparison)| self.progress(own, *id, comparison)).collect::<Result<_>>()?,
+        })
+    }
+
+    /// Returns the tables whose triggers are in place.
+    pub fn tables(&self) -> Vec<String> {
+        self.records().filter(|record| record.definition.is_some()).map(|record| record.table.clone()).collect()
+    }
+
+    fn records(&self) -> impl Iterator<Item = &Record> {
+        self.0.sorted().into_iter().map(|(_, record)| record)
+    }
+
+    /// Returns the tables that need a backfill.
+    pub fn missed(&self) -> Vec<String> {
+        self.records()
+            .filter(|record| record.has_missed && record.definition.is_some())
+            .map(|record| record.table.clone())
+            .collect()
+    }
+
+    /// Returns each captured table with its record, as in `outboxd_captures`.
+    pub(crate) fn records_as_json(&self) -> impl Iterator<Item = (String, String)> {
+        self.records()
+            .filter(|record| record.definition.is_some())
+            .map(|record| (record.table.clone(), record.spec.to_json()))
+    }
+
+    /// Returns why a table has no triggers, or not those of its options.
+    fn fault(&self, record: &Record) -> Option<String> {
+        let mut skipped = self.0.survey.iter().flat_map(|survey| &survey.skipped);
+        let reason = skipped
+            .find(|skipped| skipped.table.eq_ignore_ascii_case(&record.table))
+            .map(|skipped| skipped.reason.clone());
+        reason.or(record
+            .definition
+            .is_none()
+            .then(|| "the table is gone; if it comes back, it is compared with what it had".into()))
+    }
+
+    pub(crate) fn list(&self) -> Vec<CaptureInfo> {
+        self.records()
+            .map(|record| CaptureInfo::new(record.table.clone(), record.spec.clone(), self.fault(record)))
+            .collect()
+    }
+
+    pub(crate) fn overview(&self, own: &Connection) -> Result<Vec<CaptureOverview>> {
+        let describe = |(id, record): (i64, &Record)| {
+            let backfill = match self.0.comparison(id) {
+                Some(comparison @ Comparison { backfill: Some(verb), .. }) => {
+                    let ComparisonProgress { rows, total, .. } = self.progress(own, id, comparison)?;
+                    let kind = if *verb == Verb::Updated { BackfillKind::Updated } else { BackfillKind::Snapshot };
+                    let percent = total.map(|total| (rows * 100 / total.max(1)).min(99) as u8);
+                    let rows = total.map(|total| BackfillRows { done: rows.cast_signed(), total: total.cast_signed() });
+                    BackfillPosition::Unfinished { kind, rows, percent }
+                }
+                _ => BackfillPosition::NotStarted,
+            };
+            let Record { table, spec, has_missed, .. } = record;
+            Ok(CaptureOverview {
+                table: table.clone(),
+                aggregate_type: spec.aggregate_type.clone(),
+                image: spec.image,
+                columns: overview::columns(table, spec),
+                drift: self.fault(record).map(|detail| CaptureDrift { detail, is_refreshable: false }),
+                missed: *has_missed,
+                backfill,
+            })
+        };
+        self.0.sorted().into_iter().map(describe).collect()
+    }
+
+    fn find(&self, table: &str) -> Result<(i64, &Record)> {
+        let found = self.0.sorted().into_iter().find(|(_, record)| record.table.eq_ignore_ascii_case(table));
+        let (id, record) = found.ok_or_else(|| {
+            let similar = did_you_mean(table, self.records().map(|record| &record.table));
+            StoreError::NotFound(format!("{table} is not captured; `{}` shows what is{similar}", suggest!(CaptureList)))
+        })?;
+        match self.fault(record).filter(|_| record.definition.is_none()) {
+            Some(reason) => Err(StoreError::Refused(format!("{table}: {reason}"))),
+            None => Ok((id, record)),
+        }
+    }
+
+    /// Like [`published::list`](crate::capture::published::list).
+    pub(crate) fn published(
+        &self,
+        application: &Connection,
+        tables: &[String],
+    ) -> Result<(Vec<PublishedTable>, Vec<String>)> {
+        let describe = |name: &String| {
+            let (_, record) = self.find(name)?;
+            table::trigger_plan(application, &record.table, &record.spec).map(PublishedTable::from)
+        };
+        let (mut published, mut skipped) = (tables.iter().map(describe).collect::<Result<Vec<_>>>()?, Vec::new());
+        for name in self.tables().iter().filter(|_| tables.is_empty()) {
+            match split_rejection(describe(name))? {
+                Ok(table) => published.push(table),
+                Err(reason) => skipped.push(format!("{name}: skipped; {reason}")),
+            }
+        }
+        Ok((published, skipped))
+    }
+
+    /// Returns the number of rows of the log that have not been read, or `None` if it has a gap.
+    pub fn unread(&self, application: &Connection) -> Result<Option<u64>> {
+        let position = self.0.cursor.position;
+        Ok(match (log::continuity(application, position)?, position) {
+            (Continuity::Intact { last, .. }, Some(position)) => Some(last.abs_diff(position.seq)),
+            _ => None,
+        })
+    }
+
+    /// Returns whether the log in the application's file is this outbox's, or nobody's.
+    pub fn owns(&self, application: &Connection) -> Result<bool> {
+        Ok(log::marker(application)?.is_none_or(|(marker, _)| marker.owner == self.0.source.owner))
+    }
+
+    /// Returns the captured tables that the application has changed since the daemon last looked.
+    pub fn outdated(&self, application: &Connection) -> Result<Vec<String>> {
+        let snapshot = application.unchecked_transaction().step(log::STEP)?;
+        let schema = Schema::read(&snapshot)?;
+        let has_changed =
+            |record: &&Record| record.definition.is_some() && record.definition != schema.definition(&record.table);
+        Ok(self.records().filter(has_changed).map(|record| record.table.clone()).collect())
+    }
+
+    /// Counts the rows that a backfill of `table` would write.
+    pub fn backfill_size(&self, application: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
+        let (_, Record { table, spec, .. }) = self.find(table)?;
+        let plan = table::trigger_plan(application, table, spec)?;
+        let sql =
+            format!("SELECT count(*) FROM {} AS x {}", quote(table), crate::capture::backfill::where_after(&plan, &[]));
+        let rows = application.query_row(&sql, [], |row| row.get(0)).step("count the rows of a captured table")?;
+        Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
+    }
+
+    /// Returns how many rows the backfill of `table` has read, or `None` if there is none.
+    pub fn backfilled_rows(&self, table: &str) -> Result<Option<u64>> {
+        let comparison = self.0.comparison(self.find(table)?.0).filter(|comparison| comparison.backfill.is_some());
+        Ok(comparison.map(|comparison| comparison.findings.rows))
+    }
+}
+
+/// Makes the reader write an event for every row of a table, unless it is doing so already.
+pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: BackfillKind) -> Result<()> {
+    let report = Report::read(tx)?.ok_or_else(|| StoreError::NotFound("no other file is captured".into()))?;
+    let (id, record) = report.find(table)?;
+    let (verb, unfinished) =
+        (if kind == BackfillKind::Updated { Verb::Updated } else { Verb::Snapshot }, report.0.comparison(id));
+    if unfinished.is_some_and(|comparison| comparison.backfill == Some(verb)) {
+        return Ok(());
+    }
+    let comparison = Comparison { backfill: Some(verb), ..Comparison::new() }.including(unfinished, false);
+    store::save_comparison(tx, id, Some(&comparison))?;
+    Cursor { revision: report.0.cursor.revision + 1, ..report.0.cursor }.write(tx)?;
+    audit::write(tx, actor, "capture backfill", &record.table, "begun")
+}
+
+/// Returns the kind and the name of each of our objects in the application's file, in the order of their removal.
+pub fn objects(application: &Connection) -> Result<Vec<(&'static str, String)>> {
+    let triggers = Schema::read(application)?.log_triggers().into_iter().map(|name| ("trigger", name));
+    Ok(triggers.chain(log::exists(application)?.then(|| ("table", log::TABLE.into()))).collect())
+}
+
+/// Drops the triggers. The daemon creates them again, and compares the tables.
+pub fn drop_triggers(tx: &Transaction<'_>) -> Result<()> {
+    install::drop_triggers(tx, &Schema::read(tx)?.log_triggers())
+}
+
+/// Removes the triggers and the log from the application's file.
+pub fn uninstall(tx: &Transaction<'_>) -> Result<()> {
+    drop_triggers(tx)?;
+    tx.execute_batch("DROP TABLE IF EXISTS outboxd_changes").step("remove the change log")
+}

@@ -1,0 +1,208 @@
+//! What outboxd's own file holds about a capture from another file.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rusqlite::{Connection, Transaction};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::compare::Comparison;
+use super::layout::Layout;
+use super::log::Position;
+use crate::capture::declared::{Declarations, Survey};
+use crate::capture::spec::CaptureSpec;
+use crate::schema::{self, ddl};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::CachedStatements;
+
+pub(super) const READ: &str = "read the state of the captures";
+pub(super) const WRITE: &str = "record the state of the captures";
+
+/// The keys in `outboxd_meta`.
+const SOURCE_KEY: &str = "capture source";
+const CURSOR_KEY: &str = "capture cursor";
+
+/// What is captured.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Source {
+    /// The application's file.
+    pub(crate) path: PathBuf,
+    /// A random number that identifies this outbox in the log.
+    pub(crate) owner: i64,
+    /// The declarations that were last applied.
+    pub(crate) declarations: Declarations,
+}
+
+/// How far the reader has come. Every transaction of the reader writes it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Cursor {
+    /// Counts the transactions, and fences those that were prepared for an earlier state.
+    pub(crate) revision: i64,
+    /// The last revision that changed the source, a record or a layout.
+    pub(crate) planned: i64,
+    /// `None` before the log was first created.
+    pub(crate) position: Option<Position>,
+    /// The application's schema version for which all triggers are in place.
+    pub(crate) schema: Option<i64>,
+}
+
+/// A captured table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) table: String,
+    pub(super) spec: CaptureSpec,
+    pub(super) layout: i64,
+    /// The hash of the table's schema objects when its triggers were in place. `None` while they are not.
+    pub(crate) definition: Option<i64>,
+    /// False until the table has had its triggers. Until then, no change to it counts as missed.
+    pub(super) has_begun: bool,
+    /// An earlier outbox has captured the table, and what it had not delivered is lost.
+    pub(super) has_missed: bool,
+}
+
+/// Everything but the hashes of the rows.
+#[derive(Debug)]
+pub(crate) struct State {
+    pub(crate) source: Source,
+    pub(crate) cursor: Cursor,
+    /// By the id of the capture.
+    pub(crate) records: HashMap<i64, Record>,
+    pub(crate) layouts: HashMap<i64, Arc<Layout>>,
+    /// The unfinished comparisons with the id of their capture, urgent ones first.
+    pub(crate) comparisons: Vec<(i64, Comparison)>,
+    pub(crate) survey: Option<Survey>,
+}
+
+fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
+    serde_json::from_str(json).map_err(unreadable)
+}
+
+fn unreadable(error: serde_json::Error) -> StoreError {
+    StoreError::Refused(format!(
+        "the state of the captures cannot be read ({error}); restore a backup of outboxd's file"
+    ))
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("the state has only strings as keys")
+}
+
+impl Source {
+    /// Returns `None` unless the database captures from another file.
+    pub(crate) fn read(conn: &Connection) -> Result<Option<Self>> {
+        schema::meta_get(conn, SOURCE_KEY)?.as_deref().map(parse).transpose()
+    }
+
+    pub(super) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
+        schema::meta_set_json(tx, SOURCE_KEY, Some(self))
+    }
+}
+
+impl Cursor {
+    pub(crate) fn read(conn: &Connection) -> Result<Self> {
+        schema::meta_get(conn, CURSOR_KEY)?.as_deref().map_or(Ok(Self::default()), parse)
+    }
+
+    pub(super) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
+        schema::meta_set_json(tx, CURSOR_KEY, Some(self))
+    }
+}
+
+impl State {
+    /// Returns `None` unless the database captures from another file. What is still current in `known` is kept.
+    pub(crate) fn read(conn: &Connection, known: Option<Self>) -> Result<Option<Self>> {
+        let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(READ)?;
+        let cursor = Cursor::read(conn)?;
+        match known {
+            Some(known) if known.cursor == cursor => return Ok(Some(known)),
+            Some(known) if known.cursor.planned == cursor.planned && known.cursor.revision < cursor.revision => {
+                return Ok(Some(Self { cursor, comparisons: comparisons(conn)?, ..known }));
+            }
+            _ => {}
+        }
+        let Some(source) = Source::read(conn)? else { return Ok(None) };
+        let rows = |sql| conn.fetch_all(sql, [], |row| <(i64, String)>::try_from(row)).step(READ);
+        let records =
+            rows("SELECT id, record FROM outboxd_log_captures")?.into_iter().map(|(id, json)| Ok((id, parse(&json)?)));
+        let layout = |(id, json): (i64, String)| Ok((id, Arc::new(Layout::from_json(id, &json).map_err(unreadable)?)));
+        Ok(Some(Self {
+            source,
+            cursor,
+            records: records.collect::<Result<_>>()?,
+            layouts: rows("SELECT id, layout FROM outboxd_log_layouts")?
+                .into_iter()
+                .map(layout)
+                .collect::<Result<_>>()?,
+            comparisons: comparisons(conn)?,
+            survey: Survey::read(conn)?,
+        }))
+    }
+
+    pub(super) fn comparison(&self, id: i64) -> Option<&Comparison> {
+        self.comparisons.iter().find(|(capture, _)| *capture == id).map(|(_, comparison)| comparison)
+    }
+
+    /// Returns the records with their ids, ordered by table.
+    pub(super) fn sorted(&self) -> Vec<(i64, &Record)> {
+        let mut records = Vec::from_iter(self.records.iter().map(|(id, record)| (*id, record)));
+        records.sort_by_key(|(_, record)| &record.table);
+        records
+    }
+}
+
+fn comparisons(conn: &Connection) -> Result<Vec<(i64, Comparison)>> {
+    const SQL: &str =
+        "SELECT id, comparison FROM outboxd_log_captures WHERE comparison IS NOT NULL ORDER BY known_rows";
+    let rows: Vec<(i64, String)> = conn.fetch_all(SQL, [], |row| row.try_into()).step(READ)?;
+    let mut all =
+        rows.into_iter().map(|(id, json)| Ok((id, parse(&json)?))).collect::<Result<Vec<(i64, Comparison)>>>()?;
+    all.sort_by_key(|(_, comparison)| !comparison.is_urgent);
+    Ok(all)
+}
+
+pub(super) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
+    for table in ddl::LOG_TABLES {
+        if schema::stored_sql(tx, table.name)?.is_none() {
+            tx.execute_batch(table.sql).step(WRITE)?;
+        }
+    }
+    Ok(())
+}
+
+/// Stores a record, and returns the id of its capture. Without `id`, the capture is new.
+pub(super) fn save_record(tx: &Transaction<'_>, id: Option<i64>, record: &Record) -> Result<i64> {
+    const SQL: &str = "INSERT INTO outboxd_log_captures (id, aggregate_type, record) VALUES (?1, ?2, ?3)
+        ON CONFLICT (id) DO UPDATE SET record = excluded.record RETURNING id";
+    tx.fetch_one(SQL, (id, &record.spec.aggregate_type, to_json(record)), |row| row.get(0)).step(WRITE)
+}
+
+pub(super) fn save_layout(tx: &Transaction<'_>, layout: &Layout) -> Result<()> {
+    const SQL: &str = "INSERT INTO outboxd_log_layouts (id, layout) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
+    tx.execute_cached(SQL, (layout.id, layout.to_json())).step(WRITE).map(drop)
+}
+
+pub(super) fn save_comparison(tx: &Transaction<'_>, id: i64, comparison: Option<&Comparison>) -> Result<()> {
+    const SQL: &str = "UPDATE outboxd_log_captures SET comparison = ?2 WHERE id = ?1";
+    tx.execute_cached(SQL, (id, comparison.map(to_json))).step(WRITE).map(drop)
+}
+
+/// Returns the id and the comparison of the capture with this aggregate type.
+pub(super) fn find(conn: &Connection, aggregate_type: &str) -> Result<Option<(i64, Option<Comparison>)>> {
+    const SQL: &str = "SELECT id, comparison FROM outboxd_log_captures WHERE aggregate_type = ?1";
+    let found: Option<(i64, Option<String>)> =
+        conn.fetch_optional(SQL, [aggregate_type], |row| row.try_into()).step(READ)?;
+    found.map(|(id, json)| Ok((id, json.as_deref().map(parse).transpose()?))).transpose()
+}
+
+/// Returns the number of rows that have a hash.
+pub(super) fn known_rows(conn: &Connection, id: i64) -> Result<i64> {
+    conn.fetch_one("SELECT known_rows FROM outboxd_log_captures WHERE id = ?1", [id], |row| row.get(0)).step(READ)
+}
+
+/// Removes a capture with its hashes. The version counters stay.
+pub(super) fn delete(tx: &Transaction<'_>, id: i64) -> Result<()> {
+    tx.execute("DELETE FROM outboxd_log_rows WHERE capture = ?1", [id]).step(WRITE)?;
+    tx.execute("DELETE FROM outboxd_log_captures WHERE id = ?1", [id]).step(WRITE).map(drop)
+}

@@ -1,0 +1,256 @@
+//! Decides what the log reader does next. Pure.
+//!
+//! The application must not feel the reader, so it writes to the application's file only when it has to, and has the
+//! file open only while there is something to read.
+
+use std::time::{Duration, Instant};
+
+/// How long a schema must be unchanged, or a log broken, before it is repaired. The steps of a migration are closer
+/// together than this.
+const SETTLE: Duration = Duration::from_secs(2);
+
+/// The interval between repairs while the schema keeps changing.
+const BUSY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long the file stays open after a change, provided that the application has it open too.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// How long the application must be idle before the log is pruned.
+const IDLE: Duration = Duration::from_secs(3);
+
+/// The most rows that one transaction prunes. A log of twice as many is pruned although the application is busy.
+const PRUNE_ROWS: i64 = 10_000;
+
+/// The delay after a write to the application's file has failed.
+const WRITE_RETRY: Duration = Duration::from_secs(1);
+
+/// The pause per row of a comparison in the background, which is about ten times its work.
+const PAUSE_PER_ROW: Duration = Duration::from_micros(20);
+
+/// A commit is announced before it is visible, so the reader polls while the write lock is held. The interval grows from
+/// the first value to the second, and is the third once the transaction has lasted for [`LINGER`].
+const POLL: [Duration; 3] = [Duration::from_micros(100), Duration::from_millis(2), Duration::from_millis(20)];
+
+/// One snapshot of the application's file, compared with outboxd's.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Observation {
+    pub(super) schema: i64,
+    pub(super) plan: PlanState,
+    /// `None` if the log has a gap.
+    pub(super) log: Option<LogRange>,
+    /// Whether a comparison can go on, and if so whether it is urgent.
+    pub(super) comparison: Option<bool>,
+    /// Another process held the write lock just before the snapshot.
+    pub(super) is_writing: bool,
+    /// Another process has the file open.
+    pub(super) is_shared: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PlanState {
+    /// The triggers are those of the schema and the declarations.
+    Current,
+    /// The application has changed its schema, or may have.
+    Outdated,
+    /// Only the declarations have changed, so there is no migration to wait for.
+    Redeclared,
+    /// The log table is missing, so the application cannot write to captured tables.
+    Blocking,
+}
+
+/// Values of `seq`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LogRange {
+    pub(super) first: i64,
+    pub(super) position: i64,
+    pub(super) last: i64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Updates the triggers and the log. Unless the schema `is_settled`, tables that keep changing are left out.
+    Repair {
+        is_settled: bool,
+    },
+    Read {
+        compare: bool,
+    },
+    /// Prunes the log up to this `seq`.
+    Prune(i64),
+    /// Looks again after this time, whether or not the file is written.
+    Poll(Duration),
+    /// Keeps the file open until it is written or closed, or this time has passed.
+    Wait(Duration),
+    /// Closes the file until it is written, or this time has come.
+    Close(Option<Instant>),
+}
+
+/// A change that has not been followed yet.
+#[derive(Clone, Copy, Debug)]
+struct Unsettled {
+    schema: i64,
+    settles_at: Instant,
+    busy_at: Instant,
+    /// The end of the log when the change was noticed. Changes up to here are read under the old declarations.
+    last: i64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    unsettled: Option<Unsettled>,
+    /// The end of the log, and since when it has been there.
+    activity: Option<(i64, Instant)>,
+    /// An end that the log once had and that has been read, and a later one. A transaction ends at each.
+    boundaries: (i64, i64),
+    writing_since: Option<Instant>,
+    write_at: Option<Instant>,
+    compare_at: Option<Instant>,
+}
+
+impl Schedule {
+    pub(super) fn decide(&mut self, seen: &Observation, now: Instant) -> Action {
+        self.observe(seen, now);
+        let mut due = Vec::new();
+        let mut is_due = |at: Instant| {
+            due.push(at);
+            at <= now
+        };
+        let (unsettled, write_at) = (self.unsettled, self.write_at.unwrap_or(now));
+        if let Some(Unsettled { settles_at, busy_at, last, .. }) =
+            unsettled.filter(|_| seen.plan != PlanState::Current || seen.log.is_none())
+        {
+            let repair_at = if seen.plan == PlanState::Blocking { now } else { settles_at.min(busy_at) };
+            if seen.log.is_none_or(|log| log.position >= last) && is_due(repair_at.max(write_at)) {
+                self.unsettled.iter_mut().for_each(|unsettled| unsettled.busy_at = now + BUSY_INTERVAL);
+                return Action::Repair { is_settled: settles_at <= now };
+            }
+        }
+        let active_at = self.activity.map_or(now, |(_, at)| at);
+        if let Some(LogRange { first, position, last }) = seen.log {
+            let prunable = self.boundaries.0 - first;
+            let prune = Action::Prune(first + prunable.min(PRUNE_ROWS));
+            // The application may be between two steps of a migration.
+            let may_prune = prunable > 0 && unsettled.is_none();
+            if prunable >= 2 * PRUNE_ROWS && write_at <= now {
+                return prune;
+            }
+            let compare = seen.comparison.is_some_and(|is_urgent| is_urgent || is_due(self.compare_at.unwrap_or(now)));
+            if position < last || compare {
+                return Action::Read { compare };
+            }
+            if may_prune && !seen.is_writing && is_due((active_at + IDLE).max(write_at)) {
+                return prune;
+            }
+        }
+        let next = due.into_iter().min();
+        if let Some(since) = self.writing_since {
+            let lasted = now - since;
+            return Action::Poll(if lasted < LINGER { (lasted / 2).clamp(POLL[0], POLL[1]) } else { POLL[2] });
+        }
+        let closes_at = active_at + LINGER;
+        if seen.is_shared && now < closes_at {
+            return Action::Wait(next.map_or(closes_at, |next| next.min(closes_at)) - now);
+        }
+        Action::Close(next)
+    }
+
+    fn observe(&mut self, seen: &Observation, now: Instant) {
+        let last = seen.log.map_or(0, |log| log.last);
+        if self.activity.is_none_or(|(known, _)| known != last) {
+            (self.activity, self.writing_since) = (Some((last, now)), None);
+        }
+        self.writing_since = seen.is_writing.then(|| self.writing_since.unwrap_or(now));
+        self.boundaries = match (seen.log, self.boundaries) {
+            (None, _) => (0, 0),
+            (Some(log), _) if log.position >= log.last => (log.last, log.last),
+            (Some(log), (_, later)) if log.position >= later => (later, log.last),
+            (Some(_), unchanged) => unchanged,
+        };
+        let settles_at = if seen.plan == PlanState::Redeclared { now } else { now + SETTLE };
+        self.unsettled = match self.unsettled {
+            _ if seen.plan == PlanState::Current && seen.log.is_some() => None,
+            None => Some(Unsettled { schema: seen.schema, settles_at, busy_at: now + BUSY_INTERVAL, last }),
+            Some(known) if known.schema != seen.schema => Some(Unsettled { schema: seen.schema, settles_at, ..known }),
+            unchanged => unchanged,
+        };
+    }
+
+    /// Records that the log starts anew, so that what was known about its `seq` no longer holds.
+    pub(super) fn restart_log(&mut self) {
+        self.boundaries = (0, 0);
+        self.unsettled.iter_mut().for_each(|unsettled| unsettled.last = 0);
+    }
+
+    /// Records that all tables were repaired. Whatever is wrong afterwards is a new change.
+    pub(super) fn settle(&mut self) {
+        self.unsettled = None;
+    }
+
+    pub(super) fn postpone_writes(&mut self, now: Instant) {
+        self.write_at = Some(now + WRITE_RETRY);
+    }
+
+    /// Records that a comparison has examined this many rows.
+    pub(super) fn record_chunk(&mut self, rows: usize, now: Instant) {
+        self.compare_at = Some(now + PAUSE_PER_ROW * rows as u32);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn idle(position: i64, last: i64) -> Observation {
+        let log = Some(LogRange { first: 1, position, last });
+        Observation { schema: 1, plan: PlanState::Current, log, comparison: None, is_writing: false, is_shared: true }
+    }
+
+    #[test]
+    fn idle_file_is_closed_and_later_pruned() {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        assert_eq!(schedule.decide(&idle(1, 9), start), Action::Read { compare: false });
+        assert_eq!(schedule.decide(&idle(9, 9), start), Action::Wait(LINGER));
+        assert_eq!(
+            schedule.decide(&Observation { is_shared: false, ..idle(9, 9) }, start),
+            Action::Close(Some(start + IDLE))
+        );
+        assert_eq!(schedule.decide(&idle(9, 9), start + LINGER), Action::Close(Some(start + IDLE)));
+        assert_eq!(schedule.decide(&idle(9, 9), start + IDLE), Action::Prune(9));
+    }
+
+    #[test]
+    fn long_log_is_pruned_only_up_to_the_end_of_a_transaction_that_was_read() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        for position in [1, 30_000, 49_999] {
+            assert_eq!(schedule.decide(&idle(position, 50_000 + position), now), Action::Read { compare: false });
+        }
+        assert_eq!(schedule.decide(&idle(50_001, 200_000), now), Action::Prune(1 + PRUNE_ROWS));
+    }
+
+    #[test]
+    fn repair_waits_for_the_end_of_a_migration_but_not_forever() {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let mut repairs = Vec::new();
+        for second in 0..12 {
+            let seen = Observation { schema: second.min(7), plan: PlanState::Outdated, ..idle(1, 1) };
+            if let Action::Repair { is_settled } = schedule.decide(&seen, start + Duration::from_secs(second as u64)) {
+                repairs.push((second, is_settled));
+            }
+        }
+        assert_eq!(repairs[..2], [(5, false), (9, true)]);
+    }
+
+    #[test]
+    fn missing_log_and_new_declarations_do_not_wait() {
+        let decide = |seen| Schedule::default().decide(&seen, Instant::now());
+        assert_eq!(
+            decide(Observation { plan: PlanState::Blocking, log: None, ..idle(1, 1) }),
+            Action::Repair { is_settled: false }
+        );
+        assert_eq!(
+            decide(Observation { plan: PlanState::Redeclared, ..idle(1, 1) }),
+            Action::Repair { is_settled: true }
+        );
+        assert_eq!(decide(Observation { plan: PlanState::Redeclared, ..idle(1, 5) }), Action::Read { compare: false });
+    }
+}

@@ -1,0 +1,64 @@
+//! Initializes a tenant's file that the application has created, if the configuration declares a table of it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::claim::{FileClaim, has_frames};
+use super::inspect::{COPY_PAUSE, last_write};
+use crate::capture;
+use crate::capture::declared::{Declarations, Survey, inline};
+use crate::event::Millis;
+use crate::schema::{self, SchemaLayout};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
+use crate::sqlite::error::{Result, Step, StoreError};
+
+/// How many milliseconds the initialization waits for a file that is written all the time.
+const MAX_WAIT: Millis = 10_000;
+
+/// What [`initialize`] has done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setup {
+    /// The file has no declared table, and was not touched.
+    NotDeclared,
+    /// The application may still be creating or copying the file.
+    TooEarly,
+    Initialized,
+}
+
+/// Creates our tables in a file that lacks them. `found_at` is when it was first found to.
+pub fn initialize(path: &Path, declarations: &Declarations, found_at: Millis, now: Millis) -> Result<Setup> {
+    if declarations.is_empty() || path.metadata().is_ok_and(|file| file.len() == 0) {
+        return Ok(Setup::NotDeclared);
+    }
+    if last_write(path).is_some_and(|at| (now - at).abs() < COPY_PAUSE) && now - found_at < MAX_WAIT {
+        return Ok(Setup::TooEarly);
+    }
+    let claim = FileClaim::acquire(path)?;
+    let settings = ConnectionSettings { busy_timeout: Duration::from_millis(200), autocheckpoint: false };
+    let reader = match has_frames(claim.path()) {
+        true => connection::open_without_conversion(claim.path(), Access::Read, &settings)?,
+        false => connection::open_immutable(claim.path())?,
+    };
+    if !capture::application_tables(&reader)?.iter().any(|table| declarations.options_of(table).is_some()) {
+        return Ok(Setup::NotDeclared);
+    }
+    drop(reader);
+    let mut conn = connection::open(claim.path(), Access::Write, &settings)?.conn;
+    let tx = connection::begin(&mut conn, path)?;
+    // Another daemon may have come first.
+    if schema::inspect(&tx)? == SchemaLayout::Empty && !schema::was_initialized(&tx)? {
+        schema::create(&tx, "")?;
+        Survey::write(&tx, Some(&Survey::default()))?;
+        // The application has been writing, so the triggers must not wait until the file is opened.
+        for table in inline::Differences::read(&tx, declarations)?.tables {
+            match inline::apply(&tx, "outboxd", declarations, &table) {
+                Ok(_) | Err(StoreError::Refused(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    tx.commit().step("commit the new tables")?;
+    let wal = claim.wal_identity();
+    claim.close(conn, wal, true);
+    Ok(Setup::Initialized)
+}

@@ -1,0 +1,61 @@
+//! The backfill of a table in another file, which the reader of its change log performs.
+//!
+//! The request is stored in the database. A daemon finds it there, and without one this process runs the reader.
+
+use std::time::{Duration, Instant};
+
+use rusqlite::Connection;
+
+use crate::cli::CliError;
+use crate::cli::context::{self, Context};
+use crate::cli::progress::Progress;
+use crate::control::protocol::Request;
+use crate::control::status::Status;
+use outboxd_core::capture::backfill::BackfillKind;
+use outboxd_core::capture::external::job::Job;
+use outboxd_core::capture::external::report::{self, Report};
+use outboxd_core::log_reader::{LogReader, Next, ReaderSettings};
+use outboxd_core::maintenance::{dev, direct};
+use outboxd_core::sqlite::error::StoreError;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns when every row of the table has an event.
+pub(super) fn backfill(
+    context: &Context,
+    table: &str,
+    kind: BackfillKind,
+    progress: &Progress,
+) -> Result<(), CliError> {
+    let database = context.database();
+    direct::write(database, |tx| report::request_backfill(tx, &context::actor(), table, kind))?;
+    let rows = |conn: &Connection| Report::read(conn)?.map_or(Ok(None), |report| report.backfilled_rows(table));
+    let (conn, mut reader, mut shown) = (direct::open(database)?, None, 0);
+    let mut has_daemon = dev::has_relay(database);
+    while let Some(done) = rows(&conn)? {
+        progress.advance(done.saturating_sub(std::mem::replace(&mut shown, done)));
+        let status: Option<Status> = if has_daemon { context.ask(&Request::Status)? } else { None };
+        if let Some(log) = status.and_then(|status| status.capture.log).filter(|log| !log.problem.is_empty()) {
+            return Err(CliError::unavailable(log.problem));
+        }
+        if reader.is_none() && !has_daemon {
+            reader = ReaderSettings::stored(database)?.map(LogReader::open).transpose()?;
+        }
+        let mut write = |job: Job| direct::write(database, |tx| job.run(tx));
+        let next = match reader.as_mut().filter(|_| !has_daemon) {
+            Some(reader) => {
+                let next = reader.step(&mut write, false, Instant::now(), context::now());
+                reader.write_error().map_or(next, |error| Err(error.clone()))
+            }
+            None => Ok(Next::After(POLL_INTERVAL)),
+        };
+        match next {
+            Ok(Next::Now) => {}
+            Ok(Next::After(pause) | Next::Change(pause)) => std::thread::sleep(pause.min(POLL_INTERVAL)),
+            Err(StoreError::Busy(_)) => std::thread::sleep(POLL_INTERVAL),
+            Err(error) => return Err(error.into()),
+        }
+        has_daemon = dev::has_relay(database);
+    }
+    Ok(())
+}

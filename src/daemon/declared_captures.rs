@@ -1,0 +1,60 @@
+//! Applies the declared captures to the tables in the daemon's own database.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use rusqlite::{Connection, Transaction};
+
+use crate::database::DatabaseContext;
+use crate::database::writer::JobKind;
+use crate::telemetry::routine;
+use outboxd_core::capture::backfill;
+use outboxd_core::capture::declared::inline::{self, Differences};
+use outboxd_core::capture::declared::{Declarations, SkippedTable, Survey};
+use outboxd_core::sqlite::error::StoreError;
+
+/// The name in the audit log.
+const ACTOR: &str = "outboxd";
+
+/// Adds, changes and removes captures, each in a transaction of its own.
+pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarations>) -> Result<(), StoreError> {
+    let DatabaseContext { store, writer, shared_status, .. } = context;
+    let (tenant, declared) = (shared_status.tenant(), declarations.clone());
+    let mut differences = store.read_for_monitoring(move |conn| Differences::read(conn, &declared)).await?;
+    for table in differences.tables.clone() {
+        let (declared, name) = (declarations.clone(), table.clone());
+        match writer.write(JobKind::Operate, move |tx| inline::apply(tx, ACTOR, &declared, &name)).await {
+            Ok(result) => routine!(tenant, table, state = %result.state, "applied a declared capture"),
+            Err(StoreError::Refused(reason)) => differences.refuse(declarations, &table, reason),
+            Err(error) => return Err(error),
+        }
+    }
+    let declared = declarations.clone();
+    let read = move |conn: &Connection| {
+        Ok((Survey::read(conn)?.unwrap_or_default(), differences.changed_survey(conn, &declared)?))
+    };
+    if let (before, Some(survey)) = store.read_for_monitoring(read).await? {
+        let skipped =
+            survey.iter().flat_map(|survey| &survey.skipped).filter(|skipped| !before.skipped.contains(skipped));
+        for SkippedTable { table, reason, .. } in skipped {
+            tracing::warn!(tenant, table, reason, "a declared table is skipped");
+        }
+        writer.write(JobKind::Operate, move |tx| Survey::write(tx, survey.as_ref())).await?;
+    }
+    Ok(())
+}
+
+/// Writes events for the rows that new captures have found, until `deadline`.
+pub(super) async fn backfill(context: &DatabaseContext, deadline: Instant) -> Result<(), StoreError> {
+    while let Some(table) = context.store.read_for_monitoring(inline::owed_backfill).await? {
+        let job = move |tx: &Transaction<'_>| inline::continue_backfill(tx, ACTOR, &table, backfill::TIME_BUDGET);
+        context.writer.write(JobKind::Operate, job).await?;
+        context.shared_status.record_progress();
+        // The application gets the write lock for at least as long.
+        tokio::time::sleep(backfill::TIME_BUDGET).await;
+        if Instant::now() >= deadline {
+            break;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,280 @@
+//! Runs the [`LogReader`] of `capture.database` on a thread of its own, while this daemon is the leader.
+//!
+//! The thread waits between the reader's steps, passes its transactions to the writer, and reports its state. After an
+//! error or a panic it starts a new reader, which continues from what the two files record.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::config::{Config, Watch};
+use crate::database::DatabaseContext;
+use crate::database::writer::JobKind;
+use crate::limits;
+use crate::platform::FileNotifier;
+use crate::telemetry::heartbeat::Heartbeat;
+use crate::telemetry::shared_status::CaptureLog;
+use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::job::Job;
+use outboxd_core::capture::external::{Notice, report};
+use outboxd_core::log_reader::{LogReader, Next, ReaderSettings};
+use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
+
+/// How long the daemon's start waits for the triggers, so that the first changes after it have events.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long its shutdown waits for the application's file to be closed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The longest wait without a look at the settings and at the request to stop.
+const MAX_WAIT: Duration = Duration::from_millis(250);
+
+/// An error is reported once it has lasted this long. Resets, restores and closing connections cause shorter ones.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+
+/// The time limit of a step, which may count the rows of a large table.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A handle to the thread, which stops when it is dropped.
+pub(super) struct LogCapture {
+    settings: watch::Sender<ReaderSettings>,
+    /// Closed when the thread has ended, and true once it has nothing more to wait for at the start.
+    is_started: watch::Receiver<bool>,
+    stop: DropGuard,
+}
+
+/// Returns the reader's settings, if another file is captured.
+pub(super) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings> {
+    let settings = ReaderSettings::new(config.capture.database.clone()?, outbox.into(), config.capture.declarations());
+    Some(ReaderSettings { barrier: config.relay.barrier, ..settings })
+}
+
+impl LogCapture {
+    /// Starts the thread, unless no other file is captured.
+    pub(super) async fn start(
+        context: &DatabaseContext,
+        config: &Config,
+        is_leader: watch::Receiver<bool>,
+    ) -> Result<Option<Self>, StoreError> {
+        let Some(settings) = settings(config, context.store.path()) else {
+            if let Some(path) = context.store.read(report::application_path).await? {
+                let problem = format!(
+                    "this database captures {}, whose change log grows, but capture.database is not set; set it or pass \
+                     --capture-from, or stop the daemon and run `{}`",
+                    path.display(),
+                    suggest!(DbUninstall)
+                );
+                tracing::error!("{problem}");
+                context.shared_status.update(|status| status.capture_log = Some(CaptureLog { problem, unread: 0 }));
+            }
+            return Ok(None);
+        };
+        let notifier = match config.database.watch {
+            Watch::Poll => None,
+            Watch::Auto => FileNotifier::new(&settings.application)
+                .inspect_err(
+                    |error| tracing::warn!(%error, "cannot watch the application's file; falling back to polling"),
+                )
+                .unwrap_or_default(),
+        };
+        let (settings, (started, mut is_started), stop) =
+            (watch::Sender::new(settings), watch::channel(false), CancellationToken::new());
+        let mut worker = Worker {
+            heartbeat: context.shared_status.loops().register("capture", limits::STALL),
+            context: context.clone(),
+            runtime: Handle::current(),
+            settings: settings.subscribe(),
+            is_leader,
+            started,
+            stop: stop.clone(),
+            notifier,
+            reader: None,
+            failing_since: None,
+            problem: String::new(),
+        };
+        let target = Target::current();
+        std::thread::Builder::new()
+            .name("outboxd-capture".into())
+            .spawn(move || target.enter(|| worker.run()))
+            .map_err(|error| StoreError::Crashed(format!("cannot start the capture thread: {error}")))?;
+        let _ = tokio::time::timeout(START_TIMEOUT, is_started.wait_for(|is_started| *is_started)).await;
+        Ok(Some(Self { settings, is_started, stop: stop.drop_guard() }))
+    }
+
+    pub(super) fn reconfigure(&self, config: &Config) {
+        let outbox = self.settings.borrow().outbox.clone();
+        settings(config, &outbox).into_iter().for_each(|settings| drop(self.settings.send_replace(settings)));
+    }
+
+    /// Stops reading, and closes both files. What has not been read stays in the log.
+    pub(super) async fn stop(mut self) {
+        drop(self.stop);
+        let _ = tokio::time::timeout(STOP_TIMEOUT, self.is_started.wait_for(|_| false)).await;
+    }
+}
+
+struct Worker {
+    context: DatabaseContext,
+    runtime: Handle,
+    settings: watch::Receiver<ReaderSettings>,
+    is_leader: watch::Receiver<bool>,
+    stop: CancellationToken,
+    notifier: Option<FileNotifier>,
+    reader: Option<LogReader>,
+    heartbeat: Heartbeat,
+    failing_since: Option<Instant>,
+    /// The problem that is being reported.
+    problem: String,
+    started: watch::Sender<bool>,
+}
+
+impl Worker {
+    fn run(&mut self) {
+        let (mut is_written, began) = (false, Instant::now());
+        while !self.stop.is_cancelled() {
+            self.heartbeat.expect_within(STEP_TIMEOUT);
+            if !*self.is_leader.borrow_and_update() {
+                self.reader.iter_mut().for_each(|reader| reader.close(false));
+                self.context.shared_status.update(|status| status.capture_log = None);
+                // An election takes less than this, so it is a standby.
+                self.started.send_modify(|is_started| *is_started |= began.elapsed() > 2 * MAX_WAIT);
+                let changed =
+                    self.runtime.block_on(async { tokio::time::timeout(MAX_WAIT, self.is_leader.changed()).await });
+                if matches!(changed, Ok(Err(_))) {
+                    break;
+                }
+                continue;
+            }
+            let stepped = catch_unwind(AssertUnwindSafe(|| self.step(is_written))).unwrap_or_else(|panic| {
+                self.reader = None;
+                self.context.metrics.actor_restarted("capture");
+                Err(StoreError::panicked(&*panic))
+            });
+            if self.stop.is_cancelled() {
+                break;
+            }
+            self.report(stepped.as_ref().err());
+            let retry = || {
+                self.failing_since
+                    .map_or(Duration::ZERO, |since| since.elapsed())
+                    .clamp(Duration::from_millis(2), MAX_WAIT)
+            };
+            is_written = match (stepped.unwrap_or_else(|_| Next::After(retry())), &self.notifier) {
+                (Next::Now, _) => false,
+                (Next::Change(timeout), Some(notifier)) => notifier.wait(timeout.min(MAX_WAIT)),
+                (Next::Change(timeout), None) => self.pause(timeout.min(limits::COMMIT_POLL)),
+                (Next::After(pause), _) => self.pause(pause),
+            };
+        }
+        self.reader = None;
+        self.heartbeat.deregister();
+    }
+
+    /// Sleeps, and returns whether the file was written meanwhile.
+    fn pause(&self, duration: Duration) -> bool {
+        std::thread::sleep(duration);
+        self.notifier.as_ref().is_some_and(|notifier| notifier.wait(Duration::ZERO))
+    }
+
+    fn step(&mut self, is_written: bool) -> Result<Next, StoreError> {
+        let Self { context, runtime, settings, stop, reader, heartbeat, .. } = self;
+        let reader = match reader {
+            Some(reader) => reader,
+            None => reader.insert(LogReader::open(settings.borrow_and_update().clone())?),
+        };
+        if settings.has_changed().unwrap_or(false) {
+            reader.reconfigure(settings.borrow_and_update().clone());
+        }
+        let mut write = |job: Job| {
+            let kind = if job.must_sync() { JobKind::Operate } else { JobKind::Capture };
+            // The writer reports a lock on outboxd's file.
+            heartbeat.set_idle();
+            let written = runtime.block_on(stop.run_until_cancelled(context.writer.write(kind, move |tx| job.run(tx))));
+            heartbeat.expect_within(STEP_TIMEOUT);
+            written.unwrap_or_else(|| Err(StoreError::Crashed("the daemon is stopping".into())))
+        };
+        let next = reader.step(&mut write, is_written, Instant::now(), context.clock.now());
+        let path = settings.borrow().application.clone();
+        reader.take_notices().into_iter().for_each(|notice| log(notice, &path));
+        next
+    }
+
+    fn report(&mut self, error: Option<&StoreError>) {
+        let reader = self.reader.as_ref();
+        let error = error.or(reader.and_then(LogReader::write_error));
+        self.failing_since = error.map(|_| self.failing_since.unwrap_or_else(Instant::now));
+        let is_first = !*self.started.borrow() && !matches!(error, Some(StoreError::Busy(_)));
+        let is_lasting = is_first
+            || !self.problem.is_empty()
+            || self.failing_since.is_some_and(|since| since.elapsed() >= REPORT_AFTER);
+        let path = self.settings.borrow().application.clone();
+        let describe = |error: &StoreError| match error {
+            StoreError::Unsuitable { .. } | StoreError::NotADatabase { .. } | StoreError::NoAccess { .. } => {
+                chain(error)
+            }
+            _ => format!("while capturing {}: {}", path.display(), chain(error)),
+        };
+        let problem = error.filter(|_| is_lasting).map(describe).unwrap_or_default();
+        if problem != self.problem && problem.is_empty() {
+            tracing::info!(database = %path.display(), "capturing again");
+        } else if problem != self.problem {
+            tracing::error!(why = problem, "cannot capture the application's changes; retrying, and none is lost");
+        }
+        let is_started = !problem.is_empty() || reader.is_some_and(LogReader::is_planned);
+        let log = CaptureLog { problem: problem.clone(), unread: reader.map_or(0, LogReader::unread) };
+        self.context.shared_status.update(|status| status.capture_log = Some(log));
+        self.started.send_if_modified(|started| is_started && !std::mem::replace(started, true));
+        self.problem = problem;
+    }
+}
+
+fn log(notice: Notice, path: &Path) {
+    let database = path.display();
+    match notice {
+        Notice::Converted => tracing::info!(%database, "converted the application's file to WAL mode"),
+        Notice::Gap => {
+            tracing::warn!(%database, "the change log has a gap, as after a reset or a restore; comparing all tables")
+        }
+        Notice::TakenOver => tracing::warn!(
+            %database,
+            "the change log belonged to an outbox that is gone; run `{}` to send every row",
+            suggest!(CaptureBackfill, "--missed")
+        ),
+        Notice::Captured { table } => tracing::info!(table, "capturing a table"),
+        Notice::Updated { table, was_captured: true } => {
+            tracing::info!(table, "a table has changed; updated its triggers")
+        }
+        Notice::Updated { table, was_captured: false } => {
+            tracing::info!(table, "a table had no triggers; restored them")
+        }
+        Notice::Removed { table } => tracing::info!(table, "a table is no longer captured"),
+        Notice::Skipped(SkippedTable { table, reason, .. }) => {
+            tracing::warn!(table, reason, "a declared table is skipped")
+        }
+        Notice::Withheld { table, columns } => {
+            tracing::warn!(
+                table,
+                columns = columns.join(", "),
+                "columns that may hold a secret are withheld; see `{}`",
+                suggest!(Status)
+            );
+        }
+        Notice::Compared { table, findings } => {
+            tracing::info!(table, rows = findings.rows, events = %findings, "compared a table with its events");
+            if findings.without_key > 0 {
+                tracing::warn!(
+                    table,
+                    rows = findings.without_key,
+                    "rows whose key is NULL have no events; give them a key"
+                );
+            }
+        }
+        Notice::Advice(advice) => tracing::warn!("keep migrations from dropping the table outboxd_changes. {advice}"),
+    }
+}
