@@ -376,6 +376,39 @@ groups:
             Some of its changes have no event. Run `outboxd capture backfill --missed` to publish its current rows.
           runbook_url: docs/troubleshooting.md#outboxdchangesmissed
 
+      - alert: OutboxdCaptureStopped
+        # No events are written, so OutboxdLate cannot fire.
+        expr: outboxd_problems{kind="capture_stopped"} > 0
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: outboxd on {{ $labels.instance }} cannot capture the application's changes
+          description: >-
+            The application's file is missing, locked, read-only or damaged; `outboxd status` shows which. The daemon
+            keeps retrying, and then sends what has changed.
+          runbook_url: docs/troubleshooting.md#outboxdcapturestopped
+
+      - alert: OutboxdCaptureBehind
+        expr: outboxd_problems{kind="capture_behind"} > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: the change log on {{ $labels.instance }} has been long for 15 minutes
+          description: >-
+            Events are late, and the log takes space in the application's file. outboxd_capture_log_unread shows whether
+            the daemon is catching up.
+          runbook_url: docs/troubleshooting.md#outboxdcapturebehind
+
+      - alert: OutboxdTablesSkipped
+        expr: outboxd_problems{kind="tables_skipped"} > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: a declared table on {{ $labels.instance }} is not captured
+          description: >-
+            `outboxd status` names the table, the reason and the fix.
+          runbook_url: docs/troubleshooting.md#outboxdtablesskipped
+
       - alert: OutboxdSourceShared
         expr: outboxd_source_shared == 1
         for: 5m

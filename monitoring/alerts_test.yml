@@ -228,6 +228,30 @@ tests:
           - { value: 1, labels: '{alertname="OutboxdProblem", instance="migrated"}' }
           - { value: 1, labels: '{alertname="OutboxdProblem", instance="full"}' }
           - { value: 1, labels: '{alertname="OutboxdDisconnected", instance="offline"}' }
+  - name: a stopped capture pages, and a reset or a bulk change raises nothing
+    interval: 1m
+    input_series:
+      - series: 'outboxd_problems{job="outboxd", instance="stopped", kind="capture_stopped", level="fail"}'
+        values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="reset", kind="capture_stopped", level="fail"}'
+        values: 0x3 1x3 0x23
+      - series: 'outboxd_problems{job="outboxd", instance="behind", kind="capture_behind", level="warn"}'
+        values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="bulk", kind="capture_behind", level="warn"}'
+        values: 0x20 1x10
+      - series: 'outboxd_problems{job="outboxd", instance="misspelled", kind="tables_skipped", level="warn"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: count by (alertname, instance, severity) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { value: 1, labels: '{alertname="OutboxdCaptureStopped", instance="stopped", severity="page"}' }
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { value: 1, labels: '{alertname="OutboxdCaptureStopped", instance="stopped"}' }
+          - { value: 1, labels: '{alertname="OutboxdCaptureBehind", instance="behind"}' }
+          - { value: 1, labels: '{alertname="OutboxdTablesSkipped", instance="misspelled"}' }
   - name: annotation templates are expanded
     interval: 1m
     input_series:
