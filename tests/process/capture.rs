@@ -1,4 +1,4 @@
-//! Tests of change capture: the examples in `docs/capture.md`, replication between nodes, and table rebuilds.
+//! Tests of change capture: the examples in `docs/capture/inline.md`, replication between nodes, and table rebuilds.
 
 mod backfill;
 mod drift;
@@ -13,9 +13,8 @@ use serde_json::Value;
 
 use super::support::{World, await_published, count_by_status, eventually, s};
 
-/// Returns the language and text of each code block in `docs/capture.md`.
-fn code_blocks() -> Vec<(String, String)> {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/capture.md")).expect("read page");
+/// Returns the language and text of each code block in a page.
+fn code_blocks(page: &str) -> Vec<(String, String)> {
     let parts: Vec<&str> = page.split("```").collect();
     let fenced = parts.iter().skip(1).step_by(2).filter_map(|text| text.split_once('\n'));
     fenced.map(|(language, text)| (language.to_owned(), text.trim_end().to_owned())).collect()
@@ -64,12 +63,10 @@ fn capture_docs_examples_work() {
     let mut node = world.node("shop");
     node.start().expect("start daemon");
     let application = open(&node);
-    let mut sample = None;
-    for (language, text) in code_blocks() {
+    for (language, text) in code_blocks(include_str!("../../docs/capture/inline.md")) {
         match language.as_str() {
             "sql" => application.execute_batch(&text).unwrap_or_else(|e| panic!("{text}: {e}")),
             "console" => run_console_block(&node, &text),
-            "json" => sample = Some(text),
             other => panic!("unexpected {other} block"),
         }
     }
@@ -81,17 +78,20 @@ fn capture_docs_examples_work() {
     assert_eq!(
         subjects,
         [
-            "events.order.o1.created",
-            "events.order.o1.updated",
-            "events.order.o1.updated",
-            "events.order.o1.deleted",
-            "events.order.o1.created",
-            "events.order.o1.snapshot",
+            "events.orders.o1.created",
+            "events.orders.o1.updated",
+            "events.orders.o1.updated",
+            "events.orders.o1.deleted",
+            "events.orders.o1.created",
+            "events.orders.o1.snapshot",
             "events.payment.1.received"
         ]
     );
     let mut first: Value = serde_json::from_slice(&messages[0].payload).expect("parse JSON");
-    let mut sample: Value = serde_json::from_str(&sample.expect("JSON sample")).expect("parse JSON");
+    // The sample is that of an external capture, whose events are the same.
+    let sample =
+        code_blocks(include_str!("../../docs/capture.md")).into_iter().find(|(language, _)| language == "json");
+    let mut sample: Value = serde_json::from_str(&sample.expect("JSON sample").1).expect("parse JSON");
     for event in [&mut first, &mut sample] {
         let members = event.as_object_mut().expect("JSON object");
         assert_eq!(members.remove("event_id").expect("event id").as_str().map(str::len), Some(36));
@@ -100,12 +100,12 @@ fn capture_docs_examples_work() {
     assert_eq!(first, sample);
     const AUDITED_ACTIONS: &str = "SELECT group_concat(verb) FROM (SELECT verb FROM outboxd_audit ORDER BY id)";
     let actions = application::query_string(&node.database(), AUDITED_ACTIONS).expect("query");
-    assert_eq!(actions, "capture add,capture backfill,capture backfill,capture refresh,capture remove");
+    assert_eq!(actions, "capture add,capture refresh,capture backfill,capture backfill,capture remove");
     // The same commands work without a daemon.
     node.stop(s(20)).expect("stop");
-    node.cli(&["capture", "add", "orders", "--type", "order"]).expect("run command").ok().expect("add capture");
+    node.cli(&["capture", "add", "orders"]).expect("run command").ok().expect("add capture");
     application.execute_batch("UPDATE orders SET total = 1 WHERE id = 'o1'").expect("execute");
-    const VERSION: &str = "SELECT max(aggregate_version) FROM outbox_events WHERE aggregate_type = 'order'";
+    const VERSION: &str = "SELECT max(aggregate_version) FROM outbox_events WHERE aggregate_type = 'orders'";
     assert_eq!(
         application::query_i64(&node.database(), VERSION).expect("query"),
         7,

@@ -3,6 +3,7 @@
 //! The commands in a page's `console` blocks run in order against a real daemon and nats-server. `systemctl` starts and
 //! stops the test's daemon, and `sudo`, `cargo`, `journalctl` and `sqlite3` are stubs.
 
+mod capture;
 mod copy;
 mod installation;
 mod references;
@@ -91,6 +92,11 @@ impl Operator {
         operator
     }
 
+    /// Returns a shell in which no variable names a configuration or a database.
+    fn without_config() -> Self {
+        Self { location_var: ("OUTBOXD_LOG_FORMAT", "text".into()), ..Self::new() }
+    }
+
     /// Creates a database with failed events and dead letters, without starting the daemon.
     pub(super) fn with_failures() -> Self {
         let mut operator = Operator::new();
@@ -139,7 +145,7 @@ impl Operator {
 
     fn await_readme_event(&mut self) {
         eventually("the event is published", s(20), || {
-            let event = self.run("outboxd events list --aggregate orders/4711");
+            let event = self.run("outboxd events list --database outboxd.db --aggregate orders/4711");
             if event.contains("orders.created  published") { Ok(()) } else { Err(event) }
         });
     }
@@ -205,10 +211,12 @@ impl Operator {
         if args.contains(&"--webhook") {
             command.env_remove("OUTBOXD_NATS_URLS").env("SSL_CERT_FILE", "roots.pem");
         }
+        let database = if args.contains(&"--capture-from") { "--database outboxd.db" } else { "" };
+        let status = format!("outboxd status --json {database}");
         command.args(args).stdout(log.try_clone().expect("a handle")).stderr(log);
         self.daemon = Some(Process::spawn(&mut command, "outboxd run").expect("started"));
         eventually("the daemon to be running and connected", s(30), || {
-            let output = self.command("bash").args(["-c", "outboxd status --json"]).output().expect("bash");
+            let output = self.command("bash").args(["-c", &status]).output().expect("bash");
             let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             if status["state"] == "running"
                 && (status["nats"]["connected"] == true || status["nats"]["enabled"] == false)
@@ -265,20 +273,18 @@ fn upgrade_security_and_performance_commands_succeed() {
 
 #[test]
 fn readme_commands_publish_an_event() {
-    let mut operator = Operator::new();
-    operator.location_var = ("OUTBOXD_DATABASE_PATH", operator.home().join("shop.db"));
+    let mut operator = Operator::without_config();
     operator.run_readme(|command| !command.contains("--webhook"), "");
     operator.await_readme_event();
 }
 
 #[test]
 fn readme_commands_deliver_an_event_to_an_https_endpoint() {
-    let (mut operator, authority) = (Operator::new(), Authority::new());
-    operator.location_var = ("OUTBOXD_DATABASE_PATH", operator.home().join("shop.db"));
+    let (mut operator, authority) = (Operator::without_config(), Authority::new());
     // The test's CA stands in for the system's roots.
     std::fs::write(operator.home().join("roots.pem"), authority.pem()).expect("written");
     let receiver = Receiver::start_tls(authority.server(&["127.0.0.1"])).expect("a receiver");
-    operator.run_readme(|command| command != "outboxd run &", &receiver.url());
+    operator.run_readme(|command| !command.ends_with("orders &"), &receiver.url());
     operator.await_readme_event();
     assert_eq!(receiver.accepted()[0].json()["data"]["total"], 250);
 }
@@ -308,7 +314,12 @@ fn tenants_page_publishes_under_the_name_of_the_tenant() {
     let mut operator = Operator::new();
     let config = block(&page("docs/tenants.md"), "toml", "{tenant}");
     std::fs::write(operator.home().join("config.toml"), config).expect("written");
-    operator.run_page("docs/tenants.md");
+    for command in commands(&page("docs/tenants.md")) {
+        eventually(&command, s(20), || match operator.run(&command) {
+            output if command == "outboxd capture list" && !output.contains("orders") => Err(output),
+            _ => Ok(()),
+        });
+    }
     eventually("the event is published", s(20), || {
         let event = operator.run("outboxd events list --tenant acme");
         if event.contains("orders.created  published") { Ok(()) } else { Err(event) }

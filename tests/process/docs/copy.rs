@@ -21,8 +21,7 @@ struct Shell {
 impl Shell {
     /// Creates the application's database.
     fn new(database: &str) -> Self {
-        let mut operator = Operator::new();
-        operator.location_var = ("OUTBOXD_LOG_FORMAT", "text".into());
+        let operator = Operator::without_config();
         let shell = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.stdin.read())";
         operator.install_stub("sqlite3", &format!("exec python3 -c '{shell}' \"$@\""));
         let shell = Self { daemons: Vec::new(), operator };
@@ -47,6 +46,9 @@ impl Shell {
                 }
                 bash.args(["-c", &format!("exec env {daemon} >> daemon.log 2>&1")]);
                 self.daemons.push(Process::spawn(&mut bash, daemon).expect("started"));
+                if daemon.contains("--capture-from") {
+                    self.await_output("outboxd status --database outboxd.db || true", "2 tables of");
+                }
             } else if command.contains("copy compare") {
                 self.await_output(command, "5 rows in 2 tables\n");
             } else {
@@ -65,10 +67,10 @@ impl Shell {
 }
 
 #[test]
-fn five_commands_make_a_live_copy() {
+fn three_commands_make_a_live_copy() {
     const COMPARE: &str = "outboxd copy compare shop.db copy.db";
     let mut shell = Shell::new("shop.db");
-    assert_eq!(shell.run_block("copy init shop.db"), 5);
+    assert_eq!(shell.run_block("copy init shop.db"), 3);
     let promised = block(&page("docs/copy.md"), "console", COMPARE);
     shell.await_output(COMPARE, promised.split_once('\n').expect("output").1);
     let dashboard = shell.operator.run("outboxd dashboard --database copy.db");
@@ -78,9 +80,8 @@ fn five_commands_make_a_live_copy() {
     shell.await_output(COMPARE, "equal: 2 rows");
 
     shell.sql("shop.db", "ALTER TABLE orders ADD note TEXT");
-    shell.operator.run("outboxd capture refresh --database shop.db");
     shell.sql("shop.db", "UPDATE orders SET note = 'late'");
-    shell.await_output(COMPARE, "1 event waiting");
+    shell.await_output(COMPARE, "waiting");
     shell.operator.run("outboxd reload --database copy.db; outboxd copy init shop.db copy.db");
     shell.await_output(COMPARE, "equal: 2 rows");
 

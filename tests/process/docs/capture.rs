@@ -1,0 +1,112 @@
+//! Runs the commands of docs/capture.md and docs/capture/moving.md.
+
+use outboxd_lab::application;
+use outboxd_lab::nats_client::Client;
+use outboxd_lab::receiver::Receiver;
+use rusqlite::Connection;
+use serde_json::{Value, json};
+
+use super::{Operator, block, commands, page};
+use crate::support::{eventually, s};
+
+const ORDERS: &str = "CREATE TABLE orders (id TEXT PRIMARY KEY, total INTEGER)";
+
+impl Operator {
+    /// Runs the commands of the block that contains `needle`. One that the page shows with its output must print that.
+    fn run_block(&mut self, text: &str, needle: &str) {
+        for step in block(text, "console", needle).split("$ ").skip(1) {
+            let output = self.run(&commands(&format!("```console\n$ {step}"))[0]);
+            let promised = step.split_once('\n').map_or("", |(_, promised)| promised.trim());
+            assert!(promised.is_empty() || output.trim() == promised, "{step}: {output}");
+        }
+    }
+
+    fn write_config(&self, text: &str) {
+        std::fs::write(self.home().join("config.toml"), text).expect("written");
+    }
+
+    fn change_shop(&self, script: &str) {
+        Connection::open(self.home().join("shop.db")).expect("open").execute_batch(script).expect(script);
+    }
+
+    fn objects_of_shop(&self) -> String {
+        const SQL: &str = "SELECT coalesce(group_concat(name), '') FROM sqlite_master WHERE name GLOB 'outbox*'";
+        application::query_string(&self.home().join("shop.db"), SQL).expect("the schema")
+    }
+
+    /// Waits until the stream has `count` events, and returns the source and the envelope of each.
+    fn await_stream(&self, count: usize) -> Vec<(String, Value)> {
+        let client = Client::connect(&self.nats.url()).expect("connected");
+        let messages = eventually("the events in the stream", s(30), || match client.messages("EVENTS") {
+            Ok(messages) if messages.len() == count => Ok(messages),
+            other => Err(format!("{:?}", other.map(|messages| messages.len()))),
+        });
+        let envelope = |payload: &[u8]| serde_json::from_slice(payload).expect("JSON");
+        messages.iter().map(|message| (message.header("ce-source").to_owned(), envelope(&message.payload))).collect()
+    }
+}
+
+#[test]
+fn capture_page_runs_from_the_first_event_to_the_removal() {
+    let (mut operator, receiver) = (Operator::without_config(), Receiver::start().expect("a receiver"));
+    let text = page("docs/capture.md").replace("https://example.com/events", &receiver.url());
+    operator.run_block(&text, "--capture-from");
+    let mut event = receiver.wait_for_accepted(1, s(20)).expect("an event")[0].json();
+    let sample: Value = serde_json::from_str(&block(&text, "json", "event_id")).expect("JSON");
+    for member in ["event_id", "occurred_at"] {
+        event[member] = sample[member].clone();
+    }
+    assert_eq!(event, sample);
+
+    operator.run_block(&text, "outboxd status");
+    operator.run_block(&text, "capture backfill");
+    eventually("the snapshot is delivered", s(20), || {
+        let events = operator.run("outboxd events list --database outboxd.db");
+        if events.contains("snapshot") && !events.contains("pending") { Ok(()) } else { Err(events) }
+    });
+    operator.stop();
+    operator.run_block(&text, "db uninstall");
+    assert_eq!(operator.objects_of_shop(), "");
+}
+
+#[test]
+fn documented_declarations_skip_rename_exclude_and_withhold() {
+    let mut operator = Operator::new();
+    operator.write_config(&block(&page("docs/capture.md"), "toml", "skip_tables"));
+    operator.change_shop(
+        "CREATE TABLE sessions (id TEXT PRIMARY KEY);
+        CREATE TABLE users (id INTEGER PRIMARY KEY, name TEXT, phone TEXT, password_hash TEXT)",
+    );
+    operator.start();
+    operator.change_shop("INSERT INTO sessions VALUES ('s'); INSERT INTO users VALUES (1, 'Ann', '555', 'x')");
+    let (_, event) = operator.await_stream(1).remove(0);
+    assert_eq!((&event["event_type"], &event["data"]), (&json!("user.created"), &json!({"id": 1, "name": "Ann"})));
+}
+
+#[test]
+fn documented_move_keeps_the_source_and_the_versions() {
+    let (mut operator, text) = (Operator::new(), page("docs/capture/moving.md"));
+    operator.write_config("[database]\npath = \"shop.db\"\n");
+    operator.change_shop(ORDERS);
+    operator.run("OUTBOXD_SOURCE=shop outboxd db init; outboxd capture add orders");
+    operator.start();
+    operator.change_shop("INSERT INTO orders VALUES ('o1', 1)");
+    operator.await_stream(1);
+
+    assert!(operator.run("outboxd status --json").contains(r#""source": "shop""#));
+    operator.run_block(&text, "outboxd status");
+    operator.run_block(&text, "capture remove");
+    operator.write_config(&block(&text, "toml", "source"));
+    operator.run_block(&text, "systemctl start");
+    operator.change_shop("UPDATE orders SET total = 2");
+    operator.run_block(&text, "db uninstall");
+    assert!(!operator.objects_of_shop().contains("outbox_events"));
+    operator.change_shop("DELETE FROM orders");
+
+    let events = operator.await_stream(3).into_iter();
+    let describe = |(source, event): (String, Value)| json!([source, event["event_type"], event["aggregate_version"]]);
+    assert_eq!(
+        Value::from_iter(events.map(describe)),
+        json!([["shop", "orders.created", 1], ["shop", "orders.updated", 2], ["shop", "orders.deleted", 3]])
+    );
+}
