@@ -1,4 +1,4 @@
-//! Runs the images, `compose.yml` and `pod.yaml` with Podman, using the executable under test.
+//! Runs the images, the Compose files and `pod.yaml` with Podman, using the executable under test.
 //!
 //! Requires podman, runc, catatonit, podman-compose, mmdebstrap and ip. Public images are replaced by local stubs of
 //! the same name in a private image store.
@@ -103,9 +103,11 @@ impl Engine {
         // An attached Podman waits for a leftover process to be reaped, which takes 20 s on some machines.
         let id = self.podman(&[&["run", "--detach", "--network", "none"], arguments].concat());
         let id = id.lines().last().unwrap_or_default().to_owned();
-        let code = self.wait_for_exit(&id);
-        let logs = combined_output(&self.command("podman").args(["logs", &id]).output().unwrap());
-        (code, logs)
+        (self.wait_for_exit(&id), self.logs(&id))
+    }
+
+    fn logs(&self, container: &str) -> String {
+        combined_output(&self.command("podman").args(["logs", container]).output().unwrap())
     }
 
     /// Waits for a container to exit and returns its exit code.
@@ -173,9 +175,7 @@ fn compose_publishes_orders_and_stops_cleanly() {
 
     let address = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
     let address = engine.podman(&["inspect", &container("nats"), "--format", address]);
-    let logs = |service: &str| {
-        combined_output(&engine.command("podman").args(["logs", &container(service)]).output().unwrap())
-    };
+    let logs = |service: &str| engine.logs(&container(service));
     let order = eventually("an order", s(30), || {
         let output = logs("shop");
         output.lines().find_map(|line| line.strip_prefix("committed: ").map(str::to_owned)).ok_or(output)
@@ -211,7 +211,24 @@ fn compose_publishes_orders_and_stops_cleanly() {
     // A container that outlasts the stop timeout is killed, and its exit code is not 0.
     engine.podman(&["stop", "--time", "8", &container("outboxd")]);
     assert_eq!(engine.wait_for_exit(&container("outboxd")), "0", "{}", logs("outboxd"));
-    compose(&["down"]);
+    compose(&["down", "--volumes"]);
+
+    // One test runs both files, because most of its time goes into building the image.
+    assert_compose_captures_an_unchanged_application(&engine, &project);
+}
+
+fn assert_compose_captures_an_unchanged_application(engine: &Engine, project: &str) {
+    let mut compose = engine.command("podman-compose");
+    compose.env("COMPOSE_FILE", "packaging/compose-capture.yml").current_dir(REPOSITORY);
+    run_checked(compose.args(["--project-name", project, "up", "--build", "--detach"]));
+
+    let logs = |service: &str| engine.logs(&container(service));
+    eventually("a captured order at the webhook", s(60), || {
+        let output = logs("receiver");
+        if output.contains("orders.created") { Ok(()) } else { Err(output + &logs("shop") + &logs("outboxd")) }
+    });
+    let status = engine.podman(&["exec", &container("outboxd"), "outboxd", "status"]);
+    assert!(status.contains("1 table of /data/shop.db"), "{status}");
 }
 
 #[test]

@@ -197,6 +197,36 @@ fn drop_in_gives_access_to_another_users_database() {
 }
 
 #[test]
+fn drop_in_captures_a_file_that_the_application_creates_and_resets() {
+    let fixture = fixture(true);
+    let machine = &fixture.machine;
+    machine.run(&["useradd", "--system", "--user-group", "shop"]);
+    machine.run(&["install", "-d", "-o", "shop", "-g", "shop", "-m", "0700", "/srv/shop/data"]);
+    let packaged = include_str!("../../packaging/config.toml");
+    let capture = packaged.split("\n\n").find_map(|part| part.split_once("#[capture]")).expect("a [capture] table").1;
+    machine.configure(&format!("{}[capture]{}\n", config(&fixture.url), capture.replace('#', "")));
+    let example = include_str!("../../systemd/outboxd.service.d/capture.conf.example");
+    machine.write("run/systemd/system/outboxd.service.d/capture.conf", example);
+    machine.run(&["systemctl", "daemon-reload"]);
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    let create = |id: u32| {
+        let script = format!(
+            "cd /srv/shop/data && sqlite3 new.db 'CREATE TABLE orders (id INTEGER PRIMARY KEY); \
+             INSERT INTO orders VALUES ({id})' && rm -f app.db* && mv new.db app.db"
+        );
+        machine.run(&["runuser", "-u", "shop", "--", "sh", "-c", &script]);
+    };
+    create(1);
+    machine.await_published(DATABASE, 1);
+    // One order is gone and another is new.
+    create(2);
+    machine.await_published(DATABASE, 3);
+    let report = String::from_utf8(machine.try_run(&["outboxd", "doctor"]).stdout).expect("text");
+    assert!(report.contains(", 0 fail"), "{report}");
+    assert_eq!(machine.property("NRestarts"), "0");
+}
+
+#[test]
 fn drop_in_serves_tenants_and_a_damaged_file_does_not_stop_the_service() {
     let fixture = fixture(true);
     let machine = &fixture.machine;
