@@ -11,7 +11,7 @@ use rusqlite::Connection;
 thread_local! {
     static DB: Connection = {
         let db = Connection::open_in_memory().unwrap();
-        let table = "CREATE TABLE outbox_events (seq INTEGER PRIMARY KEY, created_at TEXT, available_at TEXT)";
+        let table = "CREATE TABLE outbox_events (seq INTEGER PRIMARY KEY, created_at TEXT, available_at TEXT, failing_since)";
         db.execute_batch(&[table, TIME_INSERT.sql, TIME_UPDATE.sql].join(";")).unwrap();
         db
     };
@@ -42,7 +42,7 @@ fuzz_target!(|text: &str| {
 
 fn stored_by_triggers(text: &str) -> Option<String> {
     DB.with(|db| {
-        let insert = "REPLACE INTO outbox_events VALUES (1, ?1, ?1)";
+        let insert = "REPLACE INTO outbox_events VALUES (1, ?1, ?1, NULL)";
         db.prepare_cached(insert).unwrap().execute([text]).ok()?;
         Some(db.query_row("SELECT available_at FROM outbox_events", [], |row| row.get(0)).unwrap())
     })

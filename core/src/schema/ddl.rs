@@ -10,7 +10,7 @@
 //!
 //! ORMs parse these definitions too. See [`super::portable`] for the resulting rules.
 
-use super::time_triggers;
+use super::{time_triggers, versions};
 use crate::sqlite::sql_text::normalize;
 
 /// The current schema version, stored in `outboxd_meta`. Numbers are never reused. The `versions` module lists the
@@ -58,7 +58,7 @@ impl SchemaObject {
 
     /// Returns whether the stored SQL is equivalent to this definition.
     pub(crate) fn matches(&self, stored: &str) -> bool {
-        normalize(stored) == normalize(self.sql)
+        normalize(stored) == normalize(self.sql) || versions::is_slower_trigger(stored)
     }
 
     /// Returns whether the stored SQL is this view as earlier releases created it.
@@ -353,65 +353,49 @@ pub static INDEXES: &[SchemaObject] = &[
 /// Constraints are not enough: a CHECK accepts 'many' and 1.5 as versions, OR IGNORE silently drops a row, and OR
 /// REPLACE deletes one. No conflict clause overrides RAISE(ABORT).
 ///
-/// For a valid row with only the seven required columns, just the WHEN clause runs. The body validates all other rows
-/// and reports what is wrong. `NEW.seq` is -1 if the statement omits it. [`TIME_INSERT`] validates the times.
+/// SQLite compiles it whenever it prepares an INSERT, so each condition appears once, in as few statements as possible.
+/// `NEW.seq` is -1 if the statement omits it. [`TIME_INSERT`] validates the times.
 pub const GUARD_INSERT: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_guard_insert BEFORE INSERT ON outbox_events
-WHEN (NEW.seq = -1 AND NEW.status = 'pending'
-    AND typeof(NEW.event_id) = 'text' AND NEW.event_id <> ''
-    AND typeof(NEW.aggregate_type) = 'text' AND NEW.aggregate_type <> ''
-    AND typeof(NEW.aggregate_id) = 'text' AND NEW.aggregate_id <> ''
-    AND typeof(NEW.event_type) = 'text' AND NEW.event_type <> ''
-    AND typeof(NEW.aggregate_version) = 'integer' AND NEW.aggregate_version BETWEEN 1 AND 4611686018427387904
-    AND typeof(NEW.schema_version) = 'integer' AND NEW.schema_version > 0
-    AND NEW.attempt_count IS 0 AND NEW.stream_seq IS NULL AND NEW.failing_since IS NULL
-    AND json_valid(CAST(NEW.payload_json AS TEXT))
-    AND NEW.headers_json IS NULL
-    AND NEW.created_at IS NOT NULL AND NEW.available_at IS NOT NULL
-) IS NOT TRUE
-    OR EXISTS (SELECT 1 FROM outbox_events WHERE event_id = NEW.event_id)
-    OR EXISTS (SELECT 1 FROM outbox_events WHERE aggregate_type = NEW.aggregate_type
-        AND aggregate_id = NEW.aggregate_id AND aggregate_version = NEW.aggregate_version)
 BEGIN
-    SELECT RAISE(ABORT, 'outboxd: seq is given by the database, leave it out') WHERE NEW.seq <> -1;
-    SELECT RAISE(ABORT, 'outboxd: a new event has status pending') WHERE NEW.status IS NOT 'pending';
-    SELECT RAISE(ABORT, 'outboxd: event_id must be a text that is not empty')
-    WHERE typeof(NEW.event_id) <> 'text' OR NEW.event_id = '';
-    SELECT RAISE(ABORT, 'outboxd: aggregate_type must be a text that is not empty')
-    WHERE typeof(NEW.aggregate_type) <> 'text' OR NEW.aggregate_type = '';
-    SELECT RAISE(ABORT, 'outboxd: aggregate_id must be a text that is not empty')
-    WHERE typeof(NEW.aggregate_id) <> 'text' OR NEW.aggregate_id = '';
-    SELECT RAISE(ABORT, 'outboxd: event_type must be a text that is not empty')
-    WHERE typeof(NEW.event_type) <> 'text' OR NEW.event_type = '';
-    SELECT RAISE(ABORT, 'outboxd: aggregate_version must be an integer from 1 to 4611686018427387904')
-    WHERE typeof(NEW.aggregate_version) <> 'integer' OR NEW.aggregate_version NOT BETWEEN 1 AND 4611686018427387904;
-    SELECT RAISE(ABORT, 'outboxd: schema_version must be an integer above 0')
-    WHERE typeof(NEW.schema_version) <> 'integer' OR NEW.schema_version <= 0;
-    SELECT RAISE(ABORT, 'outboxd: attempt_count, stream_seq and failing_since are the relay''s, leave them out')
-    WHERE NEW.attempt_count IS NOT 0 OR NEW.stream_seq IS NOT NULL OR NEW.failing_since IS NOT NULL;
-    SELECT RAISE(ABORT, 'outboxd: payload_json must be JSON')
-    WHERE json_valid(CAST(NEW.payload_json AS TEXT)) IS NOT 1;
-    SELECT RAISE(ABORT, 'outboxd: headers_json must be a JSON object of at most 16 KiB')
-    WHERE NEW.headers_json IS NOT NULL AND CASE WHEN typeof(NEW.headers_json) <> 'text' THEN 1
-        WHEN json_valid(NEW.headers_json) IS NOT 1 THEN 1
-        ELSE json_type(NEW.headers_json) <> 'object' OR length(CAST(NEW.headers_json AS BLOB)) > 16384 END;
-    SELECT RAISE(ABORT, 'outboxd: every value in headers_json must be a string without control characters')
-    FROM json_each(NEW.headers_json) AS h WHERE NEW.headers_json IS NOT NULL
-        AND (h.type <> 'text' OR h.value GLOB '*[' || char(1) || '-' || char(31) || char(127) || ']*'
-            OR instr(NEW.headers_json, '\\u0000') > 0);
-    SELECT RAISE(ABORT, 'outboxd: a name in headers_json must be a token of HTTP, and none of Nats-*, ce-*, Outboxd-*')
-    FROM json_each(NEW.headers_json) AS h WHERE NEW.headers_json IS NOT NULL
-        AND (h.key = '' OR h.key GLOB '*[^-!#$%&''*+.^_`|~0-9A-Za-z]*' OR lower(h.key) GLOB 'nats-*'
-            OR lower(h.key) GLOB 'ce-*' OR lower(h.key) GLOB 'outboxd-*');
-    SELECT RAISE(ABORT, 'outboxd: created_at and available_at cannot be NULL; leave them out for the current time')
-    WHERE NEW.created_at IS NULL OR NEW.available_at IS NULL;
-    SELECT RAISE(IGNORE) FROM outbox_events WHERE event_id = NEW.event_id
-        AND aggregate_type = NEW.aggregate_type AND aggregate_id = NEW.aggregate_id
-        AND aggregate_version = NEW.aggregate_version AND event_type = NEW.event_type
-        AND schema_version = NEW.schema_version
-        AND CAST(payload_json AS BLOB) = CAST(NEW.payload_json AS BLOB);
-    SELECT RAISE(ABORT, 'outboxd: a different event has this event_id')
-    FROM outbox_events WHERE event_id = NEW.event_id;
+    SELECT CASE
+        WHEN NEW.seq <> -1 THEN RAISE(ABORT, 'outboxd: seq is given by the database, leave it out')
+        WHEN NEW.status IS NOT 'pending' THEN RAISE(ABORT, 'outboxd: a new event has status pending')
+        WHEN typeof(NEW.event_id) <> 'text' OR NEW.event_id = ''
+            THEN RAISE(ABORT, 'outboxd: event_id must be a text that is not empty')
+        WHEN typeof(NEW.aggregate_type) <> 'text' OR NEW.aggregate_type = ''
+            THEN RAISE(ABORT, 'outboxd: aggregate_type must be a text that is not empty')
+        WHEN typeof(NEW.aggregate_id) <> 'text' OR NEW.aggregate_id = ''
+            THEN RAISE(ABORT, 'outboxd: aggregate_id must be a text that is not empty')
+        WHEN typeof(NEW.event_type) <> 'text' OR NEW.event_type = ''
+            THEN RAISE(ABORT, 'outboxd: event_type must be a text that is not empty')
+        WHEN typeof(NEW.aggregate_version) <> 'integer' OR NEW.aggregate_version NOT BETWEEN 1 AND 4611686018427387904
+            THEN RAISE(ABORT, 'outboxd: aggregate_version must be an integer from 1 to 4611686018427387904')
+        WHEN typeof(NEW.schema_version) <> 'integer' OR NEW.schema_version <= 0
+            THEN RAISE(ABORT, 'outboxd: schema_version must be an integer above 0')
+        WHEN NEW.attempt_count IS NOT 0 OR NEW.stream_seq IS NOT NULL OR NEW.failing_since IS NOT NULL
+            THEN RAISE(ABORT, 'outboxd: attempt_count, stream_seq and failing_since are the relay''s, leave them out')
+        WHEN json_valid(CAST(NEW.payload_json AS TEXT)) IS NOT 1 THEN RAISE(ABORT, 'outboxd: payload_json must be JSON')
+        WHEN NEW.headers_json IS NOT NULL AND CASE WHEN typeof(NEW.headers_json) = 'text' AND json_valid(NEW.headers_json)
+                THEN json_type(NEW.headers_json) <> 'object' OR length(CAST(NEW.headers_json AS BLOB)) > 16384 ELSE 1 END
+            THEN RAISE(ABORT, 'outboxd: headers_json must be a JSON object of at most 16 KiB')
+        WHEN NEW.created_at IS NULL OR NEW.available_at IS NULL
+            THEN RAISE(ABORT, 'outboxd: created_at and available_at cannot be NULL; leave them out for the current time')
+    END;
+    SELECT CASE
+        WHEN type <> 'text' OR value GLOB '*[' || char(1, 45, 31, 127) || ']*' OR instr(NEW.headers_json, '\\u0000')
+            THEN RAISE(ABORT, 'outboxd: every value in headers_json must be a string without control characters')
+        WHEN key = '' OR key GLOB '*[^-!#$%&''*+.^_`|~0-9A-Za-z]*'
+                OR key GLOB '[Nn][Aa][Tt][Ss]-*' OR key GLOB '[Cc][Ee]-*' OR lower(key) GLOB 'outboxd-*'
+            THEN RAISE(ABORT, 'outboxd: a name in headers_json must be a token of HTTP, and none of Nats-*, ce-*, Outboxd-*')
+    END FROM json_each(NEW.headers_json) WHERE NEW.headers_json IS NOT NULL;
+    SELECT CASE
+        WHEN aggregate_type = NEW.aggregate_type AND aggregate_id = NEW.aggregate_id
+                AND aggregate_version = NEW.aggregate_version AND event_type = NEW.event_type
+                AND schema_version = NEW.schema_version AND CAST(payload_json AS BLOB) = CAST(NEW.payload_json AS BLOB)
+            THEN RAISE(IGNORE)
+        ELSE RAISE(ABORT, 'outboxd: a different event has this event_id')
+    END FROM outbox_events WHERE event_id = NEW.event_id;
     SELECT RAISE(ABORT, 'outboxd: a different event has this version of the aggregate')
     FROM outbox_events WHERE aggregate_type = NEW.aggregate_type
         AND aggregate_id = NEW.aggregate_id AND aggregate_version = NEW.aggregate_version;

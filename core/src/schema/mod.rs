@@ -186,6 +186,9 @@ pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
         tx.execute_batch(object.sql).step(STEP)?;
         changes.push(format!("the {} {} was recreated", object.kind, object.name));
     }
+    if !changes.is_empty() {
+        changes.extend(repair::replace_slower_triggers(tx)?);
+    }
     if has_lost_deliveries {
         changes.push(webhooks::restart(tx)?);
     }

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema::{self, ddl, webhooks};
+use crate::schema::{self, ddl, versions, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -43,6 +43,11 @@ pub(crate) fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
 /// The list is empty if a table is missing too, or if the database has another schema version. Those cases need
 /// `db init` or an upgrade.
 pub fn missing(conn: &Connection) -> Result<Vec<&'static ddl::SchemaObject>> {
+    Ok(find_missing(conn)?.unwrap_or_default())
+}
+
+/// Returns `None` if the database needs more than a repair.
+fn find_missing(conn: &Connection) -> Result<Option<Vec<&'static ddl::SchemaObject>>> {
     let names =
         conn.fetch_all("SELECT lower(name) FROM sqlite_master", [], |row| row.get(0)).step("read the schema")?;
     let names: HashSet<String> = names.into_iter().collect();
@@ -51,9 +56,9 @@ pub fn missing(conn: &Connection) -> Result<Vec<&'static ddl::SchemaObject>> {
     let lacks_table = missing.iter().any(|object| object.kind == "table");
     // The version is absent after a test suite has emptied our tables.
     if lacks_table || schema::meta_number(conn, "schema_version")?.is_some_and(|version| version != ddl::VERSION) {
-        missing.clear();
+        return Ok(None);
     }
-    Ok(missing)
+    Ok(Some(missing))
 }
 
 /// Lists objects for a message: `view outboxd_emit, trigger outboxd_emit_id`.
@@ -61,12 +66,28 @@ pub fn describe(objects: &[&ddl::SchemaObject]) -> String {
     objects.iter().map(|object| format!("{} {}", object.kind, object.name)).collect::<Vec<_>>().join(", ")
 }
 
+/// Creates what is [`missing`], and replaces the slower triggers of an earlier release. Returns a message for each.
 pub(crate) fn create_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let mut changes = Vec::new();
-    for object in missing(tx)? {
-        tx.execute_batch(object.sql).step("restore a view, trigger or index")?;
-        changes.push(format!("the {} {} was recreated", object.kind, object.name));
+    if let Some(missing) = find_missing(tx)? {
+        for object in missing {
+            tx.execute_batch(object.sql).step("restore a view, trigger or index")?;
+            changes.push(format!("the {} {} was recreated", object.kind, object.name));
+        }
+        changes.extend(replace_slower_triggers(tx)?);
     }
     record_debezium(tx)?;
+    Ok(changes)
+}
+
+/// Every repair ends with this, because the time triggers rely on each other and must all be of one release.
+pub(super) fn replace_slower_triggers(tx: &Transaction<'_>) -> Result<Vec<String>> {
+    let mut changes = Vec::new();
+    for ddl::SchemaObject { name, sql, .. } in ddl::TRIGGERS {
+        if schema::stored_sql(tx, name)?.is_some_and(|(_, stored)| versions::is_slower_trigger(&stored)) {
+            tx.execute_batch(&format!("DROP TRIGGER {name}; {sql}")).step("replace a trigger")?;
+            changes.push(format!("the trigger {name} was replaced with a faster one"));
+        }
+    }
     Ok(changes)
 }

@@ -10,6 +10,7 @@ use outboxd_core::schema::{self, ddl};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
+mod released;
 mod times;
 
 fn new_database() -> (tempfile::TempDir, Connection) {

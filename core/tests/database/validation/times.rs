@@ -22,7 +22,7 @@ fn take_modified_count(conn: &Connection) -> usize {
 }
 
 /// The same 3,000 texts in every run: valid times, near misses and noise.
-fn samples() -> Vec<String> {
+pub(super) fn samples() -> Vec<String> {
     let forms = prop_oneof![
         3 => "[ \t]?(19|20|99)[0-9]{2}-(0[0-9]|1[0-3])-([0-2][0-9]|3[01])([ Tt]([01][0-9]|2[0-4]):[0-6][0-9]\
             (:[0-6][0-9](\\.[0-9]{0,11})?)? {0,2}(|Z|z|UTC|GMT|CET|[+-][01][0-5](:?[0-6][05])?)\
