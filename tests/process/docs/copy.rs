@@ -70,7 +70,7 @@ impl Shell {
 fn three_commands_make_a_live_copy() {
     const COMPARE: &str = "outboxd copy compare shop.db copy.db";
     let mut shell = Shell::new("shop.db");
-    assert_eq!(shell.run_block("copy init shop.db"), 3);
+    assert_eq!(shell.run_block("--capture-from shop.db") + shell.run_block("copy init shop.db"), 3);
     let promised = block(&page("docs/copy.md"), "console", COMPARE);
     shell.await_output(COMPARE, promised.split_once('\n').expect("output").1);
     let dashboard = shell.operator.run("outboxd dashboard --database copy.db");
