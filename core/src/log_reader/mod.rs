@@ -8,6 +8,7 @@ mod file;
 mod repair;
 mod schedule;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -15,11 +16,11 @@ use rusqlite::Connection;
 
 use crate::capture::declared::Declarations;
 use crate::capture::external::changes::{BATCH_ROWS, Changes};
-use crate::capture::external::compare::{CHUNK_ROWS, Scanner};
+use crate::capture::external::compare::{CHUNK_ROWS, Chunk, Scanner};
 use crate::capture::external::install::Schema;
 use crate::capture::external::job::{Job, Work};
 use crate::capture::external::log::{self, Continuity};
-use crate::capture::external::store::{Cursor, Source, State};
+use crate::capture::external::store::{Cursor, Record, Source, State};
 use crate::capture::external::{Notice, report};
 use crate::event::Millis;
 use crate::maintenance::direct;
@@ -72,6 +73,14 @@ pub enum Next {
     Change(Duration),
 }
 
+/// The application's file is closed, and nothing is due.
+#[derive(Clone, Copy, Debug)]
+struct Rest {
+    until: Option<Instant>,
+    /// The state for which that was decided.
+    cursor: Cursor,
+}
+
 /// Reads one application's file.
 #[derive(Debug)]
 pub struct LogReader {
@@ -83,9 +92,8 @@ pub struct LogReader {
     schedule: Schedule,
     /// The file's stamp before it was last opened, and whether every later write changes it.
     stamp: Option<(FileStamp, bool)>,
-    /// Set while the file is closed and nothing is due: until when, and the state for which that was decided.
-    rest: Option<(Option<Instant>, Cursor)>,
-    /// The schema in the open file, if it had to be read.
+    rest: Option<Rest>,
+    /// The schema in the open file.
     schema: Option<Schema>,
     /// The schema at the last repair, if it had not settled.
     unsettled_schema: Option<Schema>,
@@ -93,6 +101,8 @@ pub struct LogReader {
     scanner: Option<(Option<i64>, Scanner)>,
     unread: u64,
     is_planned: bool,
+    /// This reader has seen the log as its own.
+    has_owned_log: bool,
     write_error: Option<StoreError>,
     notices: Vec<Notice>,
 }
@@ -100,6 +110,10 @@ pub struct LogReader {
 fn random() -> i64 {
     // The last 62 bits of the UUID are random, and JSON keeps 53 exactly.
     (uuid::Uuid::now_v7().as_u64_pair().1 >> 11).cast_signed() & (i64::MAX >> 10)
+}
+
+fn is_missing_or_empty(path: &Path) -> bool {
+    path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() == 0)
 }
 
 impl LogReader {
@@ -117,13 +131,15 @@ impl LogReader {
             scanner: None,
             unread: 0,
             is_planned: false,
+            has_owned_log: false,
             write_error: None,
             notices: Vec::new(),
         })
     }
 
     pub fn reconfigure(&mut self, settings: ReaderSettings) {
-        (self.settings, self.rest) = (settings, None);
+        self.settings = settings;
+        self.rest = None;
     }
 
     /// Returns the number of rows of the log that were unread at the last step.
@@ -175,12 +191,7 @@ impl LogReader {
         let work = match State::read(&self.own, self.state.take())? {
             None => Work::Begin(Source { path: path.clone(), owner: random(), declarations: Declarations::default() }),
             Some(state) if state.source.path != *path => Work::Begin(Source { path: path.clone(), ..state.source }),
-            Some(state)
-                if state.survey.is_none()
-                    && path.metadata().map_or(!path.try_exists().unwrap_or(true), |file| file.len() == 0) =>
-            {
-                Work::ExpectFile
-            }
+            Some(state) if state.survey.is_none() && is_missing_or_empty(path) => Work::ExpectFile,
             Some(state) => return Ok(Some(state)),
         };
         write(Job::new(Cursor::read(&self.own)?, work)).map(|_| None)
@@ -194,12 +205,8 @@ impl LogReader {
         now: Instant,
         clock: Millis,
     ) -> Result<Next> {
-        if let Some((until, cursor)) = self.rest {
-            let is_unchanged =
-                !is_written && FileStamp::read(&self.settings.application) == self.stamp.map(|(stamp, _)| stamp);
-            if is_unchanged && cursor == state.cursor && until.is_none_or(|until| now < until) {
-                return Ok(Next::Change(until.map_or(MAX_WAIT, |until| MAX_WAIT.min(until - now))));
-            }
+        if !is_written && let Some(wait) = self.remaining_rest(state, now) {
+            return Ok(Next::Change(wait));
         }
         self.rest = None;
         if self.file.as_ref().is_some_and(|file| !file.is_in_place()) {
@@ -228,10 +235,19 @@ impl LogReader {
             Action::Close(due) => {
                 self.close(false);
                 let recheck = self.stamp.is_none_or(|(_, is_settled)| !is_settled).then_some(now + RECHECK);
-                self.rest = Some((due.into_iter().chain(recheck).min(), state.cursor));
+                self.rest = Some(Rest { until: due.into_iter().chain(recheck).min(), cursor: state.cursor });
                 Next::Now
             }
         })
+    }
+
+    /// Returns how long the file can stay closed, if neither file has changed and nothing is due.
+    fn remaining_rest(&self, state: &State, now: Instant) -> Option<Duration> {
+        let Rest { until, cursor } = self.rest?;
+        let is_unchanged =
+            cursor == state.cursor && FileStamp::read(&self.settings.application) == self.stamp.map(|(stamp, _)| stamp);
+        let remaining = until.map_or(MAX_WAIT, |until| MAX_WAIT.min(until.saturating_duration_since(now)));
+        (is_unchanged && !remaining.is_zero()).then_some(remaining)
     }
 
     fn take_file(&mut self) -> Result<ApplicationFile> {
@@ -245,8 +261,11 @@ impl LogReader {
 
     /// Closes the application's file, which the next step opens again if it has to.
     pub fn close(&mut self, is_damaged: bool) {
-        (self.schema, self.scanner) = (None, None);
-        self.file.take().into_iter().for_each(|file| file.close(is_damaged));
+        self.schema = None;
+        self.scanner = None;
+        if let Some(file) = self.file.take() {
+            file.close(is_damaged);
+        }
     }
 
     fn act(
@@ -264,18 +283,13 @@ impl LogReader {
         let position = state.cursor.position.unwrap_or_default();
         if let Action::Read { compare } = action {
             let changes = Changes::read(&snapshot, &state.layouts, position, self.settings.batch_rows)?;
-            let mut chunk = None;
-            if let Some((id, record)) =
-                compared.filter(|_| compare && changes.is_complete).and_then(|id| Some((id, state.records.get(&id)?)))
-            {
-                let known = self.scanner.take().filter(|(definition, _)| *definition == record.definition);
-                let scanner = known.map_or_else(|| Scanner::of(&snapshot, record), |(_, scanner)| Ok(scanner))?;
-                chunk = Some(scanner.read(&snapshot, &self.own, state, id, &changes, self.settings.chunk_rows)?);
-                self.scanner = Some((record.definition, scanner));
-            }
+            let compared = compared.filter(|_| compare && changes.is_complete);
+            let chunk = compared.map(|id| self.read_chunk(&snapshot, state, id, &changes, now)).transpose()?;
             drop(snapshot);
-            chunk.iter().for_each(|chunk| self.schedule.record_chunk(chunk.examined, now));
-            if self.settings.barrier && !(changes.is_empty() && chunk.as_ref().is_none_or(|chunk| chunk.is_empty())) {
+            // Even without an event, a position that a power failure takes back would be a gap.
+            let depends_on_snapshot =
+                changes.position != position || chunk.as_ref().is_some_and(|chunk| !chunk.is_empty());
+            if self.settings.barrier && depends_on_snapshot {
                 file.sync()?;
             }
             self.notices.extend(write(Job::new(state.cursor, Work::Batch(changes, chunk, clock)))?);
@@ -289,6 +303,31 @@ impl LogReader {
             }
             _ => return Ok(action),
         };
+        self.after_write(action, written, now)
+    }
+
+    /// Reads the next chunk of the comparison of a capture. `changes` are the rest of the log in the same snapshot.
+    fn read_chunk(
+        &mut self,
+        snapshot: &Connection,
+        state: &State,
+        capture: i64,
+        changes: &Changes,
+        now: Instant,
+    ) -> Result<Chunk> {
+        let record = &state.records[&capture];
+        let scanner = match self.scanner.take() {
+            Some((definition, scanner)) if definition == record.definition => scanner,
+            _ => Scanner::of(snapshot, record)?,
+        };
+        let chunk = scanner.read(snapshot, &self.own, state, capture, changes, self.settings.chunk_rows)?;
+        self.scanner = Some((record.definition, scanner));
+        self.schedule.record_chunk(chunk.examined, now);
+        Ok(chunk)
+    }
+
+    /// Records how an action that writes to the application's file has ended. Reading goes on if it has failed.
+    fn after_write(&mut self, action: Action, written: Result<()>, now: Instant) -> Result<Action> {
         match written {
             Ok(()) => self.write_error = None,
             Err(error) if error.is_fatal() || matches!(error, StoreError::Conflict(_)) => return Err(error),
@@ -306,44 +345,45 @@ impl LogReader {
 
     /// Returns what the snapshot shows, and the capture whose comparison can go on.
     fn observe(&mut self, conn: &Connection, state: &State) -> Result<(Observation, Option<i64>)> {
-        let (version, position) = (schema::cookie(conn)?, state.cursor.position);
-        let continuity = log::continuity(conn, position)?;
-        if let Continuity::Broken(Some(marker)) = &continuity {
-            self.check_owner(marker, &state.source)?;
-        }
-        let log = match (&continuity, position) {
+        let version = schema::cookie(conn)?;
+        let continuity = log::continuity(conn, state.cursor.position)?;
+        let log = match (&continuity, state.cursor.position) {
             (&Continuity::Intact { first, last }, Some(position)) => {
                 Some(LogRange { first, position: position.seq, last })
             }
+            (Continuity::Broken(Some(marker)), _) => self.check_owner(marker, &state.source).map(|()| None)?,
             _ => None,
         };
-        self.unread = log.map_or(0, |log| log.last.abs_diff(log.position));
-        let is_same_schema = state.cursor.schema == Some(version) && log.is_some();
-        if !is_same_schema && self.schema.as_ref().is_none_or(|schema| schema.version != version) {
-            self.schema = Some(Schema::read(conn)?);
-        }
-        let changed = self.schema.as_ref().filter(|_| !is_same_schema);
-        let plan = match changed {
-            None if state.source.declarations == self.settings.declarations => PlanState::Current,
-            None => PlanState::Redeclared,
-            // The first capture of an existing file begins at once, so that no early change is taken for an old row.
-            Some(_) if state.survey.is_none() => PlanState::Redeclared,
-            Some(schema) if continuity == Continuity::Missing && !schema.log_triggers().is_empty() => {
-                PlanState::Blocking
-            }
-            Some(_) => PlanState::Outdated,
+        let schema = match self.schema.take() {
+            Some(known) if known.version == version => known,
+            _ => Schema::read(conn)?,
         };
-        self.is_planned = plan == PlanState::Current;
-        let has_triggers = |id: &i64| {
-            state.records.get(id).is_some_and(|record| {
-                record.definition.is_some()
-                    && changed.is_none_or(|schema| schema.definition(&record.table) == record.definition)
-            })
-        };
-        let compared = state.comparisons.iter().find(|(id, _)| has_triggers(id));
+        let plan = self.plan_state(state, &schema, &continuity);
+        let has_triggers =
+            |record: &Record| record.definition.is_some() && record.definition == schema.definition(&record.table);
+        let compared = state.comparisons.iter().find(|(id, _)| state.records.get(id).is_some_and(has_triggers));
         let comparison = compared.map(|(_, comparison)| comparison.is_urgent);
+        self.schema = Some(schema);
+        self.unread = log.map_or(0, |log| log.last.abs_diff(log.position));
+        self.is_planned = plan == PlanState::Current;
+        self.has_owned_log |= log.is_some();
         let seen = Observation { schema: version, plan, log, comparison, is_writing: false, is_shared: false };
         Ok((seen, compared.map(|(id, _)| *id)))
+    }
+
+    fn plan_state(&self, state: &State, schema: &Schema, continuity: &Continuity) -> PlanState {
+        let is_intact = matches!(continuity, Continuity::Intact { .. });
+        if is_intact && state.cursor.schema == Some(schema.fingerprint) {
+            let is_applied = state.source.declarations == self.settings.declarations;
+            if is_applied { PlanState::Current } else { PlanState::Redeclared }
+        } else if state.survey.is_none() {
+            // The first capture of an existing file begins at once, so that no early change is taken for an old row.
+            PlanState::Redeclared
+        } else if *continuity == Continuity::Missing && !schema.log_triggers().is_empty() {
+            PlanState::Blocking
+        } else {
+            PlanState::Outdated
+        }
     }
 }
 

@@ -95,13 +95,50 @@ struct Unsettled {
     last: i64,
 }
 
+/// Two ends that the log has had. A transaction ends at each.
+#[derive(Clone, Copy, Debug, Default)]
+struct Boundaries {
+    /// This one has been read.
+    read: i64,
+    next: i64,
+}
+
+impl Boundaries {
+    fn advance(self, log: LogRange) -> Self {
+        if log.position >= log.last {
+            Self { read: log.last, next: log.last }
+        } else if log.position < self.read || log.last < self.next {
+            // One of the files was restored, or another daemon has started the log anew.
+            Self { read: 0, next: log.last }
+        } else if log.position >= self.next {
+            Self { read: self.next, next: log.last }
+        } else {
+            self
+        }
+    }
+}
+
+/// The times at which something will be due.
+struct Timers {
+    now: Instant,
+    earliest: Option<Instant>,
+}
+
+impl Timers {
+    /// Returns whether this time has come, and remembers it otherwise.
+    fn is_due(&mut self, at: Option<Instant>) -> bool {
+        let Some(at) = at.filter(|at| *at > self.now) else { return true };
+        self.earliest = Some(self.earliest.map_or(at, |earliest| earliest.min(at)));
+        false
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     unsettled: Option<Unsettled>,
     /// The end of the log, and since when it has been there.
     activity: Option<(i64, Instant)>,
-    /// An end that the log once had and that has been read, and a later one. A transaction ends at each.
-    boundaries: (i64, i64),
+    boundaries: Boundaries,
     writing_since: Option<Instant>,
     write_at: Option<Instant>,
     compare_at: Option<Instant>,
@@ -110,48 +147,51 @@ pub(super) struct Schedule {
 impl Schedule {
     pub(super) fn decide(&mut self, seen: &Observation, now: Instant) -> Action {
         self.observe(seen, now);
-        let mut due = Vec::new();
-        let mut is_due = |at: Instant| {
-            due.push(at);
-            at <= now
-        };
-        let (unsettled, write_at) = (self.unsettled, self.write_at.unwrap_or(now));
-        if let Some(Unsettled { settles_at, busy_at, last, .. }) =
-            unsettled.filter(|_| seen.plan != PlanState::Current || seen.log.is_none())
-        {
-            let repair_at = if seen.plan == PlanState::Blocking { now } else { settles_at.min(busy_at) };
-            if seen.log.is_none_or(|log| log.position >= last) && is_due(repair_at.max(write_at)) {
-                self.unsettled.iter_mut().for_each(|unsettled| unsettled.busy_at = now + BUSY_INTERVAL);
-                return Action::Repair { is_settled: settles_at <= now };
-            }
+        let mut timers = Timers { now, earliest: None };
+        self.repair(seen, &mut timers)
+            .or_else(|| self.read_or_prune(seen, &mut timers))
+            .unwrap_or_else(|| self.wait(seen, &timers))
+    }
+
+    fn repair(&mut self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
+        let unsettled = self.unsettled.as_mut()?;
+        // A restore can shorten the log.
+        let has_unread = seen.log.is_some_and(|log| log.position < unsettled.last.min(log.last));
+        let repair_at = (seen.plan != PlanState::Blocking).then_some(unsettled.settles_at.min(unsettled.busy_at));
+        if has_unread || !timers.is_due(repair_at.max(self.write_at)) {
+            return None;
         }
-        let active_at = self.activity.map_or(now, |(_, at)| at);
-        if let Some(LogRange { first, position, last }) = seen.log {
-            let prunable = self.boundaries.0 - first;
-            let prune = Action::Prune(first + prunable.min(PRUNE_ROWS));
-            // The application may be between two steps of a migration.
-            let may_prune = prunable > 0 && unsettled.is_none();
-            if prunable >= 2 * PRUNE_ROWS && write_at <= now {
-                return prune;
-            }
-            let compare = seen.comparison.is_some_and(|is_urgent| is_urgent || is_due(self.compare_at.unwrap_or(now)));
-            if position < last || compare {
-                return Action::Read { compare };
-            }
-            if may_prune && !seen.is_writing && is_due((active_at + IDLE).max(write_at)) {
-                return prune;
-            }
+        unsettled.busy_at = timers.now + BUSY_INTERVAL;
+        Some(Action::Repair { is_settled: unsettled.settles_at <= timers.now })
+    }
+
+    fn read_or_prune(&self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
+        let LogRange { first, position, last } = seen.log?;
+        let prunable = self.boundaries.read - first;
+        let prune = Action::Prune(first + prunable.min(PRUNE_ROWS));
+        if prunable >= 2 * PRUNE_ROWS && timers.is_due(self.write_at) {
+            return Some(prune);
         }
-        let next = due.into_iter().min();
+        let compare = seen.comparison.is_some_and(|is_urgent| is_urgent || timers.is_due(self.compare_at));
+        if position < last || compare {
+            return Some(Action::Read { compare });
+        }
+        // The application may be between two steps of a migration.
+        let may_prune = prunable > 0 && self.unsettled.is_none() && !seen.is_writing;
+        let idle_at = self.activity.map(|(_, since)| since + IDLE);
+        (may_prune && timers.is_due(idle_at.max(self.write_at))).then_some(prune)
+    }
+
+    fn wait(&self, seen: &Observation, &Timers { now, earliest }: &Timers) -> Action {
         if let Some(since) = self.writing_since {
             let lasted = now - since;
             return Action::Poll(if lasted < LINGER { (lasted / 2).clamp(POLL[0], POLL[1]) } else { POLL[2] });
         }
-        let closes_at = active_at + LINGER;
+        let closes_at = self.activity.map_or(now, |(_, since)| since) + LINGER;
         if seen.is_shared && now < closes_at {
-            return Action::Wait(next.map_or(closes_at, |next| next.min(closes_at)) - now);
+            return Action::Wait(earliest.map_or(closes_at, |earliest| earliest.min(closes_at)) - now);
         }
-        Action::Close(next)
+        Action::Close(earliest)
     }
 
     fn observe(&mut self, seen: &Observation, now: Instant) {
@@ -160,12 +200,7 @@ impl Schedule {
             (self.activity, self.writing_since) = (Some((last, now)), None);
         }
         self.writing_since = seen.is_writing.then(|| self.writing_since.unwrap_or(now));
-        self.boundaries = match (seen.log, self.boundaries) {
-            (None, _) => (0, 0),
-            (Some(log), _) if log.position >= log.last => (log.last, log.last),
-            (Some(log), (_, later)) if log.position >= later => (later, log.last),
-            (Some(_), unchanged) => unchanged,
-        };
+        self.boundaries = seen.log.map(|log| self.boundaries.advance(log)).unwrap_or_default();
         let settles_at = if seen.plan == PlanState::Redeclared { now } else { now + SETTLE };
         self.unsettled = match self.unsettled {
             _ if seen.plan == PlanState::Current && seen.log.is_some() => None,
@@ -177,7 +212,7 @@ impl Schedule {
 
     /// Records that the log starts anew, so that what was known about its `seq` no longer holds.
     pub(super) fn restart_log(&mut self) {
-        self.boundaries = (0, 0);
+        self.boundaries = Boundaries::default();
         self.unsettled.iter_mut().for_each(|unsettled| unsettled.last = 0);
     }
 
@@ -225,6 +260,17 @@ mod tests {
             assert_eq!(schedule.decide(&idle(position, 50_000 + position), now), Action::Read { compare: false });
         }
         assert_eq!(schedule.decide(&idle(50_001, 200_000), now), Action::Prune(1 + PRUNE_ROWS));
+    }
+
+    #[test]
+    fn what_was_known_about_a_longer_log_does_not_apply_after_a_restore() {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        assert!(matches!(schedule.decide(&idle(50_000, 50_000), start), Action::Prune(_)));
+        assert_eq!(schedule.decide(&idle(10, 60_000), start), Action::Read { compare: false });
+
+        let outdated = |position, last| Observation { plan: PlanState::Outdated, ..idle(position, last) };
+        assert_eq!(schedule.decide(&outdated(10, 60_000), start), Action::Read { compare: false });
+        assert_eq!(schedule.decide(&outdated(15, 15), start + SETTLE), Action::Repair { is_settled: true });
     }
 
     #[test]

@@ -49,7 +49,7 @@ pub(crate) struct Changes {
     pub(crate) position: Position,
     /// They reach the end of the log.
     pub(crate) is_complete: bool,
-    /// One of them is from triggers that the outbox does not know.
+    /// One of them is missing, or is from triggers that the outbox does not know.
     pub(super) has_gap: bool,
 }
 
@@ -69,6 +69,17 @@ impl Logged {
             (FIRST_VALUE..FIRST_VALUE + width).map_while(|index| row.get_ref(index).ok()).map(Value::from).collect();
         Ok(Self { seq: row.get(0)?, at: row.get(2).unwrap_or(UNIX_EPOCH_DAY), replaced, values })
     }
+
+    fn key(&self, layout: &Layout) -> &[Value] {
+        &self.values[..layout.key_len().min(self.values.len())]
+    }
+}
+
+impl Change {
+    /// Returns the approximate memory that its values take.
+    fn size(&self) -> usize {
+        self.row.values.iter().chain(self.before.iter().flatten()).map(|value| row::size(value.get())).sum()
+    }
 }
 
 fn op(row: &rusqlite::Row<'_>) -> i64 {
@@ -86,13 +97,16 @@ impl Changes {
         let mut statement =
             conn.prepare_cached("SELECT * FROM outboxd_changes WHERE seq > ?1 ORDER BY seq").step(STEP)?;
         let mut rows = statement.query([after.seq]).step(STEP)?;
-        let (mut batch, mut count, mut bytes) = (Self { position: after, ..Self::default() }, 0, 0);
+        let mut batch = Self { position: after, ..Self::default() };
+        let (mut count, mut bytes) = (0, 0);
         while let Some(row) = rows.next().step(STEP)? {
             if count == limit || bytes >= BATCH_BYTES {
                 return Ok(batch);
             }
             count += 1;
-            batch.position = Position { seq: row.get(0).step(STEP)?, fingerprint: log::fingerprint(row), ..after };
+            let seq = row.get(0).step(STEP)?;
+            batch.has_gap |= seq != batch.position.seq + 1;
+            batch.position = Position { seq, fingerprint: log::fingerprint(row), ..after };
             let (id, entry) = layout::split(op(row));
             let (Some(layout), Some(entry)) = (layouts.get(&id), entry) else {
                 batch.has_gap = true;
@@ -101,26 +115,13 @@ impl Changes {
             if !matches!(entry, Entry::Conflicting | Entry::Saved) {
                 let start = batch.changes.len();
                 batch.add(conn, layout, entry, Logged::read(row, layout.width()).step(STEP)?).step(STEP)?;
-                let values = batch.changes[start..]
-                    .iter()
-                    .flat_map(|change| change.row.values.iter().chain(change.before.iter().flatten()));
-                bytes += values.map(|value| row::size(value.get())).sum::<usize>();
+                bytes += batch.changes[start..].iter().map(Change::size).sum::<usize>();
             }
         }
         Ok(Self { is_complete: true, ..batch })
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.changes.is_empty()
-    }
-
-    fn add(
-        &mut self,
-        conn: &Connection,
-        layout: &Arc<Layout>,
-        entry: Entry,
-        mut logged: Logged,
-    ) -> rusqlite::Result<()> {
+    fn add(&mut self, conn: &Connection, layout: &Arc<Layout>, entry: Entry, logged: Logged) -> rusqlite::Result<()> {
         let at = ((logged.at - UNIX_EPOCH_DAY) * 86_400_000.0).round() as Millis;
         let origin = (self.position.fingerprint ^ self.position.log).cast_unsigned();
         let mut push = |operation, values, before| {
@@ -128,16 +129,14 @@ impl Changes {
             let change = |row| Change { layout: layout.clone(), operation, row, before, at, origin };
             self.changes.extend(Row::new(layout, values).map(change));
         };
-        let key = layout.key_len().min(logged.values.len());
         if entry == Entry::Deleted {
             let saved = find_saved(conn, layout, &logged)?;
-            logged.values.truncate(key);
-            push(Operation::Delete, saved.unwrap_or(logged.values), None);
+            push(Operation::Delete, saved.unwrap_or_else(|| logged.key(layout).into()), None);
             return Ok(());
         }
         let mut before = None;
         for values in find_replaced(conn, layout, &logged)? {
-            if values[..key] == logged.values[..key] {
+            if values.starts_with(logged.key(layout)) {
                 before = Some(values);
             } else {
                 push(Operation::Delete, values, None);
@@ -151,55 +150,59 @@ impl Changes {
     }
 }
 
-/// Calls `visit` for the rows before `change` that its statement may have logged, latest first, until it returns false.
-fn look_back(
-    conn: &Connection,
-    change: &Logged,
-    mut visit: impl FnMut(&rusqlite::Row<'_>) -> rusqlite::Result<bool>,
-) -> rusqlite::Result<()> {
+/// Returns the values that a row had before `change`. They were logged by the same statement, and so at the same time.
+fn find_saved(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::Result<Option<Vec<Value>>> {
     let mut statement = conn.prepare_cached("SELECT * FROM outboxd_changes WHERE seq < ?1 ORDER BY seq DESC")?;
     let mut rows = statement.query([change.seq])?;
     while let Some(row) = rows.next()?
         && row.get(2) == Ok(change.at)
-        && visit(row)?
-    {}
-    Ok(())
+    {
+        if op(row) == layout.op(Entry::Saved) {
+            let saved = Logged::read(row, layout.width())?;
+            if saved.key(layout) == change.key(layout) {
+                return Ok(Some(saved.values));
+            }
+        }
+    }
+    Ok(None)
 }
 
-/// Returns the values that a row had before `change`.
-fn find_saved(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::Result<Option<Vec<Value>>> {
-    let mut found = None;
-    look_back(conn, change, |row| {
-        if op(row) == layout.op(Entry::Saved) {
-            let saved = Logged::read(row, layout.width())?.values;
-            found =
-                saved.iter().take(layout.key_len()).eq(change.values.iter().take(layout.key_len())).then_some(saved);
-        }
-        Ok(found.is_none())
-    })?;
-    Ok(found)
+/// A row that a change lists as replaced.
+struct Conflict {
+    /// Its latest values, and the `seq` at which it last conflicted.
+    row: Logged,
+    /// An earlier change has deleted or replaced it.
+    is_reported: bool,
 }
 
 /// Returns the rows that `change` has replaced, each once and with its latest values.
 ///
-/// The trigger also lists a conflicting row whose deletion is in the log, with `recursive_triggers` or if an earlier
-/// statement ran in the same millisecond. That row is left out.
+/// The trigger lists every conflicting row that is gone. Since that row was logged, a foreign key may have updated it,
+/// and a nested or an earlier statement may have removed it, so the rows in between are followed.
 fn find_replaced(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::Result<Vec<Vec<Value>>> {
-    let Some(first) = change.replaced.iter().min().copied() else { return Ok(Vec::new()) };
-    let (mut replaced, mut settled) = (Vec::new(), Vec::new());
-    look_back(conn, change, |row| {
-        let seq: i64 = row.get(0)?;
-        let is_listed = change.replaced.contains(&seq);
-        if is_listed || op(row) == layout.op(Entry::Deleted) {
-            let values = Logged::read(row, layout.width())?.values;
-            let key = values[..layout.key_len().min(values.len())].to_vec();
-            if is_listed && !settled.contains(&key) {
-                replaced.push(values);
-            }
-            settled.push(key);
+    let Some(first) = change.replaced.iter().min() else { return Ok(Vec::new()) };
+    let mut statement =
+        conn.prepare_cached("SELECT * FROM outboxd_changes WHERE seq >= ?1 AND seq < ?2 ORDER BY seq")?;
+    let mut rows = statement.query((first, change.seq))?;
+    let mut conflicts = Vec::<Conflict>::new();
+    while let Some(row) = rows.next()? {
+        let (id, entry) = layout::split(op(row));
+        if id != layout.id {
+            continue;
         }
-        Ok(seq > first)
-    })?;
-    replaced.reverse();
-    Ok(replaced)
+        let logged = Logged::read(row, layout.width())?;
+        for conflict in &mut conflicts {
+            conflict.is_reported |= logged.replaced.contains(&conflict.row.seq);
+        }
+        match (conflicts.iter_mut().find(|conflict| conflict.row.key(layout) == logged.key(layout)), entry) {
+            (Some(conflict), Some(Entry::Deleted)) => conflict.is_reported = true,
+            (Some(conflict), Some(Entry::Conflicting)) => *conflict = Conflict { row: logged, is_reported: false },
+            (Some(conflict), _) => (conflict.row.values, conflict.is_reported) = (logged.values, false),
+            (None, _) if change.replaced.contains(&logged.seq) => {
+                conflicts.push(Conflict { row: logged, is_reported: false })
+            }
+            (None, _) => {}
+        }
+    }
+    Ok(conflicts.into_iter().filter(|conflict| !conflict.is_reported).map(|conflict| conflict.row.values).collect())
 }

@@ -90,15 +90,16 @@ impl<'a> EventWriter<'a> {
 impl Draft<'_> {
     /// Returns a UUID of version 7.
     fn id(&self) -> String {
-        let [high, low] = [self.origin, !self.origin]
-            .map(|seed| u128::from(digest(seed ^ self.layout.id.cast_unsigned(), &self.row.id)));
+        // One statement can delete and create rows with one id, such as `x'ab'` and `'ab'`.
+        let seed = self.origin ^ self.layout.id.cast_unsigned() ^ u64::from(self.verb == Verb::Deleted);
+        let [high, low] = [seed, !seed].map(|seed| u128::from(digest(seed, &self.row.id)));
         let mut random = [0; 10];
         random.copy_from_slice(&(high << 64 | low).to_le_bytes()[3..13]);
         uuid::Builder::from_unix_timestamp_millis(self.at.unsigned_abs(), &random).into_uuid().to_string()
     }
 
     fn write_envelope(&self, event_id: &str, event_type: &str, version: i64, out: &mut Vec<u8>) {
-        let Self { layout, verb, row, .. } = *self;
+        let Self { layout, row, .. } = *self;
         // Writing to a vector cannot fail.
         let _ = write!(out, "{{\"event_id\":\"{event_id}\",\"event_type\":");
         push_string(event_type.as_bytes(), out);
@@ -108,23 +109,33 @@ impl Draft<'_> {
         push_string(&row.id, out);
         let _ =
             write!(out, ",\"aggregate_version\":{version},\"occurred_at\":\"{}\",\"data\":", time::rfc3339(self.at));
-        if layout.image() == Image::Both {
-            let (before, after) = match verb {
-                Verb::Deleted => (Some(&row.values[..]), None),
-                Verb::Created | Verb::Updated | Verb::Snapshot => (self.before, Some(&row.values[..])),
-            };
-            for (start, values) in [(&b"{\"before\":"[..], before), (b",\"after\":", after)] {
-                out.extend(start);
-                match values {
-                    Some(values) => self.push_object(self.columns(values, false), push_value, out),
-                    None => out.extend(b"null"),
-                }
-            }
-            out.push(b'}');
-        } else {
-            self.push_object(self.columns(&row.values, false), push_value, out);
+        self.write_data(out);
+        out.extend(b",\"capture\":");
+        self.write_metadata(out);
+        out.push(b'}');
+    }
+
+    fn write_data(&self, out: &mut Vec<u8>) {
+        let push_row = |values: Option<&[Value]>, out: &mut Vec<u8>| match values {
+            Some(values) => self.push_object(self.columns(values, false), push_value, out),
+            None => out.extend(b"null"),
+        };
+        let row = Some(&self.row.values[..]);
+        if self.layout.image() != Image::Both {
+            return push_row(row, out);
         }
-        out.extend(b",\"capture\":{\"table\":");
+        let (before, after) = if self.verb == Verb::Deleted { (row, None) } else { (self.before, row) };
+        out.extend(b"{\"before\":");
+        push_row(before, out);
+        out.extend(b",\"after\":");
+        push_row(after, out);
+        out.push(b'}');
+    }
+
+    /// Writes the value of the [`capture` member](crate::capture::metadata).
+    fn write_metadata(&self, out: &mut Vec<u8>) {
+        let Self { layout, verb, row, .. } = *self;
+        out.extend(b"{\"table\":");
         push_string(layout.table().as_bytes(), out);
         let image = match layout.image() {
             Image::After => "",
@@ -136,13 +147,9 @@ impl Draft<'_> {
             self.columns(&row.values, verb == Verb::Deleted).filter(|(_, value)| needs_type(*value)).peekable();
         if typed.peek().is_some() {
             out.extend(b",\"types\":");
-            self.push_object(
-                typed,
-                |value, out| push_string(value.data_type().to_string().to_lowercase().as_bytes(), out),
-                out,
-            );
+            self.push_object(typed, push_type, out);
         }
-        out.extend(b"}}");
+        out.push(b'}');
     }
 
     /// Returns the index and the value of each column that the event has, in their order there.
@@ -178,6 +185,10 @@ fn needs_type(value: ValueRef<'_>) -> bool {
         ValueRef::Real(number) => number.abs() > MAX_EXACT as f64,
         ValueRef::Blob(_) => true,
     }
+}
+
+fn push_type(value: ValueRef<'_>, out: &mut Vec<u8>) {
+    push_string(value.data_type().to_string().to_lowercase().as_bytes(), out);
 }
 
 fn push_value(value: ValueRef<'_>, out: &mut Vec<u8>) {

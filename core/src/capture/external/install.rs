@@ -20,6 +20,8 @@ const STEP: &str = "change the triggers of the captured tables";
 #[derive(Debug, Default)]
 pub(crate) struct Schema {
     pub(crate) version: i64,
+    /// A hash of the version and of all objects. After a restore, another schema can reach the same version.
+    pub(crate) fingerprint: i64,
     /// By the lowercase name of the table.
     tables: HashMap<String, TableObjects>,
 }
@@ -47,7 +49,9 @@ impl Schema {
             objects.definition = digest(digest(objects.definition, sql.as_bytes()), place.as_bytes());
             objects.triggers.extend(is_trigger.then_some((name, sql)));
         }
-        Ok(Self { version: schema::cookie(conn)?, tables })
+        let version = schema::cookie(conn)?;
+        let fingerprint = tables.values().fold(version, |sum, objects| sum.wrapping_add_unsigned(objects.definition));
+        Ok(Self { version, fingerprint, tables })
     }
 
     pub(super) fn of(&self, table: &str) -> &TableObjects {
@@ -79,6 +83,11 @@ impl TableObjects {
 
     pub(super) fn is_captured(&self) -> bool {
         ESSENTIAL.iter().all(|kind| self.ours().any(|(name, _)| triggers::is_of_kind(name, kind)))
+    }
+
+    /// Returns whether the application has triggers of its own on the table.
+    pub(super) fn has_other_triggers(&self) -> bool {
+        self.ours().count() < self.triggers.len()
     }
 
     pub(super) fn has_inline_capture(&self) -> bool {

@@ -10,7 +10,7 @@ use super::event::{Draft, EventWriter, Verb};
 use super::layout::Layout;
 use super::plan::{Notice, Revision};
 use super::row::{self, Row, Value};
-use super::store::{self, Cursor, Source, State, WRITE};
+use super::store::{self, Cursor, Record, Source, WRITE};
 use crate::capture::declared::Survey;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -42,6 +42,17 @@ pub(crate) enum Work {
 #[derive(Debug)]
 pub(crate) struct VersionCounters(pub(super) Vec<(Value, i64)>);
 
+impl VersionCounters {
+    fn write(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+        const SQL: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
+            ON CONFLICT DO UPDATE SET version = max(version, excluded.version)";
+        for (id, version) in &self.0 {
+            tx.execute_cached(SQL, (aggregate_type, id, version)).step(WRITE)?;
+        }
+        Ok(())
+    }
+}
+
 impl Job {
     pub(crate) fn new(cursor: Cursor, work: Work) -> Self {
         Self { cursor, work }
@@ -68,7 +79,8 @@ impl Job {
                 if cursor.position.is_none() {
                     Survey::write(tx, None)?;
                 }
-                (cursor.planned, cursor.schema) = (cursor.revision, None);
+                cursor.planned = cursor.revision;
+                cursor.schema = None;
             }
             Work::ExpectFile => {
                 Survey::write(tx, Some(&Survey::default()))?;
@@ -77,24 +89,19 @@ impl Job {
             Work::Batch(changes, chunk, now) => {
                 let mut batch = Batch::new(tx).step(WRITE)?;
                 changes.changes.iter().try_for_each(|change| batch.apply(change))?;
-                notices
-                    .extend(chunk.as_ref().map(|chunk| batch.compare(chunk, *now, &mut cursor)).transpose()?.flatten());
+                if let Some(chunk) = chunk {
+                    notices.extend(batch.compare(chunk, *now, &mut cursor)?);
+                }
                 batch.save_counts()?;
                 cursor.position = Some(changes.position);
                 cursor.schema = cursor.schema.filter(|_| !changes.has_gap);
             }
-            Work::Versions(aggregate_type, VersionCounters(counters)) => {
-                const SQL: &str =
-                    "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
-                    ON CONFLICT DO UPDATE SET version = max(version, excluded.version)";
-                for (id, version) in counters {
-                    tx.execute_cached(SQL, (aggregate_type, id, version)).step(WRITE)?;
-                }
-            }
+            Work::Versions(aggregate_type, counters) => counters.write(tx, aggregate_type)?,
             Work::Revise(revision) => {
                 revision.write(tx)?;
-                (cursor.planned, cursor.position, cursor.schema) =
-                    (cursor.revision, Some(revision.position), revision.schema);
+                cursor.planned = cursor.revision;
+                cursor.position = Some(revision.position);
+                cursor.schema = revision.schema;
             }
             Work::Sync => {}
         }
@@ -192,51 +199,63 @@ impl<'a> Batch<'a> {
 
     /// Writes the events of a chunk and advances its comparison. Returns what that has found, if it is finished.
     fn compare(&mut self, chunk: &Chunk, at: Millis, cursor: &mut Cursor) -> Result<Option<Notice>> {
-        const STEP: &str = "write the event of a row that differs";
         let Chunk { capture, layout, .. } = chunk;
         let Some((_, Some(mut comparison))) = store::find(self.tx, layout.aggregate_type())? else { return Ok(None) };
-        let origin =
-            row::digest(cursor.position.unwrap_or_default().log.cast_unsigned(), &cursor.revision.to_le_bytes());
-        for (layout, row) in &chunk.gone {
-            if self.forget(*capture, row)? {
-                self.events.write(&Draft { layout, verb: Verb::Deleted, row, before: None, at, origin }).step(STEP)?;
-                comparison.findings.count(Verb::Deleted);
-            }
-        }
-        for row in &chunk.rows {
-            let previous = self.remember(*capture, layout, row)?;
-            let differing =
-                previous.map_or(comparison.unknown, |hash| (hash != row.hash).then_some(comparison.differing));
-            let Some(verb) = comparison.backfill.or(differing) else { continue };
-            let before = (verb == Verb::Snapshot || comparison.backfill.is_some()).then_some(&row.values[..]);
-            self.events.write(&Draft { layout, verb, row, before, at, origin }).step(STEP)?;
-            comparison.findings.count(verb);
-        }
-        if matches!(comparison.pass, Pass::Table(_)) {
-            comparison.findings.rows += chunk.examined as u64;
-        }
-        self.save_counts()?;
-        let next = match chunk.end {
-            ChunkEnd::Next(ref pass) => Some(pass.clone()),
-            ChunkEnd::Table { rows, without_key } => {
-                comparison.findings.without_key = without_key.unsigned_abs();
-                (store::known_rows(self.tx, *capture)? != rows).then_some(Pass::Hashes(Vec::new()))
-            }
-            ChunkEnd::Finished => None,
-        };
-        if let Some(pass) = next {
-            return store::save_comparison(self.tx, *capture, Some(&Comparison { pass, ..comparison })).map(|()| None);
+        let log = cursor.position.unwrap_or_default().log;
+        let origin = row::digest(log.cast_unsigned(), &cursor.revision.to_le_bytes());
+        self.write_differences(chunk, &mut comparison, at, origin)?;
+        if let Some(pass) = self.next_pass(chunk, &mut comparison)? {
+            store::save_comparison(self.tx, *capture, Some(&Comparison { pass, ..comparison }))?;
+            return Ok(None);
         }
         store::save_comparison(self.tx, *capture, comparison.is_repeated.then(Comparison::in_background).as_ref())?;
-        if comparison.backfill.is_some()
-            && let Some(mut record) = State::read(self.tx, None)?.and_then(|mut state| state.records.remove(capture))
-        {
-            record.has_missed = false;
+        if comparison.backfill.is_some() {
+            let record = Record { has_missed: false, ..store::record(self.tx, *capture)? };
             store::save_record(self.tx, Some(*capture), &record)?;
             cursor.planned = cursor.revision;
         }
         let Comparison { findings, is_urgent, .. } = comparison;
         Ok((is_urgent || findings.events() > 0).then(|| Notice::Compared { table: layout.table().into(), findings }))
+    }
+
+    fn write_differences(&mut self, chunk: &Chunk, comparison: &mut Comparison, at: Millis, origin: u64) -> Result<()> {
+        const STEP: &str = "write the event of a row that differs";
+        let Chunk { capture, layout, .. } = chunk;
+        for (former, row) in &chunk.gone {
+            if self.forget(*capture, row)? {
+                // The image or the table's name may have changed since the row's last event.
+                let layout = if former.has_key_of(layout) { layout } else { former };
+                self.events.write(&Draft { layout, verb: Verb::Deleted, row, before: None, at, origin }).step(STEP)?;
+                comparison.findings.count(Verb::Deleted);
+            }
+        }
+        for row in &chunk.rows {
+            let differing = match self.remember(*capture, layout, row)? {
+                None => comparison.unknown,
+                Some(hash) => (hash != row.hash).then_some(comparison.differing),
+            };
+            let Some(verb) = comparison.backfill.or(differing) else { continue };
+            let before = (verb == Verb::Snapshot || comparison.backfill.is_some()).then_some(&row.values[..]);
+            self.events.write(&Draft { layout, verb, row, before, at, origin }).step(STEP)?;
+            comparison.findings.count(verb);
+        }
+        Ok(())
+    }
+
+    /// Counts the rows of a chunk, and returns where its comparison goes on.
+    fn next_pass(&mut self, chunk: &Chunk, comparison: &mut Comparison) -> Result<Option<Pass>> {
+        if matches!(comparison.pass, Pass::Table(_)) {
+            comparison.findings.rows += chunk.examined as u64;
+        }
+        Ok(match chunk.end {
+            ChunkEnd::Next(ref pass) => Some(pass.clone()),
+            ChunkEnd::Table { rows, without_key } => {
+                comparison.findings.without_key = without_key.unsigned_abs();
+                self.save_counts()?;
+                (store::known_rows(self.tx, chunk.capture)? != rows).then_some(Pass::Hashes(Vec::new()))
+            }
+            ChunkEnd::Finished => None,
+        })
     }
 
     fn save_counts(&mut self) -> Result<()> {

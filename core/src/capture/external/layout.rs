@@ -126,6 +126,11 @@ impl Layout {
         self.definition.skip_unchanged
     }
 
+    /// Returns whether the events of both have the same key.
+    pub(super) fn has_key_of(&self, other: &Self) -> bool {
+        self.members[..self.key_len()] == other.members[..other.key_len()]
+    }
+
     /// Returns whether the events of both have the same columns, in whatever order.
     pub(super) fn has_columns_of(&self, other: &Self) -> bool {
         let (own, others) = (&self.definition.labels, &other.definition.labels);

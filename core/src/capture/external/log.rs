@@ -141,14 +141,14 @@ fn write_marker(tx: &Transaction<'_>, marker: &Marker, at: Position) -> Result<(
     tx.execute(SQL, (at.seq, MARKER_OP, json, at.fingerprint)).step(WRITE).map(drop)
 }
 
-/// Deletes the rows up to `seq`, provided that the log still continues at `position`, which must not be before them.
+/// Deletes the rows up to `seq`, but none after `position`, provided that the log still continues there.
 pub(crate) fn prune(tx: &Transaction<'_>, position: Position, seq: i64) -> Result<()> {
     let (Continuity::Intact { first, .. }, Some((marker, _))) = (continuity(tx, Some(position))?, marker(tx)?) else {
         return Ok(());
     };
     // An application may have deleted rows of the log.
-    const LAST: &str = "SELECT seq FROM outboxd_changes WHERE seq <= ?1 ORDER BY seq DESC LIMIT 1";
-    let seq = tx.fetch_optional(LAST, [seq], |row| row.get(0)).step(STEP)?.unwrap_or(first);
+    const NEXT: &str = "SELECT min(seq) FROM outboxd_changes WHERE seq >= ?1";
+    let seq = tx.fetch_one(NEXT, [seq.min(position.seq)], |row| row.get(0)).step(STEP)?;
     let Some(fingerprint) = fingerprint_at(tx, seq)?.filter(|_| seq > first) else { return Ok(()) };
     tx.execute("DELETE FROM outboxd_changes WHERE seq <= ?1", [seq]).step(WRITE)?;
     write_marker(tx, &marker, Position { seq, fingerprint, ..position })

@@ -7,7 +7,7 @@ use rusqlite::{Connection, Transaction};
 
 use super::compare::{Comparison, Findings, Pass, Scanner};
 use super::event::Verb;
-use super::install::{Installation, Schema, TableObjects};
+use super::install::{Installation, Schema};
 use super::layout::Layout;
 use super::log::Position;
 use super::store::{self, Record, Source, State};
@@ -61,7 +61,7 @@ pub(crate) struct Revision {
     captures: Vec<Capture>,
     removed: Vec<i64>,
     pub(super) position: Position,
-    /// The schema version for which it holds. `None` until the triggers are in place.
+    /// The fingerprint of the schema for which it holds. `None` until the triggers are in place.
     pub(super) schema: Option<i64>,
 }
 
@@ -164,7 +164,7 @@ impl Plan {
             self.notices.push(Notice::Skipped(skipped.clone()));
             survey.skipped.push(skipped);
         }
-        let schema = self.deferred.is_empty().then_some(schema.version);
+        let schema = self.deferred.is_empty().then_some(schema.fingerprint);
         // The ids may belong to new captures by now.
         let removed = if self.installation.is_empty() { self.revision.removed } else { Vec::new() };
         (Revision { schema, removed, ..self.revision }, self.notices)
@@ -207,49 +207,66 @@ impl<'a> Planner<'a> {
     }
 
     fn add(&mut self, name: &str, options: &CaptureOptions) -> Result<()> {
-        let (previous, objects) = (self.previous(name, options), self.schema.of(name));
-        previous.inspect(|(id, _)| _ = self.unmatched.remove(id));
-        let definition = self.schema.definition(name);
-        let is_changing = |before: &Schema| before.definition(name) != definition;
-        if self.given.unsettled.is_some_and(is_changing)
-            && previous.is_none_or(|(_, record)| record.definition != definition)
-        {
+        let previous = self.previous(name, options);
+        if let Some((id, _)) = previous {
+            self.unmatched.remove(&id);
+        }
+        if self.is_changing(name, previous.map(|(_, record)| record)) {
             self.deferred.push(name.into());
-            previous.inspect(|(id, record)| self.keep(*id, (*record).clone()));
+            if let Some((id, record)) = previous {
+                self.keep(id, record.clone());
+            }
             return Ok(());
         }
-        let followed = previous.map(|(_, record)| self.follow(name, &record.spec, objects)).transpose();
+        let followed = previous.map(|(_, record)| self.follow(name, &record.spec)).transpose();
         let followed = split_rejection(followed)?.unwrap_or_default();
-        let mut resolved = split_rejection(self.resolve(name, options, followed.as_ref()))?;
-        if let Err(reason) = &resolved {
-            self.skipped.push(self.given.declarations.skip(name, reason.clone()));
-            // A mistake in new options does not end a capture.
-            if let Some(applied) =
-                followed.as_ref().and_then(|spec| spec.declared.as_deref()).filter(|applied| *applied != options)
-            {
-                resolved = split_rejection(self.resolve(name, applied, followed.as_ref()))?;
-            }
-        }
-        let Ok((spec, plan)) = resolved else {
+        let Some((spec, plan)) = self.resolve_or_skip(name, options, followed.as_ref())? else {
             // The triggers go, so the record must keep what they tell about renamed columns.
             if let Some((id, record)) = previous {
-                self.keep(
-                    id,
-                    Record { spec: followed.unwrap_or(record.spec.clone()), definition: None, ..record.clone() },
-                );
+                let spec = followed.unwrap_or_else(|| record.spec.clone());
+                self.keep(id, Record { spec, definition: None, ..record.clone() });
             }
             return Ok(());
         };
         let changes_key = followed.is_some_and(|followed| followed.key != spec.key);
-        let is_same_type = |(_, record): &(i64, &Record)| record.spec.aggregate_type == spec.aggregate_type;
-        self.removed.extend(previous.filter(|previous| !is_same_type(previous)).map(|(id, _)| id));
-        let previous = previous.filter(is_same_type);
-        self.capture(previous, spec, &plan, changes_key);
+        match previous {
+            Some((id, record)) if record.spec.aggregate_type != spec.aggregate_type => {
+                self.removed.push(id);
+                self.capture(None, spec, &plan, changes_key);
+            }
+            _ => self.capture(previous, spec, &plan, changes_key),
+        }
         Ok(())
     }
 
+    /// Returns whether a table may be in the middle of a migration.
+    fn is_changing(&self, name: &str, record: Option<&Record>) -> bool {
+        let definition = self.schema.definition(name);
+        self.given.unsettled.is_some_and(|before| before.definition(name) != definition)
+            && record.is_none_or(|record| record.definition != definition)
+    }
+
+    /// Records a table as skipped if its options cannot be applied. A mistake in new options does not end a capture, so
+    /// it may still have a plan.
+    fn resolve_or_skip(
+        &mut self,
+        name: &str,
+        options: &CaptureOptions,
+        previous: Option<&CaptureSpec>,
+    ) -> Result<Option<(CaptureSpec, TriggerPlan)>> {
+        match split_rejection(self.resolve(name, options, previous))? {
+            Ok(resolved) => return Ok(Some(resolved)),
+            Err(reason) => self.skipped.push(self.given.declarations.skip(name, reason)),
+        }
+        match previous.and_then(|spec| spec.declared.as_deref()) {
+            Some(applied) if applied != options => Ok(split_rejection(self.resolve(name, applied, previous))?.ok()),
+            _ => Ok(None),
+        }
+    }
+
     /// Brings a record up to date with the columns of its table.
-    fn follow(&self, name: &str, spec: &CaptureSpec, objects: &TableObjects) -> Result<CaptureSpec> {
+    fn follow(&self, name: &str, spec: &CaptureSpec) -> Result<CaptureSpec> {
+        let objects = self.schema.of(name);
         let renamed = objects.renamed_columns();
         let last_name =
             |column: &String| renamed.iter().find(|(old, _)| old == column).map_or(column, |(_, new)| new).clone();
@@ -280,6 +297,7 @@ impl<'a> Planner<'a> {
                 spec.aggregate_type, other.table
             )));
         }
+        triggers::check_width(&plan)?;
         Scanner::new(self.conn, plan.clone())?;
         Ok((spec, plan))
     }
@@ -296,55 +314,67 @@ impl<'a> Planner<'a> {
     }
 
     fn capture(&mut self, previous: Option<(i64, &Record)>, spec: CaptureSpec, plan: &TriggerPlan, changes_key: bool) {
-        let (table, layout, objects) = (plan.table.clone(), Layout::of(plan), self.schema.of(&plan.table));
-        let triggers = triggers::generate(plan, &layout);
+        let (table, objects) = (&plan.table, self.schema.of(&plan.table));
+        let layout = Layout::of(plan);
+        let triggers = triggers::generate(plan, &layout, objects.has_other_triggers());
         let needs_triggers = !objects.has_exactly(&triggers);
-        let comparison = match previous {
-            None => {
-                self.notices.push(Notice::Captured { table: table.clone() });
-                Some(self.first_comparison(&table))
-            }
-            Some((id, record)) => {
-                let has_gap = self.given.has_gap || !objects.is_captured() || record.definition.is_none();
-                let has_changed = needs_triggers || record.definition != self.schema.definition(&table);
-                let has_same_columns =
-                    self.state.layouts.get(&record.layout).is_some_and(|old| old.has_columns_of(&layout));
-                let needed = if has_gap || has_changed {
-                    let pass = if changes_key { Pass::FormerKeys(Vec::new()) } else { Pass::Table(Vec::new()) };
-                    Some(Comparison {
-                        pass,
-                        differing: if has_same_columns { Verb::Updated } else { Verb::Snapshot },
-                        ..Comparison::new()
-                    })
-                } else {
-                    // Triggers that were dropped and created again can look untouched.
-                    (self.state.cursor.schema != Some(self.schema.version)).then(Comparison::in_background)
-                };
-                self.notices.extend(
-                    needs_triggers
-                        .then(|| Notice::Updated { table: table.clone(), was_captured: objects.is_captured() }),
-                );
-                let unfinished = self.state.comparison(id);
-                needed.map(|needed| needed.including(unfinished, has_gap && record.has_begun)).or(unfinished.cloned())
-            }
-        };
-        let is_new = |column: &&String| previous.is_none_or(|(_, record)| !record.spec.withheld.contains(column));
-        let columns = Vec::from_iter(spec.withheld.iter().filter(is_new).cloned());
-        self.notices.extend((!columns.is_empty()).then(|| Notice::Withheld { table: table.clone(), columns }));
         if needs_triggers {
-            self.installation.replace(&table, objects, triggers);
+            self.installation.replace(table, objects, triggers);
         }
-        let has_missed =
-            previous.map_or(self.given.is_takeover && objects.is_captured(), |(_, record)| record.has_missed);
-        let definition = self.schema.definition(&table).filter(|_| !needs_triggers);
-        let has_begun = previous.is_some_and(|(_, record)| record.has_begun);
-        let record = Record { table, spec, layout: layout.id, definition, has_begun, has_missed };
-        self.captures.push(Capture {
-            id: previous.map(|(id, _)| id),
-            record,
-            layout: Some(Arc::new(layout)),
-            comparison,
-        });
+        let (id, former) = previous.unzip();
+        self.announce(table, former, &spec, needs_triggers);
+        let record = Record {
+            table: table.clone(),
+            spec,
+            layout: layout.id,
+            definition: self.schema.definition(table).filter(|_| !needs_triggers),
+            has_begun: former.is_some_and(|former| former.has_begun),
+            has_missed: former.map_or(self.given.is_takeover && objects.is_captured(), |former| former.has_missed),
+        };
+        let comparison = match previous {
+            None => Some(self.first_comparison(table)),
+            Some((id, former)) => self.next_comparison(id, former, &record, &layout, changes_key),
+        };
+        self.captures.push(Capture { id, record, layout: Some(Arc::new(layout)), comparison });
+    }
+
+    fn announce(&mut self, table: &str, former: Option<&Record>, spec: &CaptureSpec, needs_triggers: bool) {
+        if former.is_none() {
+            self.notices.push(Notice::Captured { table: table.into() });
+        } else if needs_triggers {
+            self.notices
+                .push(Notice::Updated { table: table.into(), was_captured: self.schema.of(table).is_captured() });
+        }
+        let is_new = |column: &&String| former.is_none_or(|former| !former.spec.withheld.contains(column));
+        let columns = Vec::from_iter(spec.withheld.iter().filter(is_new).cloned());
+        if !columns.is_empty() {
+            self.notices.push(Notice::Withheld { table: table.into(), columns });
+        }
+    }
+
+    /// Returns the comparison of a capture whose record changes from `former` to `record`.
+    fn next_comparison(
+        &self,
+        id: i64,
+        former: &Record,
+        record: &Record,
+        layout: &Layout,
+        changes_key: bool,
+    ) -> Option<Comparison> {
+        let unfinished = self.state.comparison(id);
+        let has_gap = self.given.has_gap || !self.schema.of(&record.table).is_captured() || former.definition.is_none();
+        let needed = if has_gap || former.definition != record.definition {
+            let pass = if changes_key { Pass::FormerKeys(Vec::new()) } else { Pass::Table(Vec::new()) };
+            let has_same_columns = self.state.layouts.get(&former.layout).is_some_and(|old| old.has_columns_of(layout));
+            let differing = if has_same_columns { Verb::Updated } else { Verb::Snapshot };
+            Comparison { pass, differing, ..Comparison::new() }
+        } else if self.state.cursor.schema != Some(self.schema.fingerprint) {
+            // Triggers that were dropped and created again can look untouched.
+            Comparison::in_background()
+        } else {
+            return unfinished.cloned();
+        };
+        Some(needed.including(unfinished, has_gap && former.has_begun))
     }
 
     fn first_comparison(&self, table: &str) -> Comparison {
@@ -380,6 +410,8 @@ impl<'a> Planner<'a> {
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
         notices.extend(survey.skipped.iter().filter(is_new).cloned().map(Notice::Skipped));
+        notices.extend((given.has_gap && state.cursor.position.is_some()).then_some(Notice::Gap));
+        notices.extend(given.is_takeover.then_some(Notice::TakenOver));
         let source = Source { declarations: given.declarations.clone(), ..state.source.clone() };
         let revision =
             Revision { source, survey, captures, removed: self.removed, position: given.position, schema: None };

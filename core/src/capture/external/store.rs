@@ -44,7 +44,7 @@ pub(crate) struct Cursor {
     pub(crate) planned: i64,
     /// `None` before the log was first created.
     pub(crate) position: Option<Position>,
-    /// The application's schema version for which all triggers are in place.
+    /// The fingerprint of the application's schema for which all triggers are in place.
     pub(crate) schema: Option<i64>,
 }
 
@@ -169,6 +169,11 @@ pub(super) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
         }
     }
     Ok(())
+}
+
+pub(super) fn record(conn: &Connection, id: i64) -> Result<Record> {
+    const SQL: &str = "SELECT record FROM outboxd_log_captures WHERE id = ?1";
+    parse(&conn.fetch_one(SQL, [id], |row| row.get::<_, String>(0)).step(READ)?)
 }
 
 /// Stores a record, and returns the id of its capture. Without `id`, the capture is new.

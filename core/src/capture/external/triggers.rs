@@ -16,10 +16,13 @@
 //! OR REPLACE fires no DELETE trigger. A BEFORE trigger logs the rows that conflict with the new one, and the AFTER
 //! trigger lists those that are gone in the column `replaced`.
 
+use std::collections::BTreeSet;
+
 use super::layout::{Entry, Layout, logged_columns};
 use super::log::TABLE;
 use crate::capture::row_json::{DROPPED, with_placeholders};
 use crate::capture::triggers::{Image, TriggerPlan, UniqueConstraint, column, literal};
+use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::{quote, tokens, unquoted};
 
 /// The start of the name of every trigger that writes to the log.
@@ -34,6 +37,9 @@ pub(super) const ESSENTIAL: [&str; 3] = ["insert", "update", "delete"];
 /// It is the same throughout a statement.
 const NOW: &str = "julianday('now')";
 
+/// How many rows nested statements may log without hiding a conflict from the statement that has caused them.
+const NESTED_ROWS: u32 = 32;
+
 /// Returns whether `name` is that of a trigger of this kind, on whatever table.
 pub(super) fn is_of_kind(name: &str, kind: &str) -> bool {
     name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix(kind)).is_some_and(|rest| rest.starts_with('_'))
@@ -41,6 +47,22 @@ pub(super) fn is_of_kind(name: &str, kind: &str) -> bool {
 
 pub(super) fn name(kind: &str, table: &str) -> String {
     format!("{PREFIX}{kind}_{table}")
+}
+
+/// Refuses a table whose triggers would exceed SQLite's limit of 2,000 columns in a query.
+pub(super) fn check_width(plan: &TriggerPlan) -> Result<()> {
+    // A query has the key, all columns, and again those that are logged.
+    const MAX_COLUMNS: usize = 1_990;
+    let allowed = MAX_COLUMNS.saturating_sub(plan.all_columns.len());
+    if plan.columns.len() <= allowed {
+        return Ok(());
+    }
+    Err(StoreError::Refused(format!(
+        "at most {allowed} of its {} columns can be captured from another file; list them as columns in a \
+         [[capture.table]] with name = {:?}",
+        plan.all_columns.len(),
+        plan.table
+    )))
 }
 
 /// Returns the name that each column had when this trigger was created, and the one that it has had last.
@@ -54,8 +76,8 @@ pub(super) fn renamed_columns(name: &str, sql: &str) -> Vec<(String, String)> {
     original.into_iter().zip(crate::capture::installed::tracked_columns(sql)).collect()
 }
 
-/// Returns the name and statement of each trigger.
-pub(super) fn generate(plan: &TriggerPlan, layout: &Layout) -> Vec<(String, String)> {
+/// Returns the name and statement of each trigger. `has_triggers` is true if the application has its own on the table.
+pub(super) fn generate(plan: &TriggerPlan, layout: &Layout, has_triggers: bool) -> Vec<(String, String)> {
     let is_key_itself = |unique: &UniqueConstraint| match unique {
         UniqueConstraint::Rowid(_) => matches!(&plan.key[..], [only] if only.is_rowid),
         UniqueConstraint::Columns(columns) => {
@@ -67,8 +89,14 @@ pub(super) fn generate(plan: &TriggerPlan, layout: &Layout) -> Vec<(String, Stri
         UniqueConstraint::Expression { .. } => false,
     };
     // The reader knows from its hashes whether a key existed, so it needs that row only for its old values.
-    let uniques = plan.uniques.iter().filter(|unique| plan.image == Image::Both || !is_key_itself(unique)).collect();
-    Generator { plan, layout, uniques }.triggers()
+    let mut uniques = Vec::new();
+    for unique in plan.uniques.iter().filter(|unique| plan.image == Image::Both || !is_key_itself(unique)) {
+        // Some tools add the same constraint again in every migration.
+        if !uniques.contains(&unique) {
+            uniques.push(unique);
+        }
+    }
+    Generator { plan, layout, uniques, is_reentrant: has_triggers || plan.updates_itself }.triggers()
 }
 
 struct Generator<'a> {
@@ -76,57 +104,95 @@ struct Generator<'a> {
     layout: &'a Layout,
     /// The constraints whose conflicting rows are logged.
     uniques: Vec<&'a UniqueConstraint>,
+    /// Other rows of the table can be written between the BEFORE and the AFTER trigger of a row.
+    is_reentrant: bool,
 }
 
 impl Generator<'_> {
     fn triggers(&self) -> Vec<(String, String)> {
-        let (plan, op) = (self.plan, |entry| self.layout.op(entry).to_string());
-        let (old, new) = (plan.key_of("OLD"), plan.key_of("NEW"));
         let has_conflicts = !self.uniques.is_empty();
-        let is_same_key = same_key(&old, &new);
+        let old = self.plan.key_of("OLD");
         let mut all = Vec::new();
-        let mut add = |kind: &str, event: &str, condition: Option<String>, body: &[String]| {
-            let (name, when) = (name(kind, &plan.table), condition.map(|condition| format!(" WHEN {condition}")));
-            let (table, when, body) = (quote(&plan.table), when.unwrap_or_default(), body.join(";\n"));
-            all.push((
-                name.clone(),
-                format!("CREATE TRIGGER {} {event} ON {table}{when} BEGIN\n{body};\nEND", quote(&name)),
-            ));
-        };
-
         if has_conflicts {
-            add("preinsert", "BEFORE INSERT", None, &[self.log_found(&op(Entry::Conflicting), &self.conflicts())]);
-            let always = if plan.image == Image::Both { " OR 1" } else { "" };
-            let kind = format!("{} + ({})", op(Entry::Conflicting), same_key(&self.found_key(), &old));
-            let rows = format!("{} OR {}", plan.key_condition(&old), self.conflicts());
-            let condition = format!("{}{always}", plan.changes_a_unique_column());
-            add("preupdate", "BEFORE UPDATE", Some(condition), &[self.log_found(&kind, &rows)]);
+            let conflicting = self.log_found(&self.op(Entry::Conflicting), self.conflicts());
+            all.push(self.trigger("preinsert", "BEFORE INSERT", None, &[conflicting]));
+            all.push(self.before_update());
         } else {
-            let key = Vec::from_iter(plan.key_columns().into_iter().map(|name| quote(name))).join(", ");
-            let aliases = if plan.key[0].is_rowid { ", rowid, _rowid_, oid" } else { "" };
-            // A generated column changes without being assigned.
-            let event = if plan.generator_inputs.is_empty() {
-                format!("BEFORE UPDATE OF {key}{aliases}")
-            } else {
-                "BEFORE UPDATE".into()
-            };
-            let condition = plan.generator_inputs.is_empty().then(|| format!("NOT ({is_same_key})"));
-            add("preupdate", &event, condition, &[self.log_row(&op(Entry::Saved), None, &old)]);
+            all.push(self.before_key_change());
         }
-        add("predelete", "BEFORE DELETE", None, &[self.log_row(&op(Entry::Saved), None, &old)]);
-
+        let saved = self.log_row(&self.op(Entry::Saved), None, &old);
+        all.push(self.trigger("predelete", "BEFORE DELETE", None, &[saved]));
         let replaced = has_conflicts.then(|| self.replaced());
-        add("insert", "AFTER INSERT", None, &[self.log_row(&op(Entry::Inserted), replaced.clone(), &new)]);
-        let deleted = format!("{} SELECT {}, {NOW}, {}", insert(false, old.len()), op(Entry::Deleted), old.join(", "));
-        let replaced = replaced.map(|list| format!("CASE WHEN {} THEN {list} END", plan.changes_a_unique_column()));
-        let written = self.log_row(&format!("{} + ({is_same_key})", op(Entry::Inserted)), replaced, &new);
-        add("update", "AFTER UPDATE", None, &[format!("{deleted} WHERE NOT ({is_same_key})"), written]);
-        add("delete", "AFTER DELETE", None, &[deleted]);
-
-        let columns = Vec::from_iter(plan.all_columns.iter().map(|name| quote(name))).join(", ");
-        let names = literal(&serde_json::Value::from(plan.all_columns.clone()).to_string());
-        add(TRACKER, &format!("BEFORE UPDATE OF {columns}"), Some("0".into()), &[format!("SELECT {names}")]);
+        let inserted = self.log_row(&self.op(Entry::Inserted), replaced.clone(), &self.plan.key_of("NEW"));
+        all.push(self.trigger("insert", "AFTER INSERT", None, &[inserted]));
+        all.push(self.after_update(replaced));
+        all.push(self.trigger("delete", "AFTER DELETE", None, &[self.log_deleted()]));
+        all.push(self.tracker());
         all
+    }
+
+    fn trigger(&self, kind: &str, event: &str, condition: Option<String>, body: &[String]) -> (String, String) {
+        let name = name(kind, &self.plan.table);
+        let when = condition.map(|condition| format!(" WHEN {condition}")).unwrap_or_default();
+        let (table, body) = (quote(&self.plan.table), body.join(";\n"));
+        let sql = format!("CREATE TRIGGER {} {event} ON {table}{when} BEGIN\n{body};\nEND", quote(&name));
+        (name, sql)
+    }
+
+    fn op(&self, entry: Entry) -> String {
+        self.layout.op(entry).to_string()
+    }
+
+    fn keeps_key(&self) -> String {
+        same_key(&self.plan.key_of("OLD"), &self.plan.key_of("NEW"))
+    }
+
+    /// Logs the row itself as [`Entry::Saved`], and the others that conflict with its new values.
+    fn before_update(&self) -> (String, String) {
+        let old = self.plan.key_of("OLD");
+        let op = format!("{} + ({})", self.op(Entry::Conflicting), same_key(&self.found_key(), &old));
+        let is_itself = same_key(&self.plan.key_of("x"), &old);
+        let others = self.conflicts().into_iter().map(|conflict| format!("{conflict} AND NOT ({is_itself})"));
+        let rows = [self.plan.key_condition(&old)].into_iter().chain(others);
+        // The condition also makes SQLite compute the generated columns of NEW, so it cannot be left out.
+        let always = if self.plan.image == Image::Both { " OR 1" } else { "" };
+        let condition = format!("{}{always}", self.plan.changes_a_unique_column());
+        self.trigger("preupdate", "BEFORE UPDATE", Some(condition), &[self.log_found(&op, rows)])
+    }
+
+    /// Logs a row before it gets another key, for the event that ends its id.
+    fn before_key_change(&self) -> (String, String) {
+        let body = [self.log_row(&self.op(Entry::Saved), None, &self.plan.key_of("OLD"))];
+        // A generated column changes without being assigned.
+        if !self.plan.generator_inputs.is_empty() {
+            return self.trigger("preupdate", "BEFORE UPDATE", None, &body);
+        }
+        let key = Vec::from_iter(self.plan.key_columns().into_iter().map(|name| quote(name))).join(", ");
+        let aliases = if self.plan.key[0].is_rowid { ", rowid, _rowid_, oid" } else { "" };
+        let condition = format!("NOT ({})", self.keeps_key());
+        self.trigger("preupdate", &format!("BEFORE UPDATE OF {key}{aliases}"), Some(condition), &body)
+    }
+
+    /// Logs [`Entry::Updated`], or a deletion and an insertion if the key has changed.
+    fn after_update(&self, replaced: Option<String>) -> (String, String) {
+        let keeps_key = self.keeps_key();
+        let deleted = format!("{} WHERE NOT ({keeps_key})", self.log_deleted());
+        let op = format!("{} + ({keeps_key})", self.op(Entry::Inserted));
+        let replaced =
+            replaced.map(|list| format!("CASE WHEN {} THEN {list} END", self.plan.changes_a_unique_column()));
+        self.trigger("update", "AFTER UPDATE", None, &[deleted, self.log_row(&op, replaced, &self.plan.key_of("NEW"))])
+    }
+
+    fn tracker(&self) -> (String, String) {
+        let columns = Vec::from_iter(self.plan.all_columns.iter().map(|name| quote(name))).join(", ");
+        let names = literal(&serde_json::Value::from(self.plan.all_columns.clone()).to_string());
+        self.trigger(TRACKER, &format!("BEFORE UPDATE OF {columns}"), Some("0".into()), &[format!("SELECT {names}")])
+    }
+
+    /// Returns the statement that logs the key of `OLD` as deleted.
+    fn log_deleted(&self) -> String {
+        let key = self.plan.key_of("OLD");
+        format!("{} SELECT {}, {NOW}, {}", insert(false, key.len()), self.op(Entry::Deleted), key.join(", "))
     }
 
     /// Returns the published columns that are not in the key.
@@ -136,19 +202,29 @@ impl Generator<'_> {
 
     /// Returns the statement that logs the row with this key.
     fn log_row(&self, op: &str, replaced: Option<String>, key: &[String]) -> String {
-        self.log(op, replaced, key, &[], &self.values(), &self.plan.key_condition(key))
+        self.log(op, replaced, key, &format!("{} {}", self.select_clause("*"), self.plan.row(key)))
     }
 
-    /// Returns the statement that logs the rows `x` for which `condition` holds.
-    fn log_found(&self, op: &str, condition: &str) -> String {
-        let key =
-            self.plan.key_of("x").into_iter().zip(self.found_key()).map(|(value, name)| format!("{value} AS {name}"));
-        // The condition falls back on the placeholders too.
-        let mut placeholders = self.values();
-        for name in self.plan.droppable(self.uniques.iter().flat_map(|unique| unique.columns())) {
-            placeholders.extend((!placeholders.contains(&name)).then_some(name));
-        }
-        self.log(op, None, &self.found_key(), &Vec::from_iter(key), &placeholders, condition)
+    /// Returns the statement that logs the rows `x` for which one of the `conditions` holds.
+    ///
+    /// Each has its own query, because SQLite may scan the table for an OR with a COLLATE in it. The LIMIT keeps it from
+    /// compiling the rest of the statement once per query.
+    fn log_found(&self, op: &str, conditions: impl IntoIterator<Item = String>) -> String {
+        let (table, found) = (quote(&self.plan.table), self.found_key());
+        let key = self.plan.key_of("x").into_iter().zip(&found).map(|(value, name)| format!("{value} {name}"));
+        // A condition falls back on these if a column is dropped. An expression may fail on any other value than NULL.
+        let operands =
+            BTreeSet::from_iter(self.plan.droppable(self.uniques.iter().flat_map(|unique| unique.columns())));
+        let columns = Vec::from_iter(key.chain(operands.iter().map(|name| format!("NULL {}", quote(name))))).join(", ");
+        let queries =
+            conditions.into_iter().map(|condition| format!("SELECT {columns} FROM {table} AS x WHERE {condition}"));
+        let source = format!(
+            "{} FROM ({} LIMIT -1) CROSS JOIN {table} AS x WHERE {}",
+            self.select_clause(&format!("{}, x.*", found.join(", "))),
+            Vec::from_iter(queries).join(" UNION ALL "),
+            self.plan.key_condition(&found)
+        );
+        self.log(op, None, &found, &source)
     }
 
     /// Returns the names under which [`Self::log_found`] selects the key, which must follow a rename.
@@ -156,44 +232,36 @@ impl Generator<'_> {
         (1..=self.plan.key.len()).map(|i| format!("\"outboxd {i}\"")).collect()
     }
 
-    fn log(
-        &self,
-        op: &str,
-        replaced: Option<String>,
-        key: &[String],
-        selected: &[String],
-        placeholders: &[&String],
-        condition: &str,
-    ) -> String {
-        let head = insert(replaced.is_some(), self.layout.width());
-        let values = self.values().into_iter().map(|name| quote(name));
-        let outer: Vec<String> =
-            [op.into(), NOW.into()].into_iter().chain(replaced).chain(key.iter().cloned()).chain(values).collect();
-        let placeholders = placeholders.iter().map(|name| format!("{DROPPED} {}", quote(name)));
-        let inner: Vec<String> = selected.iter().cloned().chain(["*".into()]).chain(placeholders).collect();
-        let table = quote(&self.plan.table);
-        format!(
-            "{head} SELECT {} FROM (SELECT {} FROM {table} AS x WHERE {condition})",
-            outer.join(", "),
-            inner.join(", ")
-        )
+    /// Returns a SELECT clause with these columns, followed by a placeholder for each value.
+    fn select_clause(&self, columns: &str) -> String {
+        let placeholders: String =
+            self.values().into_iter().map(|name| format!(", {DROPPED} {}", quote(name))).collect();
+        format!("SELECT {columns}{placeholders}")
     }
 
-    /// Returns a condition that is true for a row `x` that cannot exist beside `NEW`.
-    fn conflicts(&self) -> String {
+    /// Returns the statement that logs the rows of the query `source`.
+    fn log(&self, op: &str, replaced: Option<String>, key: &[String], source: &str) -> String {
+        let head = insert(replaced.is_some(), self.layout.width());
+        let values = self.values().into_iter().map(|name| quote(name));
+        let columns = [op.into(), NOW.into()].into_iter().chain(replaced).chain(key.iter().cloned()).chain(values);
+        format!("{head} SELECT {} FROM ({source})", Vec::from_iter(columns).join(", "))
+    }
+
+    /// Returns for each constraint a condition that is true for a row `x` that cannot exist beside `NEW`.
+    fn conflicts(&self) -> Vec<String> {
         let is_key = |name: &String| self.plan.key_columns().contains(&name);
         let stored = |name: &String| if is_key(name) { column("x", name) } else { quote(name) };
         let new = |name: &String| match is_key(name) {
             true => column("NEW", name),
             false => with_placeholders(format!("(SELECT {})", column("NEW", name)), "NEW", &[name], "NULL"),
         };
-        Vec::from_iter(self.uniques.iter().map(|unique| unique.conflict_of(&stored, &new))).join(" OR ")
+        self.uniques.iter().map(|unique| unique.conflict_of(&stored, &new)).collect()
     }
 
     /// Returns the `seq` of each conflicting row that is gone or has the new key, separated by commas.
     ///
     /// The search goes back to the start of the statement or to the previous search, so that it is linear for a statement
-    /// with many rows.
+    /// with many rows. If that search may be one of a nested statement, it goes a little further.
     fn replaced(&self) -> String {
         let (plan, op) = (self.plan, |entry| self.layout.op(entry));
         let start = format!(
@@ -201,6 +269,7 @@ impl Generator<'_> {
             op(Entry::Inserted),
             op(Entry::Updated)
         );
+        let nested = if self.is_reentrant { format!(" - {NESTED_ROWS} AND at = {NOW}") } else { String::new() };
         let key = Vec::from_iter((1..=plan.key.len()).map(|i| format!("r.v{i}")));
         let overwritten = if plan.image == Image::Both {
             format!(" OR {}", same_key(&key, &plan.key_of("NEW")))
@@ -208,8 +277,8 @@ impl Generator<'_> {
             String::new()
         };
         format!(
-            "(SELECT coalesce(group_concat(seq), '') FROM {TABLE} AS r WHERE seq > coalesce(({start}), 0) AND op = {} \
-             AND (NOT EXISTS (SELECT 1 {}){overwritten}))",
+            "(SELECT coalesce(group_concat(seq), '') FROM {TABLE} AS r WHERE seq > coalesce(({start}), 0){nested} \
+             AND op = {} AND (NOT EXISTS (SELECT 1 {}){overwritten}))",
             op(Entry::Conflicting),
             plan.row(&key)
         )
