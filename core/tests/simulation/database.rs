@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::os::raw::c_int;
+use std::path::Path;
 use std::sync::Once;
 
 use outboxd_core::event::Millis;
@@ -35,7 +36,7 @@ unsafe extern "C" fn now(_: *mut ffi::sqlite3_vfs, out: *mut i64) -> c_int {
 }
 
 /// Registers a copy of the default VFS that uses the simulated clock.
-fn register_clock() {
+pub(crate) fn register_clock() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         // SAFETY: SQLite is not in use yet. The default VFS and its leaked copy both live as long as the process.
@@ -49,6 +50,12 @@ fn register_clock() {
             assert_eq!(ffi::sqlite3_vfs_register(vfs, 0), ffi::SQLITE_OK);
         }
     });
+}
+
+/// Opens a file with a connection that uses the simulated clock.
+pub(crate) fn open_file(path: &Path) -> Connection {
+    register_clock();
+    Connection::open_with_flags_and_vfs(path, Default::default(), c"simulated").expect("the file is opened")
 }
 
 fn open() -> Connection {

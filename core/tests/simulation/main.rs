@@ -20,16 +20,18 @@
 //! | `runner` | running many seeds, and shrinking a failing one |
 //! | `webhooks` | a second simulation, of delivery to webhooks |
 //! | `tenants` | a third simulation, of opening and closing the tenants' files |
+//! | `capture` | a fourth simulation, of the reader that captures tables from another file |
 //!
 //! `cargo test` runs 1,000 seeds. Other ways to run it:
 //!
 //! - `cargo simulate --seeds 100000` runs more seeds and shows how often each fault was injected at each effect.
 //! - `cargo simulate --seed 7` replays one seed and prints its trace.
 //! - `cargo simulate --plants` runs seeds with each injected bug until the bug is detected.
-//! - `--stream`, `--webhooks` or `--tenants` selects one simulation.
+//! - `--stream`, `--webhooks`, `--tenants` or `--capture` selects one simulation.
 //!
 //! See CONTRIBUTING.md for how to read the results.
 
+mod capture;
 mod connection;
 mod daemon;
 mod database;
@@ -46,6 +48,7 @@ mod tenants;
 mod trace;
 mod webhooks;
 
+use capture::CaptureSimulation;
 use faults::Fault;
 use injected_bugs::InjectedBug;
 use oracle::Invariant;
@@ -86,8 +89,9 @@ impl Simulation for StreamSimulation {
 pub(crate) fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let has = |option: &str| arguments.iter().any(|argument| argument == option);
-    let is_default =
-        ![StreamSimulation::OPTION, WebhookSimulation::OPTION, TenantSimulation::OPTION].into_iter().any(has);
+    let options =
+        [StreamSimulation::OPTION, WebhookSimulation::OPTION, TenantSimulation::OPTION, CaptureSimulation::OPTION];
+    let is_default = !options.into_iter().any(has);
     if is_default || has(StreamSimulation::OPTION) {
         runner::run_command::<StreamSimulation>(&arguments);
     }
@@ -97,6 +101,9 @@ pub(crate) fn main() {
     }
     if runs_all || has(TenantSimulation::OPTION) {
         runner::run_command::<TenantSimulation>(&arguments);
+    }
+    if runs_all || has(CaptureSimulation::OPTION) {
+        runner::run_command::<CaptureSimulation>(&arguments);
     }
 }
 

@@ -1,0 +1,78 @@
+//! Deterministic simulation of the reader that captures tables from another file.
+//!
+//! The real [`LogReader`](outboxd_core::log_reader::LogReader) runs on two real files, with the real triggers and a
+//! simulated clock. A step of the plan happens while the reader waits, or just before or after one of its transactions.
+//! That includes the time between a snapshot and its commit, and between the two halves of a repair.
+//!
+//! | module | content |
+//! |---|---|
+//! | `plan` | the settings and the steps generated from a seed |
+//! | `disk` | what a backup or a power failure leaves of a file |
+//! | `application` | the application's file, and the statements and migrations that change it |
+//! | `simulator` | the clock, and a daemon that commits the reader's jobs |
+//! | `faults` | what each step does |
+//! | `oracle` | the history of the rows, and the invariants |
+//! | `injected_bugs` | deliberate bugs that must violate them |
+
+mod application;
+mod disk;
+mod faults;
+mod injected_bugs;
+mod oracle;
+mod plan;
+mod simulator;
+
+use super::runner::{Outcome, Scenario, Simulation};
+use injected_bugs::InjectedBug;
+use oracle::Invariant;
+use plan::{Action, Moment, SeedPlan};
+use simulator::Simulator;
+
+pub(crate) struct CaptureSimulation;
+
+impl Simulation for CaptureSimulation {
+    type Invariant = Invariant;
+    type Bug = InjectedBug;
+    type Fault = Action;
+    type Effect = Moment;
+
+    const OPTION: &str = "--capture";
+    const BUGS: &[(InjectedBug, Invariant)] = InjectedBug::ALL;
+    const FAULTS: &[Action] = Action::ALL;
+    const EFFECTS: &[Moment] = Moment::ALL;
+
+    fn step_count(seed: u64) -> usize {
+        SeedPlan::new(seed).steps.len()
+    }
+
+    fn run(scenario: &Scenario, bug: Option<InjectedBug>, traced: bool) -> Outcome<Self> {
+        let mut world = Simulator::new(SeedPlan::new(scenario.seed), bug, traced);
+        world.run_to_end(scenario);
+        Outcome { violation: world.oracle.violation, injected: world.injected, trace: world.trace.unwrap_or_default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::runner;
+    use super::*;
+
+    /// L1 to L6 of the capture from another file.
+    #[test]
+    fn reader_invariants_hold_for_80_seeds() {
+        runner::assert_invariants_hold::<CaptureSimulation>(1..81);
+    }
+
+    #[test]
+    fn same_seed_produces_same_trace() {
+        runner::assert_deterministic::<CaptureSimulation>(1..5);
+    }
+
+    #[test]
+    fn injected_bugs_violate_expected_invariants() {
+        let is_visible = |bug: InjectedBug| bug != InjectedBug::BarrierIsOff || disk::SEES_SYNCS;
+        for (bug, invariant) in InjectedBug::ALL.iter().filter(|(bug, _)| is_visible(*bug)) {
+            runner::assert_detected::<CaptureSimulation>(*bug, *invariant, 1..301);
+        }
+    }
+}

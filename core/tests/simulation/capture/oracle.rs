@@ -1,0 +1,261 @@
+//! The history of the rows, a consumer of the events in outboxd's file, and the invariants that relate the two.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use outboxd_core::event::Millis;
+use rusqlite::Connection;
+use serde_json::Value;
+
+use super::super::runner::Violation;
+use super::application::{RowId, Rows};
+use super::plan::Start;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Invariant {
+    /// L2: an event reports a committed change, also after a power failure.
+    Committed,
+    /// L1, L3: a change that was logged has an event by the time the reader waits.
+    Complete,
+    /// L1: it has only one, and those of a row are in the order of its changes.
+    Ordered,
+    /// The versions of a row are consecutive.
+    Versions,
+    /// A change that is read again keeps its event id, and no other event has that id.
+    StableIds,
+    /// L5: an event changes what the consumer knows, and is `created` exactly if the row is new to it.
+    Minimal,
+    /// L4: soon after the last step, replaying the events gives the tables.
+    Converged,
+    /// The log is then empty, and the reader commits nothing more.
+    Quiet,
+    /// L6: an excluded value is not logged.
+    Hidden,
+    /// The application's statements fail only while its log is dropped, and the reader does not wait then.
+    Writable,
+    /// The reader fails only because of a step, and does not spin.
+    Healthy,
+}
+
+/// A committed change of one row.
+struct Change {
+    row: RowId,
+    /// The stamp that it has stored, or `None` for a deletion.
+    stamp: Option<i64>,
+    at: Millis,
+    /// It was logged, and nothing has destroyed the log since.
+    is_owed: bool,
+}
+
+/// The application writes at even times and the reader compares at odd ones, so an event shows where it is from.
+fn is_from_log(at: Millis) -> bool {
+    at % 2 == 0
+}
+
+struct Event {
+    id: String,
+    row: RowId,
+    verb: String,
+    version: i64,
+    at: Millis,
+    /// `None` for a deletion.
+    data: Option<Value>,
+}
+
+impl Event {
+    fn parse(payload: &str) -> Self {
+        let mut event: Value = serde_json::from_str(payload).unwrap();
+        let mut data = event["data"].take();
+        data.as_object_mut().unwrap().retain(|_, value| !value.is_null());
+        let text = |member: &str| event[member].as_str().unwrap();
+        let (table, verb) = text("event_type").split_once('.').unwrap();
+        Self {
+            id: text("event_id").into(),
+            row: format!("{table} {}", text("aggregate_id")),
+            verb: verb.into(),
+            version: event["aggregate_version"].as_i64().unwrap(),
+            at: text("occurred_at").parse::<jiff::Timestamp>().unwrap().as_millisecond(),
+            data: (verb != "deleted").then_some(data),
+        }
+    }
+
+    fn stamp(&self) -> Option<i64> {
+        self.data.as_ref().and_then(|data| data["n"].as_i64())
+    }
+
+    fn describe(&self) -> String {
+        let origin = if is_from_log(self.at) { "log" } else { "comparison" };
+        format!(
+            "{} {} v{} {} from the {origin}",
+            self.row,
+            self.verb,
+            self.version,
+            self.data.clone().unwrap_or_default()
+        )
+    }
+}
+
+/// What follows from the events that outboxd's file has.
+#[derive(Default)]
+struct Consumer {
+    seq: i64,
+    rows: Rows,
+    versions: BTreeMap<RowId, i64>,
+    /// The changes that have their event.
+    reported: BTreeSet<(RowId, Millis)>,
+}
+
+pub(super) struct Oracle {
+    pub(super) violation: Option<Violation<Invariant>>,
+    /// A snapshot may repeat what the consumer knows.
+    pub(super) has_backfill: bool,
+    start: Start,
+    /// The rows that the consumer has without an event.
+    baseline: Rows,
+    /// The application's rows, and the changes that have led to them.
+    rows: Rows,
+    history: Vec<Change>,
+    consumer: Consumer,
+    /// The row and the time of every event that was ever written, and the reverse for those from the log.
+    events: BTreeMap<String, (RowId, Millis, Option<i64>)>,
+    ids: BTreeMap<(RowId, Millis), String>,
+}
+
+impl Oracle {
+    pub(super) fn new(start: Start) -> Self {
+        Self {
+            violation: None,
+            has_backfill: start == Start::Backfill,
+            start,
+            baseline: Rows::new(),
+            rows: Rows::new(),
+            history: Vec::new(),
+            consumer: Consumer::default(),
+            events: BTreeMap::new(),
+            ids: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn check(&mut self, holds: bool, invariant: Invariant, detail: impl FnOnce() -> String) {
+        if !holds && self.violation.is_none() {
+            self.violation = Some(Violation { invariant, detail: detail() });
+        }
+    }
+
+    /// Gives the consumer the rows that exist now.
+    pub(super) fn set_baseline(&mut self) {
+        self.baseline = self.rows.clone();
+        self.consumer.rows = self.rows.clone();
+    }
+
+    /// Records the rows after a commit.
+    pub(super) fn record(&mut self, rows: Rows, at: Millis, is_owed: bool) {
+        let stamp = |rows: &Rows, row: &RowId| rows.get(row).and_then(|values| values["n"].as_i64());
+        for row in BTreeSet::from_iter(self.rows.keys().chain(rows.keys())) {
+            if stamp(&self.rows, row) != stamp(&rows, row) {
+                self.history.push(Change { row: row.clone(), stamp: stamp(&rows, row), at, is_owed });
+            }
+        }
+        self.rows = rows;
+    }
+
+    /// Returns the number of changes so far.
+    pub(super) fn changes(&self) -> usize {
+        self.history.len()
+    }
+
+    /// Records that a power failure has left only the first changes.
+    pub(super) fn undo(&mut self, changes: usize, rows: Rows) {
+        self.history.truncate(changes);
+        self.rows = rows;
+    }
+
+    /// Records that the log of the changes so far may be gone, so that a comparison may merge them.
+    pub(super) fn forgive(&mut self) {
+        self.history.iter_mut().for_each(|change| change.is_owed = false);
+    }
+
+    /// Starts from the first event again, because one of the files has lost commits.
+    pub(super) fn reread(&mut self, outbox: &Connection) {
+        self.consumer = Consumer { rows: self.baseline.clone(), ..Consumer::default() };
+        self.read(outbox);
+    }
+
+    /// Checks the new events, and describes them.
+    pub(super) fn read(&mut self, outbox: &Connection) -> Vec<String> {
+        let mut select = outbox.prepare_cached("SELECT seq, payload_json FROM outbox_events WHERE seq > ?1").unwrap();
+        let mut descriptions = Vec::new();
+        for found in select.query_map([self.consumer.seq], |row| <(i64, String)>::try_from(row)).unwrap() {
+            let (seq, payload) = found.unwrap();
+            let event = Event::parse(&payload);
+            self.check_origin(&event);
+            self.check_id(&event);
+            self.check_effect(&event);
+            descriptions.push(event.describe());
+            self.consumer.seq = seq;
+            self.consumer.versions.insert(event.row.clone(), event.version);
+            match event.data {
+                Some(data) => self.consumer.rows.insert(event.row, data),
+                None => self.consumer.rows.remove(&event.row),
+            };
+        }
+        descriptions
+    }
+
+    fn check_origin(&mut self, event: &Event) {
+        let is_source = |change: &Change| {
+            change.row == event.row
+                && change.stamp == event.stamp()
+                && (change.at == event.at || !is_from_log(event.at))
+        };
+        self.check(self.history.iter().any(is_source), Invariant::Committed, || event.describe());
+        if is_from_log(event.at) {
+            let mut later =
+                self.consumer.reported.range((event.row.clone(), event.at)..=(event.row.clone(), Millis::MAX));
+            let is_latest = later.next().is_none();
+            self.check(is_latest, Invariant::Ordered, || event.describe());
+            self.consumer.reported.insert((event.row.clone(), event.at));
+        }
+    }
+
+    fn check_id(&mut self, event: &Event) {
+        let subject = (event.row.clone(), event.at, event.stamp());
+        let is_unique = *self.events.entry(event.id.clone()).or_insert_with(|| subject.clone()) == subject;
+        let is_stable = !is_from_log(event.at)
+            || *self.ids.entry((event.row.clone(), event.at)).or_insert_with(|| event.id.clone()) == event.id;
+        self.check(is_unique && is_stable, Invariant::StableIds, || event.describe());
+    }
+
+    fn check_effect(&mut self, event: &Event) {
+        let version = self.consumer.versions.get(&event.row).copied().unwrap_or(0);
+        self.check(event.version == version + 1, Invariant::Versions, || {
+            format!("{} after v{version}", event.describe())
+        });
+        let known = self.consumer.rows.get(&event.row).cloned();
+        // Until a table has been read once, the reader does not know which rows existed.
+        let may_guess = self.start == Start::Backfill || self.start == Start::Baseline && version == 0;
+        let is_needed = match event.verb.as_str() {
+            "created" => known.is_none() || may_guess && known != event.data,
+            "updated" => known != event.data && (known.is_some() || may_guess),
+            // A row from a gap can be deleted before the comparison has reached it.
+            "deleted" => known.is_some() || is_from_log(event.at),
+            _ => known != event.data || self.has_backfill,
+        };
+        self.check(is_needed, Invariant::Minimal, || format!("{} after {known:?}", event.describe()));
+    }
+
+    /// Checks the events when the reader has read the whole log.
+    pub(super) fn check_complete(&mut self) {
+        let is_missing =
+            |change: &&Change| change.is_owed && !self.consumer.reported.contains(&(change.row.clone(), change.at));
+        let missing = self.history.iter().find(is_missing).map(|change| (change.row.clone(), change.stamp));
+        self.check(missing.is_none(), Invariant::Complete, || format!("{missing:?} has no event"));
+    }
+
+    pub(super) fn check_converged(&mut self) {
+        let (table, known) = (&self.rows, &self.consumer.rows);
+        let differing = table.keys().chain(known.keys()).find(|row| table.get(*row) != known.get(*row));
+        let detail =
+            differing.map(|row| format!("{row} is {:?}, but its events give {:?}", table.get(row), known.get(row)));
+        self.check(detail.is_none(), Invariant::Converged, || detail.unwrap_or_default());
+    }
+}

@@ -1,0 +1,315 @@
+//! The clock, and a daemon that runs the reader and commits its jobs.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use outboxd_core::capture::CaptureOptions;
+use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::external::Notice;
+use outboxd_core::capture::external::job::Job;
+use outboxd_core::event::Millis;
+use outboxd_core::log_reader::{LogReader, Next, ReaderSettings};
+use outboxd_core::maintenance;
+use outboxd_core::sqlite::error::{Result, StoreError};
+use rusqlite::Connection;
+
+use super::super::database;
+use super::super::runner::Scenario;
+use super::application::{Application, HIDDEN, TABLES};
+use super::disk::{self, FileCopy};
+use super::injected_bugs::InjectedBug;
+use super::oracle::{Invariant, Oracle};
+use super::plan::{Action, Moment, SeedPlan, Start, Step};
+
+/// The system time at the start.
+pub(super) const EPOCH: Millis = 1_800_000_000_000;
+
+/// The interval between steps of a reader that waits for a change. Its own timeout depends on the timestamps of real
+/// files, so it would differ between runs.
+const TICK: Millis = 500;
+
+/// The time after the last step by which the tables are compared and the log is pruned.
+const RECOVERY_TIME: Millis = 6_000;
+
+/// For how long the reader must then commit nothing.
+const QUIET_TIME: Millis = 6_000;
+
+/// More steps than the reader can need at one instant.
+const MAX_SPINS: usize = 2_000;
+
+static EMPTY_OUTBOX: LazyLock<FileCopy> = LazyLock::new(|| {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("outboxd.db");
+    maintenance::init(&path, database::SOURCE, false).unwrap();
+    FileCopy::read(&path)
+});
+
+/// What a power failure leaves of the application's file.
+#[derive(Default)]
+pub(super) struct Synced {
+    pub(super) copy: FileCopy,
+    /// The length of the oracle's history.
+    pub(super) changes: usize,
+}
+
+pub(super) struct Simulator {
+    pub(super) now: Millis,
+    /// The system time of the application's last statement.
+    pub(super) written_at: Millis,
+    pub(super) application: Application,
+    pub(super) application_disk: Synced,
+    pub(super) application_backup: Option<FileCopy>,
+    /// The writer's connection to outboxd's file.
+    pub(super) outbox: Connection,
+    pub(super) outbox_disk: FileCopy,
+    pub(super) outbox_backup: Option<FileCopy>,
+    pub(super) settings: ReaderSettings,
+    /// The application's file has changed since the reader's last step began.
+    pub(super) is_written: bool,
+    /// The triggers and the log are known to be in place, so every change must get its own event.
+    pub(super) is_logging: bool,
+    pub(super) has_baseline: bool,
+    pub(super) oracle: Oracle,
+    pub(super) bug: Option<InjectedBug>,
+    pub(super) injected: Vec<(Action, Option<Moment>)>,
+    pub(super) trace: Option<Vec<String>>,
+    /// `None` during a step, and after the daemon was stopped.
+    pub(super) reader: Option<LogReader>,
+    /// The step that has stopped the daemon in the middle of a step of the reader.
+    interruption: Option<Step>,
+    start: Start,
+    steps: VecDeque<Step>,
+    last_step_at: Millis,
+    last_job_at: Millis,
+    started: Instant,
+    _directory: tempfile::TempDir,
+}
+
+pub(super) fn open_outbox(copy: &FileCopy, path: &Path) -> Connection {
+    copy.restore(path);
+    let conn = database::open_file(path);
+    conn.execute_batch("PRAGMA synchronous = OFF; PRAGMA wal_autocheckpoint = 50").unwrap();
+    conn
+}
+
+impl Simulator {
+    pub(super) fn new(plan: SeedPlan, bug: Option<InjectedBug>, traced: bool) -> Self {
+        database::register_clock();
+        let directory = tempfile::tempdir().unwrap();
+        let [application, outbox] =
+            [disk::APPLICATION, "outboxd.db"].map(|name| directory.path().canonicalize().unwrap().join(name));
+        let options = TABLES.map(|(table, _)| CaptureOptions {
+            table: table.into(),
+            exclude: Some(vec![HIDDEN.into()]),
+            ..CaptureOptions::default()
+        });
+        let declarations = Declarations {
+            options: options.into(),
+            backfill: plan.start == Start::Backfill,
+            ..Declarations::default()
+        };
+        let mut settings = ReaderSettings::new(application.clone(), outbox.clone(), declarations);
+        (settings.batch_rows, settings.chunk_rows) = (plan.batch_rows, plan.chunk_rows);
+        if let Some(bug) = bug {
+            bug.misconfigure(&mut settings);
+        }
+        Self {
+            now: 0,
+            written_at: EPOCH,
+            application: Application::new(application),
+            application_disk: Synced::default(),
+            application_backup: None,
+            outbox: open_outbox(&EMPTY_OUTBOX, &outbox),
+            outbox_disk: EMPTY_OUTBOX.clone(),
+            outbox_backup: None,
+            settings,
+            is_written: false,
+            is_logging: false,
+            has_baseline: plan.start != Start::Baseline,
+            oracle: Oracle::new(plan.start),
+            bug,
+            injected: Vec::new(),
+            trace: traced.then(Vec::new),
+            reader: None,
+            interruption: None,
+            start: plan.start,
+            steps: plan.steps.into(),
+            last_step_at: 0,
+            last_job_at: 0,
+            started: Instant::now(),
+            _directory: directory,
+        }
+    }
+
+    pub(super) fn note(&mut self, text: impl FnOnce() -> String) {
+        if let Some(trace) = &mut self.trace {
+            trace.push(format!("{:>7} {}", self.now, text()));
+        }
+    }
+
+    pub(super) fn run_to_end(&mut self, scenario: &Scenario) {
+        let is_selected = |index: &usize| scenario.only.as_ref().is_none_or(|only| only.contains(index));
+        let steps = std::mem::take(&mut self.steps).into_iter().enumerate();
+        let steps = steps.filter(|(index, _)| is_selected(index)).map(|(_, step)| step).collect();
+        self.begin();
+        self.steps = steps;
+        self.run_until_quiet_for(RECOVERY_TIME);
+        self.oracle.check_complete();
+        self.oracle.check_converged();
+        let recovered_at = self.now;
+        self.run_until_quiet_for(RECOVERY_TIME + QUIET_TIME);
+        let (length, last_job_at) = (self.application.log().len(), self.last_job_at);
+        self.oracle.check(length == 1 && last_job_at < recovered_at, Invariant::Quiet, || {
+            format!("the log has {length} rows, and the last job was at {last_job_at}")
+        });
+    }
+
+    fn begin(&mut self) {
+        let (start, ReaderSettings { batch_rows, chunk_rows, .. }) = (self.start, self.settings.clone());
+        self.note(|| format!("{start:?}, batches of {batch_rows} rows, chunks of {chunk_rows}"));
+        // The first step creates the reader's tables. The second notices that the file is missing, or captures it.
+        if start != Start::NewFile {
+            self.reset();
+        }
+        for _ in 0..2 {
+            self.step_reader();
+        }
+        match start {
+            Start::NewFile => self.reset(),
+            Start::Baseline => self.oracle.set_baseline(),
+            Start::Backfill => {}
+        }
+        self.is_logging = start != Start::NewFile;
+    }
+
+    /// Runs the remaining steps, and goes on until this long after the last one.
+    fn run_until_quiet_for(&mut self, time: Millis) {
+        let mut spins = 0;
+        while self.oracle.violation.is_none() {
+            let due = self.last_step_at + self.steps.front().map_or(time, |step| step.pause);
+            if self.now >= due {
+                let Some(step) = self.take_step(None) else { break };
+                self.perform(step);
+                continue;
+            }
+            let pause = self.step_reader();
+            // A step of the plan may have happened meanwhile, which makes another one due.
+            let due = self.last_step_at + self.steps.front().map_or(time, |step| step.pause);
+            self.now = due.clamp(self.now, self.now + pause);
+            spins = if pause == TICK { 0 } else { spins + 1 };
+            self.oracle.check(spins < MAX_SPINS, Invariant::Healthy, || "the reader never waits".into());
+        }
+    }
+
+    fn take_step(&mut self, moment: Option<Moment>) -> Option<Step> {
+        let mut step = self.steps.pop_front()?;
+        if !self.has_baseline && step.action.needs_baseline() {
+            step.action = Action::Write;
+        }
+        self.last_step_at = self.now;
+        self.injected.push((step.action, moment));
+        self.note(|| format!("{:?}{}", step.action, moment.map(|moment| format!(" {moment:?}")).unwrap_or_default()));
+        Some(step)
+    }
+
+    /// Lets the reader take one step, and returns for how long it then waits.
+    fn step_reader(&mut self) -> Millis {
+        let mut reader = self.reader.take().unwrap_or_else(|| LogReader::open(self.settings.clone()).unwrap());
+        let elapsed = if self.bug == Some(InjectedBug::TimersNeverFire) { 0 } else { self.now };
+        let now = self.started + Duration::from_millis(elapsed.unsigned_abs());
+        let (is_written, clock) = (std::mem::take(&mut self.is_written), (EPOCH + self.now) | 1);
+        let result = reader.step(&mut |job| self.write(&job), is_written, now, clock);
+        for notice in reader.take_notices() {
+            self.note(|| format!("  {notice:?}"));
+        }
+        let (is_planned, write_error) = (reader.is_planned(), reader.write_error().cloned());
+        self.reader = Some(reader);
+        if let Some(step) = self.interruption.take() {
+            // The daemon was dead by the time that the reader closed the file.
+            disk::take_sync();
+            self.perform(step);
+            return 0;
+        }
+        match write_error.map_or(result, Err) {
+            Ok(Next::Now) => 0,
+            Ok(Next::After(_)) | Err(StoreError::Replaced { .. }) => 2,
+            Ok(Next::Change(_)) => {
+                self.check_waiting(is_planned);
+                TICK
+            }
+            Err(error) => {
+                self.oracle.check(false, Invariant::Healthy, || format!("{error:?}"));
+                TICK
+            }
+        }
+    }
+
+    fn check_waiting(&mut self, is_planned: bool) {
+        self.oracle.check(!self.application.is_blocked(), Invariant::Writable, || "the log is missing".into());
+        if !is_planned {
+            return;
+        }
+        self.oracle.check_complete();
+        self.is_logging = true;
+        if !self.has_baseline {
+            self.has_baseline = true;
+            self.sync_outbox();
+        }
+    }
+
+    /// Commits a job, as the daemon's writer does.
+    fn write(&mut self, job: &Job) -> Result<Vec<Notice>> {
+        let (before, after) = match job.must_sync() {
+            true => (Moment::BeforeSync, Moment::AfterSync),
+            false => (Moment::BeforeBatch, Moment::AfterBatch),
+        };
+        self.pass(before)?;
+        let tx = self.outbox.unchecked_transaction()?;
+        let notices = job.run(&tx)?;
+        tx.commit()?;
+        self.last_job_at = self.now;
+        self.note(|| if job.must_sync() { "  commit and sync".into() } else { "  commit".into() });
+        for event in self.oracle.read(&self.outbox) {
+            self.note(|| format!("    {event}"));
+        }
+        if job.must_sync() && !(self.bug == Some(InjectedBug::JobsAreNotSynced) && self.is_logging) {
+            self.sync_outbox();
+        }
+        self.pass(after).map(|()| notices)
+    }
+
+    /// Performs the steps that wait for this moment. Fails if one of them stops the daemon.
+    fn pass(&mut self, moment: Moment) -> Result<()> {
+        self.update_application_disk();
+        while self.steps.front().is_some_and(|step| step.moment == Some(moment))
+            && let Some(step) = self.take_step(Some(moment))
+        {
+            if step.action.stops_daemon() {
+                self.interruption = Some(step);
+                return Err(StoreError::Crashed("the daemon has stopped".into()));
+            }
+            self.perform(step);
+        }
+        if let Some(bug) = self.bug {
+            bug.strike_at(moment, self);
+        }
+        Ok(())
+    }
+
+    pub(super) fn sync_outbox(&mut self) {
+        self.outbox_disk = FileCopy::read(&self.settings.outbox);
+    }
+
+    pub(super) fn sync_application(&mut self) {
+        self.application_disk = Synced { copy: FileCopy::read(&self.application.path), changes: self.oracle.changes() };
+    }
+
+    /// Takes note of a sync by the reader. This must happen before the application writes again.
+    pub(super) fn update_application_disk(&mut self) {
+        if disk::take_sync() {
+            self.sync_application();
+        }
+    }
+}
