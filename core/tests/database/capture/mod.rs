@@ -1,10 +1,14 @@
-//! Table capture, with the bundled SQLite and with Python's older one. For any statements, replaying the events in
+//! Both kinds of capture, with the bundled SQLite and with Python's older one. For any statements, replaying the events in
 //! order reproduces the table.
 
 mod backfill;
 mod events;
+mod gaps;
+mod kinds;
 mod lifecycle;
+mod log_reader;
 mod migrations;
+mod parity;
 mod random_migrations;
 mod rejections;
 mod resets;
@@ -22,19 +26,26 @@ use rusqlite::{Connection, TransactionBehavior};
 use serde_json::{Value, json};
 
 struct TestDb {
-    _dir: tempfile::TempDir,
-    path: PathBuf,
+    /// Only for a capture from another file.
+    daemon: Option<kinds::Daemon>,
     conn: Connection,
+    path: PathBuf,
+    _dir: tempfile::TempDir,
+}
+
+fn connect(path: &Path) -> Connection {
+    let conn = Connection::open(path).unwrap();
+    conn.execute_batch("PRAGMA synchronous = OFF").unwrap();
+    conn
 }
 
 fn file(tables: &str) -> TestDb {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     maintenance::init(&path, "test", false).unwrap();
-    let conn = Connection::open(&path).unwrap();
-    conn.execute_batch("PRAGMA synchronous = OFF").unwrap();
+    let conn = connect(&path);
     conn.execute_batch(tables).unwrap();
-    TestDb { _dir: dir, path, conn }
+    TestDb { daemon: None, conn, path, _dir: dir }
 }
 
 fn of(table: &str) -> CaptureOptions {
@@ -82,19 +93,19 @@ impl TestDb {
     }
 
     fn list(&self) -> Vec<CaptureInfo> {
-        capture::list(&self.conn).unwrap()
+        capture::list(self.outbox()).unwrap()
     }
 
     /// Returns `event_type aggregate_id version` for each event.
     fn history(&self) -> Vec<String> {
         texts(
-            &self.conn,
+            self.outbox(),
             "SELECT event_type || ' ' || aggregate_id || ' ' || aggregate_version FROM outbox_events ORDER BY seq",
         )
     }
 
     fn data(&self) -> Vec<Value> {
-        let found = texts(&self.conn, "SELECT json_extract(payload_json, '$.data') FROM outbox_events ORDER BY seq");
+        let found = texts(self.outbox(), "SELECT json_extract(payload_json, '$.data') FROM outbox_events ORDER BY seq");
         found.iter().map(|text| serde_json::from_str(text).unwrap()).collect()
     }
 
@@ -109,6 +120,11 @@ fn texts(conn: &Connection, sql: &str) -> Vec<String> {
 
 /// Replays the events and returns the resulting rows, or an error if an event is inconsistent with earlier ones.
 fn replay_events(conn: &Connection) -> Result<BTreeMap<String, Value>, String> {
+    replay_events_across(conn, false)
+}
+
+/// If there `are_gaps`, a row can be deleted before a comparison has found it.
+fn replay_events_across(conn: &Connection, are_gaps: bool) -> Result<BTreeMap<String, Value>, String> {
     let mut known: BTreeMap<String, Value> = BTreeMap::new();
     let mut versions: BTreeMap<String, i64> = BTreeMap::new();
     for text in texts(conn, "SELECT CAST(payload_json AS TEXT) FROM outbox_events ORDER BY seq") {
@@ -124,7 +140,7 @@ fn replay_events(conn: &Connection) -> Result<BTreeMap<String, Value>, String> {
         match kind.as_str() {
             "created" if !was => drop(known.insert(id, event["data"].clone())),
             "updated" if was => drop(known.insert(id, event["data"].clone())),
-            "deleted" if was => drop(known.remove(&id)),
+            "deleted" if was || are_gaps => drop(known.remove(&id)),
             _ => return Err(format!("{kind} where the row was {}there: {text}", if was { "" } else { "not " })),
         }
     }

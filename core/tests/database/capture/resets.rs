@@ -179,7 +179,7 @@ fn new_table_with_the_former_name_of_a_captured_one_is_not_a_lost_capture() {
 
 #[test]
 fn database_that_db_init_creates_inherits_no_captures() {
-    let TestDb { _dir, path, conn } = captured_users();
+    let TestDb { _dir, path, conn, .. } = captured_users();
     drop(conn);
     std::fs::remove_file(&path).unwrap();
     let report = maintenance::init(&path, "", false).unwrap();

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::{ITEMS, TestDb, of, python, replay_events, texts};
+use super::kinds::{Gap, KINDS, Kind, backup, gap};
+use super::{ITEMS, of, replay_events, replay_events_across, texts};
 
 pub(super) fn statement() -> impl Strategy<Value = String> {
     let id = || (0u8..4).prop_map(|n| format!("'i{n}'"));
@@ -43,25 +45,114 @@ pub(super) fn items(conn: &Connection) -> BTreeMap<String, Value> {
     rows.map(|row| (row["id"].as_str().unwrap().to_owned(), row)).collect()
 }
 
+fn tables() -> impl Strategy<Value = String> {
+    prop::sample::select(vec![ITEMS.to_owned(), ITEMS.replacen(");", ") WITHOUT ROWID;", 1)])
+}
+
+/// Checks the events after each statement. Those that are marked are rolled back.
+fn check_statements(kind: Kind, tables: &str, recursive: bool, batch_rows: usize, statements: &[(String, bool)]) {
+    let mut file = kind.captured(tables, &of("items"));
+    file.limit_batches(batch_rows);
+    file.run(if recursive { "PRAGMA recursive_triggers = ON" } else { "PRAGMA recursive_triggers = OFF" });
+    for (sql, is_rolled_back) in statements {
+        let before = is_rolled_back.then(|| file.history());
+        if *is_rolled_back {
+            file.run("BEGIN");
+        }
+        // A constraint may reject the statement. It then has no effect, or a partial one with OR FAIL.
+        let _ = file.conn.execute(sql, []);
+        if !file.conn.is_autocommit() {
+            file.run("ROLLBACK");
+        }
+        assert_eq!(replay_events(file.outbox()), Ok(items(&file.conn)), "after {sql}");
+        assert!(before.is_none_or(|before| before == file.history()), "{sql} was rolled back");
+    }
+    assert!(kind == Kind::External || file.number("SELECT count(*) FROM outboxd_capture_rows") <= 17);
+}
+
+fn statements() -> impl Strategy<Value = Vec<(String, bool)>> {
+    prop::collection::vec((statement(), prop::bool::weighted(0.1)), 1..24)
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
     #[test]
     fn replaying_the_events_of_any_statements_reproduces_the_table(
+        tables in tables(),
         recursive in any::<bool>(),
-        without_rowid in any::<bool>(),
-        statements in prop::collection::vec(statement(), 1..24),
+        statements in statements(),
     ) {
-        let tables = if without_rowid { ITEMS.replacen(");", ") WITHOUT ROWID;", 1) } else { ITEMS.to_owned() };
-        let file = TestDb::captured(&tables, &of("items"));
-        file.run(if recursive { "PRAGMA recursive_triggers = ON" } else { "PRAGMA recursive_triggers = OFF" });
-        for sql in &statements {
-            // A constraint may reject the statement. It then has no effect, or a partial one with OR FAIL.
-            let _ = file.conn.execute(sql, []);
-            let known = replay_events(&file.conn);
-            prop_assert_eq!(known, Ok(items(&file.conn)), "after {}", sql);
+        check_statements(Kind::Inline, &tables, recursive, 1, &statements);
+    }
+}
+
+/// What happens to a table that is captured from another file.
+#[derive(Clone, Debug)]
+enum Step {
+    /// Statements that follow each other so quickly that the log has one time for several of them.
+    Write(Vec<String>),
+    Gap(Gap),
+    Backup,
+    Restore,
+    Reset,
+    /// The reader performs this many steps after some seconds.
+    Read {
+        seconds: u64,
+        steps: usize,
+    },
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        8 => prop::collection::vec(statement(), 1..5).prop_map(Step::Write),
+        3 => gap().prop_map(Step::Gap),
+        2 => prop::sample::select(vec![Step::Backup, Step::Backup, Step::Restore, Step::Restore, Step::Reset]),
+        8 => (0..4u64, 1..6usize).prop_map(|(seconds, steps)| Step::Read { seconds, steps }),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(52), ..ProptestConfig::with_cases(30) })]
+
+    #[test]
+    fn replaying_the_events_from_another_file_reproduces_the_table(
+        tables in tables(),
+        recursive in any::<bool>(),
+        batch_rows in 1..6usize,
+        statements in statements(),
+    ) {
+        check_statements(Kind::External, &tables, recursive, batch_rows, &statements);
+    }
+
+    #[test]
+    fn replaying_the_events_reproduces_the_table_after_any_gaps_and_restores(
+        tables in tables(),
+        batch_rows in 1..6usize,
+        steps in prop::collection::vec(step(), 5..40),
+    ) {
+        let mut file = Kind::External.captured(&tables, &of("items"));
+        file.limit_batches(batch_rows);
+        let mut earlier = backup(&file.conn);
+        for step in steps {
+            match step {
+                Step::Write(statements) => statements.iter().for_each(|sql| drop(file.conn.execute(sql, []))),
+                Step::Gap(gap) => file.cause(gap),
+                Step::Backup => earlier = backup(&file.conn),
+                Step::Restore => file.restore(Some(&earlier)),
+                Step::Reset => {
+                    file.restore(None);
+                    file.run(&tables);
+                }
+                Step::Read { seconds, steps } => {
+                    file.daemon().advance(seconds);
+                    (0..steps).for_each(|_| _ = file.daemon().step(true).unwrap());
+                    file.reload_schema();
+                }
+            }
         }
-        prop_assert!(file.number("SELECT count(*) FROM outboxd_capture_rows") <= 17);
+        file.settle();
+        prop_assert_eq!(replay_events_across(file.outbox(), true), Ok(items(&file.conn)));
     }
 }
 
@@ -70,8 +161,10 @@ proptest! {
 
     #[test]
     fn python_sqlite_captures_the_same_events(statements in prop::collection::vec(statement(), 10..60)) {
-        let file = TestDb::captured(ITEMS, &of("items"));
-        python(&file.path, &statements);
-        prop_assert_eq!(replay_events(&file.conn), Ok(items(&file.conn)));
+        for kind in KINDS {
+            let mut file = kind.captured(ITEMS, &of("items"));
+            file.python(&statements);
+            prop_assert_eq!(replay_events(file.outbox()), Ok(items(&file.conn)));
+        }
     }
 }

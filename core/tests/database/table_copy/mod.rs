@@ -1,7 +1,7 @@
 //! The table handler, fed with the events of real captures.
 
 mod events;
-mod generator;
+pub(crate) mod generator;
 mod random;
 mod rules;
 mod schemas;

@@ -1,0 +1,274 @@
+//! Runs a test with either kind of capture. For a capture from another file, the test drives the log reader, with a
+//! virtual clock.
+
+use std::cell::{Cell, RefCell};
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::external::job::Job;
+use outboxd_core::capture::external::{Notice, report};
+use outboxd_core::capture::{CaptureOptions, DriftState};
+use outboxd_core::event::Millis;
+use outboxd_core::log_reader::{LogReader, Next, ReaderSettings};
+use outboxd_core::maintenance;
+use outboxd_core::sqlite::connection::sidecar;
+use outboxd_core::sqlite::error::Result;
+use proptest::prelude::*;
+use rusqlite::Connection;
+
+use super::{TestDb, connect, file, python, texts};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// The triggers of `capture add` write the events.
+    Inline,
+    /// The log reader writes them to another file.
+    External,
+}
+
+pub(super) const KINDS: [Kind; 2] = [Kind::Inline, Kind::External];
+
+/// outboxd's own file, and the reader that writes to it.
+pub(super) struct Daemon {
+    pub(super) conn: Connection,
+    pub(super) settings: ReaderSettings,
+    pub(super) reader: RefCell<LogReader>,
+    started: (Instant, Millis),
+    elapsed: Cell<Duration>,
+}
+
+impl Daemon {
+    /// Creates outboxd's file if it is missing.
+    pub(super) fn start(settings: ReaderSettings) -> Self {
+        maintenance::init(&settings.outbox, "test", false).unwrap();
+        let clock = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as Millis;
+        Self {
+            conn: connect(&settings.outbox),
+            reader: RefCell::new(LogReader::open(settings.clone()).unwrap()),
+            settings,
+            started: (Instant::now(), clock),
+            elapsed: Cell::default(),
+        }
+    }
+
+    pub(super) fn reconfigure(&mut self, change: impl FnOnce(&mut ReaderSettings)) {
+        change(&mut self.settings);
+        self.reader.get_mut().reconfigure(self.settings.clone());
+    }
+
+    pub(super) fn commit(&self, job: &Job) -> Result<Vec<Notice>> {
+        let tx = self.conn.unchecked_transaction()?;
+        let notices = job.run(&tx)?;
+        tx.commit()?;
+        Ok(notices)
+    }
+
+    pub(super) fn step_with(
+        &self,
+        write: &mut dyn FnMut(Job) -> Result<Vec<Notice>>,
+        is_written: bool,
+    ) -> Result<Next> {
+        let (now, clock) =
+            (self.started.0 + self.elapsed.get(), self.started.1 + self.elapsed.get().as_millis() as Millis);
+        self.reader.borrow_mut().step(write, is_written, now, clock)
+    }
+
+    pub(super) fn step(&self, is_written: bool) -> Result<Next> {
+        self.step_with(&mut |job| self.commit(&job), is_written)
+    }
+
+    /// Does everything that is due, while the clock stands still.
+    pub(super) fn catch_up(&self) {
+        let steps = (0..10_000).position(|count| self.step(count == 0).unwrap() != Next::Now);
+        assert!(steps.is_some(), "the reader never waits");
+        assert!(self.reader.borrow().write_error().is_none(), "{:?}", self.reader.borrow().write_error());
+    }
+
+    pub(super) fn advance(&self, seconds: u64) {
+        self.elapsed.set(self.elapsed.get() + Duration::from_secs(seconds));
+    }
+
+    /// Lets enough time pass to repair the triggers, compare the tables and prune the log.
+    pub(super) fn settle(&self) {
+        self.catch_up();
+        for _ in 0..30 {
+            self.advance(3);
+            self.catch_up();
+            if self.reader.borrow().is_planned() && self.report().summary(&self.conn).unwrap().comparing.is_empty() {
+                return;
+            }
+        }
+        panic!("the reader does not settle");
+    }
+
+    pub(super) fn report(&self) -> report::Report {
+        report::Report::read(&self.conn).unwrap().unwrap()
+    }
+
+    pub(super) fn notices(&self) -> Vec<Notice> {
+        self.reader.borrow_mut().take_notices()
+    }
+}
+
+/// Something that keeps changes from the reader.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Gap {
+    DropTriggers,
+    DropLog,
+    EmptyLog,
+    /// The file is replaced by a compacted copy of itself.
+    ReplaceFile,
+}
+
+pub(super) fn gap() -> impl Strategy<Value = Gap> {
+    prop::sample::select(vec![Gap::DropTriggers, Gap::DropLog, Gap::EmptyLog, Gap::ReplaceFile])
+}
+
+/// Deletes a database, and puts a backup in its place if there is one.
+pub(super) fn replace_file(path: &Path, backup: Option<&[u8]>) {
+    for suffix in ["", "-wal", "-shm"] {
+        let _ = std::fs::remove_file(sidecar(path, suffix));
+    }
+    if let Some(backup) = backup {
+        std::fs::write(path, backup).unwrap();
+    }
+}
+
+/// Returns the contents of a database, with its schema version and root pages unchanged.
+pub(super) fn backup(conn: &Connection) -> Vec<u8> {
+    conn.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
+    std::fs::read(conn.path().unwrap()).unwrap()
+}
+
+impl Kind {
+    /// Returns a database with these tables, none of which is captured.
+    pub(super) fn file(self, tables: &str) -> TestDb {
+        // The output of a test that fails shows the kind.
+        println!("{self:?}");
+        if self == Self::Inline {
+            return file(tables);
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let [path, outbox] = ["app.db", "outboxd.db"].map(|name| dir.path().canonicalize().unwrap().join(name));
+        let conn = connect(&path);
+        conn.execute_batch(&format!("PRAGMA journal_mode = WAL; {tables}")).unwrap();
+        let daemon = Daemon::start(ReaderSettings::new(path.clone(), outbox, Declarations::default()));
+        TestDb { daemon: Some(daemon), conn, path, _dir: dir }
+    }
+
+    pub(super) fn captured(self, tables: &str, options: &CaptureOptions) -> TestDb {
+        let mut file = self.file(tables);
+        file.capture(options);
+        file
+    }
+}
+
+impl TestDb {
+    pub(super) fn daemon(&self) -> &Daemon {
+        self.daemon.as_ref().unwrap()
+    }
+
+    /// Changes the reader's settings, if there is a reader.
+    pub(super) fn reconfigure(&mut self, change: impl FnOnce(&mut ReaderSettings)) {
+        if let Some(daemon) = &mut self.daemon {
+            daemon.reconfigure(change);
+        }
+    }
+
+    /// Makes the reader take this many rows at a time, so that batches end in the middle of a statement.
+    pub(super) fn limit_batches(&mut self, rows: usize) {
+        self.reconfigure(|settings| (settings.batch_rows, settings.chunk_rows) = (rows, rows));
+    }
+
+    /// Captures a table, or changes the options of its capture.
+    pub(super) fn capture(&mut self, options: &CaptureOptions) {
+        let Some(daemon) = &mut self.daemon else { return drop(self.add(options).unwrap()) };
+        daemon.reconfigure(|settings| {
+            settings.declarations.options.retain(|known| known.table != options.table);
+            settings.declarations.options.push(options.clone());
+        });
+        daemon.settle();
+        assert!(
+            daemon.report().tables().iter().any(|table| table.eq_ignore_ascii_case(&options.table)),
+            "{:?}",
+            daemon.notices()
+        );
+    }
+
+    /// Does what the daemon does after a migration, for either kind.
+    pub(super) fn settle(&mut self) {
+        match &self.daemon {
+            Some(daemon) => daemon.settle(),
+            None => drop(self.follow()),
+        }
+        assert!(self.list().iter().all(|capture| capture.state == DriftState::Ok), "{:?}", self.list());
+    }
+
+    /// Returns the database that has the outbox, with the events of everything that was logged.
+    pub(super) fn outbox(&self) -> &Connection {
+        self.daemon.as_ref().map_or(&self.conn, |daemon| {
+            daemon.catch_up();
+            &daemon.conn
+        })
+    }
+
+    pub(super) fn payloads(&self) -> Vec<String> {
+        texts(self.outbox(), "SELECT payload_json FROM outbox_events ORDER BY seq")
+    }
+
+    pub(super) fn clear_events(&self) {
+        self.run_in_outbox("DELETE FROM outbox_events");
+    }
+
+    pub(super) fn run_in_outbox(&self, sql: &str) {
+        self.outbox().execute_batch(sql).unwrap();
+    }
+
+    /// Closes the application's connection for the duration of `job`.
+    pub(super) fn while_closed(&mut self, job: impl FnOnce(&Path)) {
+        self.conn = Connection::open_in_memory().unwrap();
+        job(&self.path);
+        self.conn = connect(&self.path);
+    }
+
+    /// Runs statements with Python's SQLite. By closing the file, a reader in this process releases the locks of the
+    /// application's connection too, so that must not stay open.
+    pub(super) fn python(&mut self, statements: &[String]) {
+        self.while_closed(|path| python(path, statements));
+    }
+
+    /// Replaces the application's file by a backup, or by an empty one.
+    pub(super) fn restore(&mut self, backup: Option<&[u8]>) {
+        self.while_closed(|path| replace_file(path, backup));
+    }
+
+    pub(super) fn cause(&mut self, gap: Gap) {
+        match gap {
+            Gap::DropTriggers => self.change(report::drop_triggers).unwrap(),
+            Gap::DropLog => self.run("DROP TABLE IF EXISTS outboxd_changes"),
+            // The log may have been dropped.
+            Gap::EmptyLog => drop(self.conn.execute("DELETE FROM outboxd_changes", [])),
+            Gap::ReplaceFile => {
+                let copy = self.path.with_extension("copy");
+                self.conn.execute("VACUUM INTO ?1", [copy.to_str()]).unwrap();
+                self.restore(Some(&std::fs::read(&copy).unwrap()));
+                std::fs::remove_file(copy).unwrap();
+            }
+        }
+    }
+
+    /// Lets the application's connection notice a changed schema. A write that fails in a trigger does not.
+    pub(super) fn reload_schema(&self) {
+        self.number("SELECT count(*) FROM sqlite_master");
+    }
+
+    /// Returns whether the change log has this text as a value.
+    pub(super) fn has_logged(&self, text: &str) -> bool {
+        // The log may have been dropped.
+        let Ok(mut select) = self.conn.prepare("SELECT * FROM outboxd_changes") else { return false };
+        let columns = 0..select.column_count();
+        let has_text = |row: &rusqlite::Row<'_>| Ok(columns.clone().any(|i| row.get_ref_unwrap(i) == text.into()));
+        select.query_map([], has_text).unwrap().any(|found| found.unwrap())
+    }
+}

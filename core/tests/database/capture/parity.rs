@@ -1,0 +1,118 @@
+//! Both kinds of capture give the same events.
+//!
+//! `PARITY_SEEDS=100..500` runs other seeds.
+
+use std::collections::BTreeMap;
+
+use outboxd_core::capture::{CaptureOptions, Image};
+use serde_json::Value;
+
+use super::kinds::KINDS;
+use super::{TestDb, of};
+use crate::table_copy::generator::Generator;
+
+const IMAGES: [Image; 3] = [Image::After, Image::Both, Image::Key];
+
+/// Rounds the reals. The kinds may write one with different digits, which serde_json does not parse exactly.
+fn round_reals(value: &mut Value) {
+    match value {
+        Value::Number(number) if number.is_f64() => {
+            *value = format!("real {:.13e}", number.as_f64().unwrap() + 0.0).into()
+        }
+        Value::Object(members) => members.values_mut().for_each(round_reals),
+        _ => {}
+    }
+}
+
+/// Returns the new events of each row, without their ids and times.
+fn take_events(file: &TestDb) -> BTreeMap<String, Vec<Value>> {
+    let mut rows = BTreeMap::<_, Vec<_>>::new();
+    for payload in file.payloads() {
+        let mut event: Value = serde_json::from_str(&payload).unwrap();
+        for varying in ["event_id", "occurred_at"] {
+            assert!(event[varying].take().is_string(), "{payload}");
+        }
+        round_reals(&mut event);
+        rows.entry(format!("{} {}", event["aggregate_type"], event["aggregate_id"])).or_default().push(event);
+    }
+    file.clear_events();
+    rows
+}
+
+/// If a row refers to itself and gets another key, the triggers of `capture add` report the cascade before the new key.
+/// The reader knows better.
+fn is_created_late(events: &[Value]) -> bool {
+    let is = |event: &Value, verb| event["event_type"].as_str().unwrap().ends_with(verb);
+    events.windows(2).any(|pair| is(&pair[0], ".updated") && is(&pair[1], ".created"))
+}
+
+/// Returns the number of events that were compared.
+fn check(seed: u64) -> usize {
+    let mut random = Generator::new(seed);
+    println!("seed {seed}\n{}", random.schema());
+    let mut files = KINDS.map(|kind| kind.file(&random.schema()));
+    for (index, table) in random.tables().iter().enumerate() {
+        let options = CaptureOptions {
+            aggregate_type: (random.below(2) == 0).then(|| format!("type{index}")),
+            image: Some(IMAGES[random.below(IMAGES.len())]),
+            skip_unchanged: Some(random.below(3) == 0),
+            exclude: (random.below(3) == 0).then(|| vec!["w".into()]),
+            ..of(table)
+        };
+        println!("{options:?}");
+        files.iter_mut().for_each(|file| file.capture(&options));
+    }
+    files[1].limit_batches(1 + random.below(20));
+    let recursive = format!("PRAGMA recursive_triggers = {}", random.below(2));
+    println!("{recursive};");
+    files.iter().for_each(|file| file.run(&recursive));
+    let mut count = 0;
+    for _ in 0..8 {
+        for _ in 0..10 {
+            let sql = random.statement();
+            println!("{sql};");
+            let [inline, external] = files.each_ref().map(|file| file.conn.execute_batch(&sql));
+            assert_eq!(external, inline);
+        }
+        let [inline, external] = files.each_ref().map(take_events);
+        assert!(external.keys().eq(inline.keys()), "seed {seed}: {:?}, {:?}", external.keys(), inline.keys());
+        for (row, expected) in &inline {
+            assert_eq!(external[row].len(), expected.len(), "seed {seed}: {:#?}, {expected:#?}", external[row]);
+            for (external, inline) in external[row].iter().zip(expected).filter(|_| !is_created_late(expected)) {
+                assert_eq!(external.to_string(), inline.to_string(), "seed {seed}");
+            }
+        }
+        count += inline.values().map(Vec::len).sum::<usize>();
+    }
+    count
+}
+
+#[test]
+fn both_kinds_give_the_same_events_for_any_schema_and_statements() {
+    let seeds = std::env::var("PARITY_SEEDS").unwrap_or("0..8".into());
+    let (first, end) = seeds.split_once("..").unwrap();
+    let events: usize = (first.parse().unwrap()..end.parse().unwrap()).map(check).sum();
+    assert!(events > 300, "only {events} events");
+}
+
+#[test]
+fn both_kinds_write_the_same_text() {
+    for image in IMAGES {
+        let [inline, external] = KINDS.map(|kind| {
+            let table = "CREATE TABLE \"a \"\"t\"\"\" (z, k BLOB, \"é\\\", n INT, PRIMARY KEY (n, k))";
+            let file = kind.captured(table, &CaptureOptions { image: Some(image), ..of("a \"t\"") });
+            file.run(
+                "INSERT INTO \"a \"\"t\"\"\" VALUES (1.5, x'00ff', 'a' || char(0, 8, 10, 31, 127, 8232), 9007199254740992);
+                 UPDATE \"a \"\"t\"\"\" SET z = x'ab'; DELETE FROM \"a \"\"t\"\"\"",
+            );
+            let without_id_and_time = |payload: String| {
+                let event: Value = serde_json::from_str(&payload).unwrap();
+                let [id, time] = ["event_id", "occurred_at"].map(|member| event[member].as_str().unwrap());
+                payload.replace(id, "").replace(time, &time.replace(char::is_numeric, "0"))
+            };
+            Vec::from_iter(file.payloads().into_iter().map(without_id_and_time))
+        });
+        assert_eq!(inline.len(), 3);
+        assert_eq!(external, inline);
+    }
+}
