@@ -10,7 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
-use rusqlite::{Connection, OptionalExtension, params_from_iter};
+use rusqlite::{CachedStatement, Connection, OptionalExtension, params_from_iter};
 use serde::{Deserialize, Serialize};
 
 use super::changes::{BATCH_BYTES, BATCH_ROWS, Changes};
@@ -165,6 +165,40 @@ impl Chunk {
     }
 }
 
+/// Looks up the hashes of one capture.
+///
+/// The order of most keys is that of their ids, at least in long runs, so a lookup also reads the hashes that follow. It
+/// reads more of them if the previous ones were used.
+struct StoredHashes<'a> {
+    select: CachedStatement<'a>,
+    capture: i64,
+    /// Consecutive ids with their hashes, and how many of them were used.
+    window: Vec<(Vec<u8>, i64)>,
+    hits: usize,
+}
+
+impl<'a> StoredHashes<'a> {
+    const MAX_WINDOW: usize = 128;
+
+    fn new(own: &'a Connection, capture: i64) -> rusqlite::Result<Self> {
+        const SELECT: &str = "SELECT id, hash FROM outboxd_log_rows WHERE capture = ?1 AND id >= ?2 ORDER BY id";
+        Ok(Self { select: own.prepare_cached(SELECT)?, capture, window: Vec::new(), hits: 0 })
+    }
+
+    fn get(&mut self, id: &[u8]) -> rusqlite::Result<Option<i64>> {
+        if let Ok(index) = self.window.binary_search_by(|(known, _)| known[..].cmp(id)) {
+            self.hits += 1;
+            return Ok(Some(self.window[index].1));
+        }
+        let size = Self::MAX_WINDOW.min(2 + 2 * self.hits);
+        let read = |row: &rusqlite::Row<'_>| Ok((row.get_ref(0)?.as_bytes()?.to_vec(), row.get(1)?));
+        let following = self.select.query_map((self.capture, row::text(id)), read)?;
+        self.window = following.take(size).collect::<rusqlite::Result<_>>()?;
+        self.hits = 0;
+        Ok(self.window.first().filter(|(known, _)| known == id).map(|(_, hash)| *hash))
+    }
+}
+
 /// The queries that read one table.
 #[derive(Debug)]
 pub(crate) struct Scanner {
@@ -264,7 +298,7 @@ impl Scanner {
         chunk: &mut Chunk,
     ) -> rusqlite::Result<Option<Vec<CursorValue>>> {
         let layout = chunk.layout.clone();
-        let mut known = own.prepare_cached("SELECT hash FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?;
+        let mut known = StoredHashes::new(own, chunk.capture)?;
         let mut statement = application.prepare_cached(&self.scan(after))?;
         let mut rows = statement.query(params_from_iter(after))?;
         let (mut id, mut bytes, mut events) = (Vec::new(), 0, 0);
@@ -278,7 +312,7 @@ impl Scanner {
                     .copied()
                     .zip(values(layout.width()).inspect(|value| bytes += value.as_bytes().map_or(0, <[u8]>::len))),
             );
-            let stored: Option<i64> = known.query_row((chunk.capture, row::text(&id)), |row| row.get(0)).optional()?;
+            let stored = known.get(&id)?;
             let is_certain = comparison.backfill.is_none() && !changed.contains(&id[..]);
             if stored != Some(hash) || !is_certain {
                 let needs_event = stored.is_some() || comparison.unknown.is_some() || !is_certain;
