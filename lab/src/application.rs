@@ -19,8 +19,8 @@ use crate::{LabError, cannot, ensure, wait};
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The minimal insert. All other columns have defaults.
-const INSERT_EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, \
-                            event_type, schema_version, payload_json) VALUES (?1, ?2, ?3, ?4, ?5, 1, ?6)";
+pub(crate) const INSERT_EVENT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, \
+    aggregate_version, event_type, schema_version, payload_json) VALUES (?1, ?2, ?3, ?4, ?5, 1, ?6)";
 
 /// Like [`INSERT_EVENT`], with the earliest time at which the event may be published.
 const INSERT_SCHEDULED: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, \
@@ -142,7 +142,7 @@ pub struct CommitTiming {
     pub cpu: Duration,
 }
 
-fn thread_cpu() -> Duration {
+pub(crate) fn thread_cpu() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
 }

@@ -996,7 +996,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__bench)
-            opts="-h --server --events --rounds --duration --published --failed --backoff --pending --files --wakes --json --config --database --tenant --help drain one-aggregate latency trickle scheduled flatness impact retention memory idle inbox ingest webhook tenants"
+            opts="-h --server --events --rounds --duration --published --failed --backoff --pending --files --wakes --json --config --database --tenant --help drain one-aggregate latency trickle scheduled flatness impact retention memory idle inbox ingest webhook tenants capture"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2989,7 +2989,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__dev)
-            opts="-h --capture --webhook --config --database --tenant --help"
+            opts="-h --capture --capture-from --webhook --config --database --tenant --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2997,6 +2997,21 @@ _outboxd() {
             case "${prev}" in
                 --capture)
                     COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --capture-from)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
                     return 0
                     ;;
                 --webhook)
@@ -5389,7 +5404,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__run)
-            opts="-h --grace --webhook --webhook-secret-file --copy --source-column --config --database --tenant --help"
+            opts="-h --grace --webhook --webhook-secret-file --capture-from --capture --copy --source-column --config --database --tenant --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -5416,6 +5431,25 @@ _outboxd() {
                     if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
                         compopt -o filenames
                     fi
+                    return 0
+                    ;;
+                --capture-from)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --capture)
+                    COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
                 --source-column)

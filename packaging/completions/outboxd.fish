@@ -60,6 +60,8 @@ complete -c outboxd -n "__fish_outboxd_needs_command" -f -a "help" -d 'Print thi
 complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l grace -d 'Maximum time for a graceful shutdown after SIGTERM or SIGINT' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l webhook -d 'Post events to this URL as the webhook `default`, without NATS unless nats.enabled is set' -r -f
 complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l webhook-secret-file -d 'Sign the requests of --webhook with the secret in this file' -r -F
+complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l capture-from -d 'Capture tables of this file from outside; the outbox is then in --database, by default outboxd.db' -r -F
+complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l capture -d 'Capture this table, or those that match a pattern with *; can be repeated' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l source-column -d 'With --copy, merge several sources, and write the source of each row to this column' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
@@ -67,6 +69,7 @@ complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l tenant -d 'Work 
 complete -c outboxd -n "__fish_outboxd_using_subcommand run" -l copy -d 'Apply the captured changes in the stream to this database\'s tables of the same names'
 complete -c outboxd -n "__fish_outboxd_using_subcommand run" -s h -l help -d 'Print help'
 complete -c outboxd -n "__fish_outboxd_using_subcommand dev" -l capture -d 'Capture this table, unless it is already captured; can be repeated' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand dev" -l capture-from -d 'Capture the tables of this file from outside; the outbox is then in --database, by default outboxd.db' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand dev" -l webhook -d 'Post events to this URL instead of starting a nats-server' -r -f
 complete -c outboxd -n "__fish_outboxd_using_subcommand dev" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F
 complete -c outboxd -n "__fish_outboxd_using_subcommand dev" -l database -d 'Database file, or a pattern such as \'tenants/{tenant}.db\'; overrides database.path and makes the configuration file optional' -r -F
@@ -590,11 +593,11 @@ always\t'One server with `sync_interval: always`'
 r3\t'A cluster of three servers with three replicas'"
 complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l events -d 'Number of events in the backlog' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l rounds -d 'Number of times to repeat each benchmark' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l duration -d 'Duration of the latency, trickle, impact, idle, webhook and tenant benchmarks' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l duration -d 'Duration of the latency, trickle, impact, idle, webhook, tenant and capture benchmarks' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l published -d 'Published rows in the history of `flatness`, and rows that `retention` removes' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l failed -d 'Failed rows in the history of `flatness`, each in its own aggregate' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l backoff -d 'Rows in backoff in the history of `flatness`, each in its own aggregate' -r
-complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l pending -d 'Small pending rows for `memory`, `webhook` and `tenants`' -r
+complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l pending -d 'Small pending rows for `memory`, `webhook` and `tenants`, and rows of the table that `capture` compares' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l files -d 'Largest number of idle files in `tenants`, which needs about 200 KB of disk space for each' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l wakes -d 'Number of times that `tenants` wakes an idle file' -r
 complete -c outboxd -n "__fish_outboxd_using_subcommand bench" -l config -d 'Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]' -r -F

@@ -198,7 +198,7 @@ pub(super) struct BenchArgs {
     /// Number of times to repeat each benchmark
     #[arg(long, default_value_t = 3)]
     pub(super) rounds: usize,
-    /// Duration of the latency, trickle, impact, idle, webhook and tenant benchmarks
+    /// Duration of the latency, trickle, impact, idle, webhook, tenant and capture benchmarks
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(super) duration: Duration,
     /// Published rows in the history of `flatness`, and rows that `retention` removes
@@ -210,7 +210,7 @@ pub(super) struct BenchArgs {
     /// Rows in backoff in the history of `flatness`, each in its own aggregate
     #[arg(long, value_name = "ROWS", default_value_t = 20_000)]
     pub(super) backoff: usize,
-    /// Small pending rows for `memory`, `webhook` and `tenants`
+    /// Small pending rows for `memory`, `webhook` and `tenants`, and rows of the table that `capture` compares
     #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
     pub(super) pending: usize,
     /// Largest number of idle files in `tenants`, which needs about 200 KB of disk space for each
@@ -263,6 +263,8 @@ pub(super) enum Benchmark {
     Webhook,
     /// Idle cost, latency and throughput with one file per tenant
     Tenants,
+    /// Cost of capturing tables, compared with a handwritten trigger
+    Capture,
 }
 
 /// The flags shared by commands that modify the database.

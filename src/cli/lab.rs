@@ -56,6 +56,7 @@ fn measure(measure: Benchmark) -> bench::Benchmark {
         Benchmark::Ingest => bench::Benchmark::INGEST,
         Benchmark::Webhook => bench::Benchmark::WEBHOOK,
         Benchmark::Tenants => bench::Benchmark::TENANTS,
+        Benchmark::Capture => bench::Benchmark::CAPTURE,
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of change capture: the examples in `docs/capture/inline.md`, replication between nodes, and table rebuilds.
 
 mod backfill;
+mod bench;
 mod drift;
 mod options;
 mod resets;

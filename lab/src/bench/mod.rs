@@ -5,6 +5,7 @@
 //! reported. Ratios are more reliable than absolute rates. The daemons are child processes of this executable, and the
 //! benchmark starts its own nats-servers.
 
+mod capture;
 mod context;
 mod drain;
 mod flatness;
@@ -67,6 +68,8 @@ impl Benchmark {
     pub const WEBHOOK: Self = Self("webhook", webhook::webhook);
     /// Idle cost, latency, throughput and wake rate of a daemon that serves a file per tenant.
     pub const TENANTS: Self = Self("tenants", tenants::tenants);
+    /// Cost of capturing tables, compared with a handwritten trigger, a plain drain and a `SELECT *`.
+    pub const CAPTURE: Self = Self("capture", capture::capture);
 
     fn needs_server(&self) -> bool {
         self.0 != Self::WEBHOOK.0
@@ -88,7 +91,7 @@ pub struct BenchOptions {
     pub duration: Duration,
     /// The rows that precede the backlog in `flatness`. `retention` removes this many published rows.
     pub history: History,
-    /// The number of small pending rows in `memory`, `webhook` and `tenants`.
+    /// The number of small pending rows in `memory`, `webhook` and `tenants`, and of the rows that `capture` compares.
     pub pending: usize,
     /// The largest number of idle files in `tenants`. Its other measurements use a tenth of them.
     pub files: usize,

@@ -1,0 +1,38 @@
+//! `outboxd bench capture`, at a size that shows only that it works.
+
+use std::process::Command;
+use std::time::Duration;
+
+use outboxd_lab::process::Process;
+use outboxd_lab::workdir::Workdir;
+use serde_json::Value;
+
+use crate::support::executable;
+
+#[test]
+fn benchmark_reports_every_measurement_beside_its_baseline() {
+    let dir = Workdir::new("bench").expect("a temporary directory");
+    let output = dir.path().join("output");
+    let mut command = Command::new(executable());
+    command.args(["bench", "capture", "--events=100", "--pending=1200", "--rounds=1", "--duration=100ms", "--json"]);
+    command.env("TMPDIR", dir.path()).stdout(std::fs::File::create(&output).expect("create file"));
+    let mut bench = Process::spawn(&mut command, "outboxd bench").expect("spawn");
+    let status = bench.wait(Duration::from_secs(300)).expect("exits");
+    assert!(status.success(), "{status}");
+
+    let result: Value = serde_json::from_slice(&std::fs::read(output).expect("read output")).expect("JSON");
+    for field in [
+        "/statements/primary_key/cached/ratio_to_handwritten",
+        "/statements/primary_key/prepared/inline_ratio_to_handwritten",
+        "/statements/second_unique_index/connect/ratio_to_handwritten",
+        "/lock_errors/transactions",
+        "/latency/external/p99_ms",
+        "/backlog/ratio_to_drain",
+        "/comparison/full/ratio_to_select/deleted",
+        "/comparison/tenth_with_text_key/peak_resident_mib",
+        "/outbox_insert/ratio_to_classic",
+    ] {
+        let value = result["capture"].pointer(field).and_then(Value::as_f64);
+        assert!(value.is_some_and(|value| value > 0.0), "{field}: {result:#}");
+    }
+}
