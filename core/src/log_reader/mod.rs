@@ -5,8 +5,10 @@
 //! transactions on outboxd's file. The reader has no state that it cannot lose.
 
 mod file;
+mod owner;
 mod repair;
 mod schedule;
+mod stability;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,10 +27,12 @@ use crate::capture::external::{Notice, report};
 use crate::event::Millis;
 use crate::maintenance::direct;
 use crate::schema;
-use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::CachedStatements;
 use crate::tenants::stamp::FileStamp;
 use file::ApplicationFile;
 use schedule::{Action, LogRange, Observation, PlanState, Schedule};
+use stability::Stability;
 
 /// The longest time between two steps. Each notices a write that was not reported, and a requested backfill.
 const MAX_WAIT: Duration = Duration::from_secs(1);
@@ -95,8 +99,7 @@ pub struct LogReader {
     rest: Option<Rest>,
     /// The schema in the open file.
     schema: Option<Schema>,
-    /// The schema at the last repair, if it had not settled.
-    unsettled_schema: Option<Schema>,
+    stability: Stability,
     /// The queries of the table that is being compared, with its definition.
     scanner: Option<(Option<i64>, Scanner)>,
     unread: u64,
@@ -127,7 +130,7 @@ impl LogReader {
             stamp: None,
             rest: None,
             schema: None,
-            unsettled_schema: None,
+            stability: Stability::default(),
             scanner: None,
             unread: 0,
             is_planned: false,
@@ -190,7 +193,10 @@ impl LogReader {
         let path = &self.settings.application;
         let work = match State::read(&self.own, self.state.take())? {
             None => Work::Begin(Source { path: path.clone(), owner: random(), declarations: Declarations::default() }),
-            Some(state) if state.source.path != *path => Work::Begin(Source { path: path.clone(), ..state.source }),
+            Some(state) if state.source.path != *path => {
+                self.check_move(&state.source)?;
+                Work::Begin(Source { path: path.clone(), ..state.source })
+            }
             Some(state) if state.survey.is_none() && is_missing_or_empty(path) => Work::ExpectFile,
             Some(state) => return Ok(Some(state)),
         };
@@ -278,7 +284,7 @@ impl LogReader {
     ) -> Result<Action> {
         let is_writing = file.is_writing();
         let snapshot = file.snapshot()?;
-        let (seen, compared) = self.observe(&snapshot, state)?;
+        let (seen, compared) = self.observe(&snapshot, state, now)?;
         let action = self.schedule.decide(&Observation { is_writing, is_shared: file.is_shared(), ..seen }, now);
         let position = state.cursor.position.unwrap_or_default();
         if let Action::Read { compare } = action {
@@ -297,7 +303,7 @@ impl LogReader {
         }
         drop(snapshot);
         let written = match action {
-            Action::Repair { is_settled } => self.repair(file, state, is_settled, write),
+            Action::Repair { is_settled } => self.repair(file, state, is_settled, write, now),
             Action::Prune(seq) => {
                 write(Job::new(state.cursor, Work::Sync)).and_then(|_| file.write(|tx| log::prune(tx, position, seq)))
             }
@@ -344,20 +350,21 @@ impl LogReader {
     }
 
     /// Returns what the snapshot shows, and the capture whose comparison can go on.
-    fn observe(&mut self, conn: &Connection, state: &State) -> Result<(Observation, Option<i64>)> {
+    fn observe(&mut self, conn: &Connection, state: &State, now: Instant) -> Result<(Observation, Option<i64>)> {
         let version = schema::cookie(conn)?;
         let continuity = log::continuity(conn, state.cursor.position)?;
+        continuity.marker().map_or(Ok(()), |marker| self.check_owner(marker, &state.source))?;
         let log = match (&continuity, state.cursor.position) {
-            (&Continuity::Intact { first, last }, Some(position)) => {
+            (&Continuity::Intact { first, last, .. }, Some(position)) => {
                 Some(LogRange { first, position: position.seq, last })
             }
-            (Continuity::Broken(Some(marker)), _) => self.check_owner(marker, &state.source).map(|()| None)?,
             _ => None,
         };
         let schema = match self.schema.take() {
             Some(known) if known.version == version => known,
             _ => Schema::read(conn)?,
         };
+        self.stability.observe(&schema, now);
         let plan = self.plan_state(state, &schema, &continuity);
         let has_triggers =
             |record: &Record| record.definition.is_some() && record.definition == schema.definition(&record.table);
@@ -367,14 +374,17 @@ impl LogReader {
         self.unread = log.map_or(0, |log| log.last.abs_diff(log.position));
         self.is_planned = plan == PlanState::Current;
         self.has_owned_log |= log.is_some();
-        let seen = Observation { schema: version, plan, log, comparison, is_writing: false, is_shared: false };
+        let commits =
+            conn.fetch_one("PRAGMA data_version", [], |row| row.get(0)).step("read the application's file")?;
+        let seen = Observation { schema: version, commits, plan, log, comparison, is_writing: false, is_shared: false };
         Ok((seen, compared.map(|(id, _)| *id)))
     }
 
     fn plan_state(&self, state: &State, schema: &Schema, continuity: &Continuity) -> PlanState {
         let is_intact = matches!(continuity, Continuity::Intact { .. });
         if is_intact && state.cursor.schema == Some(schema.fingerprint) {
-            let is_applied = state.source.declarations == self.settings.declarations;
+            let is_applied = state.source.declarations == self.settings.declarations
+                && continuity.marker().is_some_and(|marker| !self.has_moved(marker));
             if is_applied { PlanState::Current } else { PlanState::Redeclared }
         } else if state.survey.is_none() {
             // The first capture of an existing file begins at once, so that no early change is taken for an old row.

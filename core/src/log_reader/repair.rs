@@ -1,18 +1,20 @@
 //! Brings the log and the triggers up to date, in an order that a crash at any point leaves recoverable.
 
-use std::path::Path;
+use std::time::{Duration, Instant};
 
 use super::file::ApplicationFile;
 use super::{LogReader, WriteFn, random};
 use crate::capture::external::Notice;
-use crate::capture::external::install::{self, Schema};
+use crate::capture::external::install::{self, Installation, Schema};
 use crate::capture::external::job::{Job, Work};
 use crate::capture::external::log::{self, Continuity, Marker, Position};
 use crate::capture::external::plan::{Circumstances, Plan};
-use crate::capture::external::store::{Cursor, Source, State};
-use crate::schema::migration_tools;
+use crate::capture::external::store::{Cursor, State};
+use crate::schema::{self, migration_tools};
 use crate::sqlite::error::{Result, StoreError};
-use crate::suggest;
+
+/// The pause between two transactions of an installation. SQLite's busy handler tries again within this time.
+const PAUSE: Duration = Duration::from_millis(25);
 
 impl LogReader {
     pub(super) fn repair(
@@ -21,8 +23,9 @@ impl LogReader {
         state: &State,
         is_settled: bool,
         write: WriteFn<'_>,
+        now: Instant,
     ) -> Result<()> {
-        let mut plan = self.plan(file, state, is_settled)?;
+        let mut plan = self.plan(file, state, is_settled, now)?;
         match file.convert() {
             Ok(is_converted) => plan.notices.extend(is_converted.then_some(Notice::Converted)),
             // An application that insists on another journal mode is still captured.
@@ -40,52 +43,36 @@ impl LogReader {
         Ok(())
     }
 
-    fn plan(&mut self, file: &ApplicationFile, state: &State, is_settled: bool) -> Result<Plan> {
+    fn plan(&mut self, file: &ApplicationFile, state: &State, is_settled: bool, now: Instant) -> Result<Plan> {
         let snapshot = file.snapshot()?;
         let schema = Schema::read(&snapshot)?;
+        self.stability.observe(&schema, now);
         let continuity = log::continuity(&snapshot, state.cursor.position)?;
-        let former = match &continuity {
-            Continuity::Broken(Some(marker)) => self.check_owner(marker, &state.source).map(|()| Some(marker))?,
-            _ => None,
-        };
+        let former = continuity.marker();
+        former.map_or(Ok(()), |marker| self.check_owner(marker, &state.source))?;
         let resumed = match continuity {
             Continuity::Intact { .. } => state.cursor.position,
-            Continuity::Pruned(start) => Some(start),
+            Continuity::Pruned { start, .. } => Some(start),
             Continuity::Missing | Continuity::Broken(_) => None,
         };
         let is_foreign =
             |marker: &Marker| marker.owner != state.source.owner && marker.application == state.source.path;
-        let before = self.unsettled_schema.take().unwrap_or_default();
         let given = Circumstances {
             declarations: &self.settings.declarations,
             position: resumed.unwrap_or_else(|| Position::start(random())),
             has_gap: !matches!(continuity, Continuity::Intact { .. }),
             is_takeover: former.is_some_and(is_foreign),
-            unsettled: (!is_settled).then_some(&before),
+            is_stable: &|table, is_captured| is_settled || self.stability.is_stable(table, is_captured, now),
         };
         let mut plan = Plan::new(&snapshot, &self.own, &schema, state, &given)?;
-        if resumed.is_none() {
-            plan.installation.marker = Some(self.next_marker(given.position.log, former, &state.source));
+        if resumed.is_none() || former.is_some_and(|marker| self.has_moved(marker)) {
+            plan.installation.marker = Some(self.marker(given.position.log, former, &state.source));
         }
         if continuity == Continuity::Missing {
             let tools = migration_tools::find_for_log(&snapshot)?;
             plan.notices.extend(tools.iter().map(|tool| Notice::Advice(tool.to_string())));
         }
-        self.unsettled_schema = (!is_settled).then_some(schema);
         Ok(plan)
-    }
-
-    /// Returns the marker of a log that starts anew.
-    fn next_marker(&self, log: i64, former: Option<&Marker>, source: &Source) -> Marker {
-        let predecessor =
-            |former: &Marker| if former.owner == source.owner { former.predecessor } else { Some(former.owner) };
-        Marker {
-            log,
-            owner: source.owner,
-            predecessor: former.and_then(predecessor),
-            outbox: self.settings.outbox.to_string_lossy().into_owned().into(),
-            application: source.path.clone(),
-        }
     }
 
     fn execute(&mut self, file: &ApplicationFile, mut cursor: Cursor, plan: Plan, write: WriteFn<'_>) -> Result<()> {
@@ -101,45 +88,45 @@ impl LogReader {
                 commit(Work::Versions(aggregate_type.into(), page))
             })?;
         }
-        let (schema, refused) = if plan.installation.is_empty() {
-            let snapshot = file.snapshot()?;
-            plan.installation.check(&snapshot)?;
-            (Schema::read(&snapshot)?, Vec::new())
-        } else {
+        let mut installed = Installed { version: plan.installation.schema, refused: Vec::new() };
+        if !plan.installation.is_empty() {
             commit(Work::Revise(Box::new(plan.revision.clone())))?;
-            file.write(|tx| plan.installation.run(tx).and_then(|refused| Ok((Schema::read(tx)?, refused))))?
-        };
+            installed.run(file, &plan.installation)?;
+        }
+        let snapshot = file.snapshot()?;
+        install::check_version(&snapshot, installed.version)?;
+        let schema = Schema::read(&snapshot)?;
+        drop(snapshot);
         // The revision describes this schema, so a power failure must not take it back.
         file.sync()?;
-        let (revision, notices) = plan.complete(&schema, refused);
+        let (revision, notices) = plan.complete(&schema, installed.refused);
         commit(Work::Revise(Box::new(revision)))?;
         self.notices.extend(notices);
         Ok(())
     }
+}
 
-    /// Refuses a log that another outbox is reading.
-    ///
-    /// A log is taken over if it came with a copy of the file, or if its outbox is gone. That may only seem so from inside
-    /// a container. The former owner then finds itself named as the predecessor, and gives way. One that
-    /// starts at the path of its successor is a backup that was restored over it, and takes the log back.
-    pub(super) fn check_owner(&self, marker: &Marker, source: &Source) -> Result<()> {
-        let is_same_path =
-            |a: &Path, b: &Path| a == b || a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b));
-        let is_elsewhere = !is_same_path(&marker.outbox, &self.settings.outbox);
-        let is_in_use = is_elsewhere && marker.outbox.exists() && is_same_path(&marker.application, &source.path);
-        let is_superseded = marker.predecessor == Some(source.owner) && (is_elsewhere || self.has_owned_log);
-        if marker.owner == source.owner || !(is_in_use || is_superseded) {
-            return Ok(());
+/// What an installation has done so far.
+struct Installed {
+    /// The schema version after its last transaction.
+    version: i64,
+    /// Each table that did not take its triggers, with the reason.
+    refused: Vec<(String, String)>,
+}
+
+impl Installed {
+    fn run(&mut self, file: &ApplicationFile, installation: &Installation) -> Result<()> {
+        for part in 0..installation.parts() {
+            if part > 0 {
+                std::thread::sleep(PAUSE);
+            }
+            let (refused, version) = file.write(|tx| {
+                install::check_version(tx, self.version)?;
+                Ok((installation.run(tx, part)?, schema::cookie(tx)?))
+            })?;
+            self.refused.extend(refused);
+            self.version = version;
         }
-        Err(StoreError::Unsuitable {
-            path: source.path.clone(),
-            why: format!(
-                "it is captured by another outbox, {}, and there can be only one; run the daemon on that database, or \
-                 end its capture with `{}`, or with `{}` if that file is gone",
-                marker.outbox.display(),
-                suggest!(DbUninstall, "--database", marker.outbox.display()),
-                suggest!(DbUninstall, "--database", source.path.display())
-            ),
-        })
+        Ok(())
     }
 }

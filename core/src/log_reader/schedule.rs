@@ -7,10 +7,16 @@ use std::time::{Duration, Instant};
 
 /// How long a schema must be unchanged, or a log broken, before it is repaired. The steps of a migration are closer
 /// together than this.
-const SETTLE: Duration = Duration::from_secs(2);
+pub(super) const SETTLE: Duration = Duration::from_secs(2);
+
+/// A write transaction that lasts this long counts as a step of the migration, such as the copying of a table.
+const LONG_TRANSACTION: Duration = Duration::from_millis(200);
 
 /// The interval between repairs while the schema keeps changing.
 const BUSY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The longest interval between them while the application also has long transactions.
+const MIGRATION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long the file stays open after a change, provided that the application has it open too.
 const LINGER: Duration = Duration::from_secs(1);
@@ -35,6 +41,8 @@ const POLL: [Duration; 3] = [Duration::from_micros(100), Duration::from_millis(2
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation {
     pub(super) schema: i64,
+    /// Changes when another connection commits.
+    pub(super) commits: i64,
     pub(super) plan: PlanState,
     /// `None` if the log has a gap.
     pub(super) log: Option<LogRange>,
@@ -52,7 +60,7 @@ pub(super) enum PlanState {
     Current,
     /// The application has changed its schema, or may have.
     Outdated,
-    /// Only the declarations have changed, so there is no migration to wait for.
+    /// Only the declarations or the paths have changed, so there is no migration to wait for.
     Redeclared,
     /// The log table is missing, so the application cannot write to captured tables.
     Blocking,
@@ -91,8 +99,26 @@ struct Unsettled {
     schema: i64,
     settles_at: Instant,
     busy_at: Instant,
+    /// The latest time to which long transactions postpone `busy_at`.
+    overdue_at: Instant,
     /// The end of the log when the change was noticed. Changes up to here are read under the old declarations.
     last: i64,
+}
+
+/// The application's open write transaction.
+#[derive(Clone, Copy, Debug)]
+struct OpenTransaction {
+    /// [`Observation::commits`].
+    commits: i64,
+    since: Instant,
+    /// The write lock has not been seen free since the previous one.
+    follows_another: bool,
+}
+
+impl OpenTransaction {
+    fn is_long(&self, now: Instant) -> bool {
+        self.since + LONG_TRANSACTION <= now
+    }
 }
 
 /// Two ends that the log has had. A transaction ends at each.
@@ -140,6 +166,7 @@ pub(super) struct Schedule {
     activity: Option<(i64, Instant)>,
     boundaries: Boundaries,
     writing_since: Option<Instant>,
+    transaction: Option<OpenTransaction>,
     write_at: Option<Instant>,
     compare_at: Option<Instant>,
 }
@@ -158,10 +185,15 @@ impl Schedule {
         // A restore can shorten the log.
         let has_unread = seen.log.is_some_and(|log| log.position < unsettled.last.min(log.last));
         let repair_at = (seen.plan != PlanState::Blocking).then_some(unsettled.settles_at.min(unsettled.busy_at));
-        if has_unread || !timers.is_due(repair_at.max(self.write_at)) {
+        // A repair that waited for the lock would get it between two steps of a migration. Only an application that never
+        // frees it leaves no choice.
+        let is_occupied = seen.plan == PlanState::Outdated
+            && self.transaction.is_some_and(|open| !open.follows_another || open.is_long(timers.now));
+        if has_unread || is_occupied || !timers.is_due(repair_at.max(self.write_at)) {
             return None;
         }
         unsettled.busy_at = timers.now + BUSY_INTERVAL;
+        unsettled.overdue_at = timers.now + MIGRATION_INTERVAL;
         Some(Action::Repair { is_settled: unsettled.settles_at <= timers.now })
     }
 
@@ -187,6 +219,10 @@ impl Schedule {
             let lasted = now - since;
             return Action::Poll(if lasted < LINGER { (lasted / 2).clamp(POLL[0], POLL[1]) } else { POLL[2] });
         }
+        // A transaction writes nothing to the file until it commits or its cache is full.
+        if let Some(unsettled) = self.unsettled.filter(|unsettled| seen.is_shared && now < unsettled.settles_at) {
+            return Action::Wait((earliest.unwrap_or(unsettled.settles_at) - now).min(LONG_TRANSACTION));
+        }
         let closes_at = self.activity.map_or(now, |(_, since)| since) + LINGER;
         if seen.is_shared && now < closes_at {
             return Action::Wait(earliest.map_or(closes_at, |earliest| earliest.min(closes_at)) - now);
@@ -200,14 +236,26 @@ impl Schedule {
             (self.activity, self.writing_since) = (Some((last, now)), None);
         }
         self.writing_since = seen.is_writing.then(|| self.writing_since.unwrap_or(now));
+        self.transaction = seen.is_writing.then(|| match self.transaction {
+            Some(open) if open.commits == seen.commits => open,
+            previous => OpenTransaction { commits: seen.commits, since: now, follows_another: previous.is_some() },
+        });
         self.boundaries = seen.log.map(|log| self.boundaries.advance(log)).unwrap_or_default();
+        let is_current = seen.plan == PlanState::Current && seen.log.is_some();
+        self.unsettled = (!is_current).then(|| self.next_unsettled(seen, last, now));
+    }
+
+    fn next_unsettled(&self, seen: &Observation, last: i64, now: Instant) -> Unsettled {
         let settles_at = if seen.plan == PlanState::Redeclared { now } else { now + SETTLE };
-        self.unsettled = match self.unsettled {
-            _ if seen.plan == PlanState::Current && seen.log.is_some() => None,
-            None => Some(Unsettled { schema: seen.schema, settles_at, busy_at: now + BUSY_INTERVAL, last }),
-            Some(known) if known.schema != seen.schema => Some(Unsettled { schema: seen.schema, settles_at, ..known }),
-            unchanged => unchanged,
-        };
+        let (schema, busy_at) = (seen.schema, now + BUSY_INTERVAL);
+        match self.unsettled {
+            None => Unsettled { schema, settles_at, busy_at, overdue_at: now + MIGRATION_INTERVAL, last },
+            Some(known) if self.transaction.is_some_and(|open| open.is_long(now)) => {
+                Unsettled { schema, settles_at, busy_at: busy_at.min(known.overdue_at), ..known }
+            }
+            Some(known) if known.schema != schema => Unsettled { schema, settles_at, ..known },
+            Some(known) => known,
+        }
     }
 
     /// Records that the log starts anew, so that what was known about its `seq` no longer holds.
@@ -237,7 +285,15 @@ mod tests {
 
     fn idle(position: i64, last: i64) -> Observation {
         let log = Some(LogRange { first: 1, position, last });
-        Observation { schema: 1, plan: PlanState::Current, log, comparison: None, is_writing: false, is_shared: true }
+        Observation {
+            schema: 1,
+            commits: 0,
+            plan: PlanState::Current,
+            log,
+            comparison: None,
+            is_writing: false,
+            is_shared: true,
+        }
     }
 
     #[test]
@@ -284,6 +340,28 @@ mod tests {
             }
         }
         assert_eq!(repairs[..2], [(5, false), (9, true)]);
+    }
+
+    /// Returns the first repair after a schema change, with its time in tenths of a second.
+    fn first_repair(transaction_at: impl Fn(u32) -> Option<i64>) -> Option<(u32, bool)> {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        (0..700).find_map(|tenth| {
+            let (is_writing, commits) = (transaction_at(tenth).is_some(), transaction_at(tenth).unwrap_or(-1));
+            let seen = Observation { plan: PlanState::Outdated, is_writing, commits, ..idle(1, 1) };
+            match schedule.decide(&seen, start + tenth * Duration::from_millis(100)) {
+                Action::Repair { is_settled } => Some((tenth, is_settled)),
+                _ => None,
+            }
+        })
+    }
+
+    #[test]
+    fn long_transaction_is_a_step_of_the_migration_and_short_ones_are_not() {
+        assert_eq!(first_repair(|tenth| (tenth < 25).then_some(1)), Some((44, true)));
+        assert_eq!(first_repair(|tenth| (tenth < 120).then_some(1)), Some((139, true)));
+        assert_eq!(first_repair(|tenth| (tenth == 20).then_some(1)), Some((21, true)));
+        assert_eq!(first_repair(|tenth| Some(tenth.into())), Some((20, true)));
+        assert_eq!(first_repair(|tenth| Some((tenth / 7).into())), Some((602, false)));
     }
 
     #[test]

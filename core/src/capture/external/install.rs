@@ -16,6 +16,9 @@ use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "change the triggers of the captured tables";
 
+/// The most tables that get their triggers in one transaction. Each takes milliseconds, for which the application waits.
+const TABLES_PER_PART: usize = 8;
+
 /// The schema of the application's file.
 #[derive(Debug, Default)]
 pub(crate) struct Schema {
@@ -64,6 +67,11 @@ impl Schema {
         self.tables.get(&table.to_ascii_lowercase()).map(|objects| objects.definition.cast_signed())
     }
 
+    /// Returns the lowercase name and the definition of each table.
+    pub(crate) fn definitions(&self) -> impl Iterator<Item = (&String, i64)> {
+        self.tables.iter().map(|(table, objects)| (table, objects.definition.cast_signed()))
+    }
+
     /// Returns the names of all triggers that write to the log, or belong to those that do.
     pub(crate) fn log_triggers(&self) -> Vec<String> {
         let mut names = Vec::from_iter(self.tables.values().flat_map(TableObjects::ours).map(|(name, _)| name.clone()));
@@ -109,11 +117,12 @@ impl TableObjects {
 #[derive(Debug, Default)]
 pub(crate) struct Installation {
     /// The schema version that they were planned for.
-    schema: i64,
-    /// Starts the log anew.
+    pub(crate) schema: i64,
+    /// See [`log::set_marker`].
     pub(crate) marker: Option<Marker>,
     /// The number of values that a row of the log needs.
     pub(super) width: usize,
+    /// The triggers of the tables that are not captured.
     dropped: Vec<String>,
     /// Each table with the name and the statement of its new triggers.
     created: Vec<(String, Vec<(String, String)>)>,
@@ -128,9 +137,7 @@ impl Installation {
         self.marker.is_none() && self.dropped.is_empty() && self.created.is_empty()
     }
 
-    pub(super) fn replace(&mut self, table: &str, objects: &TableObjects, triggers: Vec<(String, String)>) {
-        // A renamed table may have taken these names along.
-        self.dropped.extend(objects.ours().chain(&triggers).map(|(name, _)| name.clone()));
+    pub(super) fn replace(&mut self, table: &str, triggers: Vec<(String, String)>) {
         self.created.push((table.into(), triggers));
     }
 
@@ -139,29 +146,44 @@ impl Installation {
         self.dropped.extend(others.flat_map(|(_, objects)| objects.ours()).map(|(name, _)| name.clone()));
     }
 
-    /// Fails with [`StoreError::Conflict`] if the schema has changed since it was read.
-    pub(crate) fn check(&self, conn: &Connection) -> Result<()> {
-        if schema::cookie(conn)? != self.schema {
-            return Err(StoreError::Conflict("the schema has changed again".into()));
-        }
-        Ok(())
+    /// Returns the number of transactions that it takes.
+    pub(crate) fn parts(&self) -> usize {
+        self.created.len().div_ceil(TABLES_PER_PART).max(1)
     }
 
-    /// Returns each table that did not take its triggers, with the reason.
-    pub(crate) fn run(&self, tx: &Transaction<'_>) -> Result<Vec<(String, String)>> {
-        self.check(tx)?;
-        drop_triggers(tx, &self.dropped)?;
-        log::ensure(tx, self.width)?;
-        self.marker.iter().try_for_each(|marker| log::restart(tx, marker))?;
+    /// Runs one of its [parts](Self::parts). Returns each table that did not take its triggers, with the reason.
+    pub(crate) fn run(&self, tx: &Transaction<'_>, part: usize) -> Result<Vec<(String, String)>> {
+        if part == 0 {
+            drop_triggers(tx, &self.dropped)?;
+            log::ensure(tx, self.width)?;
+            self.marker.iter().try_for_each(|marker| log::set_marker(tx, marker))?;
+        }
         let mut refused = Vec::new();
-        for (table, triggers) in &self.created {
+        for (table, triggers) in self.created.iter().skip(part * TABLES_PER_PART).take(TABLES_PER_PART) {
+            let names = Vec::from_iter(triggers.iter().map(|(name, _)| name.clone()));
+            // A renamed table may have taken the new names along.
+            drop_triggers(tx, triggers_on(tx, table)?.iter().chain(&names))?;
             if let Err(reason) = split_rejection(install::create_triggers(tx, table, triggers))? {
-                drop_triggers(tx, triggers.iter().map(|(name, _)| name))?;
+                drop_triggers(tx, &names)?;
                 refused.push((table.clone(), reason));
             }
         }
         Ok(refused)
     }
+}
+
+/// Fails with [`StoreError::Conflict`] unless the schema still has this version.
+pub(crate) fn check_version(conn: &Connection, version: i64) -> Result<()> {
+    if schema::cookie(conn)? != version {
+        return Err(StoreError::Conflict("the schema has changed again".into()));
+    }
+    Ok(())
+}
+
+/// Returns the names of our triggers on a table.
+fn triggers_on(conn: &Connection, table: &str) -> Result<Vec<String>> {
+    const SQL: &str = "SELECT name FROM sqlite_master WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE AND instr(name, ?2) = 1";
+    conn.fetch_all(SQL, (table, PREFIX), |row| row.get(0)).step(STEP)
 }
 
 pub(super) fn drop_triggers<'a>(tx: &Transaction<'_>, names: impl IntoIterator<Item = &'a String>) -> Result<()> {

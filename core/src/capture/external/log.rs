@@ -62,9 +62,18 @@ pub(crate) enum Continuity {
     /// It was emptied, rewound or replaced.
     Broken(Option<Marker>),
     /// It was pruned up to here, beyond the position. outboxd's file has therefore lost commits.
-    Pruned(Position),
+    Pruned { start: Position, marker: Marker },
     /// The rows after the position follow it. These are the first and the last `seq`.
-    Intact { first: i64, last: i64 },
+    Intact { first: i64, last: i64, marker: Marker },
+}
+
+impl Continuity {
+    pub(crate) fn marker(&self) -> Option<&Marker> {
+        match self {
+            Self::Missing | Self::Broken(None) => None,
+            Self::Broken(Some(marker)) | Self::Pruned { marker, .. } | Self::Intact { marker, .. } => Some(marker),
+        }
+    }
 }
 
 /// Returns the marker and its position, if the log exists and has one.
@@ -96,13 +105,13 @@ pub(crate) fn continuity(conn: &Connection, position: Option<Position>) -> Resul
         return Ok(Continuity::Broken(Some(marker)));
     };
     if position.seq < start.seq {
-        return Ok(Continuity::Pruned(start));
+        return Ok(Continuity::Pruned { start, marker });
     }
     if position != start && fingerprint_at(conn, position.seq)? != Some(position.fingerprint) {
         return Ok(Continuity::Broken(Some(marker)));
     }
     let last = conn.fetch_one("SELECT max(seq) FROM outboxd_changes", [], |row| row.get(0)).step(STEP)?;
-    Ok(Continuity::Intact { first: start.seq, last })
+    Ok(Continuity::Intact { first: start.seq, last, marker })
 }
 
 /// Returns the fingerprint of a row of `SELECT *`. Columns that are added later do not change it.
@@ -129,10 +138,12 @@ pub(super) fn ensure(tx: &Transaction<'_>, width: usize) -> Result<()> {
     missing.try_for_each(|i| tx.execute_batch(&format!("ALTER TABLE {TABLE} ADD COLUMN {}", column(i))).step(WRITE))
 }
 
-/// Discards all rows, and starts the log at [`Position::start`].
-pub(super) fn restart(tx: &Transaction<'_>, marker: &Marker) -> Result<()> {
-    tx.execute("DELETE FROM outboxd_changes", []).step(WRITE)?;
-    write_marker(tx, marker, Position::start(marker.log))
+/// Replaces the marker. Unless that names the same log, all rows are discarded, and it starts at [`Position::start`].
+pub(super) fn set_marker(tx: &Transaction<'_>, marker: &Marker) -> Result<()> {
+    let start = read_marker(tx)?.map(|(_, start)| start).filter(|start| start.log == marker.log);
+    let end = start.map_or(i64::MAX, |start| start.seq);
+    tx.execute("DELETE FROM outboxd_changes WHERE seq <= ?1", [end]).step(WRITE)?;
+    write_marker(tx, marker, start.unwrap_or(Position::start(marker.log)))
 }
 
 fn write_marker(tx: &Transaction<'_>, marker: &Marker, at: Position) -> Result<()> {
@@ -143,9 +154,7 @@ fn write_marker(tx: &Transaction<'_>, marker: &Marker, at: Position) -> Result<(
 
 /// Deletes the rows up to `seq`, but none after `position`, provided that the log still continues there.
 pub(crate) fn prune(tx: &Transaction<'_>, position: Position, seq: i64) -> Result<()> {
-    let (Continuity::Intact { first, .. }, Some((marker, _))) = (continuity(tx, Some(position))?, marker(tx)?) else {
-        return Ok(());
-    };
+    let Continuity::Intact { first, marker, .. } = continuity(tx, Some(position))? else { return Ok(()) };
     // An application may have deleted rows of the log.
     const NEXT: &str = "SELECT min(seq) FROM outboxd_changes WHERE seq >= ?1";
     let seq = tx.fetch_one(NEXT, [seq.min(position.seq)], |row| row.get(0)).step(STEP)?;

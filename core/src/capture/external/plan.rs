@@ -99,8 +99,8 @@ pub(crate) struct Circumstances<'a> {
     pub(crate) has_gap: bool,
     /// Another outbox has read the log so far.
     pub(crate) is_takeover: bool,
-    /// The schema at the previous attempt, if it keeps changing. A table that differs from it is left for later.
-    pub(crate) unsettled: Option<&'a Schema>,
+    /// Tells from a table's name, and from whether it is captured, if it has stopped changing. Others are left for later.
+    pub(crate) is_stable: &'a dyn Fn(&str, bool) -> bool,
 }
 
 /// The changes to both files.
@@ -241,9 +241,8 @@ impl<'a> Planner<'a> {
 
     /// Returns whether a table may be in the middle of a migration.
     fn is_changing(&self, name: &str, record: Option<&Record>) -> bool {
-        let definition = self.schema.definition(name);
-        self.given.unsettled.is_some_and(|before| before.definition(name) != definition)
-            && record.is_none_or(|record| record.definition != definition)
+        record.is_none_or(|record| record.definition != self.schema.definition(name))
+            && !(self.given.is_stable)(name, record.is_some_and(|record| record.has_begun))
     }
 
     /// Records a table as skipped if its options cannot be applied. A mistake in new options does not end a capture, so
@@ -319,10 +318,11 @@ impl<'a> Planner<'a> {
         let triggers = triggers::generate(plan, &layout, objects.has_other_triggers());
         let needs_triggers = !objects.has_exactly(&triggers);
         if needs_triggers {
-            self.installation.replace(table, objects, triggers);
+            self.installation.replace(table, triggers);
         }
         let (id, former) = previous.unzip();
-        self.announce(table, former, &spec, needs_triggers);
+        // An attempt that has failed has announced nothing.
+        self.announce(table, former.filter(|former| former.has_begun), &spec, needs_triggers);
         let record = Record {
             table: table.clone(),
             spec,

@@ -204,8 +204,39 @@ fn repair_waits_for_a_migration_but_not_for_a_schema_that_never_rests() {
         file.daemon().advance(1);
         is_repaired
     });
-    assert_eq!(repaired_after, Some(10));
+    assert_eq!(repaired_after, Some(5));
     assert_eq!(file.history(), DIFFERENCES);
+}
+
+#[test]
+fn temporary_table_of_a_long_migration_is_not_captured() {
+    let mut file = three_rows(&of("t"));
+    file.reconfigure(|settings| settings.declarations.tables = vec!["*".into()]);
+    file.run("CREATE TABLE t_backup (id INTEGER PRIMARY KEY, a, b); INSERT INTO t_backup SELECT * FROM t");
+    for _ in 0..20 {
+        file.run("CREATE VIEW step AS SELECT 1; DROP VIEW step");
+        file.daemon().catch_up();
+        file.daemon().advance(1);
+    }
+    file.run("DROP TABLE t_backup");
+    file.settle();
+    assert_eq!(file.history(), [""; 0]);
+}
+
+#[test]
+fn many_tables_get_their_triggers_although_a_renamed_one_has_taken_the_names() {
+    let tables =
+        |name: &str| Vec::from_iter((0..9).map(|i| format!("CREATE TABLE {name}{i} (id INTEGER PRIMARY KEY);")));
+    let mut file = Kind::External.file(&tables("t").concat());
+    file.reconfigure(|settings| settings.declarations.tables = vec!["*".into()]);
+    file.settle();
+    let renames: String = (0..9).map(|i| format!("ALTER TABLE t{i} RENAME TO u{i};")).collect();
+    file.run(&(renames + &tables("t").concat()));
+    file.settle();
+    for table in file.daemon().report().tables() {
+        file.run(&format!("INSERT INTO {table} VALUES (1)"));
+    }
+    assert_eq!(file.history().len(), 18);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use outboxd_core::sqlite::error::StoreError;
 use serde_json::json;
 
 use super::kinds::{Daemon, Kind, backup, replace_file};
-use super::{TestDb, names, of, texts};
+use super::{TestDb, connect, names, of, texts};
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, a)";
 
@@ -159,14 +159,56 @@ fn lost_outbox_asks_for_a_backfill_and_its_backup_can_still_be_restored() {
 fn second_outbox_is_refused_and_a_standby_is_not() {
     let file = Kind::External.captured(TABLE, &of("t"));
     let settings = file.daemon().settings.clone();
-    let second = Daemon::start(ReaderSettings { outbox: file.path.with_file_name("second.db"), ..settings.clone() });
-    let error = (0..3).find_map(|_| second.step(true).err()).unwrap().to_string();
+    let error = refusal(&file.other_daemon("second.db", false));
     assert!(error.contains(&format!("another outbox, {}", settings.outbox.display())), "{error}");
 
     file.run("INSERT INTO t VALUES (1, 1)");
     Daemon::start(settings).catch_up();
     file.run("DELETE FROM t");
     assert_eq!(file.history(), ["t.created 1 1", "t.deleted 1 2"]);
+}
+
+impl TestDb {
+    /// Starts a daemon on another file beside the application's, which is new or a copy of the outbox.
+    fn other_daemon(&self, name: &str, is_copy: bool) -> Daemon {
+        let outbox = self.path.with_file_name(name);
+        replace_file(&outbox, is_copy.then(|| backup(self.outbox())).as_deref());
+        Daemon::start(ReaderSettings { outbox, ..self.daemon().settings.clone() })
+    }
+}
+
+fn refusal(daemon: &Daemon) -> String {
+    (0..3).find_map(|_| daemon.step(true).err()).unwrap().to_string()
+}
+
+#[test]
+fn copy_of_the_outbox_is_refused_until_the_original_is_gone_and_then_guards_the_log() {
+    let mut file = Kind::External.captured(TABLE, &of("t"));
+    let copy = file.other_daemon("moved.db", true);
+    assert!(refusal(&copy).contains("outboxd.db, and there can be only one"));
+
+    file.run("INSERT INTO t VALUES (1, 1); UPDATE t SET a = 2");
+    let original = file.daemon.replace(copy).unwrap().settings.outbox;
+    replace_file(&original, None);
+    assert_eq!(file.history(), ["t.created 1 1", "t.updated 1 2"]);
+    assert!(!file.daemon().notices().contains(&Notice::Gap));
+    assert!(refusal(&file.other_daemon("outboxd.db", false)).contains("moved.db, and there can be only one"));
+}
+
+#[test]
+fn other_application_is_refused_until_the_former_file_is_gone() {
+    let mut file = Kind::External.captured(TABLE, &of("t"));
+    file.run("INSERT INTO t VALUES (1, 1); UPDATE t SET a = 2");
+    let moved = file.path.with_file_name("moved.db");
+    replace_file(&moved, Some(&backup(&file.conn)));
+    file.reconfigure(|settings| settings.application.clone_from(&moved));
+    assert!(refusal(file.daemon()).contains("app.db, and it can capture only one file"));
+
+    file.restore(None);
+    file.settle();
+    assert_eq!(file.history(), ["t.created 1 1", "t.updated 1 2"]);
+    (file.conn, file.path) = (connect(&moved), moved);
+    assert!(refusal(&file.other_daemon("second.db", false)).contains("there can be only one"));
 }
 
 /// In two containers, two outboxes can have the same path, and each takes the other for a file that was lost.

@@ -1,0 +1,38 @@
+//! Tells which tables can be repaired while the schema as a whole keeps changing. Pure.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use super::schedule::SETTLE;
+use crate::capture::external::install::Schema;
+
+/// How long a table that is not captured yet must be unchanged. A migration can use a temporary table for many seconds,
+/// and waiting loses nothing, because the rows of a new table get their events anyway.
+const NEW_TABLE: Duration = Duration::from_secs(60);
+
+/// Since when each table has had its definition.
+#[derive(Debug, Default)]
+pub(super) struct Stability {
+    /// The fingerprint of the last schema.
+    schema: i64,
+    /// By the lowercase name of the table.
+    tables: HashMap<String, (i64, Instant)>,
+}
+
+impl Stability {
+    pub(super) fn observe(&mut self, schema: &Schema, now: Instant) {
+        if schema.fingerprint == self.schema {
+            return;
+        }
+        let entry = |(table, definition): (&String, i64)| {
+            let known = self.tables.get(table).filter(|(known, _)| *known == definition);
+            (table.clone(), known.copied().unwrap_or((definition, now)))
+        };
+        *self = Self { schema: schema.fingerprint, tables: schema.definitions().map(entry).collect() };
+    }
+
+    pub(super) fn is_stable(&self, table: &str, is_captured: bool, now: Instant) -> bool {
+        let wait = if is_captured { SETTLE } else { NEW_TABLE };
+        self.tables.get(&table.to_ascii_lowercase()).is_some_and(|(_, since)| *since + wait <= now)
+    }
+}
