@@ -1,13 +1,16 @@
 //! Random migrations and statements, run with and without a capture. Whatever succeeds without it must succeed with it.
+//!
+//! A capture from another file also meets gaps, and must make up for whatever it has missed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::capture::{CaptureOptions, DriftState, Image};
+use outboxd_core::capture::{CaptureOptions, Image};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rusqlite::Connection;
 use serde_json::Value;
 
+use super::kinds::{Gap, Kind, gap};
 use super::{TestDb, names, of, texts};
 
 const TABLE: &str = "CREATE TABLE t (id TEXT PRIMARY KEY, a, b, hidden); INSERT INTO t VALUES ('0', 0, 0, 'HIDDEN')";
@@ -31,6 +34,7 @@ enum Step {
     Rebuild { without_rowid: bool, renames_hidden: bool },
     DropViews,
     Follow,
+    Gap(Gap),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -53,9 +57,15 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Returns a row without the columns that are NULL. Adding or dropping such a column sends no event.
+fn without_nulls(row: &Value) -> Value {
+    row.as_object().unwrap().clone().into_iter().filter(|(_, value)| !value.is_null()).collect()
+}
+
 /// The same table with a capture and without.
 struct DatabasePair {
     captured: TestDb,
+    kind: Kind,
     plain: Connection,
     image: Image,
     by_name: bool,
@@ -129,7 +139,7 @@ impl DatabasePair {
                 )
             }
             Step::DropViews => "DROP VIEW IF EXISTS outboxd_emit".into(),
-            Step::Follow => String::new(),
+            Step::Follow | Step::Gap(_) => String::new(),
         }
     }
 
@@ -154,8 +164,10 @@ impl DatabasePair {
     }
 
     fn follow(&mut self) {
-        self.captured.follow();
-        assert_eq!(self.captured.list()[0].state, DriftState::Ok);
+        self.captured.settle();
+        if self.kind == Kind::External {
+            self.check_comparison();
+        }
         (self.is_current, self.known) = (true, self.published_rows());
         self.renamed.clear();
         let indexes =
@@ -163,7 +175,30 @@ impl DatabasePair {
         self.indexed = self.columns().into_iter().filter(|name| indexes.contains(name)).collect();
     }
 
+    /// Checks that exactly the rows that differ have got an event.
+    fn check_comparison(&mut self) {
+        let values = |rows: &BTreeMap<String, Value>| -> BTreeMap<String, Value> {
+            rows.iter().map(|(id, row)| (id.clone(), without_nulls(row))).collect()
+        };
+        let (before, table) = (values(&self.known), values(&self.published_rows()));
+        let differing =
+            BTreeSet::from_iter(before.keys().chain(table.keys()).filter(|id| before.get(*id) != table.get(*id)));
+        assert_eq!(self.captured.history().len(), differing.len(), "{:?}", self.captured.payloads());
+        self.read_events();
+        assert_eq!(values(&self.known), table);
+    }
+
     fn run(&mut self, step: &Step) {
+        if let Step::Gap(gap) = step {
+            // Only its triggers show that a table was renamed.
+            if self.captured.list()[0].table != self.table() {
+                self.follow();
+            }
+            self.captured.cause(*gap);
+            self.is_current = false;
+            self.read_events();
+            return self.captured.reload_schema();
+        }
         let (sql, columns) = (self.sql(step), self.columns());
         let pick = |i: &usize| columns.get(i % columns.len().max(1)).cloned().unwrap_or_default();
         let needs_following = match step {
@@ -182,6 +217,10 @@ impl DatabasePair {
         let (expected, actual) = (self.plain.execute_batch(&sql), self.captured.conn.execute_batch(&sql));
         assert_eq!(actual.is_ok(), expected.is_ok(), "{sql}: {actual:?}");
         let table = self.table();
+        if self.kind == Kind::External {
+            self.captured.reconfigure(|settings| settings.declarations.options[0].table.clone_from(&table));
+            assert!(!self.captured.has_logged("HIDDEN"), "{sql}");
+        }
         assert_eq!(Self::rows(&self.captured.conn, &table, &[]), Self::rows(&self.plain, &table, &[]), "{sql}");
         if let (Step::RenameColumn { column, name }, Ok(())) = (step, &expected) {
             let name = format!("\"{}\"", NAMES[*name]);
@@ -197,7 +236,7 @@ impl DatabasePair {
     }
 
     fn read_events(&mut self) {
-        for payload in texts(&self.captured.conn, "SELECT payload_json FROM outbox_events ORDER BY seq") {
+        for payload in self.captured.payloads() {
             assert!(!payload.contains("HIDDEN"), "{payload}");
             let event: Value = serde_json::from_str(&payload).unwrap();
             let (id, data) = (event["aggregate_id"].as_str().unwrap().to_owned(), &event["data"]);
@@ -211,7 +250,39 @@ impl DatabasePair {
                 assert!(self.image != Image::Both || data["before"] == before.unwrap_or_default(), "{payload}");
             }
         }
-        self.captured.run("DELETE FROM outbox_events");
+        self.captured.clear_events();
+    }
+}
+
+fn options() -> impl Strategy<Value = CaptureOptions> {
+    any::<(bool, bool, bool)>().prop_map(|(both, by_name, skip_unchanged)| CaptureOptions {
+        image: Some(if both { Image::Both } else { Image::After }),
+        exclude: names(&["hidden"]),
+        by_name: Some(by_name),
+        skip_unchanged: Some(skip_unchanged),
+        ..of("t")
+    })
+}
+
+fn check(kind: Kind, options: &CaptureOptions, steps: &[Step]) {
+    let plain = Connection::open_in_memory().unwrap();
+    plain.execute_batch(TABLE).unwrap();
+    let mut captured = kind.captured(TABLE, options);
+    captured.limit_batches(3);
+    let mut pair = DatabasePair {
+        known: DatabasePair::rows(&plain, "t", &["hidden".into()]),
+        captured,
+        kind,
+        plain,
+        image: options.image.unwrap(),
+        // The triggers of a log always find their columns by name.
+        by_name: options.by_name.unwrap() || kind == Kind::External,
+        is_current: true,
+        renamed: Vec::new(),
+        indexed: Vec::new(),
+    };
+    for step in steps.iter().chain([&Step::Follow]) {
+        pair.run(step);
     }
 }
 
@@ -220,25 +291,21 @@ proptest! {
 
     #[test]
     fn what_succeeds_without_a_capture_succeeds_with_it(
-        (both, by_name, skip_unchanged) in any::<(bool, bool, bool)>(),
+        options in options(),
         steps in prop::collection::vec(step(), 10..40),
     ) {
-        let image = if both { Image::Both } else { Image::After };
-        let wanted = CaptureOptions {
-            image: Some(image),
-            exclude: names(&["hidden"]),
-            by_name: Some(by_name),
-            skip_unchanged: Some(skip_unchanged),
-            ..of("t")
-        };
-        let plain = Connection::open_in_memory().unwrap();
-        plain.execute_batch(TABLE).unwrap();
-        let captured = TestDb::captured(TABLE, &wanted);
-        let (known, renamed, indexed) = Default::default();
-        let mut pair = DatabasePair { captured, plain, image, by_name, is_current: true, known, renamed, indexed };
-        pair.follow();
-        for step in &steps {
-            pair.run(step);
-        }
+        check(Kind::Inline, &options, &steps);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(37), ..ProptestConfig::with_cases(20) })]
+
+    #[test]
+    fn after_any_migrations_and_gaps_exactly_the_rows_that_differ_get_events(
+        options in options(),
+        steps in prop::collection::vec(prop_oneof![12 => step(), 1 => gap().prop_map(Step::Gap)], 10..40),
+    ) {
+        check(Kind::External, &options, &steps);
     }
 }
