@@ -48,7 +48,8 @@ pub fn until<T, E: Display>(
         let start = Instant::now();
         match poll() {
             Ok(value) => return Ok(value),
-            Err(last) if Instant::now() >= deadline => {
+            // A slow poll that began in time has seen an old state.
+            Err(last) if start >= deadline => {
                 let (what, timeout) = (what.into(), timeout.as_secs_f64());
                 return Err(LabError::failed(format!(
                     "timed out after {timeout} s waiting for {what:?}; last seen: {last}"
@@ -95,6 +96,17 @@ mod tests {
         });
         let text = result.expect_err("the condition is never met").to_string();
         assert!(text.starts_with("timed out after 0.05 s waiting for \"nine\"; last seen: poll "), "{text}");
+    }
+
+    #[test]
+    fn poll_that_outlasts_the_timeout_is_repeated() {
+        let mut polls = 0;
+        let found = until("the second poll", Duration::from_millis(200), || {
+            polls += 1;
+            // The first poll waits in vain for something else.
+            until("never", Duration::from_millis(300), || ensure(polls == 2, || "the first poll"))
+        });
+        assert!(found.is_ok());
     }
 
     #[test]
