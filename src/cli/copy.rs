@@ -141,6 +141,13 @@ fn open_source(path: &Path) -> Result<SourceFiles, CliError> {
     lock::check(path)?;
     let of_log = external::open_application(path, Access::Read).and_then(|conn| external::outbox_path(&conn));
     let path = of_log.ok().flatten().unwrap_or_else(|| path.into());
+    if matches!(direct::open(&path), Err(StoreError::NoTables { .. })) {
+        let capture = suggest!(Run, "--capture-from", path.display(), "--capture", "TABLE");
+        return Err(CliError::unavailable(format!("no table of {} is captured yet", path.display())).fix(format!(
+            "start `{}`, and try again once it runs",
+            Arc::new(Target::default()).enter(|| capture.to_string())
+        )));
+    }
     let outbox = open(&path, "pass the file that has the captured tables, or their outbox, as SOURCE")?;
     let application = external::application_path(&outbox)?.map(|path| external::open_application(&path, Access::Read));
     Ok(SourceFiles { outbox, application: application.transpose()? })

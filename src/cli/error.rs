@@ -127,6 +127,7 @@ impl From<StoreError> for CliError {
             | StoreError::Maintenance { .. }
             | StoreError::Io(_) => Exit::Unavailable,
             StoreError::Classic { .. }
+            | StoreError::Captured { .. }
             | StoreError::Foreign { .. }
             | StoreError::Older { .. }
             | StoreError::Newer { .. }

@@ -1,5 +1,6 @@
 //! The `status` command. It asks the daemon, and falls back to reading the database if no daemon replies.
 
+mod capture;
 mod webhooks;
 
 use std::io::IsTerminal;
@@ -13,11 +14,11 @@ use crate::cli::render::{self, bytes, duration, escape_control};
 use crate::cli::tenants::{self, TenantSet};
 use crate::config::Config;
 use crate::control::client::RequestOutcome;
-use crate::control::problems::{self, ProblemKind, ProblemLevel, ProblemTopic, StatusProblem};
+use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::protocol::Request;
-use crate::control::status::{CaptureStatus, DurableStatus, Status, WithheldColumns};
+use crate::control::status::{DurableStatus, Status};
 use crate::control::{Health, stats};
-use crate::telemetry::humanize::{abridged, count};
+use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{DaemonState, ListenerStatus};
 use outboxd_core::capture::health;
 use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
@@ -27,9 +28,6 @@ use outboxd_core::suggest;
 
 /// The refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How many tables with withheld columns the text output lists. The JSON output has all of them.
-const WITHHELD_SHOWN: usize = 5;
 
 /// Prints the status once or, with `watch`, repeatedly until interrupted. The exit code is 0 in every state.
 pub fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliError> {
@@ -248,54 +246,8 @@ pub fn text(status: &Status) -> String {
     if let Some(left) = database.disk_full_in_seconds {
         line("disk", &format!("full in {} at the current rate of growth", duration(left)));
     }
-    let CaptureStatus { missed, withheld, skipped, external, log } = &status.capture;
-    if let Some(external) = external {
-        let unread =
-            log.as_ref().map_or(String::new(), |log| format!("{} in the change log", count(log.unread, "unread row")));
-        line("capture", &join(&[&format!("{} of {}", count(external.tables, "table"), external.database), &unread]));
-        if let [first, others @ ..] = &external.comparing[..] {
-            let total = first.total.map_or(String::new(), |total| format!(" of {total}"));
-            let waiting = if others.is_empty() {
-                String::new()
-            } else {
-                format!("{} to follow", count(others.len() as u64, "table"))
-            };
-            let progress = format!("{}: {}{total} rows read", first.table, first.rows);
-            line("comparing", &join(&[&progress, &count(first.events, "event"), &waiting]));
-        }
-    }
-    // Those that are declared by name are a problem.
-    let unnamed = Vec::from_iter(skipped.iter().filter(|table| !table.is_named));
-    unnamed
-        .iter()
-        .take(WITHHELD_SHOWN)
-        .for_each(|skipped| line("skipped", &format!("{}: {}", skipped.table, skipped.reason)));
-    if unnamed.len() > WITHHELD_SHOWN {
-        line(
-            "skipped",
-            &Vec::from_iter(unnamed[WITHHELD_SHOWN..].iter().map(|skipped| skipped.table.as_str())).join(", "),
-        );
-    }
-    // An earlier release reports missed changes as a problem only for an hour.
-    let is_listed = status.troubles.iter().any(|problem| problem.kind == Some(ProblemKind::ChangesMissed));
-    if !missed.is_empty() && !is_listed && database.problems.uncaptured.is_empty() {
-        line(
-            "missed",
-            &format!(
-                "changes to {} may have no event; run `{}`",
-                abridged(missed),
-                suggest!(CaptureBackfill, "--missed")
-            ),
-        );
-    }
-    for WithheldColumns { table, columns, include_command, exclude_command } in withheld.iter().take(WITHHELD_SHOWN) {
-        line("withheld", &format!("{table}: {} (not published, may hold a secret)", columns.join(", ")));
-        line("", &format!("to publish: {include_command}"));
-        line("", &format!("to exclude: {exclude_command}"));
-    }
-    if withheld.len() > WITHHELD_SHOWN {
-        let others = count((withheld.len() - WITHHELD_SHOWN) as u64, "more table");
-        line("withheld", &format!("columns of {others}; see `{}`", suggest!(CaptureList)));
+    for (name, text) in capture::lines(status) {
+        line(name, &text);
     }
     for stuck in &status.stuck {
         line("stuck", stuck);

@@ -16,6 +16,11 @@ pub(super) fn string(text: &str) -> Spanned<DeValue<'_>> {
     Spanned::new(0..text.len(), DeValue::String(Cow::Borrowed(text)))
 }
 
+/// Like [`string`], for the values of a repeated flag.
+pub(super) fn list(texts: &[String]) -> Spanned<DeValue<'_>> {
+    Spanned::new(0..0, DeValue::Array(texts.iter().map(|text| string(text)).collect()))
+}
+
 /// Reads an environment variable as a TOML value or, failing that, as bare text.
 pub(super) fn parse_env_value<'a>(kind: &ValueKind, text: &'a str) -> Spanned<DeValue<'a>> {
     let unquoted = normalize::unquote(text.trim());

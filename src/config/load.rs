@@ -346,8 +346,10 @@ fn find_file(options: &LoadOptions) -> Result<Option<PathBuf>, Problems> {
         return Err(Problems(vec![problem]));
     }
     let tried: Vec<String> = options.search_paths.iter().map(|p| p.display().to_string()).collect();
+    // `run --capture-from` creates this file.
+    let database = Some("outboxd.db").filter(|name| Path::new(name).is_file()).unwrap_or("FILE");
     let message = format!(
-        "no file found at {}, and neither --config nor OUTBOXD_CONFIG is set; pass --database FILE to run with the \
+        "no file found at {}, and neither --config nor OUTBOXD_CONFIG is set; pass --database {database} to run with the \
          defaults, or create a file with `{default}`",
         tried.join(" or "),
         default = suggest!(ConfigDefault)

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::config::coerce::{parse_env_value, string};
-use crate::config::keys::{self, Config, ENV_PREFIX, Handler, KEYS, Key, Nats, RESERVED_ENV_VARS, Stream};
+use crate::config::coerce::{list, parse_env_value, string};
+use crate::config::keys::{self, Capture, Config, ENV_PREFIX, Handler, KEYS, Key, Nats, RESERVED_ENV_VARS, Stream};
 use crate::config::load::LoadOptions;
 use crate::config::parser::{ConfigParser, DATABASE_PATH, ValueSource};
 use crate::config::problem::{Problem, did_you_mean};
@@ -62,6 +62,10 @@ impl ConfigParser {
         self.read_environment(options, webhook.or((!self.config.webhooks.is_empty()).then_some(0)));
         if let Some(database) = &options.database {
             self.read_database_flag(database);
+            // The captures are declared for outboxd's own file, and the command is meant for the application's.
+            if self.config.captures_own_database() {
+                self.config.capture = Capture::default();
+            }
         }
         if self.config.tenant_pattern().is_some() && !self.keys.locations.contains_key(&("relay.subject", 0)) {
             self.config.relay.subject = tenants::DEFAULT_SUBJECT.into();
@@ -101,13 +105,12 @@ impl ConfigParser {
             }
         }
         if !options.capture.is_empty() {
-            let tables = key("capture.tables");
-            self.read_key(
-                &ValueSource::Argument("--capture"),
-                tables,
-                0,
-                &parse_env_value(&tables.kind, &options.capture.join(",")),
-            );
+            self.read_key(&ValueSource::Argument("--capture"), key("capture.tables"), 0, &list(&options.capture));
+        }
+        // Running like this would remove the triggers of an earlier start.
+        if options.capture_from.is_some() && self.config.capture.declarations().is_empty() {
+            let message = "no table is declared; add --capture TABLE, or --capture '*' for all";
+            self.add_problem(&ValueSource::Argument("--capture-from"), 0..0, message.into());
         }
     }
 

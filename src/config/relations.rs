@@ -3,6 +3,7 @@
 //! Combinations that cannot work are errors, and questionable ones are warnings. A relation is skipped if one of its
 //! keys has an invalid value.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::config::keys::{Attribute, Config, Handler, Inbox, KEYS, Relay, Webhook};
@@ -139,17 +140,23 @@ fn errors(config: &Config) -> Vec<Violation> {
     violations
 }
 
+impl Config {
+    /// Returns whether `capture.database` and `database.path` name the same file.
+    pub(super) fn captures_own_database(&self) -> bool {
+        let resolved = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
+        self.capture.database.as_ref().map(resolved) == Some(resolved(&self.database.path))
+    }
+}
+
 fn capture_error(config: &Config) -> Option<&'static str> {
-    let (own, application) = (&config.database.path, config.capture.database.as_ref()?);
+    let application = config.capture.database.as_ref()?;
     if config.tenant_pattern().is_some() || application.to_string_lossy().contains("{tenant}") {
         return Some(
             "capture.database cannot be used with {tenant}; remove it and set database.path to the tenants' files, in \
              which capture.tables are then captured",
         );
     }
-    let is_same = own == application
-        || own.canonicalize().is_ok_and(|own| application.canonicalize().is_ok_and(|other| own == other));
-    is_same.then_some(
+    config.captures_own_database().then_some(
         "capture.database and database.path are the same file; set database.path to a file for outboxd alone, or remove \
          capture.database to keep the outbox in the application's",
     )

@@ -3,6 +3,8 @@
 //! The thread waits between the reader's steps, passes its transactions to the writer, and reports its state. After an
 //! error or a panic it starts a new reader, which continues from what the two files record.
 
+mod notices;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,11 +20,10 @@ use crate::limits;
 use crate::platform::FileNotifier;
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::CaptureLog;
-use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::job::Job;
-use outboxd_core::capture::external::{Notice, report};
+use outboxd_core::capture::external::report;
 use outboxd_core::log_reader::{LogReader, Next, ReaderSettings};
-use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 
@@ -201,7 +202,7 @@ impl Worker {
         };
         let next = reader.step(&mut write, is_written, Instant::now(), context.clock.now());
         let path = settings.borrow().application.clone();
-        reader.take_notices().into_iter().for_each(|notice| log(notice, &path));
+        notices::log(reader.take_notices(), &path);
         next
     }
 
@@ -214,15 +215,12 @@ impl Worker {
             || !self.problem.is_empty()
             || self.failing_since.is_some_and(|since| since.elapsed() >= REPORT_AFTER);
         let path = self.settings.borrow().application.clone();
-        let describe = |error: &StoreError| match error {
-            StoreError::Unsuitable { .. } | StoreError::NotADatabase { .. } | StoreError::NoAccess { .. } => {
-                chain(error)
-            }
-            _ => format!("while capturing {}: {}", path.display(), chain(error)),
-        };
-        let problem = error.filter(|_| is_lasting).map(describe).unwrap_or_default();
+        let problem =
+            error.filter(|_| is_lasting).map(|error| report::describe_failure(error, &path)).unwrap_or_default();
         if problem != self.problem && problem.is_empty() {
             tracing::info!(database = %path.display(), "capturing again");
+        } else if problem != self.problem && path.metadata().map_or(true, |file| file.len() == 0) {
+            tracing::warn!(why = problem, "waiting for the application's file");
         } else if problem != self.problem {
             tracing::error!(why = problem, "cannot capture the application's changes; retrying, and none is lost");
         }
@@ -231,50 +229,5 @@ impl Worker {
         self.context.shared_status.update(|status| status.capture_log = Some(log));
         self.started.send_if_modified(|started| is_started && !std::mem::replace(started, true));
         self.problem = problem;
-    }
-}
-
-fn log(notice: Notice, path: &Path) {
-    let database = path.display();
-    match notice {
-        Notice::Converted => tracing::info!(%database, "converted the application's file to WAL mode"),
-        Notice::Gap => {
-            tracing::warn!(%database, "the change log has a gap, as after a reset or a restore; comparing all tables")
-        }
-        Notice::TakenOver => tracing::warn!(
-            %database,
-            "the change log belonged to an outbox that is gone; run `{}` to send every row",
-            suggest!(CaptureBackfill, "--missed")
-        ),
-        Notice::Captured { table } => tracing::info!(table, "capturing a table"),
-        Notice::Updated { table, was_captured: true } => {
-            tracing::info!(table, "a table has changed; updated its triggers")
-        }
-        Notice::Updated { table, was_captured: false } => {
-            tracing::info!(table, "a table had no triggers; restored them")
-        }
-        Notice::Removed { table } => tracing::info!(table, "a table is no longer captured"),
-        Notice::Skipped(SkippedTable { table, reason, .. }) => {
-            tracing::warn!(table, reason, "a declared table is skipped")
-        }
-        Notice::Withheld { table, columns } => {
-            tracing::warn!(
-                table,
-                columns = columns.join(", "),
-                "columns that may hold a secret are withheld; see `{}`",
-                suggest!(Status)
-            );
-        }
-        Notice::Compared { table, findings } => {
-            tracing::info!(table, rows = findings.rows, events = %findings, "compared a table with its events");
-            if findings.without_key > 0 {
-                tracing::warn!(
-                    table,
-                    rows = findings.without_key,
-                    "rows whose key is NULL have no events; give them a key"
-                );
-            }
-        }
-        Notice::Advice(advice) => tracing::warn!("keep migrations from dropping the table outboxd_changes. {advice}"),
     }
 }

@@ -35,7 +35,7 @@ pub(super) struct DaemonUser {
 
 impl DaemonUser {
     /// Switches to the owner of the database, if the process is root and the owner is not. For a pattern, that is
-    /// the owner of the directory that holds the tenants.
+    /// the owner of the directory that holds the tenants, and with `capture.database` that of the application's file.
     ///
     /// A root process without the capabilities to switch, as in some containers, is left unchanged. It has no power
     /// over other users' files either.
@@ -48,7 +48,8 @@ impl DaemonUser {
         }
         // A missing database is reported when it is opened.
         let pattern = config.tenant_pattern();
-        let owned = pattern.as_ref().map_or(&*config.database.path, TenantPattern::root);
+        let database = config.capture.database.as_ref().filter(|path| path.exists()).unwrap_or(&config.database.path);
+        let owned = pattern.as_ref().map_or(&**database, TenantPattern::root);
         let owner = std::fs::metadata(owned).ok().map(|file| (file.uid(), file.gid()));
         let Some((uid, gid)) = owner.filter(|(uid, _)| *uid != 0) else { return Ok(Self::default()) };
         let configured = configured_files(config).into_iter().filter(|(_, path)| path.is_file());
@@ -73,7 +74,7 @@ impl DaemonUser {
         tracing::info!(
             uid,
             gid,
-            database = %config.database.path.display(),
+            database = %database.display(),
             "dropped root privileges and switched to the owner of the database"
         );
         Ok(Self { switched_to: Some((uid, gid)), copies, sockets })

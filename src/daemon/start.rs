@@ -222,7 +222,10 @@ pub(super) fn configure_ingest(ingest: &Ingest, config: &Config, source: &str) {
 /// Logs a database error that prevents startup and chooses the exit code.
 pub(super) fn store_failure(error: StoreError) -> StartError {
     let code = match &error {
-        StoreError::Classic { .. } | StoreError::Newer { .. } | StoreError::Foreign { .. } => exit::CONFIGURATION,
+        StoreError::Classic { .. }
+        | StoreError::Newer { .. }
+        | StoreError::Foreign { .. }
+        | StoreError::Captured { .. } => exit::CONFIGURATION,
         // Restarting would not repair a corrupt database.
         error if error.is_corruption() => exit::CONFIGURATION,
         StoreError::Crashed(_) => exit::INTERNAL,
@@ -240,18 +243,19 @@ async fn open(
     notifier: &Notifier,
 ) -> Result<(Store, Option<SharedLock>), StartError> {
     let (path, may_wait) = (&config.database.path, signals.is_from_process());
-    if config.capture.database.is_some() && path.try_exists().is_ok_and(|exists| !exists) {
-        outboxd_core::maintenance::init(path, &config.source, false).map_err(store_failure)?;
-        tracing::info!(database = %path.display(), "created outboxd's own database");
-    }
     let attempts = async {
-        let mut reported = "";
+        let (mut reported, mut may_create) = ("", config.capture.database.is_some());
         loop {
             let error = match maintenance::open(path, config).await {
                 Ok(opened) => return Ok(opened),
                 Err(error) => error,
             };
             let status = match error {
+                StoreError::NoFile { .. } | StoreError::NoTables { .. } if std::mem::take(&mut may_create) => {
+                    outboxd_core::maintenance::init_external_outbox(path, &config.source).map_err(store_failure)?;
+                    tracing::info!(database = %path.display(), "created outboxd's own database");
+                    continue;
+                }
                 StoreError::Busy(_) if may_wait => "waiting for another program to unlock the database",
                 StoreError::Maintenance { .. } if may_wait => "waiting for maintenance to finish",
                 _ => return Err(store_failure(error)),

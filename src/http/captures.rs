@@ -32,9 +32,9 @@ pub(super) struct Capture {
 struct CaptureCommands {
     /// Fixes the drift. Null if there is none, or if `drift.detail` names another remedy.
     refresh: Option<String>,
-    /// Publishes the withheld columns.
+    /// Publishes the withheld columns. Null for a declared capture.
     include: Option<String>,
-    /// Excludes the withheld columns.
+    /// Excludes the withheld columns. Null for a declared capture.
     exclude: Option<String>,
     /// Starts or resumes the backfill.
     backfill: String,
@@ -51,7 +51,7 @@ pub(super) async fn list(State(app): State<AppState>) -> JsonResult<Vec<Capture>
 
 fn commands(capture: &CaptureOverview, withheld: &[WithheldColumns]) -> CaptureCommands {
     let table = &capture.table;
-    let withheld = withheld.iter().find(|withheld| withheld.table == capture.table);
+    let withheld = withheld.iter().find(|withheld| withheld.table == capture.table && withheld.settings.is_none());
     let is_refreshable = capture.drift.as_ref().is_some_and(|drift| drift.is_refreshable);
     // Each kind of backfill has its own cursor, so only the same kind resumes.
     let backfill = match capture.backfill {

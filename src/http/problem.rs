@@ -132,6 +132,7 @@ impl Problem {
             | StoreError::SyncFailed { .. }
             | StoreError::Unsuitable { .. }
             | StoreError::NoTables { .. }
+            | StoreError::Captured { .. }
             | StoreError::Classic { .. }
             | StoreError::Foreign { .. }
             | StoreError::Older { .. }

@@ -476,7 +476,7 @@ impl Metrics {
 }
 
 /// The values of the `actor` label.
-const ACTORS: [&str; 7] = ["writer", "relay", "publisher", "webhook", "consumer", "janitor", "keeper"];
+const ACTORS: [&str; 8] = ["writer", "relay", "publisher", "webhook", "consumer", "janitor", "keeper", "capture"];
 
 /// From half a millisecond (one fsync and a round trip on a fast machine) to the default lease.
 const PUBLISH_BUCKETS: [f64; 16] =

@@ -329,11 +329,14 @@ pub fn remove(
     const FORGET: &str = "DELETE FROM outboxd_versions WHERE aggregate_type = ?1";
     let (table, spec) = find_even_if_lost(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
     let counters: i64 = tx.query_row(COUNT, [&spec.aggregate_type], |r| r.get(0)).step(STEP)?;
-    let detail = if forget_versions {
+    let mut detail = if forget_versions {
         format!("version counters removed: {counters}; a later capture begins at version 1 again")
     } else {
         format!("version counters kept: {counters}, so that a later capture continues above them")
     };
+    if spec.declared.is_some() {
+        detail += "; it is declared, so the daemon captures it again unless it is taken out of capture.tables";
+    }
     if !dry_run {
         install::remove(tx, &table, &spec)?;
         backfill::missed::clear(tx, &table)?;

@@ -9,8 +9,8 @@ use rusqlite::{Connection, Transaction};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, Synchronous, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::locks::LockInspector;
-use crate::sqlite::wal;
 use crate::sqlite::writes::yielder::Yielder;
+use crate::sqlite::{permissions, wal};
 use crate::tenants::claim::FileClaim;
 
 /// How long a read waits for a lock, such as that of a connection that is closing, and how long a write does.
@@ -32,6 +32,11 @@ impl ApplicationFile {
         // SQLite would delete the WAL of an empty file, although the database may be copied next.
         if claim.path().metadata().is_ok_and(|file| file.len() == 0) {
             return Err(StoreError::Unsuitable { path: path.into(), why: "it is empty; start the application".into() });
+        }
+        // Opening the file would create -wal and -shm files, which the application must be able to write.
+        let denial = permissions::diagnose_foreign_sidecars(claim.path());
+        if let Some(why) = denial.or_else(|| permissions::diagnose_permissions(claim.path())) {
+            return Err(StoreError::NoAccess { why });
         }
         let settings = ConnectionSettings { busy_timeout: READ_TIMEOUT, autocheckpoint: false };
         let conn = connection::open_without_conversion(claim.path(), Access::Write, &settings)?;

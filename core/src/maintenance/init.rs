@@ -74,6 +74,22 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
     Ok(InitReport { created_tables, restored, created_example, source, notes, wal_conversion })
 }
 
+/// Creates the outbox of an external capture, in a file that is missing or has no tables.
+pub fn init_external_outbox(path: &Path, source: &str) -> Result<()> {
+    if path.exists() {
+        let conn = connection::open_without_conversion(path, Access::Read, &ConnectionSettings::default())?;
+        if let Some(table) = capture::application_tables(&conn)?.first() {
+            let why = format!(
+                "it has an application's table, {table}, and the outbox of an external capture needs a file of its own; \
+                 name the application's file only with --capture-from or capture.database"
+            );
+            return Err(StoreError::Unsuitable { path: path.into(), why });
+        }
+    }
+    init(path, source, false)?;
+    super::direct::write(path, capture::external::store::create_tables)
+}
+
 /// A database that an operator creates inherits nothing from an earlier file of that name.
 fn forget_earlier_captures(conn: &Connection) -> Vec<String> {
     let describe = |table: String| {

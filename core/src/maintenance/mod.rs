@@ -32,4 +32,4 @@ pub mod statistics;
 pub mod uninstall;
 pub mod upgrade;
 
-pub use init::{InitReport, init};
+pub use init::{InitReport, init, init_external_outbox};

@@ -76,11 +76,8 @@ impl Maintenance {
             audit::write(tx, &self.actor, "maintenance", program, "started")?;
             if drop_triggers { capture::drop_triggers(tx, &self.actor) } else { Ok(()) }
         })?;
-        if let Some(path) = report::application_path(&conn)?.filter(|path| drop_triggers && path.exists()) {
-            let mut application = report::open_application(&path, Access::Write)?;
-            let tx = connection::begin(&mut application, &path)?;
-            report::drop_triggers(&tx)?;
-            tx.commit().step("drop the triggers")?;
+        if drop_triggers {
+            drop_external_triggers(&conn)?;
         }
         // The command may copy or replace the file, so this applies even if checkpoints are off. SQLite skips it while
         // a replicator is attached.
@@ -180,6 +177,19 @@ fn report_gaps(conn: &Connection, observer: &dyn Observer) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+/// Drops the triggers in the file that this outbox captures from, if there is one.
+fn drop_external_triggers(own: &Connection) -> Result<()> {
+    let Some(report) = report::Report::read(own)?.filter(|report| report.application_path().exists()) else {
+        return Ok(());
+    };
+    let mut application = report::open_application(report.application_path(), Access::Write)?;
+    let tx = connection::begin(&mut application, report.application_path())?;
+    if report.owns(own, &tx)? {
+        report::drop_triggers(&tx)?;
+    }
+    tx.commit().step("drop the triggers")
 }
 
 #[cfg(test)]

@@ -97,14 +97,19 @@ fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Opt
     if let Some(outbox) = report::outbox_path(conn)? {
         plan.keeps.push(format!("{LOG_TABLE} and its triggers: they belong to the outbox {}", outbox.display()));
     }
-    let Some(report) = Report::read(conn)?.filter(|report| report.application_path().try_exists().unwrap_or(true))
-    else {
+    let Some(report) = Report::read(conn)? else { return Ok(None) };
+    let (path, elsewhere) = (report.application_path(), suggest!(DbUninstall, "--database", "FILE"));
+    if path.try_exists().is_ok_and(|exists| !exists) {
+        let path = path.display();
+        plan.keeps.push(format!("the triggers of {path}, which is gone; if it was moved, run `{elsewhere}` on it"));
         return Ok(None);
-    };
-    let path = report.application_path();
+    }
     let application = report::open_application(path, Access::Write)?;
-    if !report.owns(&application)? {
-        plan.keeps.push(format!("the triggers in {}: they belong to another outbox", path.display()));
+    if !report.owns(conn, &application)? {
+        plan.keeps.push(format!(
+            "the triggers in {}: they belong to another outbox; for a copy of that file, run `{elsewhere}`",
+            path.display()
+        ));
         return Ok(None);
     }
     let objects = report::objects(&application)?.into_iter();

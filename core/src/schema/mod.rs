@@ -89,10 +89,18 @@ pub fn require_current(conn: &Connection, path: &Path) -> Result<()> {
             ),
         }),
         SchemaLayout::Ours { version: found } => Err(StoreError::Newer { path, found, known: ddl::VERSION }),
-        SchemaLayout::Empty => Err(StoreError::NoTables { path }),
+        SchemaLayout::Empty => Err(match outbox_of_change_log(conn) {
+            Some(outbox) => StoreError::Captured { path, outbox: outbox.into() },
+            None => StoreError::NoTables { path },
+        }),
         SchemaLayout::Classic => Err(StoreError::Classic { path }),
         SchemaLayout::Foreign { table, why } => Err(StoreError::Foreign { path, table, why }),
     }
+}
+
+/// Returns the outbox that the first row of a change log names, if the database has such a log.
+fn outbox_of_change_log(conn: &Connection) -> Option<String> {
+    conn.query_row("SELECT v1 ->> 'outbox' FROM outboxd_changes ORDER BY seq LIMIT 1", [], |row| row.get(0)).ok()
 }
 
 /// Creates our tables, indexes and triggers. An existing classic `processed_events` is kept.

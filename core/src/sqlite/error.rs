@@ -67,6 +67,12 @@ pub enum StoreError {
     Unsuitable { path: PathBuf, why: String },
     #[error("{} has no outboxd tables; create them with `{init}`", path.display(), init = suggest!(DbInit))]
     NoTables { path: PathBuf },
+    /// The file has the change log of an external capture, and no outbox.
+    #[error(
+        "{} is captured from outside, and its outbox is {}; pass that file with --database, or end the capture with `{end}`",
+        path.display(), outbox.display(), end = suggest!(DbUninstall, "--database", path.display())
+    )]
+    Captured { path: PathBuf, outbox: PathBuf },
     #[error("{} has classic outbox tables; convert them with `{migrate}`, which keeps all rows", path.display(), migrate = suggest!(DbMigrate))]
     Classic { path: PathBuf },
     /// A table has one of our names, but neither our layout nor the classic one.

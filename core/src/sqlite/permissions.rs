@@ -90,6 +90,27 @@ pub fn diagnose_permissions(database: &Path) -> Option<String> {
     })
 }
 
+/// Explains why this process must not open another user's database: the -wal and -shm files that it creates would make
+/// that user's writes fail. Returns `None` if they would not.
+pub fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
+    let database = database.canonicalize().ok()?;
+    let (file, dir) = (database.metadata().ok()?, parent_dir(&database).metadata().ok()?);
+    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    // A new file gets the mode of the database, and the group of the directory if that has the setgid bit.
+    let group = if dir.mode() & 0o2000 != 0 || cfg!(target_os = "macos") { dir.gid() } else { gid };
+    let is_writable = group == file.gid() && file.mode() & 0o060 == 0o060 || file.mode() & 0o066 == 0o066;
+    // As root, SQLite gives them to the owner of the database.
+    if uid == 0 || uid == file.uid() || is_writable {
+        return None;
+    }
+    let (owner, user) = (SystemAccounts.user_name(file.uid()), SystemAccounts.user_name(uid));
+    Some(format!(
+        "{} belongs to {owner}, who could not write the -wal and -shm files that {user} would create for it; run outboxd \
+         as {owner} or as root, or give the file and its directory a group of both users, with the modes g+rw and g+rwxs",
+        database.display()
+    ))
+}
+
 fn explain_denial(path: &Path, required: Access, action: &str, reference: Option<&Path>) -> Option<String> {
     let errno = rustix::fs::access(path, required).err()?;
     let shown = path.display();

@@ -26,6 +26,7 @@ use outboxd_core::maintenance::dev::DevDirectory;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::feed::Feed;
 use outboxd_core::suggest;
+use outboxd_core::suggestion::Tenants;
 use screen::Screen;
 
 /// The time limit for the daemon's graceful shutdown, as for `run`.
@@ -71,6 +72,10 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
             "pass the path of one tenant's file to --database, or serve them all with `{run}`",
             run = suggest!(Run)
         )));
+    }
+    if load.capture_from.is_some() && load.database.is_none() {
+        // Without a configuration file, a suggested command must name the outbox.
+        LoadOptions { database: Some(context.database().into()), ..load.clone() }.target(Tenants::None).install();
     }
     let (database, has_stream) = (context.database(), context.config().nats.enabled);
     let directory = DevDirectory::of(database);

@@ -12,9 +12,12 @@ use outboxd_core::capture::external::report::{self, Report};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::statistics::CaptureStats;
+use outboxd_core::schema::migration_tools;
 use outboxd_core::sqlite::connection::Access;
-use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
+
+const CHANGE_LOG: &str = "change log";
 
 /// Returns nothing if the database or the captures cannot be read, which other checks report.
 pub(super) fn check(database: &Path) -> Vec<Finding> {
@@ -22,37 +25,37 @@ pub(super) fn check(database: &Path) -> Vec<Finding> {
 }
 
 /// Checks the application's file of a capture from another file.
-fn change_log(report: &Report) -> Finding {
-    const NAME: &str = "change log";
+fn change_log(report: &Report) -> Vec<Finding> {
     let path = report.application_path();
-    let read = |conn: Connection| Ok((report.unread(&conn)?, report.outdated(&conn)?));
-    let wait = || format!("keep the daemon running; `{}` shows its progress", suggest!(Status));
-    match report::open_application(path, Access::Read).and_then(read) {
-        Err(error) => {
-            Finding::fail(NAME, chain(&error), "remove the cause; the daemon retries, and then sends what has changed")
-        }
-        Ok((None, _)) => Finding::warn(
-            NAME,
-            format!("{}: the log has a gap, so the tables must be compared", path.display()),
-            wait(),
-        ),
-        Ok((Some(unread), _)) if unread >= LONG_LOG_ROWS => {
-            Finding::warn(NAME, format!("{}: {}", path.display(), count(unread, "unread row")), wait())
-        }
-        Ok((Some(unread), outdated)) => {
-            let changed = if outdated.is_empty() {
-                String::new()
-            } else {
-                format!("; the daemon has yet to follow {}", abridged(&outdated))
-            };
-            Finding::ok(NAME, format!("{}: {}{changed}", path.display(), count(unread, "unread row")))
-        }
+    let read = |conn: Connection| {
+        let tools = migration_tools::find_for_log(&conn)?;
+        let advice = tools.iter().map(|tool| Finding::ok("migration tool", format!("not checked; {tool}")));
+        Ok([backlog(path, report.unread(&conn)?, &report.outdated(&conn)?)].into_iter().chain(advice).collect())
+    };
+    report::open_application(path, Access::Read).and_then(read).unwrap_or_else(|error| {
+        let fix = "remove the cause; the daemon retries, and then sends what has changed";
+        vec![Finding::fail(CHANGE_LOG, report::describe_failure(&error, path), fix)]
+    })
+}
+
+/// `unread` is `None` if the log has a gap.
+fn backlog(path: &Path, unread: Option<u64>, outdated: &[String]) -> Finding {
+    let state =
+        unread.map_or("it has a gap, so the daemon compares the tables".into(), |rows| count(rows, "unread row"));
+    let detail = format!("{}: {state}", path.display());
+    if unread.is_some_and(|rows| rows >= LONG_LOG_ROWS) {
+        let fix = format!("keep the daemon running; `{}` shows its progress", suggest!(Status));
+        Finding::warn("unread changes", detail, fix)
+    } else if outdated.is_empty() {
+        Finding::ok(CHANGE_LOG, detail)
+    } else {
+        Finding::ok(CHANGE_LOG, format!("{detail}; the daemon has yet to follow {}", abridged(outdated)))
     }
 }
 
 fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     const NAME: &str = "captured columns";
-    let mut found = Vec::from_iter(Report::read(conn)?.map(|report| change_log(&report)));
+    let mut found = Report::read(conn)?.map(|report| change_log(&report)).unwrap_or_default();
     let stats = CaptureStats::read(conn)?;
     for skipped in stats.skipped.iter().filter(|table| !table.is_named) {
         found.push(Finding::ok("skipped tables", format!("{}: {}", skipped.table, skipped.reason)));

@@ -11,6 +11,7 @@ use crate::cli::render::{bytes, duration};
 use crate::config::{Apply, Checkpoint, Config};
 use crate::control::problems;
 use crate::limits::WAL_WARN_BYTES;
+use outboxd_core::capture::external::report as external;
 use outboxd_core::event::time;
 use outboxd_core::inbox::sql;
 use outboxd_core::maintenance::check::{self, Finding, Level};
@@ -84,7 +85,10 @@ fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>)
         Err(error) => return Err(error),
     };
     findings.extend(check_handlers(context.config(), &conn));
-    findings.extend(application_settings(&conn)?);
+    // No application writes to the outbox of an external capture.
+    if external::application_path(&conn)?.is_none() {
+        findings.extend(application_settings(&conn)?);
+    }
     Ok((findings, diagnostics))
 }
 
@@ -125,6 +129,7 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
         }
         StoreError::NoFile { .. } => format!("run `{init}`, or correct database.path", init = suggest!(DbInit)),
         StoreError::NoTables { .. } => suggest!(DbInit).to_string(),
+        StoreError::Captured { outbox, .. } => format!("run `{}`", suggest!(Doctor, "--database", outbox.display())),
         StoreError::Classic { .. } => format!(
             "run `{dry_run}`, then `{migrate}`",
             dry_run = suggest!(DbMigrate, "--dry-run"),

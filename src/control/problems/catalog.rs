@@ -102,9 +102,9 @@ catalog! {
     CaptureOutdated { problems: &'a DatabaseProblems } =>
         "capture_outdated", Capture, WARN, Check::probed("captured tables", Warn), Some(Warning);
     CaptureStopped { why: &'a str } =>
-        "capture_stopped", Capture, FAIL, Check::new("capture", Fail), None;
+        "capture_stopped", Capture, FAIL, Check::probed("change log", Fail), None;
     CaptureBehind { unread: u64 } =>
-        "capture_behind", Capture, WARN, Check::probed("change log", Warn), None;
+        "capture_behind", Capture, WARN, Check::probed("unread changes", Warn), None;
     /// Tables that are declared by name are not captured.
     TablesSkipped { tables: &'a [SkippedTable] } =>
         "tables_skipped", Capture, WARN, Check::new("declared tables", Warn), Some(Warning);
@@ -453,6 +453,7 @@ impl Problem<'_> {
                     format!("{} not captured as declared", count_with(reasons.len() as u64, "table is", "tables are"));
                 Description::new(&headline, shortlist(reasons.iter()).join(". "))
                     .in_list(format!("{headline}: {}", reasons[0]))
+                    .in_doctor(shortlist(reasons.iter()).join(". "), "change the table or its declaration")
             }
             Self::DiskLow { free } => Description::new(
                 "The disk is nearly full",

@@ -2,7 +2,6 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::declared::SkippedTable;
@@ -29,17 +28,29 @@ pub struct CaptureStatus {
     pub log: Option<CaptureLog>,
 }
 
-/// Columns that are not published until an operator runs one of the two commands.
+/// Columns that are not published until an operator decides.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct WithheldColumns {
     /// The captured table.
     pub table: String,
     /// The names of the columns.
     pub columns: Vec<String>,
-    /// The command that publishes them, or for a declared capture the setting.
+    /// The command that publishes them. Empty for a declared capture.
     pub include_command: String,
-    /// The command that excludes them for good.
+    /// The command that excludes them for good. Empty for a declared capture.
     pub exclude_command: String,
+    /// Present for a declared capture, which the configuration decides about.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<WithheldSettings>,
+}
+
+/// The two choices for the `[[capture.table]]` of a table with withheld columns.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WithheldSettings {
+    /// The value of `include` that publishes them.
+    pub include: Vec<String>,
+    /// The value of `exclude` that excludes them for good.
+    pub exclude: Vec<String>,
 }
 
 impl CaptureStatus {
@@ -52,14 +63,17 @@ impl CaptureStatus {
 impl WithheldColumns {
     fn new(WithheldTable { table, columns, exclude, declared, .. }: &WithheldTable) -> Self {
         if let Some(options) = declared {
-            let setting = |key: &str, listed: &Option<Vec<String>>| {
-                let (name, columns) =
-                    (Value::from(table.as_str()), Value::from_iter(listed.iter().flatten().chain(columns).cloned()));
-                format!("set {key} = {columns} in a [[capture.table]] with name = {name}, and reload")
+            let extended = |listed: &Option<Vec<String>>| [listed.as_deref().unwrap_or_default(), columns].concat();
+            return Self {
+                table: table.clone(),
+                columns: columns.clone(),
+                include_command: String::new(),
+                exclude_command: String::new(),
+                settings: Some(WithheldSettings {
+                    include: extended(&options.include),
+                    exclude: extended(&options.exclude),
+                }),
             };
-            let (include_command, exclude_command) =
-                (setting("include", &options.include), setting("exclude", &options.exclude));
-            return Self { table: table.clone(), columns: columns.clone(), include_command, exclude_command };
         }
         // --exclude replaces the list, so the command must repeat the columns that are excluded already.
         let excluded = [exclude.as_slice(), columns].concat();
@@ -68,6 +82,7 @@ impl WithheldColumns {
             columns: columns.clone(),
             include_command: suggest!(CaptureAdd, table, "--include", columns.join(",")).to_string(),
             exclude_command: suggest!(CaptureAdd, table, "--refresh", "--exclude", excluded.join(",")).to_string(),
+            settings: None,
         }
     }
 }

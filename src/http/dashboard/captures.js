@@ -26,6 +26,17 @@ import { scopedCommand } from "./scope.js";
  * @property {boolean} missed
  * @property {Backfill} backfill
  * @property {{ refresh: ?string, include: ?string, exclude: ?string, backfill: string }} commands
+ *
+ * @typedef {object} Status The member `capture` of `/v1/status`.
+ * @property {{ table: string, settings?: Settings }[]} withheld
+ * @property {{ table: string, reason: string }[]} [skipped]
+ * @property {{ database: string, comparing: Comparison[] }} [external]
+ * @property {{ problem: string }} [log]
+ *
+ * @typedef {{ include: string[], exclude: string[] }} Settings
+ * @typedef {{ table: string, rows: number, total: ?number, events: number }} Comparison
+ *
+ * @typedef {Capture & { settings?: Settings, comparison?: Comparison, isStopped: boolean }} Card
  */
 
 const REASONS = {
@@ -46,42 +57,62 @@ const GROUPS = { key: "Key", published: "Published", pending: "Awaiting refresh"
 /**
  * Shows the page.
  * @param {HTMLElement} root
- * @param {{ tables: Capture[] }} data
+ * @param {{ tables: Capture[], daemon: ?{ capture: Status } }} data
  */
-export function captures(root, { tables }) {
-  const lead = "Tables whose changes become events. Those that need attention come first.";
-  const sorted = tables.toSorted((a, b) => Number(warning(b) !== null) - Number(warning(a) !== null));
+export function captures(root, { tables, daemon }) {
+  const { withheld = [], skipped = [], external, log } = daemon?.capture ?? {};
+  const of = external ? ` of ${external.database}` : "";
+  const lead = `Tables${of} whose changes become events. Those that need attention come first.`;
+  const cards = tables.map((capture) => ({
+    ...capture,
+    settings: withheld.find(({ table }) => table === capture.table)?.settings,
+    comparison: external?.comparing.find(({ table }) => table === capture.table),
+    isStopped: Boolean(log?.problem),
+  }));
+  const sorted = cards.toSorted((a, b) => Number(warning(b) !== null) - Number(warning(a) !== null));
+  const body = () => (tables.length > 0 ? h("div", { class: "cards" }) : intro(Boolean(external)));
   fill(root, [
-    ["title", null, () => heading("Captures", lead)],
-    ["tables", sorted.map(({ table }) => table), () => (tables.length > 0 ? h("div", { class: "cards" }) : intro())],
+    ["title", lead, () => heading("Captures", lead)],
+    ["tables", [Boolean(external), sorted.map(({ table }) => table)], body],
+    ["skipped", skipped, () => skippedTables(skipped)],
   ]);
   // Each card is rebuilt on its own, so that a running backfill does not clear a selection in another one.
   const parts = sorted.map((capture) => [capture.table, capture, card]);
   if (parts.length > 0) fill(root.querySelector(".cards"), parts);
 }
 
-function intro() {
+/** @param {boolean} isExternal */
+function intro(isExternal) {
+  const start = isExternal ? "list it in `capture.tables`." : "run";
   return h(
     "div",
     { class: "empty" },
     h("p", {}, "No tables are captured."),
-    h("p", { class: "note" }, "Capturing a table turns its inserts, updates and deletes into events. To start, run"),
-    command("outboxd capture add TABLE"),
+    h("p", { class: "note" }, prose(`Capturing a table turns its inserts, updates and deletes into events. To start, ${start}`)),
+    !isExternal && command("outboxd capture add TABLE"),
   );
+}
+
+/** @param {{ table: string, reason: string }[]} skipped */
+function skippedTables(skipped) {
+  const items = skipped.map(({ table, reason }) => h("li", {}, h("code", {}, table), ": ", prose(reason)));
+  return h("section", { hidden: items.length === 0 }, h("h2", {}, "Skipped tables"), h("ul", {}, items));
 }
 
 /**
  * Returns the label and the class of a table's most urgent problem.
- * @param {Capture} capture
+ * @param {Card} capture
  * @returns {?[string, string]}
  */
-function warning({ drift, missed, columns }) {
+function warning({ drift, missed, columns, comparison, isStopped }) {
+  if (isStopped) return ["stopped", "failed"];
   if (drift) return ["drift", "failed"];
   if (missed) return ["needs backfill", "pending"];
+  if (comparison) return ["comparing", "pending"];
   return columns.some(({ state }) => state === "withheld") ? ["columns withheld", "pending"] : null;
 }
 
-/** @param {Capture} capture */
+/** @param {Card} capture */
 function card(capture) {
   const [label, kind] = warning(capture) ?? ["up to date", "published"];
   const groups = Object.entries(GROUPS).map(([state, title]) => {
@@ -96,6 +127,7 @@ function card(capture) {
       "dl",
       { class: "whole" },
       drift(capture),
+      comparison(capture),
       section("Events", h("p", {}, h("code", {}, `${capture.type}.*`), ` with ${IMAGES[capture.image]}`)),
       groups,
       withheld(capture),
@@ -127,13 +159,27 @@ function drift({ drift, commands }) {
   return section("Drift", h("p", {}, prose(drift.detail)), command(commands.refresh, "To fix it:"));
 }
 
-/** @param {Capture} capture */
-function withheld({ columns, commands }) {
+/** @param {Card} capture */
+function comparison({ comparison }) {
+  if (!comparison) return null;
+  const { rows, total, events } = comparison;
+  const read = total === null ? count(rows, "row") : `${number(rows)} of ${count(total, "row")}`;
+  return section("Comparison", h("p", {}, `${read} read, ${count(events, "event")}`));
+}
+
+/** @param {Card} capture */
+function withheld({ table, columns, commands, settings }) {
   const items = columns.flatMap(({ name, reason }) =>
     reason ? [h("li", {}, h("code", {}, name), `: ${REASONS[reason]}`)] : [],
   );
   if (items.length === 0) return null;
-  const choices = [command(commands.include, "To publish:"), command(commands.exclude, "To exclude permanently:")];
+  /** @param {keyof Settings} key */
+  const choice = (key) => (settings ? `${key} = ${JSON.stringify(settings[key])}` : commands[key]);
+  const choices = [
+    settings && h("p", {}, prose(`Set one of these in a \`[[capture.table]]\` with \`name = ${JSON.stringify(table)}\`, and reload.`)),
+    command(choice("include"), "To publish:"),
+    command(choice("exclude"), "To exclude permanently:"),
+  ];
   return section("Withheld", h("ul", {}, items), choices);
 }
 

@@ -41,7 +41,10 @@ export function headline(status, found, { publishes }) {
   const { value: pending, webhook } = furthestBehind(status, "pending");
   if (pending > 0) return ["good", `Healthy: ${count(pending, "event")} pending${webhook && ` at webhook ${webhook}`}`];
   if (status.outbox.published + status.inbox.processed === 0) {
-    return ["good", "Ready: the outbox is empty", "`outboxd capture add TABLE` creates an event for every change to a table."];
+    const hint = status.capture.external
+      ? `Changes to the captured tables of ${status.capture.external.database} will appear here.`
+      : "`outboxd capture add TABLE` creates an event for every change to a table.";
+    return ["good", "Ready: the outbox is empty", hint];
   }
   return ["good", `Healthy: all events are ${status.nats.enabled ? "published" : "delivered"}`];
 }

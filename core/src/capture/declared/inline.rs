@@ -10,6 +10,7 @@ use rusqlite::{Connection, Transaction};
 use super::{Declarations, SkippedTable, Survey};
 use crate::capture::backfill::{self, BackfillKind};
 use crate::capture::drift::Drift;
+use crate::capture::external::report;
 use crate::capture::installed::InstalledTriggers;
 use crate::capture::spec::{CaptureSpec, contains};
 use crate::capture::triggers::TriggerPlan;
@@ -71,6 +72,10 @@ impl Differences {
 
     /// Returns the survey that the database should have once the tables are applied, if it differs from the stored one.
     pub fn changed_survey(&self, conn: &Connection, declarations: &Declarations) -> Result<Option<Option<Survey>>> {
+        // The survey of another file belongs to the reader of its log.
+        if report::application_path(conn)?.is_some() {
+            return Ok(None);
+        }
         let stored = Survey::read(conn)?;
         let survey = if declarations.is_empty() {
             None

@@ -19,8 +19,9 @@ use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
 use crate::capture::published::PublishedTable;
 use crate::capture::{CaptureInfo, split_rejection, table};
 use crate::outbox::audit;
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
+use crate::sqlite::error::{Result, Step, StoreError, chain};
+use crate::sqlite::permissions;
 use crate::sqlite::sql_text::quote;
 use crate::suggest;
 use crate::suggestion::spelling::did_you_mean;
@@ -56,13 +57,24 @@ pub fn application_path(own: &Connection) -> Result<Option<PathBuf>> {
     Ok(Source::read(own)?.map(|source| source.path))
 }
 
-/// Returns the file of the outbox that captures from this database, if there is one.
+/// Returns the file of the outbox that captures from this database, if there is one. A copy of a captured file has its
+/// log, but no outbox.
 pub fn outbox_path(application: &Connection) -> Result<Option<PathBuf>> {
-    Ok(log::marker(application)?.map(|(marker, _)| marker.outbox))
+    let marker = log::marker(application)?.map(|(marker, _)| marker);
+    Ok(marker
+        .filter(|marker| FileIdentity::from_path(&marker.application) == file_of(application))
+        .map(|marker| marker.outbox))
+}
+
+fn file_of(conn: &Connection) -> Option<FileIdentity> {
+    FileIdentity::from_path(Path::new(conn.path()?))
 }
 
 /// Opens the application's file without changing its journal mode.
 pub fn open_application(path: &Path, access: Access) -> Result<Connection> {
+    if let Some(why) = permissions::diagnose_foreign_sidecars(path) {
+        return Err(StoreError::NoAccess { why });
+    }
     connection::open_without_conversion(path, access, &ConnectionSettings::default())
         .map_err(|error| explain(error, path))
 }
@@ -78,6 +90,14 @@ pub(crate) fn explain(error: StoreError, path: &Path) -> StoreError {
             unsuitable("it is damaged; check it with PRAGMA integrity_check, or restore a backup")
         }
         other => other,
+    }
+}
+
+/// Describes an error of a capture so that it names the application's file.
+pub fn describe_failure(error: &StoreError, path: &Path) -> String {
+    match error {
+        StoreError::Unsuitable { .. } | StoreError::NotADatabase { .. } | StoreError::NoAccess { .. } => chain(error),
+        _ => format!("while capturing {}: {}", path.display(), chain(error)),
     }
 }
 
@@ -166,9 +186,12 @@ impl Report {
     }
 
     pub(crate) fn list(&self) -> Vec<CaptureInfo> {
-        self.records()
-            .map(|record| CaptureInfo::new(record.table.clone(), record.spec.clone(), self.fault(record)))
-            .collect()
+        let path = self.application_path();
+        let missing = (path.try_exists().ok() == Some(false)).then(|| format!("{} does not exist", path.display()));
+        let describe = |record: &Record| {
+            CaptureInfo::new(record.table.clone(), record.spec.clone(), missing.clone().or(self.fault(record)))
+        };
+        self.records().map(describe).collect()
     }
 
     pub(crate) fn overview(&self, own: &Connection) -> Result<Vec<CaptureOverview>> {
@@ -238,9 +261,13 @@ impl Report {
         })
     }
 
-    /// Returns whether the log in the application's file is this outbox's, or nobody's.
-    pub fn owns(&self, application: &Connection) -> Result<bool> {
-        Ok(log::marker(application)?.is_none_or(|(marker, _)| marker.owner == self.0.source.owner))
+    /// Returns whether the log in the application's file is this outbox's, or nobody's. A copy of the outbox does not own
+    /// the log of the original.
+    pub fn owns(&self, own: &Connection, application: &Connection) -> Result<bool> {
+        let is_elsewhere =
+            |outbox: &Path| FileIdentity::from_path(outbox).is_some_and(|file| Some(file) != file_of(own));
+        let marker = log::marker(application)?;
+        Ok(marker.is_none_or(|(marker, _)| marker.owner == self.0.source.owner && !is_elsewhere(&marker.outbox)))
     }
 
     /// Returns the captured tables that the application has changed since the daemon last looked.

@@ -162,7 +162,7 @@ fn comparisons(conn: &Connection) -> Result<Vec<(i64, Comparison)>> {
     Ok(all)
 }
 
-pub(super) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
+pub(crate) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
     for table in ddl::LOG_TABLES {
         if schema::stored_sql(tx, table.name)?.is_none() {
             tx.execute_batch(table.sql).step(WRITE)?;

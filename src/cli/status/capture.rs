@@ -1,0 +1,79 @@
+//! The lines of `status` about captured tables.
+
+use serde_json::Value;
+
+use super::join;
+use crate::control::problems::ProblemKind;
+use crate::control::status::{CaptureStatus, Status, WithheldColumns};
+use crate::telemetry::humanize::{abridged, count};
+use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::report::ComparisonProgress;
+use outboxd_core::suggest;
+
+/// The most tables that are described one by one, among those that are skipped or have withheld columns.
+const TABLES_SHOWN: usize = 5;
+
+/// A label and its text.
+type Line = (&'static str, String);
+
+pub(super) fn lines(status: &Status) -> Vec<Line> {
+    let CaptureStatus { missed, withheld, skipped, external, log } = &status.capture;
+    let mut lines = Vec::new();
+    if let Some(external) = external {
+        let tables = format!("{} of {}", count(external.tables, "table"), external.database);
+        let log = log.as_ref().filter(|log| log.problem.is_empty());
+        let unread = log.map(|log| format!("{} in the change log", count(log.unread, "unread row")));
+        lines.push(("capture", join(&[&tables, &unread.unwrap_or_default()])));
+        lines.extend(comparing(&external.comparing));
+    }
+    lines.extend(skipped_tables(skipped));
+    // An earlier release reports missed changes as a problem only for an hour.
+    let is_listed = status.troubles.iter().any(|problem| problem.kind == Some(ProblemKind::ChangesMissed));
+    if !missed.is_empty() && !is_listed && status.database.problems.uncaptured.is_empty() {
+        let backfill = suggest!(CaptureBackfill, "--missed");
+        lines.push(("missed", format!("changes to {} may have no event; run `{backfill}`", abridged(missed))));
+    }
+    lines.extend(withheld.iter().take(TABLES_SHOWN).flat_map(withheld_columns));
+    if withheld.len() > TABLES_SHOWN {
+        let others = count((withheld.len() - TABLES_SHOWN) as u64, "more table");
+        lines.push(("withheld", format!("columns of {others}; see `{}`", suggest!(CaptureList))));
+    }
+    lines
+}
+
+fn comparing(tables: &[ComparisonProgress]) -> Option<Line> {
+    let (first, others) = tables.split_first()?;
+    let total = first.total.map_or(String::new(), |total| format!(" of {total}"));
+    let progress = format!("{}: {}{total} rows read", first.table, first.rows);
+    let waiting = (!others.is_empty()).then(|| format!("{} to follow", count(others.len() as u64, "table")));
+    Some(("comparing", join(&[&progress, &count(first.events, "event"), &waiting.unwrap_or_default()])))
+}
+
+/// Tables that are declared by name are left out, because they are reported as a problem.
+fn skipped_tables(skipped: &[SkippedTable]) -> Vec<Line> {
+    let mut tables = skipped.iter().filter(|table| !table.is_named);
+    let describe = |skipped: &SkippedTable| ("skipped", format!("{}: {}", skipped.table, skipped.reason));
+    let mut lines = Vec::from_iter(tables.by_ref().take(TABLES_SHOWN).map(describe));
+    let others = Vec::from_iter(tables.map(|skipped| skipped.table.as_str()));
+    if !others.is_empty() {
+        lines.push(("skipped", format!("{}; `{}` says why", others.join(", "), suggest!(Doctor))));
+    }
+    lines
+}
+
+fn withheld_columns(withheld: &WithheldColumns) -> [Line; 3] {
+    let WithheldColumns { table, columns, include_command, exclude_command, settings } = withheld;
+    let setting = |key: &str, columns: &[String]| {
+        let (columns, name) = (Value::from(columns), Value::from(table.as_str()));
+        format!("set {key} = {columns} in a [[capture.table]] with name = {name}, and reload")
+    };
+    let (include, exclude) = match settings {
+        Some(settings) => (setting("include", &settings.include), setting("exclude", &settings.exclude)),
+        None => (include_command.clone(), exclude_command.clone()),
+    };
+    [
+        ("withheld", format!("{table}: {} (not published, may hold a secret)", columns.join(", "))),
+        ("", format!("to publish: {include}")),
+        ("", format!("to exclude: {exclude}")),
+    ]
+}

@@ -1,0 +1,62 @@
+//! Writes the notices of the log reader to the daemon's log.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use outboxd_core::capture::external::{Findings, Notice};
+use outboxd_core::suggest;
+
+/// Logs the notices of one step. Tables share a line, because repeated messages are suppressed.
+pub(super) fn log(notices: Vec<Notice>, application: &Path) {
+    let database = application.display();
+    let mut changes = BTreeMap::<&str, Vec<String>>::new();
+    let (mut skipped, mut withheld) = (Vec::new(), Vec::new());
+    for notice in notices {
+        let mut changed = |how, table| changes.entry(how).or_default().push(table);
+        match notice {
+            Notice::Captured { table } => changed("capturing tables", table),
+            Notice::Updated { table, was_captured: true } => changed("updated the triggers of changed tables", table),
+            Notice::Updated { table, was_captured: false } => changed("restored missing triggers", table),
+            Notice::Removed { table } => changed("stopped capturing tables", table),
+            Notice::Skipped(table) => skipped.push(format!("{}: {}", table.table, table.reason)),
+            Notice::Withheld { table, columns } => {
+                withheld.extend(columns.iter().map(|column| format!("{table}.{column}")))
+            }
+            Notice::Compared { table, findings } => log_comparison(&table, findings),
+            Notice::Converted => tracing::info!(%database, "converted the application's file to WAL mode"),
+            Notice::Gap => {
+                tracing::warn!(%database, "the change log has a gap, as after a reset or a restore; comparing all tables")
+            }
+            Notice::TakenOver => tracing::warn!(
+                %database,
+                "the change log belonged to an outbox that is gone; run `{}` to send every row",
+                suggest!(CaptureBackfill, "--missed")
+            ),
+            Notice::Advice(advice) => {
+                tracing::warn!("keep migrations from dropping the table outboxd_changes. {advice}")
+            }
+        }
+    }
+    for (how, tables) in changes {
+        tracing::info!(tables = tables.join(", "), "{how}");
+    }
+    if !skipped.is_empty() {
+        tracing::warn!(why = skipped.join(". "), "declared tables are skipped");
+    }
+    if !withheld.is_empty() {
+        let columns = withheld.join(", ");
+        tracing::warn!(columns, "columns that may hold a secret are withheld; see `{}`", suggest!(Status));
+    }
+}
+
+fn log_comparison(table: &str, findings: Findings) {
+    let Findings { rows, created, updated, deleted, snapshots, without_key } = findings;
+    if findings.events() > 0 {
+        tracing::info!(table, rows, created, updated, deleted, snapshots, "compared a table and wrote events");
+    } else if rows > 0 {
+        tracing::info!(table, rows, "compared a table; no row needs an event");
+    }
+    if without_key > 0 {
+        tracing::warn!(table, rows = without_key, "rows whose key is NULL have no events; give them a key");
+    }
+}
