@@ -1,6 +1,7 @@
 //! Tests of the configuration: the default file, parsing, relations between keys, overrides, file discovery and
 //! reloads.
 
+mod capture;
 mod limits;
 mod parser;
 mod paths;
@@ -44,14 +45,15 @@ fn warnings(text: &str) -> Vec<String> {
 
 /// Returns whether the default configuration has a value for this key.
 fn is_in_defaults(key: &Key) -> bool {
-    !key.path.starts_with("webhook.")
+    !key.path.starts_with("webhook.") && !key.path.starts_with("capture.table.")
 }
 
 /// Returns a file that sets `key` to `value`, and otherwise only what its table requires.
 fn file_with(key: &Key, value: &str) -> String {
     let url = if key.path == "webhook.url" { ("webhook.url_file", "'url'") } else { ("webhook.url", "'https://a'") };
-    let others =
-        [("webhook.name", "'a'"), url].into_iter().filter(|(path, _)| !is_in_defaults(key) && *path != key.path);
+    let required = [("webhook.name", "'a'"), url, ("capture.table.name", "'a'")];
+    let is_in_table = |path: &str| path.rsplit_once('.').is_some_and(|(table, _)| key.path.starts_with(table));
+    let others = required.into_iter().filter(|(path, _)| is_in_table(path) && *path != key.path);
     others.chain([(key.path, value)]).map(|(path, value)| format!("{path} = {value}\n")).collect()
 }
 
@@ -94,11 +96,15 @@ fn reference() -> String {
     for table in tables() {
         let heading = match table {
             "" => "Top level".to_owned(),
-            "webhook" => format!("[[{table}]]"),
+            "webhook" | "capture.table" => format!("[[{table}]]"),
             _ => format!("[{table}]"),
         };
         let keys = KEYS.iter().filter(|key| key.split().0 == table);
-        text += &reference_table(&heading, keys, |key| format!("`{}`", key.env_var()));
+        let variable = |key: &Key| match key.split().0 {
+            "capture.table" => "none".into(),
+            _ => format!("`{}`", key.env_var()),
+        };
+        text += &reference_table(&heading, keys, variable);
         if table == "inbox" {
             text += &reference_table("[[inbox.handler]]", HANDLER_KEYS.iter(), |_| "none".into());
         }
@@ -171,7 +177,7 @@ fn every_field_of_the_configuration_is_a_key() {
     fields.retain(|field| !KEYS.iter().any(|key| key.path == field));
     assert_eq!(
         fields,
-        ["tenant", "pattern_path", "webhooks", "more_inboxes"],
+        ["tenant", "pattern_path", "webhooks", "more_inboxes", "capture.table"],
         "only the fields of `for_tenant` and the lists of repeated tables may lack a key"
     );
 }
@@ -191,7 +197,10 @@ fn examples_in_config_toml_are_valid_when_uncommented() {
     let (name, url) = ("billing".to_owned(), "https://example.com".to_owned());
     let loaded = parse(&example("[[webhook]]").replace("\nurl = \"\"", &format!("\nurl = '{url}'"))).unwrap();
     assert_eq!(loaded.config.webhooks, [config::Webhook { name, url, ..Default::default() }]);
-    assert_eq!(loaded.origins.len(), KEYS.iter().filter(|key| !is_in_defaults(key)).count());
+    assert_eq!(loaded.origins.len(), KEYS.iter().filter(|key| key.path.starts_with("webhook.")).count());
+
+    let loaded = parse(&example("[[capture.table]]")).unwrap();
+    assert_eq!(loaded.config.capture.table[0].name, "users");
 }
 
 #[test]

@@ -2,7 +2,9 @@
 
 mod backfill;
 mod bench;
+mod declared;
 mod drift;
+mod external;
 mod options;
 mod resets;
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use outboxd_lab::application::EventGenerator;
 use outboxd_lab::node::Node;
 
-use super::support::{World, await_published, eventually, s};
+use super::support::{World, await_published, await_status, eventually, s};
 
 const NOBODY: u32 = 65_534;
 
@@ -122,6 +122,59 @@ fn daemon_drops_root_but_keeps_its_secrets_socket_and_low_port() {
     world.application(&node).commit(&events.take(20)).expect("committed");
     await_published(&node, 60, s(30));
     assert_eq!(node.stop(s(20)).expect("the daemon exits").code(), Some(0), "{}", node.log());
+}
+
+#[test]
+fn daemon_runs_as_the_owner_of_a_captured_file_and_waits_while_that_is_read_only() {
+    let world = World::new();
+    chmod(world.path(), 0o711);
+    let mut node = world.bare_node("shop");
+    let (file, script) = (
+        node.database(),
+        "PRAGMA journal_mode = wal; CREATE TABLE notes (id INTEGER PRIMARY KEY); INSERT INTO notes VALUES (1)",
+    );
+    rusqlite::Connection::open(&file).expect("opened").execute_batch(script).expect("executed");
+    for path in [node.dir(), &file] {
+        chown(path, Some(NOBODY), Some(NOBODY)).expect("chown");
+    }
+    chmod(&file, 0o444);
+    node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["notes"]);
+    node.set("capture.backfill", true).start().expect("up");
+    assert_eq!(proc_status(&mut node, "Uid:"), "65534 65534 65534 65534", "{}", node.log());
+    await_status(&node, "the reason", s(30), |status| {
+        status["capture"]["log"]["problem"].as_str().is_some_and(|problem| problem.contains("with mode 0444"))
+    });
+    assert!(!node.dir().join("app.db-shm").exists());
+    chmod(&file, 0o644);
+    await_status(&node, "the row", s(30), |status| status["outbox"]["published"] == 1);
+}
+
+#[test]
+fn another_users_file_is_opened_only_if_its_sidecars_stay_writable() {
+    let world = World::new();
+    chmod(world.path(), 0o711);
+    let mut node = world.bare_node("shop");
+    let dir = world.path().join("application");
+    let file = dir.join("shop.db");
+    std::fs::create_dir(&dir).expect("a directory");
+    let script = "PRAGMA journal_mode = wal; CREATE TABLE notes (id INTEGER PRIMARY KEY)";
+    chown(node.dir(), Some(NOBODY), Some(NOBODY)).expect("chown");
+    node.set("database.path", "outboxd.db").set("capture.database", file.display().to_string());
+    node.set("capture.tables", vec!["notes"]).write_config().expect("written");
+    node.init(&[]).expect("db init");
+    // Without the application's file, the daemon switches to the owner of its own.
+    node.start().expect("up");
+    let new = dir.join("new.db");
+    rusqlite::Connection::open(&new).expect("opened").execute_batch(script).expect("executed");
+    chmod(&dir, 0o777);
+    chmod(&new, 0o664);
+    std::fs::rename(&new, &file).expect("renamed");
+    await_status(&node, "the reason", s(30), |status| {
+        status["capture"]["log"]["problem"].as_str().is_some_and(|problem| problem.contains("could not write the -wal"))
+    });
+    assert!(!dir.join("shop.db-shm").exists());
+    chown(&file, None, Some(NOBODY)).expect("chown");
+    await_status(&node, "the capture", s(30), |status| status["capture"]["external"]["tables"] == 1);
 }
 
 #[test]

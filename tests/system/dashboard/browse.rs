@@ -77,6 +77,27 @@ fn captures_page_follows_migrations_and_a_backfill() {
 }
 
 #[test]
+fn captures_page_shows_another_file_with_its_declarations() {
+    let mut fixture = Fixture::new();
+    let file = fixture.node.dir().join("shop.db");
+    let tables = "CREATE TABLE users (id INTEGER PRIMARY KEY, api_key TEXT); CREATE TABLE \"<b>log</b>\" (line TEXT)";
+    rusqlite::Connection::open(&file).expect("opened").execute_batch(tables).expect("executed");
+    fixture.node.stop(Duration::from_secs(30)).expect("stopped");
+    fixture.node.set("capture.database", "shop.db").set("capture.tables", vec!["*"]).start().expect("up");
+    fixture.address = format!("http://{}/", fixture.node.http_address().expect("an HTTP address"));
+    fixture.open_view("captures");
+    let browser = &fixture.browser;
+    browser.await_text("shop.db whose changes become events");
+    browser.await_text("<b>log</b>: it has no key");
+    browser.await_text(r#"include = ["api_key"]"#);
+    await_texts(browser, ".cards .badge", &["columns withheld"]);
+    assert_accessible(browser, &fixture.address, &[("captures", "Skipped tables")]);
+    std::fs::remove_file(file).expect("removed");
+    await_texts(browser, ".cards .badge", &["stopped"]);
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
 fn counts_filter_the_list_and_previews_need_a_key() {
     let fixture = Fixture::new();
     let browser = &fixture.browser;

@@ -1,0 +1,37 @@
+//! The declared captures.
+
+use std::path::Path;
+
+use super::{assert_one, parse, parse_env, problems, warnings};
+
+#[test]
+fn tables_and_their_options_become_declarations() {
+    let text = "[capture]\ndatabase = 'shop.db'\ntables = ['order*']\n\
+        [[capture.table]]\nname = 'users'\ntype = 'user'\nexclude = ['phone']\n[[capture.table]]\nname = 'tags'\n";
+    let capture = parse(text).unwrap().config.capture;
+    assert_eq!(capture.database.as_deref(), Some(Path::new("/srv/app/shop.db")));
+    let declarations = capture.declarations();
+    assert_eq!(["orders", "tags", "other"].map(|table| declarations.options_of(table).is_some()), [true, true, false]);
+    let users = declarations.options_of("Users").unwrap();
+    assert_eq!((users.aggregate_type.as_deref(), users.exclude), (Some("user"), Some(vec!["phone".into()])));
+    assert!(capture.inline_declarations().is_empty(), "the tables of outboxd's own file are not captured");
+}
+
+#[test]
+fn contradictions_are_refused() {
+    let with_database =
+        |path: &str| format!("database.path = '{path}'\ncapture.database = 'a.db'\ncapture.tables = ['*']");
+    assert_one(&problems(&with_database("a.db")), "", &["are the same file"]);
+    assert_one(&problems(&with_database("{tenant}.db")), "", &["cannot be used with {tenant}"]);
+    let twice = "[[capture.table]]\nname = 'users'\n[[capture.table]]\nname = 'Users'\n";
+    assert_one(&problems(twice), "4:", &["two [[capture.table]]"]);
+    assert_one(&problems("[[capture.table]]\nexclude = ['phone']\n"), "1:", &["name"]);
+}
+
+#[test]
+fn settings_without_effect_are_reported() {
+    assert_one(&warnings("capture.database = 'a.db'"), "1:", &["no table is declared"]);
+    let loaded = parse_env(&[("OUTBOXD_CAPTURE_TABLE_NAME", "users"), ("OUTBOXD_CAPTURE_TABLES", "a, b*")]).unwrap();
+    assert_eq!(loaded.config.capture.tables, ["a", "b*"]);
+    assert!(loaded.warnings[0].to_string().contains("can only be set in the file"), "{:?}", loaded.warnings);
+}

@@ -1,0 +1,95 @@
+//! Declared captures in the database that has the outbox, and the keys and tables that `capture add` chooses.
+
+use std::path::Path;
+
+use outboxd_lab::node::Node;
+use outboxd_lab::tenants::{FLAT, Tenants};
+use rusqlite::Connection;
+use serde_json::json;
+
+use super::{World, application, eventually, last_row, open, run, run_json, s};
+
+fn execute(file: &Path, sql: &str) {
+    let conn = Connection::open(file).expect("open database");
+    conn.busy_timeout(s(60)).and_then(|()| conn.execute_batch(sql)).expect(sql);
+}
+
+/// Waits until the stream has exactly these subjects, in any order.
+fn await_subjects(world: &World, node: &Node, expected: &[&str]) {
+    eventually("the events", s(60), || {
+        let messages = world.client().messages("EVENTS").unwrap_or_default();
+        let mut subjects = Vec::from_iter(messages.into_iter().map(|message| message.subject));
+        subjects.sort();
+        if subjects == expected { Ok(()) } else { Err(format!("{subjects:?}\n{}", node.log())) }
+    });
+}
+
+fn await_captured(node: &Node, expected: &[&str]) {
+    eventually("the captures", s(60), || {
+        let listed = run_json(node, "capture list --json");
+        let tables = Vec::from_iter(listed.as_array().into_iter().flatten().map(|capture| &capture["table"]));
+        if tables == expected.iter().collect::<Vec<_>>() { Ok(()) } else { Err(listed) }
+    });
+}
+
+#[test]
+fn daemon_applies_declarations_and_leaves_other_captures_alone() {
+    let world = World::new();
+    let mut node = world.bare_node("shop");
+    node.init(&[]).expect("db init");
+    let file = node.database();
+    for table in ["orders", "manual", "sessions", "_litestream_seq"] {
+        execute(&file, &format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY); INSERT INTO {table} VALUES (1)"));
+    }
+    run(&node, "capture add manual");
+    node.set("capture.tables", vec!["*"]).set("capture.skip_tables", vec!["sess*"]).start().expect("start daemon");
+    execute(&file, "INSERT INTO orders VALUES (2); CREATE TABLE later (id INTEGER PRIMARY KEY, api_token TEXT)");
+    execute(&file, "INSERT INTO later VALUES (1, 'secret')");
+    await_subjects(&world, &node, &["events.later.1.snapshot", "events.orders.2.created"]);
+    assert_eq!(last_row(&node), json!({"id": 1}));
+    await_captured(&node, &["later", "manual", "orders"]);
+
+    assert!(run(&node, "capture remove later --dry-run").contains("the daemon captures it again"));
+    node.set("capture.tables", vec!["later"]).write_config().expect("write config");
+    run(&node, "reload");
+    await_captured(&node, &["later", "manual"]);
+    const TRIGGERS: &str = "SELECT count(*) FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'orders'";
+    assert_eq!(application::query_i64(&file, TRIGGERS).expect("query"), 0);
+}
+
+#[test]
+fn new_tenant_file_is_initialized_only_if_it_has_a_declared_table() {
+    let world = World::new();
+    let mut node = world.bare_node("saas");
+    let tenants = Tenants::configure(&mut node, FLAT).expect("configure tenants");
+    node.set("capture.tables", vec!["orders"]).start().expect("start daemon");
+    execute(&tenants.path("other"), "CREATE TABLE cache (id INTEGER PRIMARY KEY)");
+    let untouched = std::fs::read(tenants.path("other")).expect("read file");
+    execute(&tenants.path("acme"), "CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)");
+    await_subjects(&world, &node, &["events.acme.orders.1.snapshot"]);
+    execute(&tenants.path("acme"), "DELETE FROM orders");
+    await_subjects(&world, &node, &["events.acme.orders.1.deleted", "events.acme.orders.1.snapshot"]);
+    assert!(std::fs::read(tenants.path("other")).expect("read file") == untouched);
+}
+
+#[test]
+fn unique_constraint_is_a_key_only_for_a_table_that_is_named() {
+    let world = World::new();
+    let node = world.bare_node("shop");
+    node.init(&[]).expect("db init");
+    let conn = open(&node);
+    conn.execute_batch(
+        "CREATE TABLE members (room TEXT NOT NULL, user TEXT NOT NULL, UNIQUE (room, user));
+        CREATE TABLE _litestream_seq (id INTEGER PRIMARY KEY, seq INTEGER);
+        CREATE TABLE orders (id INTEGER PRIMARY KEY)",
+    )
+    .expect("create tables");
+    let output = node.cli(&["capture", "add", "--all"]).expect("run command");
+    let text = output.stdout + &output.stderr;
+    assert!(text.contains("members --key room,user") && !text.contains("litestream"), "{text}");
+    await_captured(&node, &["orders"]);
+    run(&node, "capture add members");
+    conn.execute_batch("INSERT INTO members VALUES ('a', 'b')").expect("insert");
+    let id = application::query_string(&node.database(), "SELECT aggregate_id FROM outbox_events").expect("query");
+    assert_eq!(id, "a/b");
+}

@@ -1,0 +1,98 @@
+//! The commands that work for both kinds of capture, and the move from one kind to the other.
+
+use outboxd_lab::application;
+use serde_json::json;
+
+use super::super::run_json;
+use super::{Shop, TIMEOUT, run};
+use crate::support::webhooks::await_webhook;
+
+const OURS: &str = "SELECT count(*) FROM sqlite_master WHERE name GLOB 'outbox*'";
+
+#[test]
+fn list_and_backfill_work_with_and_without_the_daemon() {
+    let mut shop = Shop::start();
+    for is_running in [true, false] {
+        let listed = run_json(&shop.node, "capture list --json");
+        assert_eq!((&listed[0]["table"], &listed[0]["state"]), (&json!("notes"), &json!("ok")), "{listed}");
+        shop.run("capture backfill notes");
+        for command in ["capture add notes", "capture add --all", "capture remove notes", "capture refresh"] {
+            assert!(shop.refusal(command).contains("change capture.tables"), "{command}");
+        }
+        if is_running {
+            shop.node.stop(TIMEOUT).expect("stop");
+        }
+    }
+    shop.node.start().expect("start daemon");
+    shop.assert_events(1, &["notes.snapshot 1", "notes.snapshot 1"]);
+}
+
+#[test]
+fn maintenance_without_triggers_is_followed_by_a_comparison() {
+    let shop = Shop::start();
+    let script = "import sqlite3; c = sqlite3.connect('app.db')
+assert not c.execute(\"SELECT 1 FROM sqlite_master WHERE type = 'trigger'\").fetchall()
+c.executescript('DELETE FROM notes')";
+    let output = shop.node.cli(&["maintenance", "--drop-triggers", "--", "python3", "-c", script]);
+    output.expect("run command").ok().expect("exit code 0");
+    shop.assert_events(1, &["notes.deleted 1"]);
+}
+
+#[test]
+fn uninstall_keeps_unread_changes_and_then_leaves_the_file_as_it_was() {
+    let mut shop = Shop::start();
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.execute("UPDATE notes SET body = 'unread'");
+    assert!(shop.refusal("db uninstall --yes").contains("nothing was removed"));
+    assert!(shop.refusal("db uninstall --yes --database app.db").contains("outboxd.db captures this file"));
+    shop.node.start().expect("start daemon");
+    shop.assert_events(1, &["notes.updated 1"]);
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.run("db uninstall --yes");
+    assert_eq!(shop.count(OURS), 0);
+    shop.execute("UPDATE notes SET body = 'alone'");
+    shop.node.start().expect("start daemon");
+    shop.execute("INSERT INTO notes VALUES (2, 'captured again')");
+    shop.assert_events(2, &["notes.created 2"]);
+}
+
+#[test]
+fn commands_on_the_applications_file_point_to_its_outbox_and_a_copy_is_on_its_own() {
+    let shop = Shop::start();
+    for command in ["status --database app.db", "db init app.db"] {
+        assert!(shop.refusal(command).contains("outboxd.db; pass that file with --database"), "{command}");
+    }
+    shop.run("db backup staging-outbox.db");
+    assert!(shop.run("db uninstall --yes --force --database staging-outbox.db").contains("belong to another outbox"));
+    let copy = shop.node.dir().join("staging.db");
+    shop.execute(&format!("VACUUM INTO '{}'", copy.display()));
+    shop.run("db uninstall --yes --database staging.db");
+    assert_eq!(application::query_i64(&copy, OURS).expect("query"), 0);
+    shop.execute("DELETE FROM notes");
+    shop.assert_events(1, &["notes.deleted 1"]);
+    assert!(!shop.node.log().contains("has a gap"), "{}", shop.node.log());
+}
+
+#[test]
+fn capture_moves_out_of_the_file_without_a_lost_event_or_a_repeated_version() {
+    let mut shop = Shop::new();
+    let mut old = shop.node.copy_to(&shop.site.path().join("old")).expect("create node");
+    old.unset("capture").set("database.path", shop.node.database().display().to_string());
+    old.write_config().expect("write config");
+    run(&old, "db init");
+    run(&old, "capture add notes");
+    shop.execute("INSERT INTO notes VALUES (1, 'a'), (2, 'b'); DELETE FROM notes WHERE id = 2");
+    old.start().expect("start daemon");
+    shop.assert_replay_equals_table();
+    await_webhook(&old, "all", "the drain", |webhook| webhook["pending"] == 0);
+    old.stop(TIMEOUT).expect("stop");
+    run(&old, "capture remove notes");
+
+    shop.node.start().expect("start daemon");
+    shop.execute("UPDATE notes SET body = 'moved'; INSERT INTO notes VALUES (2, 'again')");
+    shop.assert_events(3, &["notes.updated 1", "notes.created 2"]);
+    shop.run("db uninstall --yes --database app.db");
+    shop.execute("DELETE FROM notes WHERE id = 1");
+    shop.assert_events(5, &["notes.deleted 1"]);
+    shop.assert_replay_equals_table();
+}

@@ -1,0 +1,96 @@
+//! A table that is captured from outside, and its copy behind a stream.
+
+use std::collections::HashSet;
+
+use outboxd_lab::application;
+use outboxd_lab::node::Node;
+use serde_json::Value;
+
+use super::{NOTES, TIMEOUT, eventually, run};
+use crate::support::World;
+
+struct Pair {
+    source: Node,
+    copy: Node,
+    world: World,
+}
+
+impl Pair {
+    fn start() -> Self {
+        let world = World::new();
+        let mut pair = Self { source: world.bare_node("shop"), copy: world.bare_node("report"), world };
+        std::fs::File::create(pair.source.database()).expect("create database");
+        pair.execute(&format!("{NOTES}; INSERT INTO notes VALUES (1, 'old')"));
+        pair.source.set("database.path", "outboxd.db").set("capture.database", "app.db");
+        pair.source.set("capture.tables", vec!["notes"]).set("capture.backfill", true).start().expect("start daemon");
+        run(&pair.copy, &format!("copy init {} app.db", pair.source.database().display()));
+        pair.copy.add_handler("*", "table", "").start().expect("start daemon");
+        pair.await_equal();
+        pair
+    }
+
+    fn execute(&self, sql: &str) {
+        application::open(&self.source.database()).expect("open database").execute_batch(sql).expect(sql);
+    }
+
+    fn await_equal(&self) {
+        const ROWS: &str = "SELECT json_group_object(id, body) FROM notes";
+        let rows = |node: &Node| application::query_string(&node.database(), ROWS).map_err(|error| error.to_string());
+        eventually("the copy to be equal", TIMEOUT, || match (rows(&self.source)?, rows(&self.copy)?) {
+            (expected, found) if found == expected => Ok(()),
+            (expected, found) => Err(format!("{found} instead of {expected}\n{}", self.source.log())),
+        });
+    }
+
+    /// Asserts that two different events of a row never have the same version.
+    fn assert_versions_are_unique(&self) {
+        let (mut ids, mut versions) = (HashSet::new(), HashSet::new());
+        for message in self.world.client().messages("EVENTS").expect("read stream") {
+            let event: Value = serde_json::from_slice(&message.payload).expect("parse JSON");
+            let version = format!("{} {}", event["aggregate_id"], event["aggregate_version"]);
+            assert!(!ids.insert(event["event_id"].to_string()) || versions.insert(version), "{event}");
+        }
+    }
+}
+
+#[test]
+fn copy_stays_equal_and_can_be_compared_with_either_file() {
+    let pair = Pair::start();
+    pair.execute("INSERT INTO notes VALUES (2, 'new'); DELETE FROM notes WHERE id = 1");
+    pair.await_equal();
+    for file in ["app.db", "outboxd.db"] {
+        run(&pair.copy, &format!("copy compare {} app.db", pair.source.dir().join(file).display()));
+    }
+}
+
+#[test]
+fn restored_outbox_catches_up_without_repeating_a_version() {
+    for is_manual in [false, true] {
+        let mut pair = Pair::start();
+        pair.execute("INSERT INTO notes VALUES (2, 'a'), (3, 'a')");
+        pair.await_equal();
+        run(&pair.source, "db backup backup.db");
+        pair.execute("UPDATE notes SET body = 'b'; UPDATE notes SET body = 'c'; INSERT INTO notes VALUES (4, 'a')");
+        pair.await_equal();
+        eventually("the log to be pruned", TIMEOUT, || {
+            match application::query_i64(&pair.source.database(), "SELECT count(*) FROM outboxd_changes") {
+                Ok(1) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+        pair.source.stop(TIMEOUT).expect("stop");
+        if is_manual {
+            let file = |name: &str| pair.source.dir().join(name);
+            let _ = ["outboxd.db-wal", "outboxd.db-shm"].map(|name| std::fs::remove_file(file(name)));
+            std::fs::rename(file("backup.db"), file("outboxd.db")).expect("restore");
+        } else {
+            run(&pair.source, "db restore backup.db");
+        }
+        pair.execute("UPDATE notes SET body = 'd' WHERE id IN (1, 4); DELETE FROM notes WHERE id = 2");
+        pair.source.start().expect("start daemon");
+        pair.await_equal();
+        pair.execute("UPDATE notes SET body = 'e'");
+        pair.await_equal();
+        pair.assert_versions_are_unique();
+    }
+}
