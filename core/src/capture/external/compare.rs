@@ -377,3 +377,24 @@ impl Scanner {
         Ok(None)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::ddl;
+
+    #[test]
+    fn stored_hashes_are_found_in_any_order() {
+        // Two captures have the same ids, and every seventh is missing.
+        const FILL: &str = "WITH RECURSIVE n (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < 1999)
+            INSERT INTO outboxd_log_rows SELECT column1, i, i * column1, 0, x'' FROM n, (VALUES (1), (2)) WHERE i % 7";
+        let conn = Connection::open_in_memory().unwrap();
+        conn.execute_batch(&format!("{}; {FILL}", ddl::LOG_TABLES[2].sql)).unwrap();
+        let mut hashes = StoredHashes::new(&conn, 1).unwrap();
+        let scattered = (0..2_100).map(|i| i * 811 % 2_100);
+        for i in (0..2_100).chain((0..2_100).rev()).chain(scattered).chain([9_999]) {
+            let expected = (i < 2_000 && i % 7 != 0).then_some(i);
+            assert_eq!(hashes.get(i.to_string().as_bytes()).unwrap(), expected, "{i}");
+        }
+    }
+}

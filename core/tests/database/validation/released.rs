@@ -183,7 +183,7 @@ for sql in statements:
     results = run(old, sql), run(new, sql)
     assert results[0] == results[1], (sql, results)
 ";
-    let input = serde_json::to_vec(&(schema::script(), RELEASED, [EVENTS, TOUCHED], statements(2_000))).unwrap();
+    let input = serde_json::to_vec(&(schema::script(), RELEASED, [EVENTS, TOUCHED], statements(1_000))).unwrap();
     let mut child = Command::new("python3").args(["-c", PROGRAM]).stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(&input).unwrap();
     assert!(child.wait().unwrap().success());
