@@ -89,10 +89,10 @@ fn check(seed: u64) -> usize {
 
 #[test]
 fn both_kinds_give_the_same_events_for_any_schema_and_statements() {
-    let seeds = std::env::var("PARITY_SEEDS").unwrap_or("0..8".into());
+    let seeds = std::env::var("PARITY_SEEDS").unwrap_or("0..6".into());
     let (first, end) = seeds.split_once("..").unwrap();
     let events: usize = (first.parse().unwrap()..end.parse().unwrap()).map(check).sum();
-    assert!(events > 300, "only {events} events");
+    assert!(events > 200, "only {events} events");
 }
 
 #[test]

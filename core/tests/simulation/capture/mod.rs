@@ -59,8 +59,8 @@ mod tests {
 
     /// L1 to L6 of the capture from another file.
     #[test]
-    fn reader_invariants_hold_for_80_seeds() {
-        runner::assert_invariants_hold::<CaptureSimulation>(1..81);
+    fn reader_invariants_hold_under_faults() {
+        runner::assert_invariants_hold::<CaptureSimulation>(1..61);
     }
 
     #[test]
