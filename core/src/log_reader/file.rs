@@ -88,10 +88,14 @@ impl ApplicationFile {
         Ok(is_converted)
     }
 
-    /// Runs a write transaction in a gap between those of the application.
-    pub(super) fn write<T>(&self, job: impl Fn(&Transaction<'_>) -> Result<T>) -> Result<T> {
+    /// Runs a write transaction in a gap between those of the application. If that `may_be_migrating`, it waits longer for
+    /// one, because a data migration can read for seconds before its first write.
+    pub(super) fn write<T>(&self, may_be_migrating: bool, job: impl Fn(&Transaction<'_>) -> Result<T>) -> Result<T> {
         connection::set_busy_timeout(WRITE_TIMEOUT);
         let yielder = Yielder::new(self.claim.path());
+        if may_be_migrating {
+            yielder.schema_changed();
+        }
         loop {
             let tx = yielder.begin(&self.conn)?;
             let result = job(&tx)?;

@@ -303,10 +303,9 @@ impl LogReader {
         }
         drop(snapshot);
         let written = match action {
-            Action::Repair { is_settled } => self.repair(file, state, is_settled, write, now),
-            Action::Prune(seq) => {
-                write(Job::new(state.cursor, Work::Sync)).and_then(|_| file.write(|tx| log::prune(tx, position, seq)))
-            }
+            Action::Repair { is_settled } => self.repair(file, state, seen.plan, is_settled, write, now),
+            Action::Prune(seq) => write(Job::new(state.cursor, Work::Sync))
+                .and_then(|_| file.write(false, |tx| log::prune(tx, position, seq))),
             _ => return Ok(action),
         };
         self.after_write(action, written, now)

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::file::ApplicationFile;
+use super::schedule::PlanState;
 use super::{LogReader, WriteFn, random};
 use crate::capture::external::Notice;
 use crate::capture::external::install::{self, Installation, Schema};
@@ -21,6 +22,7 @@ impl LogReader {
         &mut self,
         file: &mut ApplicationFile,
         state: &State,
+        reason: PlanState,
         is_settled: bool,
         write: WriteFn<'_>,
         now: Instant,
@@ -33,7 +35,7 @@ impl LogReader {
             Err(error) => return Err(error),
         }
         let restarts_log = plan.installation.marker.is_some();
-        self.execute(file, state.cursor, plan, write)?;
+        self.execute(file, state.cursor, plan, reason == PlanState::Outdated, write)?;
         if restarts_log {
             self.schedule.restart_log();
         }
@@ -75,7 +77,14 @@ impl LogReader {
         Ok(plan)
     }
 
-    fn execute(&mut self, file: &ApplicationFile, mut cursor: Cursor, plan: Plan, write: WriteFn<'_>) -> Result<()> {
+    fn execute(
+        &mut self,
+        file: &ApplicationFile,
+        mut cursor: Cursor,
+        plan: Plan,
+        may_be_migrating: bool,
+        write: WriteFn<'_>,
+    ) -> Result<()> {
         let own = &self.own;
         let mut commit = |work| {
             write(Job::new(cursor, work))?;
@@ -91,7 +100,7 @@ impl LogReader {
         let mut installed = Installed { version: plan.installation.schema, refused: Vec::new() };
         if !plan.installation.is_empty() {
             commit(Work::Revise(Box::new(plan.revision.clone())))?;
-            installed.run(file, &plan.installation)?;
+            installed.run(file, &plan.installation, may_be_migrating)?;
         }
         let snapshot = file.snapshot()?;
         install::check_version(&snapshot, installed.version)?;
@@ -115,12 +124,12 @@ struct Installed {
 }
 
 impl Installed {
-    fn run(&mut self, file: &ApplicationFile, installation: &Installation) -> Result<()> {
+    fn run(&mut self, file: &ApplicationFile, installation: &Installation, may_be_migrating: bool) -> Result<()> {
         for part in 0..installation.parts() {
             if part > 0 {
                 std::thread::sleep(PAUSE);
             }
-            let (refused, version) = file.write(|tx| {
+            let (refused, version) = file.write(may_be_migrating, |tx| {
                 install::check_version(tx, self.version)?;
                 Ok((installation.run(tx, part)?, schema::cookie(tx)?))
             })?;
