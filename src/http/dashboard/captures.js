@@ -84,11 +84,12 @@ export function captures(root, { tables, daemon }) {
 /** @param {boolean} isExternal */
 function intro(isExternal) {
   const start = isExternal ? "list it in `capture.tables`." : "run";
+  const note = `Capturing a table turns its inserts, updates and deletes into events. To start, ${start}`;
   return h(
     "div",
     { class: "empty" },
     h("p", {}, "No tables are captured."),
-    h("p", { class: "note" }, prose(`Capturing a table turns its inserts, updates and deletes into events. To start, ${start}`)),
+    h("p", { class: "note" }, prose(note)),
     !isExternal && command("outboxd capture add TABLE"),
   );
 }
@@ -175,8 +176,9 @@ function withheld({ table, columns, commands, settings }) {
   if (items.length === 0) return null;
   /** @param {keyof Settings} key */
   const choice = (key) => (settings ? `${key} = ${JSON.stringify(settings[key])}` : commands[key]);
+  const where = `Set one of these in a \`[[capture.table]]\` with \`name = ${JSON.stringify(table)}\`, and reload.`;
   const choices = [
-    settings && h("p", {}, prose(`Set one of these in a \`[[capture.table]]\` with \`name = ${JSON.stringify(table)}\`, and reload.`)),
+    settings && h("p", {}, prose(where)),
     command(choice("include"), "To publish:"),
     command(choice("exclude"), "To exclude permanently:"),
   ];
