@@ -33,7 +33,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long its shutdown waits for the application's file to be closed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The longest wait without a look at the settings and at the request to stop.
+/// The longest interval between checks of the settings and of the request to stop.
 const MAX_WAIT: Duration = Duration::from_millis(250);
 
 /// An error is reported once it has lasted this long. Resets, restores and closing connections cause shorter ones.

@@ -7,14 +7,13 @@
 //! decides.
 
 use std::collections::{HashMap, HashSet};
-use std::fmt;
 use std::sync::Arc;
 
 use rusqlite::{CachedStatement, Connection, OptionalExtension, params_from_iter};
 use serde::{Deserialize, Serialize};
 
 use super::changes::{BATCH_BYTES, BATCH_ROWS, Changes};
-use super::event::Verb;
+use super::event::EventKind;
 use super::layout::{Layout, logged_columns};
 use super::row::{self, Row, Value};
 use super::store::{Record, State};
@@ -35,11 +34,11 @@ pub(crate) const CHUNK_ROWS: usize = 5_000;
 pub(crate) struct Comparison {
     pub(super) pass: Pass,
     /// The event for a row without a hash. There is none when a table is first captured without a backfill.
-    pub(super) unknown: Option<Verb>,
+    pub(super) unknown: Option<EventKind>,
     /// The event for a row whose hash differs.
-    pub(super) differing: Verb,
+    pub(super) differing: EventKind,
     /// The event for every row, in a backfill.
-    pub(super) backfill: Option<Verb>,
+    pub(super) backfill: Option<EventKind>,
     /// False if the table is compared only because another part of the schema has changed.
     pub(crate) is_urgent: bool,
     /// Such a comparison follows this one.
@@ -75,20 +74,13 @@ impl Findings {
         self.created + self.updated + self.deleted + self.snapshots
     }
 
-    pub(super) fn count(&mut self, verb: Verb) {
-        *match verb {
-            Verb::Created => &mut self.created,
-            Verb::Updated => &mut self.updated,
-            Verb::Deleted => &mut self.deleted,
-            Verb::Snapshot => &mut self.snapshots,
+    pub(super) fn count(&mut self, kind: EventKind) {
+        *match kind {
+            EventKind::Created => &mut self.created,
+            EventKind::Updated => &mut self.updated,
+            EventKind::Deleted => &mut self.deleted,
+            EventKind::Snapshot => &mut self.snapshots,
         } += 1;
-    }
-}
-
-impl fmt::Display for Findings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { created, updated, deleted, snapshots, .. } = self;
-        write!(f, "{created} created, {updated} updated, {deleted} deleted, {snapshots} as snapshots")
     }
 }
 
@@ -97,8 +89,8 @@ impl Comparison {
     pub(super) fn new() -> Self {
         Self {
             pass: Pass::Table(Vec::new()),
-            unknown: Some(Verb::Created),
-            differing: Verb::Updated,
+            unknown: Some(EventKind::Created),
+            differing: EventKind::Updated,
             backfill: None,
             is_urgent: true,
             is_repeated: false,
@@ -112,7 +104,7 @@ impl Comparison {
 
     /// Returns whether a row without a hash may be one that the table had when it was first captured.
     pub(super) fn is_baseline(&self) -> bool {
-        self.unknown != Some(Verb::Created)
+        self.unknown != Some(EventKind::Created)
     }
 
     /// Returns the comparison that does the work of both this one and the `unfinished` one. `has_gap` is true if changes
@@ -125,8 +117,8 @@ impl Comparison {
         Self {
             pass: if matches!(unfinished.pass, Pass::FormerKeys(_)) { Pass::FormerKeys(Vec::new()) } else { self.pass },
             // A row that was created in the gap cannot be told from one that was there before.
-            unknown: unfinished.unknown.or(has_gap.then_some(Verb::Snapshot)),
-            differing: if unfinished.differing == Verb::Snapshot { Verb::Snapshot } else { self.differing },
+            unknown: unfinished.unknown.or(has_gap.then_some(EventKind::Snapshot)),
+            differing: if unfinished.differing == EventKind::Snapshot { EventKind::Snapshot } else { self.differing },
             backfill: self.backfill.or(unfinished.backfill),
             findings: Findings { rows: 0, ..unfinished.findings },
             ..self

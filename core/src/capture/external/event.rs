@@ -18,14 +18,14 @@ const MAX_EXACT: i64 = (1 << 53) - 1;
 /// The end of an event type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Verb {
+pub(super) enum EventKind {
     Created,
     Updated,
     Deleted,
     Snapshot,
 }
 
-impl Verb {
+impl EventKind {
     fn as_str(self) -> &'static str {
         match self {
             Self::Created => "created",
@@ -39,7 +39,7 @@ impl Verb {
 /// An event without its version.
 pub(super) struct Draft<'a> {
     pub(super) layout: &'a Layout,
-    pub(super) verb: Verb,
+    pub(super) kind: EventKind,
     pub(super) row: &'a Row,
     /// The row before an update, if it is known.
     pub(super) before: Option<&'a [Value]>,
@@ -75,15 +75,15 @@ impl<'a> EventWriter<'a> {
     }
 
     pub(super) fn write(&mut self, event: &Draft<'_>) -> rusqlite::Result<()> {
-        let (kind, id) = (event.layout.aggregate_type(), text(&event.row.id));
+        let (aggregate_type, id) = (event.layout.aggregate_type(), text(&event.row.id));
         let version = 1 + self
             .last_version
-            .query_row((kind, &id, MAX_VERSION, MAX_FOLLOWED_VERSION), |row| row.get::<_, i64>(0))?;
-        self.count.execute((kind, &id, version))?;
-        let (event_id, event_type) = (event.id(), format!("{kind}.{}", event.verb.as_str()));
+            .query_row((aggregate_type, &id, MAX_VERSION, MAX_FOLLOWED_VERSION), |row| row.get::<_, i64>(0))?;
+        self.count.execute((aggregate_type, &id, version))?;
+        let (event_id, event_type) = (event.id(), format!("{aggregate_type}.{}", event.kind.as_str()));
         self.payload.clear();
         event.write_envelope(&event_id, &event_type, version, &mut self.payload);
-        self.insert.execute((event_id, kind, &id, version, event_type, text(&self.payload))).map(drop)
+        self.insert.execute((event_id, aggregate_type, &id, version, event_type, text(&self.payload))).map(drop)
     }
 }
 
@@ -91,7 +91,7 @@ impl Draft<'_> {
     /// Returns a UUID of version 7.
     fn id(&self) -> String {
         // One statement can delete and create rows with one id, such as `x'ab'` and `'ab'`.
-        let seed = self.origin ^ self.layout.id.cast_unsigned() ^ u64::from(self.verb == Verb::Deleted);
+        let seed = self.origin ^ self.layout.id.cast_unsigned() ^ u64::from(self.kind == EventKind::Deleted);
         let [high, low] = [seed, !seed].map(|seed| u128::from(digest(seed, &self.row.id)));
         let mut random = [0; 10];
         random.copy_from_slice(&(high << 64 | low).to_le_bytes()[3..13]);
@@ -124,7 +124,7 @@ impl Draft<'_> {
         if self.layout.image() != Image::Both {
             return push_row(row, out);
         }
-        let (before, after) = if self.verb == Verb::Deleted { (row, None) } else { (self.before, row) };
+        let (before, after) = if self.kind == EventKind::Deleted { (row, None) } else { (self.before, row) };
         out.extend(b"{\"before\":");
         push_row(before, out);
         out.extend(b",\"after\":");
@@ -134,7 +134,7 @@ impl Draft<'_> {
 
     /// Writes the value of the [`capture` member](crate::capture::metadata).
     fn write_metadata(&self, out: &mut Vec<u8>) {
-        let Self { layout, verb, row, .. } = *self;
+        let Self { layout, kind, row, .. } = *self;
         out.extend(b"{\"table\":");
         push_string(layout.table().as_bytes(), out);
         let image = match layout.image() {
@@ -144,7 +144,7 @@ impl Draft<'_> {
         };
         let _ = write!(out, ",\"key\":[{}]{image}", layout.members[..layout.key_len()].join(","));
         let mut typed =
-            self.columns(&row.values, verb == Verb::Deleted).filter(|(_, value)| needs_type(*value)).peekable();
+            self.columns(&row.values, kind == EventKind::Deleted).filter(|(_, value)| needs_type(*value)).peekable();
         if typed.peek().is_some() {
             out.extend(b",\"types\":");
             self.push_object(typed, push_type, out);

@@ -6,7 +6,7 @@ use rusqlite::{CachedStatement, OptionalExtension, Transaction};
 
 use super::changes::{Change, Changes, Operation};
 use super::compare::{Chunk, ChunkEnd, Comparison, Pass};
-use super::event::{Draft, EventWriter, Verb};
+use super::event::{Draft, EventKind, EventWriter};
 use super::layout::Layout;
 use super::plan::{Notice, Revision};
 use super::row::{self, Row, Value};
@@ -179,21 +179,21 @@ impl<'a> Batch<'a> {
     fn apply(&mut self, change: &'a Change) -> Result<()> {
         let Change { layout, operation, row, at, origin, .. } = change;
         let Some(Target { id, is_baseline }) = self.target(layout.aggregate_type())? else { return Ok(()) };
-        let verb = if *operation == Operation::Delete {
+        let kind = if *operation == Operation::Delete {
             self.forget(id, row)?;
-            Verb::Deleted
+            EventKind::Deleted
         } else {
             let is_update = *operation == Operation::Update;
             match self.remember(id, layout, row)? {
                 Some(hash) if hash == row.hash && is_update && layout.skips_unchanged() => return Ok(()),
-                Some(_) => Verb::Updated,
-                None if is_baseline && (is_update || change.before.is_some()) => Verb::Updated,
-                None => Verb::Created,
+                Some(_) => EventKind::Updated,
+                None if is_baseline && (is_update || change.before.is_some()) => EventKind::Updated,
+                None => EventKind::Created,
             }
         };
-        let before = change.before.as_deref().filter(|_| verb == Verb::Updated);
+        let before = change.before.as_deref().filter(|_| kind == EventKind::Updated);
         self.events
-            .write(&Draft { layout, verb, row, before, at: *at, origin: *origin })
+            .write(&Draft { layout, kind, row, before, at: *at, origin: *origin })
             .step("write the event of a change")
     }
 
@@ -225,8 +225,10 @@ impl<'a> Batch<'a> {
             if self.forget(*capture, row)? {
                 // The image or the table's name may have changed since the row's last event.
                 let layout = if former.has_key_of(layout) { layout } else { former };
-                self.events.write(&Draft { layout, verb: Verb::Deleted, row, before: None, at, origin }).step(STEP)?;
-                comparison.findings.count(Verb::Deleted);
+                self.events
+                    .write(&Draft { layout, kind: EventKind::Deleted, row, before: None, at, origin })
+                    .step(STEP)?;
+                comparison.findings.count(EventKind::Deleted);
             }
         }
         for row in &chunk.rows {
@@ -234,10 +236,10 @@ impl<'a> Batch<'a> {
                 None => comparison.unknown,
                 Some(hash) => (hash != row.hash).then_some(comparison.differing),
             };
-            let Some(verb) = comparison.backfill.or(differing) else { continue };
-            let before = (verb == Verb::Snapshot || comparison.backfill.is_some()).then_some(&row.values[..]);
-            self.events.write(&Draft { layout, verb, row, before, at, origin }).step(STEP)?;
-            comparison.findings.count(verb);
+            let Some(kind) = comparison.backfill.or(differing) else { continue };
+            let before = (kind == EventKind::Snapshot || comparison.backfill.is_some()).then_some(&row.values[..]);
+            self.events.write(&Draft { layout, kind, row, before, at, origin }).step(STEP)?;
+            comparison.findings.count(kind);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rusqlite::{Connection, Transaction};
 
 use super::compare::{Comparison, Findings, Pass, Scanner};
-use super::event::Verb;
+use super::event::EventKind;
 use super::install::{Installation, Schema};
 use super::layout::Layout;
 use super::log::Position;
@@ -366,7 +366,7 @@ impl<'a> Planner<'a> {
         let needed = if has_gap || former.definition != record.definition {
             let pass = if changes_key { Pass::FormerKeys(Vec::new()) } else { Pass::Table(Vec::new()) };
             let has_same_columns = self.state.layouts.get(&former.layout).is_some_and(|old| old.has_columns_of(layout));
-            let differing = if has_same_columns { Verb::Updated } else { Verb::Snapshot };
+            let differing = if has_same_columns { EventKind::Updated } else { EventKind::Snapshot };
             Comparison { pass, differing, ..Comparison::new() }
         } else if self.state.cursor.schema != Some(self.schema.fingerprint) {
             // Triggers that were dropped and created again can look untouched.
@@ -381,8 +381,8 @@ impl<'a> Planner<'a> {
         if Survey::is_new(self.state.survey.as_ref(), table) {
             return Comparison::new();
         }
-        let verb = self.given.declarations.backfill.then_some(Verb::Snapshot);
-        Comparison { unknown: verb, backfill: verb, ..Comparison::new() }
+        let kind = self.given.declarations.backfill.then_some(EventKind::Snapshot);
+        Comparison { unknown: kind, backfill: kind, ..Comparison::new() }
     }
 
     fn finish(mut self, own: &Connection) -> Result<Plan> {

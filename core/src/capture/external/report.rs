@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::compare::{Comparison, Pass};
-use super::event::Verb;
+use super::event::EventKind;
 use super::install::{self, Schema};
 use super::log::{self, Continuity};
 use super::store::{self, Cursor, Record, Source, State};
@@ -197,9 +197,9 @@ impl Report {
     pub(crate) fn overview(&self, own: &Connection) -> Result<Vec<CaptureOverview>> {
         let describe = |(id, record): (i64, &Record)| {
             let backfill = match self.0.comparison(id) {
-                Some(comparison @ Comparison { backfill: Some(verb), .. }) => {
+                Some(comparison @ Comparison { backfill: Some(kind), .. }) => {
                     let ComparisonProgress { rows, total, .. } = self.progress(own, id, comparison)?;
-                    let kind = if *verb == Verb::Updated { BackfillKind::Updated } else { BackfillKind::Snapshot };
+                    let kind = if *kind == EventKind::Updated { BackfillKind::Updated } else { BackfillKind::Snapshot };
                     let percent = total.map(|total| (rows * 100 / total.max(1)).min(99) as u8);
                     let rows = total.map(|total| BackfillRows { done: rows.cast_signed(), total: total.cast_signed() });
                     BackfillPosition::Unfinished { kind, rows, percent }
@@ -300,12 +300,12 @@ impl Report {
 pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: BackfillKind) -> Result<()> {
     let report = Report::read(tx)?.ok_or_else(|| StoreError::NotFound("no other file is captured".into()))?;
     let (id, record) = report.find(table)?;
-    let (verb, unfinished) =
-        (if kind == BackfillKind::Updated { Verb::Updated } else { Verb::Snapshot }, report.0.comparison(id));
-    if unfinished.is_some_and(|comparison| comparison.backfill == Some(verb)) {
+    let kind = if kind == BackfillKind::Updated { EventKind::Updated } else { EventKind::Snapshot };
+    let unfinished = report.0.comparison(id);
+    if unfinished.is_some_and(|comparison| comparison.backfill == Some(kind)) {
         return Ok(());
     }
-    let comparison = Comparison { backfill: Some(verb), ..Comparison::new() }.including(unfinished, false);
+    let comparison = Comparison { backfill: Some(kind), ..Comparison::new() }.including(unfinished, false);
     store::save_comparison(tx, id, Some(&comparison))?;
     Cursor { revision: report.0.cursor.revision + 1, ..report.0.cursor }.write(tx)?;
     audit::write(tx, actor, "capture backfill", &record.table, "begun")
