@@ -106,7 +106,9 @@ impl Simulator {
 
     fn back_up(&mut self, rng: &mut Rng) {
         if !rng.one_in(4) {
-            self.application_backup = Some(FileCopy::read(&self.application.path));
+            // The oracle forgets what a power failure undoes, so a restore must not bring that back.
+            self.sync_application();
+            self.application_backup = Some(self.application_disk.copy.clone());
         }
         if !rng.one_in(4) {
             self.outbox_backup = Some(FileCopy::read(&self.settings.outbox));
