@@ -1,7 +1,7 @@
 //! Runs real migration tools on a database with outboxd's tables.
 //!
-//! The tests check that the advice printed by `db init` works, and that the tables can be recovered if it was ignored.
-//! Needs Python with pip.
+//! The tests check that the advice of `db init` and of the daemon works, and that the tables can be recovered if it was
+//! ignored. Needs Python with pip.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -62,18 +62,31 @@ fn advice(node: &Node, tool: &str) -> String {
     line.unwrap_or_else(|| panic!("no line for {tool} in {output}")).to_owned()
 }
 
+fn alembic(node: &Node, arguments: &[&str]) -> String {
+    run(node, &python().join("alembic"), arguments)
+}
+
+/// Sets up Alembic, and lets it create the table `orders`.
+fn create_with_alembic(node: &Node) {
+    write(node, "models.py", MODELS);
+    alembic(node, &["init", "migrations"]);
+    replace_in_file(node, "alembic.ini", "driver://user:pass@localhost/dbname", "sqlite:///app.db");
+    let models = "import sys; sys.path.insert(0, '.'); from models import metadata as target_metadata";
+    replace_in_file(node, "migrations/env.py", "target_metadata = None", models);
+    alembic(node, &["revision", "--autogenerate", "-m", "first"]);
+    alembic(node, &["upgrade", "head"]);
+}
+
+fn configure_alembic(node: &Node, advice: &str) {
+    let argument = advice.split_once("this argument: ").expect("an argument").1;
+    replace_in_file(node, "migrations/env.py", "context.configure(", &format!("context.configure({argument}, "));
+}
+
 #[test]
 fn tables_dropped_by_alembic_are_restored_and_the_advice_prevents_it() {
-    let (world, alembic) = (World::new(), python().join("alembic"));
+    let world = World::new();
     let mut node = world.bare_node("shop");
-    let alembic = |node: &Node, arguments: &[&str]| run(node, &alembic, arguments);
-    write(&node, "models.py", MODELS);
-    alembic(&node, &["init", "migrations"]);
-    replace_in_file(&node, "alembic.ini", "driver://user:pass@localhost/dbname", "sqlite:///app.db");
-    let models = "import sys; sys.path.insert(0, '.'); from models import metadata as target_metadata";
-    replace_in_file(&node, "migrations/env.py", "target_metadata = None", models);
-    alembic(&node, &["revision", "--autogenerate", "-m", "first"]);
-    alembic(&node, &["upgrade", "head"]);
+    create_with_alembic(&node);
     let advice = advice(&node, "Alembic");
     let outboxd_tables = tables(&node);
     node.cli(&["capture", "add", "orders", "--type", "order"]).and_then(CommandOutput::ok).expect("captured");
@@ -102,11 +115,42 @@ fn tables_dropped_by_alembic_are_restored_and_the_advice_prevents_it() {
     assert_eq!(versions, ["1", "2"], "a version was reused");
     assert_eq!(messages[0].header("ce-source"), messages[1].header("ce-source"));
 
-    let argument = advice.split_once("this argument: ").expect("an argument").1;
-    replace_in_file(&node, "migrations/env.py", "context.configure(", &format!("context.configure({argument}, "));
+    configure_alembic(&node, &advice);
     alembic(&node, &["revision", "--autogenerate", "-m", "third"]);
     alembic(&node, &["upgrade", "head"]);
     assert_eq!(tables(&node), outboxd_tables);
+}
+
+#[test]
+fn change_log_dropped_by_alembic_is_restored_and_the_advice_prevents_it() {
+    let world = World::new();
+    let mut node = world.bare_node("shop");
+    node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["orders"]);
+    create_with_alembic(&node);
+    node.start().expect("up");
+    let advice = eventually("the advice is logged", s(30), || {
+        node.log().lines().find(|line| line.contains("Alembic: ")).map(str::to_owned).ok_or_else(|| node.log())
+    });
+    let database = node.database();
+    let sql = |sql: &str| application::open(&database).expect("open").execute_batch(sql);
+    let await_events = |expected: &[&str]| {
+        eventually("the events are published", s(30), || {
+            let messages = world.client().messages("EVENTS").map_err(|error| error.to_string())?;
+            let types: Vec<&str> = messages.iter().map(|message| message.header("ce-type")).collect();
+            if types == expected { Ok(()) } else { Err(format!("{types:?}")) }
+        })
+    };
+    sql("INSERT INTO orders VALUES (1, 'placed')").expect("placed");
+    await_events(&["orders.created"]);
+
+    alembic(&node, &["revision", "--autogenerate", "-m", "second"]);
+    alembic(&node, &["upgrade", "head"]);
+    eventually("writes succeed again", s(30), || sql("UPDATE orders SET state = 'paid'"));
+    await_events(&["orders.created", "orders.updated"]);
+    assert!(node.log().contains("the change log has a gap"), "{}", node.log());
+
+    configure_alembic(&node, &advice);
+    assert!(alembic(&node, &["check"]).contains("No new upgrade operations detected"));
 }
 
 #[test]

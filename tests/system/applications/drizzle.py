@@ -6,9 +6,11 @@ import re
 import select
 import shutil
 import subprocess
+from collections import Counter
 from pathlib import Path
 
-from harness import TIMEOUT, Outboxd, main, replace, run
+from harness import TIMEOUT, main, replace, run
+from outbox import ExternalOutbox, InlineOutbox
 
 KIT = ["node", "node_modules/drizzle-kit/bin.cjs"]
 # Its key is declared SERIAL, which SQLite does not fill in, so it is NULL in every row.
@@ -43,15 +45,18 @@ def generate(*statements, rename=False):
         assert statement in migration, migration
 
 
-def test(node_modules):
+def install(node_modules):
     shutil.copytree(Path(__file__).with_suffix(""), ".", dirs_exist_ok=True)
     os.symlink(node_modules, "node_modules")
     generate('WHERE "users"."deleted_at" is null')
     run(*KIT, "migrate")
-    labels = ["before"]
     run("node", "app.js", "before")
 
-    outboxd = Outboxd("app.db")
+
+def capture_add(node_modules):
+    install(node_modules)
+    labels = ["before"]
+    outboxd = InlineOutbox("app.db")
     advice = outboxd.cli("db", "init")
     outboxd.daemon.start()
     outboxd.capture_all([JOURNAL])
@@ -112,4 +117,27 @@ def test(node_modules):
     outboxd.assert_healthy()
 
 
-main(test)
+def capture_from(node_modules):
+    install(node_modules)
+    outboxd = ExternalOutbox("app.db", [JOURNAL], f'skip_tables = ["{JOURNAL}"]')
+    outboxd.daemon.start()
+    outboxd.await_captures()
+
+    replace("schema.js", 'db.real("total")', 'db.real("total").notNull()')
+    generate("DROP TABLE `orders`")
+    run(*KIT, "migrate")
+    run("node", "app.js", "rebuilt")
+
+    # With the setting that the daemon logs, `push` leaves the change log alone.
+    setting = outboxd.advice("Drizzle").partition(": ")[2]
+    replace("drizzle.config.js", "dialect:", f"{setting}, dialect:")
+    replace("schema.js", 'db.text("name"),', 'db.text("name"), plan: db.text("plan").default("free"),')
+    pushed = run(*KIT, "push", "--verbose").stdout
+    assert "Changes applied" in pushed and "outboxd_" not in pushed, pushed
+    run("node", "app.js", "pushed")
+    outboxd.assert_replicated()
+    assert Counter(user["plan"] for user in outboxd.reader.rows["users"].values()) == {"free": 4, "pro": 2}
+    outboxd.assert_healthy()
+
+
+main(capture_add, capture_from)

@@ -1,8 +1,4 @@
-"""Gitea starts, serves its API and restarts while all its tables are captured.
-
-Gitea uses SQLite's shared cache, in which any commit of another process can fail a write at once (see
-docs/compatibility.md). The requests that must succeed therefore run while the relay is paused.
-"""
+"""Gitea starts, serves its API and restarts while all its tables are captured."""
 
 import base64
 import json
@@ -11,7 +7,9 @@ import pwd
 import shutil
 from pathlib import Path
 
-from harness import Client, Outboxd, Server, connect, eventually, main, measure, run
+from harness import Client, Server, connect, eventually, main, measure, run
+from outbox import ExternalOutbox, InlineOutbox
+from request_times import compare_requests
 
 # Everything that would contact another host is off. The database settings are the defaults.
 CONFIG = """
@@ -45,6 +43,8 @@ LEVEL = Warn
 """
 
 PASSWORD = "correct-horse-1"
+# These tables are skipped, because their key may be a secret.
+SECRET_KEYS = ["auth_token", "session"]
 
 
 def unprivileged_account(home):
@@ -102,28 +102,51 @@ def assert_retention_started(outboxd):
     assert outboxd.query("SELECT 1 FROM outboxd_meta WHERE key = 'started_at_ms'")
 
 
-def test(executable):
-    home = Path.cwd()
-    client = Client()
-    user, account = unprivileged_account(home)
-    # The other user may be unable to reach the installed file.
-    gitea = [shutil.copy(executable, home), "--config", home / "app.ini"]
-    Path("app.ini").write_text(CONFIG.format(user=user, home=home, port=client.port))
-    shutil.chown("app.ini", user)
-    options = {"env": {"PATH": os.environ["PATH"], "HOME": str(home), "USER": user}, **account}
-    server = Server("gitea", [*gitea, "web"], lambda: client.answers("/api/healthz"), **options)
+class Gitea:
+    """An installation in the directory `home`."""
 
-    run(*gitea, "migrate", **options)
-    admin = ["--username", "editor", "--password", PASSWORD, "--email", "editor@example.invalid", "--admin"]
-    run(*gitea, "admin", "user", "create", *admin, **options)
-    token = run(*gitea, "admin", "user", "generate-access-token", "--username", "editor", "--raw", **options)
-    client.headers["Authorization"] = f"token {token.stdout.split()[-1]}"
+    def __init__(self, executable, home):
+        home = Path(home).absolute()
+        self.client, self.database = Client(), home / "gitea.db"
+        user, account = unprivileged_account(home)
+        # The other user may be unable to reach the installed file.
+        self.command = [shutil.copy(executable, home), "--config", home / "app.ini"]
+        (home / "app.ini").write_text(CONFIG.format(user=user, home=home, port=self.client.port))
+        shutil.chown(home / "app.ini", user)
+        self.options = {"env": {"PATH": os.environ["PATH"], "HOME": str(home), "USER": user}, "cwd": home, **account}
+        web = [*self.command, "web"]
+        self.server = Server(home / "gitea", web, lambda: self.client.answers("/api/healthz"), **self.options)
+
+    def cli(self, *arguments):
+        return run(*self.command, *arguments, **self.options).stdout
+
+    def install(self):
+        self.cli("migrate")
+        admin = ["--username", "editor", "--password", PASSWORD, "--email", "editor@example.invalid", "--admin"]
+        self.cli("admin", "user", "create", *admin)
+        token = self.cli("admin", "user", "generate-access-token", "--username", "editor", "--raw")
+        self.client.headers["Authorization"] = f"token {token.split()[-1]}"
+
+    def start(self):
+        self.server.start()
+
+    def work(self, label):
+        use(self.client, label)
+
+
+def capture_add(executable):
+    """Gitea uses SQLite's shared cache, in which any commit of another process can fail a write at once (see
+    docs/compatibility.md). The requests that must succeed therefore run while the relay is paused.
+    """
+    gitea = Gitea(executable, ".")
+    server, client = gitea.server, gitea.client
+    gitea.install()
     server.start()
     with measure("Gitea alone", server, client, "gitea.db"):
         use(client, "before")
     server.stop()
 
-    outboxd = Outboxd("gitea.db")
+    outboxd = InlineOutbox("gitea.db")
     # Unlike `db init`, the script also creates the webhook tables, which Gitea's ORM must be able to parse too.
     with connect("gitea.db") as connection:
         connection.executescript(outboxd.cli("db", "schema"))
@@ -154,4 +177,44 @@ def test(executable):
         assert text not in server.log(), server.log()
 
 
-main(test)
+def capture_from(executable):
+    """The relay runs throughout, and no request is repeated."""
+    gitea = Gitea(executable, ".")
+    gitea.install()
+    gitea.start()
+    gitea.work("before")
+    # On a busy machine, installing the triggers can take longer than the half second that Gitea waits for a lock.
+    gitea.server.stop()
+    outboxd = ExternalOutbox(gitea.database, SECRET_KEYS)
+    outboxd.daemon.start()
+    outboxd.await_captures()
+    gitea.start()
+    gitea.work("captured")
+
+    gitea.server.stop()
+    gitea.start()
+    gitea.work("restarted")
+    gitea.client.json("DELETE", "/api/v1/repos/before/code")
+    outboxd.assert_replicated()
+    assert len(outboxd.reader.rows["issue"]) == 20
+    assert [skipped["table"] for skipped in outboxd.status()["capture"]["skipped"]] == SECRET_KEYS
+    assert "passwd" in outboxd.captures()["user"]["withheld"]
+    assert "is locked" not in gitea.server.log(), gitea.server.log()
+
+    gitea.server.stop()
+    report = gitea.cli("doctor", "check", "--run", "check-db-version", "--run", "check-db-consistency")
+    assert "All done (checks: 2)" in report and "[E]" not in report and "outboxd_" not in report, report
+    # This command rebuilds the table.
+    gitea.cli("doctor", "recreate-table", "issue")
+    gitea.start()
+    gitea.client.json("DELETE", "/api/v1/repos/captured/code/issues/3")
+    outboxd.assert_replicated()
+    assert len(outboxd.reader.rows["issue"]) == 19
+    outboxd.assert_healthy()
+
+
+def request_times(executable):
+    compare_requests("Gitea", lambda home: Gitea(executable, home), SECRET_KEYS)
+
+
+main(capture_add, capture_from, request_times)

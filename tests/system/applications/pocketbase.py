@@ -1,6 +1,7 @@
 """PocketBase adds, renames, changes and deletes fields while all tables are captured."""
 
-from harness import Client, Outboxd, Server, main, measure, run
+from harness import Client, Server, main, measure, run
+from outbox import InlineOutbox
 
 DATABASE = "pb_data/data.db"
 EMAIL, PASSWORD = "editor@example.invalid", "correct-horse-1"
@@ -38,7 +39,7 @@ class Collection:
         return record
 
 
-def test(executable):
+def capture_add(executable):
     client = Client()
     pocketbase = [executable, "--dir", "pb_data"]
     # Without a superuser, `serve` would open a browser.
@@ -64,7 +65,7 @@ def test(executable):
 
     with measure("PocketBase alone", server, client, DATABASE):
         load("before")
-    outboxd = Outboxd(DATABASE)
+    outboxd = InlineOutbox(DATABASE)
     outboxd.cli("db", "init")
     outboxd.daemon.start()
     outboxd.capture_all()
@@ -111,4 +112,4 @@ def test(executable):
     outboxd.assert_healthy()
 
 
-main(test)
+main(capture_add)

@@ -4,7 +4,9 @@ import os
 import urllib.parse
 from pathlib import Path
 
-from harness import Client, Outboxd, Server, main, measure, run
+from harness import Client, Server, main, measure, run
+from outbox import ExternalOutbox, InlineOutbox
+from request_times import compare_requests
 
 # The database settings stay those of the template.
 SETTINGS = """
@@ -25,6 +27,8 @@ PASSWORD = "correct-horse-1"
 HOME_PAGE = 3
 # The search index: an FTS5 table and its shadow tables.
 SEARCH_INDEX = [f"wagtailsearch_indexentry_fts{end}" for end in ["", "_config", "_content", "_data", "_docsize", "_idx"]]
+# A declared capture also skips the sessions, whose key is a secret.
+SKIPPED = [*SEARCH_INDEX, "django_session"]
 
 
 class LockError(Exception):
@@ -34,13 +38,20 @@ class LockError(Exception):
 class Site:
     """The development server of one Wagtail version, and one editor."""
 
-    def __init__(self, programs):
-        self.manage = [Path(programs) / "python", "manage.py"]
-        self.client = Client()
-        # With a thread per request, the server could not keep a database connection.
-        command = [*self.manage, "runserver", "--noreload", "--nothreading", f"127.0.0.1:{self.client.port}"]
-        self.server = Server("wagtail", command, lambda: self.client.answers("/admin/login/"))
+    def __init__(self, programs, *server_flags, home="."):
+        self.programs, self.home = Path(programs), Path(home).absolute()
+        self.manage = [self.programs / "python", self.home / "manage.py"]
+        self.client, self.database = Client(), self.home / DATABASE
+        command = [*self.manage, "runserver", "--noreload", *server_flags, f"127.0.0.1:{self.client.port}"]
+        self.server = Server(self.home / "wagtail", command, lambda: self.client.answers("/admin/login/"))
         self.requests = self.lock_errors = 0
+
+    def install(self):
+        run(self.programs / "wagtail", "start", "cms", self.home)
+        (self.home / "cms/settings/local.py").write_text(SETTINGS)
+        run(*self.manage, "migrate")
+        editor = ["--noinput", "--username", "editor", "--email", "editor@example.invalid"]
+        run(*self.manage, "createsuperuser", *editor, env={**os.environ, "DJANGO_SUPERUSER_PASSWORD": PASSWORD})
 
     def start(self):
         self.client.cookies.clear()
@@ -84,6 +95,10 @@ class Site:
             self.get(f"/{slug}/", 404)
 
     def work(self, label):
+        self.edit(label, 6)
+        assert self.lock_errors == 0, self.server.log()[-4000:]
+
+    def count_lock_errors(self, label):
         """Starts the server, edits pages, and returns the share of requests that got a lock error."""
         self.start()
         self.edit(f"{label}-warm-up", 1)
@@ -94,20 +109,17 @@ class Site:
         return self.lock_errors / self.requests
 
 
-def test(old_programs, new_programs, upgrade):
-    old, new = Site(old_programs), Site(new_programs)
-    run(Path(old_programs) / "wagtail", "start", "cms", ".")
-    Path("cms/settings/local.py").write_text(SETTINGS)
-    run(*old.manage, "migrate")
-    editor = ["--noinput", "--username", "editor", "--email", "editor@example.invalid"]
-    run(*old.manage, "createsuperuser", *editor, env={**os.environ, "DJANGO_SUPERUSER_PASSWORD": PASSWORD})
-    assert old.work("alone") == 0
+def capture_add(old_programs, new_programs, upgrade):
+    # With a thread per request, the server could not keep a database connection.
+    old, new = Site(old_programs, "--nothreading"), Site(new_programs, "--nothreading")
+    old.install()
+    assert old.count_lock_errors("alone") == 0
 
-    outboxd = Outboxd(DATABASE)
+    outboxd = InlineOutbox(DATABASE)
     assert "transaction_mode" in outboxd.cli("db", "init")
     outboxd.daemon.start()
     outboxd.capture_all(SEARCH_INDEX)
-    lock_errors = [old.work("captured")]
+    lock_errors = [old.count_lock_errors("captured")]
     outboxd.assert_replicated()
 
     assert "submitted_for_moderation" in outboxd.columns("wagtailcore_revision")
@@ -129,14 +141,41 @@ def test(old_programs, new_programs, upgrade):
     new.start()
     assert "Größe alone-0" in new.get("/search/?query=alone-0")
     new.server.stop()
-    lock_errors.append(new.work("upgraded"))
+    lock_errors.append(new.count_lock_errors("upgraded"))
 
     Path("cms/settings/local.py").write_text(SETTINGS + RECOMMENDED)
-    assert new.work("recommended-settings") == 0
+    assert new.count_lock_errors("recommended-settings") == 0
     outboxd.assert_replicated()
     outboxd.assert_healthy()
     # The daemon waits for a deferred transaction only for a limited time, which a request on a busy machine can exceed.
     assert max(lock_errors) < 0.05, lock_errors
 
 
-main(test)
+def capture_from(programs, *upgrades):
+    """The daemon starts before the site exists. Django keeps its defaults, and no request may fail."""
+    site = Site(programs)
+    outboxd = ExternalOutbox(site.database, SKIPPED)
+    outboxd.daemon.start()
+    site.install()
+    site.start()
+    site.work("installed")
+    outboxd.assert_replicated()
+    site.work("captured")
+    for number, upgrade in enumerate(upgrades):
+        site.server.stop()
+        site = Site(upgrade)
+        run(*site.manage, "migrate")
+        site.start()
+        site.work(f"upgrade-{number}")
+    assert "Größe captured-0" in site.get("/search/?query=captured-0")
+    assert "No changes detected" in run(*site.manage, "makemigrations", "--check").stdout
+    outboxd.assert_replicated()
+    assert "Größe captured-0" in {page["title"] for page in outboxd.reader.rows["wagtailcore_page"].values()}
+    outboxd.assert_healthy()
+
+
+def request_times(programs):
+    compare_requests("Wagtail", lambda home: Site(programs, home=home), SKIPPED)
+
+
+main(capture_add, capture_from, request_times)
