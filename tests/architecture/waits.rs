@@ -16,6 +16,7 @@ use crate::source::{CRATES, read, rust_files};
 const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
     // The pace of an application or an operator.
     ("tests/process/capture/external/life_cycle.rs", "each_change_has_one_event_through_kills"),
+    ("tests/process/capture/external/life_cycle.rs", "repair_waits_for_a_data_migration_that_reads_before_it_writes"),
     ("tests/process/chaos.rs", "random_sleep"),
     ("tests/process/lifecycle.rs", "signals_within_milliseconds_count_as_one"),
     ("tests/process/reload.rs", "sighup_storm_under_load_loses_no_event"),

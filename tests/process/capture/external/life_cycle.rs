@@ -2,6 +2,7 @@
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use outboxd_lab::application;
 use outboxd_lab::process::Process;
@@ -54,7 +55,7 @@ fn each_change_has_one_event_through_kills() {
                     _ => format!("INSERT OR REPLACE INTO notes VALUES ({}, 'body {i}')", i % 10),
                 };
                 changes += conn.execute(&sql, []).expect("write");
-                std::thread::sleep(std::time::Duration::from_millis(2));
+                std::thread::sleep(Duration::from_millis(2));
             }
             changes
         });
@@ -103,6 +104,17 @@ fn rebuild_restore_and_reset_send_exactly_the_rows_that_differ() {
     report.check_finding("migration tool", "ok", "include_name").expect("the setting for Alembic");
     report.check_finding("change log", "ok", "app.db").expect("the log is healthy");
     assert!(report.findings.iter().all(|finding| finding["check"] != "application settings"));
+}
+
+#[test]
+fn repair_waits_for_a_data_migration_that_reads_before_it_writes() {
+    let shop = Shop::start();
+    let migration = shop.connect();
+    migration.execute_batch(&format!("{REBUILD} BEGIN; SELECT count(*) FROM notes")).expect("read");
+    // The schema has settled long before this ends.
+    std::thread::sleep(Duration::from_secs(5));
+    migration.execute_batch("UPDATE notes SET body = 'migrated'; COMMIT").expect("no lock error");
+    shop.assert_events(1, &["notes.updated 1"]);
 }
 
 #[test]
