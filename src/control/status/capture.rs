@@ -56,7 +56,8 @@ pub struct WithheldSettings {
 impl CaptureStatus {
     pub fn new(captures: &CaptureStats) -> Self {
         let CaptureStats { missed, withheld, skipped, external } = captures.clone();
-        Self { missed, withheld: withheld.iter().map(WithheldColumns::new).collect(), skipped, external, log: None }
+        let withheld = withheld.iter().map(WithheldColumns::new).collect();
+        Self { missed: missed.into(), withheld, skipped: skipped.into(), external, log: None }
     }
 }
 

@@ -44,7 +44,7 @@ impl Default for Entry {
 pub(super) struct Reading {
     pub(super) at: Millis,
     pub(super) stats: DatabaseStats,
-    pub(super) warnings: Vec<SchemaWarning>,
+    pub(super) warnings: Box<[SchemaWarning]>,
     pub(super) profile: Option<Profile>,
 }
 
@@ -150,7 +150,7 @@ impl<'a> Row<'a> {
             name,
             capture_options: first_missing.map_or(&[], |table| peers.options(table)),
             condition: &entry.condition,
-            warnings: reading.map_or(&[], |reading| reading.warnings.as_slice()),
+            warnings: reading.map_or(&[], |reading| &reading.warnings[..]),
             wal_bytes: reading.map_or(0, |reading| reading.stats.sizes.wal_bytes),
             should_be_initialized: entry.condition == Condition::Uninitialized && peers.expects_tables() && is_set_up(),
             missing_captures: missing_captures.filter(|tables| !tables.is_empty() && is_set_up()).unwrap_or_default(),

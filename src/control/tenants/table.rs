@@ -91,7 +91,7 @@ impl TenantTable {
         let profile = stats.coverage.take().map(|coverage| tenants.peers.profile(*coverage));
         let entry = tenants.entries.entry(name.clone()).or_default();
         tenants.is_compared &= entry.profile() == profile.as_ref();
-        entry.reading = Some(Box::new(Reading { at: now, stats, warnings, profile }));
+        entry.reading = Some(Box::new(Reading { at: now, stats, warnings: warnings.into(), profile }));
     }
 
     /// Returns the webhooks that an operator has resumed between a tenant's last statistics and these.

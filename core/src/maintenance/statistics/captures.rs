@@ -14,10 +14,10 @@ use crate::sqlite::statements::CachedStatements;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CaptureStats {
     /// Tables that need a backfill.
-    pub missed: Vec<String>,
-    pub withheld: Vec<WithheldTable>,
+    pub missed: Box<[String]>,
+    pub withheld: Box<[WithheldTable]>,
     /// Declared tables that are not captured.
-    pub skipped: Vec<SkippedTable>,
+    pub skipped: Box<[SkippedTable]>,
     pub external: Option<Box<ExternalCaptures>>,
 }
 
@@ -54,8 +54,8 @@ impl CaptureStats {
         // Events that hold only the key have no other column anyway.
         let matters = |table: &WithheldTable| !table.columns.is_empty() && table.image != Image::Key;
         Ok(Self {
-            missed,
-            skipped: Survey::read(conn)?.unwrap_or_default().skipped,
+            missed: missed.into(),
+            skipped: Survey::read(conn)?.unwrap_or_default().skipped.into(),
             external: report.map(|report| report.summary(conn).map(Box::new)).transpose()?,
             withheld: records.into_iter().filter_map(parse).filter(matters).collect(),
         })

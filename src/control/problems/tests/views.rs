@@ -78,10 +78,10 @@ impl Scene {
                 database.parked_aggregates = vec![1];
             }
             ChangesUncaptured => database.problems.uncaptured = why(),
-            ChangesMissed => stats.captures.missed = vec!["orders".into()],
+            ChangesMissed => stats.captures.missed = ["orders".into()].into(),
             CaptureStopped => database.capture_log = Some(CaptureLog { problem: why(), unread: 0 }),
             CaptureBehind => database.capture_log = Some(CaptureLog { unread: 1 << 20, ..Default::default() }),
-            TablesSkipped => stats.captures.skipped = vec![SkippedTable { is_named: true, ..Default::default() }],
+            TablesSkipped => stats.captures.skipped = [SkippedTable { is_named: true, ..Default::default() }].into(),
             CaptureOutdated => database.problems.capture_drift = why(),
             InboxDisconnected => {
                 database.inboxes = vec![ConsumerStatus { state: ConsumerState::Failing, ..Default::default() }];

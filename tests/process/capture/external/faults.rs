@@ -96,6 +96,20 @@ fn daemon_that_was_not_told_about_the_file_reports_the_growing_log() {
 }
 
 #[test]
+fn doctor_reports_a_long_log_and_a_missing_file_without_a_daemon() {
+    let mut shop = Shop::start();
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.execute(
+        "WITH RECURSIVE n(i) AS (SELECT 2 UNION ALL SELECT i + 1 FROM n WHERE i < 100001)
+        INSERT INTO notes SELECT i, '' FROM n",
+    );
+    DoctorReport::run(&shop.node).assert_finding("unread changes", "warn", "unread rows", "keep the daemon running");
+    std::fs::remove_file(shop.node.database()).expect("remove file");
+    DoctorReport::run(&shop.node).assert_finding("change log", "fail", "does not exist", "the daemon retries");
+    assert!(shop.run("capture list").contains("does not exist"));
+}
+
+#[test]
 fn mistaken_flags_change_nothing() {
     let mut shop = Shop::new();
     shop.node.unset("capture").write_config().expect("write config");
