@@ -21,7 +21,8 @@ pub struct History {
     pub backoff: usize,
 }
 
-const PUBLISHED: &str = "'published', 1, '2020-01-01 00:00:00', '2020-01-01 00:00:01', NULL, 'EVENTS', n";
+/// The stream is not the daemon's, which would report these events as lost.
+const PUBLISHED: &str = "'published', 1, '2020-01-01 00:00:00', '2020-01-01 00:00:01', NULL, 'EARLIER', n";
 const FAILED: &str = "'failed', 10, '2020-01-01 00:00:00', NULL, 'too large', NULL, NULL";
 const BACKOFF: &str = "'pending', 1, strftime('%Y-%m-%d %H:%M:%f', 'now', '+1 hour'), NULL, 'refused', NULL, NULL";
 

@@ -58,9 +58,7 @@ fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
     assert!(left / transactions <= 1_000, "{left} rows were deleted in {transactions} transactions");
     assert!(largest < 64 * MIB, "the WAL grew to {largest} bytes");
     await_published(&node, committed, s(30));
-    // The generated history was never in the stream, which the daemon rightly reports.
-    let is_unexpected = |line: &str| line.contains("ERROR") && !line.contains("the stream has lost events");
-    assert!(!node.log().lines().any(is_unexpected), "{}", node.log());
+    assert!(!node.log().contains("ERROR"), "{}", node.log());
     assert_delivered(&world);
 }
 
