@@ -98,7 +98,7 @@ pub fn sanitize_reason(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_REASON_CHARS).collect()
 }
 
-/// Returns whether `text` matches a pattern, in which `*` stands for any text.
+/// Returns whether `text` matches a pattern, in which `*` matches any text.
 pub fn matches_pattern(pattern: &str, text: &str) -> bool {
     let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == text };
     let (inner, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));

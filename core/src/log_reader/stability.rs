@@ -1,4 +1,4 @@
-//! Tells which tables can be repaired while the schema as a whole keeps changing. Pure.
+//! Decides which tables can be repaired while the schema as a whole keeps changing. Pure.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

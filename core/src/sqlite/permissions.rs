@@ -15,6 +15,7 @@ use std::path::Path;
 use rustix::fs::Access;
 use rustix::io::Errno;
 
+use crate::platform;
 use crate::sqlite::accounts::{Accounts, SystemAccounts};
 use crate::sqlite::connection::{parent_dir, sidecar};
 
@@ -97,7 +98,7 @@ pub fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
     let (file, dir) = (database.metadata().ok()?, parent_dir(&database).metadata().ok()?);
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     // A new file gets the mode of the database, and the group of the directory if that has the setgid bit.
-    let group = if dir.mode() & 0o2000 != 0 { dir.gid() } else { gid };
+    let group = if dir.mode() & 0o2000 != 0 || platform::ALWAYS_INHERITS_GROUP { dir.gid() } else { gid };
     let is_writable = group == file.gid() && file.mode() & 0o060 == 0o060 || file.mode() & 0o066 == 0o066;
     // As root, SQLite gives them to the owner of the database.
     if uid == 0 || uid == file.uid() || is_writable {

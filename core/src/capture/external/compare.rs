@@ -116,7 +116,7 @@ impl Comparison {
         }
         Self {
             pass: if matches!(unfinished.pass, Pass::FormerKeys(_)) { Pass::FormerKeys(Vec::new()) } else { self.pass },
-            // A row that was created in the gap cannot be told from one that was there before.
+            // A row that was created in the gap cannot be distinguished from one that was there before.
             unknown: unfinished.unknown.or(has_gap.then_some(EventKind::Snapshot)),
             differing: if unfinished.differing == EventKind::Snapshot { EventKind::Snapshot } else { self.differing },
             backfill: self.backfill.or(unfinished.backfill),

@@ -59,7 +59,7 @@ pub(crate) struct Marker {
 pub(crate) enum Continuity {
     /// The table does not exist.
     Missing,
-    /// It was emptied, rewound or replaced.
+    /// It was emptied, restored or replaced.
     Broken(Option<Marker>),
     /// It was pruned up to here, beyond the position. outboxd's file has therefore lost commits.
     Pruned { start: Position, marker: Marker },

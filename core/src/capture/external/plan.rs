@@ -99,7 +99,7 @@ pub(crate) struct Circumstances<'a> {
     pub(crate) has_gap: bool,
     /// Another outbox has read the log so far.
     pub(crate) is_takeover: bool,
-    /// Tells from a table's name, and from whether it is captured, if it has stopped changing. Others are left for later.
+    /// Given a table's name and whether it is captured, returns whether it has stopped changing. Others are deferred.
     pub(crate) is_stable: &'a dyn Fn(&str, bool) -> bool,
 }
 
@@ -221,7 +221,7 @@ impl<'a> Planner<'a> {
         let followed = previous.map(|(_, record)| self.follow(name, &record.spec)).transpose();
         let followed = split_rejection(followed)?.unwrap_or_default();
         let Some((spec, plan)) = self.resolve_or_skip(name, options, followed.as_ref())? else {
-            // The triggers go, so the record must keep what they tell about renamed columns.
+            // The triggers go, so the record must keep what they record about renamed columns.
             if let Some((id, record)) = previous {
                 let spec = followed.unwrap_or_else(|| record.spec.clone());
                 self.keep(id, Record { spec, definition: None, ..record.clone() });

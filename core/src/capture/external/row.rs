@@ -61,7 +61,7 @@ pub(super) fn text(bytes: &[u8]) -> ToSqlOutput<'_> {
     ToSqlOutput::Borrowed(ValueRef::Text(bytes))
 }
 
-/// Returns whether the value stands for a column that was dropped or renamed.
+/// Returns whether the value is the placeholder of a column that was dropped or renamed.
 pub(super) fn is_absent(value: ValueRef<'_>) -> bool {
     value == ValueRef::Blob(PLACEHOLDER)
 }

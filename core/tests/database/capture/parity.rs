@@ -42,7 +42,7 @@ fn take_events(file: &TestDb) -> BTreeMap<String, Vec<Value>> {
 /// If a row refers to itself and gets another key, the triggers of `capture add` report the cascade before the new key.
 /// The reader knows better.
 fn is_created_late(events: &[Value]) -> bool {
-    let is = |event: &Value, verb| event["event_type"].as_str().unwrap().ends_with(verb);
+    let is = |event: &Value, suffix| event["event_type"].as_str().unwrap().ends_with(suffix);
     events.windows(2).any(|pair| is(&pair[0], ".updated") && is(&pair[1], ".created"))
 }
 

@@ -54,7 +54,7 @@ fn is_from_log(at: Millis) -> bool {
 struct Event {
     id: String,
     row: RowId,
-    verb: String,
+    event_kind: String,
     version: i64,
     at: Millis,
     /// `None` for a deletion.
@@ -67,14 +67,14 @@ impl Event {
         let mut data = event["data"].take();
         data.as_object_mut().unwrap().retain(|_, value| !value.is_null());
         let text = |member: &str| event[member].as_str().unwrap();
-        let (table, verb) = text("event_type").split_once('.').unwrap();
+        let (table, event_kind) = text("event_type").split_once('.').unwrap();
         Self {
             id: text("event_id").into(),
             row: format!("{table} {}", text("aggregate_id")),
-            verb: verb.into(),
+            event_kind: event_kind.into(),
             version: event["aggregate_version"].as_i64().unwrap(),
             at: text("occurred_at").parse::<jiff::Timestamp>().unwrap().as_millisecond(),
-            data: (verb != "deleted").then_some(data),
+            data: (event_kind != "deleted").then_some(data),
         }
     }
 
@@ -87,7 +87,7 @@ impl Event {
         format!(
             "{} {} v{} {} from the {origin}",
             self.row,
-            self.verb,
+            self.event_kind,
             self.version,
             self.data.clone().unwrap_or_default()
         )
@@ -233,7 +233,7 @@ impl Oracle {
         let known = self.consumer.rows.get(&event.row).cloned();
         // Until a table has been read once, the reader does not know which rows existed.
         let may_guess = self.start == Start::Backfill || self.start == Start::Baseline && version == 0;
-        let is_needed = match event.verb.as_str() {
+        let is_needed = match event.event_kind.as_str() {
             "created" => known.is_none() || may_guess && known != event.data,
             "updated" => known != event.data && (known.is_some() || may_guess),
             // A row from a gap can be deleted before the comparison has reached it.
