@@ -28,7 +28,8 @@ fn started_with_a_row(world: &World, names: &[&str]) -> (Node, Tenants) {
 /// Starts a maintenance of all tenants whose command runs until its standard input is closed.
 fn begin_maintenance(node: &Node) -> Child {
     let mut command = node.command(&["maintenance", "--drop-triggers", "--", "sh", "-c", "echo started; exec cat"]);
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started");
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("started");
     let mut line = String::new();
     BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line).expect("read");
     assert_eq!(line, "started\n");
