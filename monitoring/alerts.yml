@@ -328,6 +328,15 @@ groups:
             is blocking the later events of its aggregate. `outboxd status` shows the reason.
           runbook_url: docs/troubleshooting.md#outboxdinboxwaiting
 
+      - alert: OutboxdCopyMayDiffer
+        expr: outboxd_problems{kind=~"copy_diverged|copy_sources_mixed|resync_due"} > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: outboxd on {{ $labels.instance }} reports that a table copy may differ from its source
+          description: >-
+            `outboxd status` names the reason, and the command that repairs the copy.
+          runbook_url: docs/troubleshooting.md#outboxdcopymaydiffer
       - alert: OutboxdLeasesExpire
         expr: increase(outboxd_lease_expiries_total[15m]) > 5
         labels: { severity: ticket }

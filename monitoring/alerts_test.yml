@@ -228,6 +228,18 @@ tests:
           - { value: 1, labels: '{alertname="OutboxdProblem", instance="migrated"}' }
           - { value: 1, labels: '{alertname="OutboxdProblem", instance="full"}' }
           - { value: 1, labels: '{alertname="OutboxdDisconnected", instance="offline"}' }
+  - name: a copy that may differ raises a ticket, unless a resync repairs it soon
+    interval: 1m
+    input_series:
+      - series: 'outboxd_problems{job="outboxd", instance="hub", kind="copy_diverged", level="warn"}'
+        values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="repaired", kind="resync_due", level="warn"}'
+        values: 0x20 1x5 0x4
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { value: 1, labels: '{alertname="OutboxdCopyMayDiffer", instance="hub"}' }
   - name: a stopped capture pages, and a reset or a bulk change raises nothing
     interval: 1m
     input_series:

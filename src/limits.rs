@@ -8,6 +8,9 @@ pub use outboxd_core::limits::*;
 /// HTTP requests that may wait for the writer at once. Further ones get a 429. Internal callers limit themselves.
 pub const WRITER_PERMITS: usize = 128;
 
+/// The memory for a webhook's latest requests in the request log. Its latest failed requests get as much again.
+pub const REQUEST_LOG_BYTES: usize = 512 * 1_024;
+
 /// Open HTTP connections.
 pub const HTTP_CONNECTIONS: usize = 256;
 /// HTTP requests in progress. This is below [`HTTP_CONNECTIONS`], so that new connections and health checks always find

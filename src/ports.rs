@@ -4,7 +4,7 @@
 //! The relay reaches the broker only through [`Broker`]. The `nats` module implements it for NATS, and the tests use a
 //! fake. Nothing here depends on NATS, SQLite or the actors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use outboxd_core::event::Millis;
+use outboxd_core::event::{AggregateKey, Millis, Seq};
 use outboxd_core::inbox::types::{AckAction, InboxPosition};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;
@@ -76,6 +76,54 @@ pub trait PublishSender: Send + 'static {
     fn send(&mut self, generation: u64, requests: Vec<PublishRequest>);
 }
 
+/// Removes the messages of aggregates from streams. An error is a message for the operator.
+pub trait StreamEraser: Send + Sync + 'static {
+    /// Returns the name of the configured stream.
+    fn stream(&self) -> String;
+
+    /// Returns `None` if the stream does not exist.
+    fn find(&self, search: MessageSearch) -> BoxFuture<'static, Result<Option<FoundMessages>, String>>;
+
+    fn delete(&self, found: FoundMessages) -> BoxFuture<'static, DeletedMessages>;
+}
+
+/// Where to look for the messages that one source has published for some aggregates.
+#[derive(Clone, Debug)]
+pub struct MessageSearch {
+    pub stream: String,
+    pub source: String,
+    /// Messages of these sources are reported, because they may be the database's too.
+    pub former_sources: BTreeSet<String>,
+    pub aggregates: Arc<BTreeSet<AggregateKey>>,
+    pub filters: BTreeSet<String>,
+    /// The stream sequences that rows have recorded, each with its event's ID.
+    pub recorded: Vec<(u64, String)>,
+}
+
+/// The result of a [`MessageSearch`].
+#[derive(Clone, Debug, Default)]
+pub struct FoundMessages {
+    pub stream: String,
+    pub stream_created: String,
+    /// The `seq` of each message's event, by stream sequence.
+    pub messages: BTreeMap<u64, Seq>,
+    /// How many of them have not been acknowledged, by aggregate and durable consumer.
+    pub unread: BTreeMap<(AggregateKey, String), u64>,
+    /// Why the consumers could not be checked, if so.
+    pub unknown_consumers: Option<String>,
+    /// The former sources, and those of recorded events, that have messages. Those are not among `messages`.
+    pub other_sources: BTreeSet<String>,
+    /// A few of the remaining sources that have messages with the same type and ID.
+    pub unrelated_sources: BTreeSet<String>,
+}
+
+/// How many messages were deleted, and why the others were not.
+#[derive(Clone, Debug, Default)]
+pub struct DeletedMessages {
+    pub count: u64,
+    pub error: Option<String>,
+}
+
 /// The HTTP endpoint of a webhook.
 pub trait WebhookEndpoint: Send + Sync + 'static {
     /// Signs and posts a request at the system time `now`. Always completes, at the latest when it times out.
@@ -85,6 +133,17 @@ pub trait WebhookEndpoint: Send + Sync + 'static {
     fn share(&self) -> Option<&dyn EndpointShare> {
         None
     }
+}
+
+/// What may be shown of an endpoint. The path and the query of its URL and the values of its headers may be secrets.
+#[derive(Clone, Debug, Default)]
+pub struct EndpointOutline {
+    /// The scheme, host and port.
+    pub origin: String,
+    pub has_path: bool,
+    pub has_query: bool,
+    /// The names of the headers that carry the signature and the configured credentials, in lower case.
+    pub secret_headers: Vec<String>,
 }
 
 /// One database's share of a webhook endpoint.
@@ -165,6 +224,9 @@ pub trait DeliverySink: Send + Sync + 'static {
 
     /// Records the position for a new consumer, or for a stream that was re-created or restored.
     fn set_position(&self, position: InboxPosition) -> BoxFuture<'static, Result<(), String>>;
+
+    /// Says that the stream no longer has the message after the position.
+    fn report_loss(&self) {}
 
     /// Hands over messages and returns immediately. The response arrives through the receipt.
     fn deliver(&self, delivery: Delivery);

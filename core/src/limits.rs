@@ -8,6 +8,7 @@ use std::time::Duration;
 pub const PUBLISH_WINDOW: usize = 1_024;
 
 /// Maximum number of events, and their size, that a webhook reads at once from the outbox or from its deliveries.
+/// If its batches have more events, it reads that many.
 pub const WEBHOOK_READ: usize = 256;
 pub const WEBHOOK_READ_BYTES: usize = 2 * 1_024 * 1_024;
 
@@ -20,6 +21,16 @@ pub const WEBHOOK_QUEUE_BYTES: usize = 4 * 1_024 * 1_024;
 
 /// A webhook stops reading when it is this many events ahead of its position. This bounds the size of a write.
 pub const WEBHOOK_READ_AHEAD: usize = 768;
+
+/// The same for a webhook that sends batches, which has more events in flight.
+pub const WEBHOOK_BATCH_READ_AHEAD: usize = 2_048;
+
+/// Maximum number of events in one request to a webhook, and the size of its body. A larger event is sent alone.
+pub const WEBHOOK_BATCH: usize = 1_000;
+pub const WEBHOOK_BATCH_BYTES: usize = 4 * 1_024 * 1_024;
+
+/// Maximum length of the encoded path that an event adds to a webhook's URL.
+pub const WEBHOOK_PATH_BYTES: usize = 4 * 1_024;
 
 /// The number of rows that a webhook checks in one page of a sweep.
 pub const WEBHOOK_SWEEP: usize = 1_024;
@@ -43,6 +54,10 @@ pub const MAX_FOLLOWED_VERSION: i64 = MAX_VERSION - (1 << 32);
 /// Maximum number of events in an array, which is inserted in one transaction.
 pub const EVENT_ARRAY: usize = 1_000;
 
+/// The aggregates of one erasure, and the characters of its reason, which the audit log repeats for each.
+pub const ERASE_AGGREGATES: usize = 1_000;
+pub const ERASE_REASON_CHARS: usize = 1_000;
+
 /// How long the response to a request with an `Idempotency-Key` is stored.
 pub const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3_600);
 
@@ -61,6 +76,8 @@ pub const INBOX_WAITING_BYTES: u64 = 256 * 1_024 * 1_024;
 
 /// Maximum number of write plans that a table handler caches, one for each table and list of columns.
 pub const TABLE_PLANS: usize = 512;
+/// A copied change that has passed through this many tables is taken to circulate, and is not applied.
+pub const COPY_HOPS: usize = 64;
 /// Maximum total length of the names in a cached write plan.
 pub const TABLE_PLAN_NAME_BYTES: usize = 32 * 1_024;
 

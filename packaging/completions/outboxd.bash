@@ -52,6 +52,9 @@ _outboxd() {
             outboxd,doctor)
                 cmd="outboxd__subcmd__doctor"
                 ;;
+            outboxd,erase)
+                cmd="outboxd__subcmd__erase"
+                ;;
             outboxd,events)
                 cmd="outboxd__subcmd__events"
                 ;;
@@ -199,6 +202,15 @@ _outboxd() {
             outboxd__subcmd__copy,init)
                 cmd="outboxd__subcmd__copy__subcmd__init"
                 ;;
+            outboxd__subcmd__copy,move)
+                cmd="outboxd__subcmd__copy__subcmd__move"
+                ;;
+            outboxd__subcmd__copy,remove)
+                cmd="outboxd__subcmd__copy__subcmd__remove"
+                ;;
+            outboxd__subcmd__copy,resync)
+                cmd="outboxd__subcmd__copy__subcmd__resync"
+                ;;
             outboxd__subcmd__copy,schema)
                 cmd="outboxd__subcmd__copy__subcmd__schema"
                 ;;
@@ -210,6 +222,15 @@ _outboxd() {
                 ;;
             outboxd__subcmd__copy__subcmd__help,init)
                 cmd="outboxd__subcmd__copy__subcmd__help__subcmd__init"
+                ;;
+            outboxd__subcmd__copy__subcmd__help,move)
+                cmd="outboxd__subcmd__copy__subcmd__help__subcmd__move"
+                ;;
+            outboxd__subcmd__copy__subcmd__help,remove)
+                cmd="outboxd__subcmd__copy__subcmd__help__subcmd__remove"
+                ;;
+            outboxd__subcmd__copy__subcmd__help,resync)
+                cmd="outboxd__subcmd__copy__subcmd__help__subcmd__resync"
                 ;;
             outboxd__subcmd__copy__subcmd__help,schema)
                 cmd="outboxd__subcmd__copy__subcmd__help__subcmd__schema"
@@ -352,6 +373,9 @@ _outboxd() {
             outboxd__subcmd__help,doctor)
                 cmd="outboxd__subcmd__help__subcmd__doctor"
                 ;;
+            outboxd__subcmd__help,erase)
+                cmd="outboxd__subcmd__help__subcmd__erase"
+                ;;
             outboxd__subcmd__help,events)
                 cmd="outboxd__subcmd__help__subcmd__events"
                 ;;
@@ -442,6 +466,15 @@ _outboxd() {
             outboxd__subcmd__help__subcmd__copy,init)
                 cmd="outboxd__subcmd__help__subcmd__copy__subcmd__init"
                 ;;
+            outboxd__subcmd__help__subcmd__copy,move)
+                cmd="outboxd__subcmd__help__subcmd__copy__subcmd__move"
+                ;;
+            outboxd__subcmd__help__subcmd__copy,remove)
+                cmd="outboxd__subcmd__help__subcmd__copy__subcmd__remove"
+                ;;
+            outboxd__subcmd__help__subcmd__copy,resync)
+                cmd="outboxd__subcmd__help__subcmd__copy__subcmd__resync"
+                ;;
             outboxd__subcmd__help__subcmd__copy,schema)
                 cmd="outboxd__subcmd__help__subcmd__copy__subcmd__schema"
                 ;;
@@ -511,6 +544,9 @@ _outboxd() {
             outboxd__subcmd__help__subcmd__webhook,list)
                 cmd="outboxd__subcmd__help__subcmd__webhook__subcmd__list"
                 ;;
+            outboxd__subcmd__help__subcmd__webhook,log)
+                cmd="outboxd__subcmd__help__subcmd__webhook__subcmd__log"
+                ;;
             outboxd__subcmd__help__subcmd__webhook,remove)
                 cmd="outboxd__subcmd__help__subcmd__webhook__subcmd__remove"
                 ;;
@@ -571,6 +607,9 @@ _outboxd() {
             outboxd__subcmd__webhook,list)
                 cmd="outboxd__subcmd__webhook__subcmd__list"
                 ;;
+            outboxd__subcmd__webhook,log)
+                cmd="outboxd__subcmd__webhook__subcmd__log"
+                ;;
             outboxd__subcmd__webhook,remove)
                 cmd="outboxd__subcmd__webhook__subcmd__remove"
                 ;;
@@ -582,6 +621,9 @@ _outboxd() {
                 ;;
             outboxd__subcmd__webhook__subcmd__help,list)
                 cmd="outboxd__subcmd__webhook__subcmd__help__subcmd__list"
+                ;;
+            outboxd__subcmd__webhook__subcmd__help,log)
+                cmd="outboxd__subcmd__webhook__subcmd__help__subcmd__log"
                 ;;
             outboxd__subcmd__webhook__subcmd__help,remove)
                 cmd="outboxd__subcmd__webhook__subcmd__help__subcmd__remove"
@@ -596,7 +638,7 @@ _outboxd() {
 
     case "${cmd}" in
         outboxd)
-            opts="-h -V --config --database --tenant --help --version run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help"
+            opts="-h -V --config --database --tenant --help --version run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify erase doctor config demo bench explain completions man version help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 1 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -996,7 +1038,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__bench)
-            opts="-h --server --events --rounds --duration --published --failed --backoff --pending --files --wakes --json --config --database --tenant --help drain one-aggregate latency trickle scheduled flatness impact retention memory idle inbox ingest webhook tenants capture"
+            opts="-h --server --events --rounds --duration --published --failed --backoff --pending --files --wakes --json --config --database --tenant --help drain one-aggregate latency trickle scheduled flatness impact retention erase memory idle inbox ingest webhook tenants capture"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -1913,7 +1955,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__copy)
-            opts="-h --config --database --tenant --help init schema compare help"
+            opts="-h --config --database --tenant --help init schema compare resync remove move help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2027,7 +2069,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__copy__subcmd__help)
-            opts="init schema compare help"
+            opts="init schema compare resync remove move help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2082,6 +2124,48 @@ _outboxd() {
             COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
             return 0
             ;;
+        outboxd__subcmd__copy__subcmd__help__subcmd__move)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__copy__subcmd__help__subcmd__remove)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__copy__subcmd__help__subcmd__resync)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
         outboxd__subcmd__copy__subcmd__help__subcmd__schema)
             opts=""
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
@@ -2097,7 +2181,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__copy__subcmd__init)
-            opts="-h --table --source-column --json --config --database --tenant --help"
+            opts="-h --table --source-column --alter --json --config --database --tenant --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -2111,6 +2195,159 @@ _outboxd() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                --config)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --database)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --tenant)
+                    COMPREPLY=("${cur}")
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o nospace
+                    fi
+                    return 0
+                    ;;
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__copy__subcmd__move)
+            opts="-h --dry-run --json --config --database --tenant --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                --config)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --database)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --tenant)
+                    COMPREPLY=("${cur}")
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o nospace
+                    fi
+                    return 0
+                    ;;
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__copy__subcmd__remove)
+            opts="-h --dry-run --json --config --database --tenant --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                --config)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --database)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --tenant)
+                    COMPREPLY=("${cur}")
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o nospace
+                    fi
+                    return 0
+                    ;;
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__copy__subcmd__resync)
+            opts="-h --json --config --database --tenant --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
                 --config)
                     local oldifs
                     if [ -n "${IFS+x}" ]; then
@@ -3113,6 +3350,71 @@ _outboxd() {
             COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
             return 0
             ;;
+        outboxd__subcmd__erase)
+            opts="-h --aggregate --reason --yes --force --dry-run --json --config --database --tenant --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                --aggregate)
+                    COMPREPLY=("${cur}")
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o nospace
+                    fi
+                    return 0
+                    ;;
+                --reason)
+                    COMPREPLY=("${cur}")
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o nospace
+                    fi
+                    return 0
+                    ;;
+                --config)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --database)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --tenant)
+                    COMPREPLY=("${cur}")
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o nospace
+                    fi
+                    return 0
+                    ;;
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
         outboxd__subcmd__events)
             opts="-h --config --database --tenant --help list show tail retry replay discard help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
@@ -3802,7 +4104,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__help)
-            opts="run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify doctor config demo bench explain completions man version help"
+            opts="run dev status tenants db events webhook inbox capture copy maintenance asset pause resume reload dashboard token audit verify erase doctor config demo bench explain completions man version help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -4068,7 +4370,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__help__subcmd__copy)
-            opts="init schema compare"
+            opts="init schema compare resync remove move"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -4096,6 +4398,48 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__help__subcmd__copy__subcmd__init)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__help__subcmd__copy__subcmd__move)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__help__subcmd__copy__subcmd__remove)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__help__subcmd__copy__subcmd__resync)
             opts=""
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
@@ -4306,6 +4650,20 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__help__subcmd__doctor)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__help__subcmd__erase)
             opts=""
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
@@ -4698,7 +5056,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__help__subcmd__webhook)
-            opts="list test remove"
+            opts="list log test remove"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -4712,6 +5070,20 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__help__subcmd__webhook__subcmd__list)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__help__subcmd__webhook__subcmd__log)
             opts=""
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
@@ -5918,7 +6290,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__webhook)
-            opts="-h --config --database --tenant --help list test remove help"
+            opts="-h --config --database --tenant --help list log test remove help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -5969,7 +6341,7 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__webhook__subcmd__help)
-            opts="list test remove help"
+            opts="list log test remove help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -5997,6 +6369,20 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__webhook__subcmd__help__subcmd__list)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__webhook__subcmd__help__subcmd__log)
             opts=""
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
@@ -6045,6 +6431,65 @@ _outboxd() {
                 return 0
             fi
             case "${prev}" in
+                --config)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --database)
+                    local oldifs
+                    if [ -n "${IFS+x}" ]; then
+                        oldifs="$IFS"
+                    fi
+                    IFS=$'\n'
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    if [ -n "${oldifs+x}" ]; then
+                        IFS="$oldifs"
+                    fi
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o filenames
+                    fi
+                    return 0
+                    ;;
+                --tenant)
+                    COMPREPLY=("${cur}")
+                    if [[ "${BASH_VERSINFO[0]}" -ge 4 ]]; then
+                        compopt -o nospace
+                    fi
+                    return 0
+                    ;;
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        outboxd__subcmd__webhook__subcmd__log)
+            opts="-h --event --failed --limit --json --config --database --tenant --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                --event)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --limit)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
                 --config)
                     local oldifs
                     if [ -n "${IFS+x}" ]; then
@@ -6141,13 +6586,17 @@ _outboxd() {
             return 0
             ;;
         outboxd__subcmd__webhook__subcmd__test)
-            opts="-h --data --json --config --database --tenant --help"
+            opts="-h --data --event --dry-run --json --config --database --tenant --help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
             fi
             case "${prev}" in
                 --data)
+                    COMPREPLY=($(compgen -f "${cur}"))
+                    return 0
+                    ;;
+                --event)
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;

@@ -118,6 +118,8 @@ pub(super) enum Command {
         #[command(flatten)]
         json: JsonFlag,
     },
+    /// Remove the data of aggregates from the database and the stream
+    Erase(crate::cli::erase::EraseArgs),
     /// Diagnose the configuration, database, destinations and daemon, and suggest fixes
     Doctor {
         #[command(flatten)]
@@ -201,7 +203,7 @@ pub(super) struct BenchArgs {
     /// Duration of the latency, trickle, impact, idle, webhook, tenant and capture benchmarks
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(super) duration: Duration,
-    /// Published rows in the history of `flatness`, and rows that `retention` removes
+    /// Published rows in the history of `flatness` and `erase`, and rows that `retention` removes
     #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
     pub(super) published: usize,
     /// Failed rows in the history of `flatness`, each in its own aggregate
@@ -210,7 +212,7 @@ pub(super) struct BenchArgs {
     /// Rows in backoff in the history of `flatness`, each in its own aggregate
     #[arg(long, value_name = "ROWS", default_value_t = 20_000)]
     pub(super) backoff: usize,
-    /// Small pending rows for `memory`, `webhook` and `tenants`, and rows of the table that `capture` compares
+    /// Small pending rows for `memory`, `webhook` and `tenants`, and rows that `capture` compares and `inbox` resyncs
     #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
     pub(super) pending: usize,
     /// Largest number of idle files in `tenants`, which needs about 200 KB of disk space for each
@@ -251,6 +253,8 @@ pub(super) enum Benchmark {
     Impact,
     /// Write lock time and application commits while old rows are removed
     Retention,
+    /// Time to erase one aggregate from a long history, and its write lock time
+    Erase,
     /// Memory use with large rows and with many rows
     Memory,
     /// CPU and memory use while idle

@@ -7,23 +7,29 @@ mod args;
 mod backfill;
 mod from_log;
 mod report;
+mod warner;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
 use crate::cli::context::Context;
+use crate::cli::control::Session;
+use crate::cli::progress::Progress;
 use crate::cli::report::Report;
 use crate::cli::tenants::{FileUse, Scope};
 use crate::cli::{CliError, Exit, control, db};
 use crate::control::protocol::Request;
 pub(super) use args::CaptureCommand;
+pub(super) use backfill::Pacer;
 use backfill::TableSelection;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::{self, CaptureOptions};
-use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::{direct, exclusion};
 pub(super) use report::CaptureReport;
 use report::{BackfilledCaptures, CaptureList};
+use warner::Warner;
 
 pub(super) fn dispatch(scope: &Scope, command: CaptureCommand) -> Result<Exit, CliError> {
     const LABEL: &str = "capture";
+    let warner = &Warner::default();
     match command {
         CaptureCommand::Add { table, all: _, backfill, options, change: ChangeFlags { dry_run, json } } => {
             let definition = options.definition(table.clone().unwrap_or_default());
@@ -50,13 +56,13 @@ pub(super) fn dispatch(scope: &Scope, command: CaptureCommand) -> Result<Exit, C
         }
         CaptureCommand::Backfill { table: Some(table), kind, change, .. } => {
             scope.run(LABEL, FileUse::Write, change.json, |context| {
-                backfill::backfill_table(context, &table, kind, change.dry_run)
+                backfill::backfill_table(context, warner, &table, kind, change.dry_run)
             })
         }
         CaptureCommand::Backfill { table: None, all, missed: _, kind, change } => {
             let which = if all { TableSelection::All } else { TableSelection::Missed };
             scope.run(LABEL, FileUse::Write, change.json, |context| {
-                backfill::backfill_tables(context, which, kind, change.dry_run)
+                backfill::backfill_tables(context, warner, which, kind, change.dry_run)
             })
         }
         CaptureCommand::Remove { table, forget_versions, change: ChangeFlags { dry_run, json } } => {
@@ -68,7 +74,17 @@ pub(super) fn dispatch(scope: &Scope, command: CaptureCommand) -> Result<Exit, C
 
 /// Captures one table. A dry run reports the triggers as an SQL script.
 pub(super) fn add(context: &Context, definition: CaptureOptions, dry_run: bool) -> Result<CaptureReport, CliError> {
-    change(context, &Request::CaptureAdd { definition, dry_run, skip_refused: false }, dry_run)
+    let mut report = change(context, &Request::CaptureAdd { definition, dry_run, skip_refused: false }, dry_run)?;
+    let mut session = Session::new(context);
+    for excluded in report.tables.iter_mut().filter_map(|table| table.excluded.as_mut()) {
+        let _progress = excluded.remaining.map(|_| Progress::spinner(context, "exclude"));
+        while excluded.remaining.is_some() {
+            // The application gets the write lock for at least as long.
+            std::thread::sleep(exclusion::TIME_BUDGET);
+            *excluded = session.change(&Request::CaptureExclude { aggregate_type: excluded.aggregate_type.clone() })?;
+        }
+    }
+    Ok(report)
 }
 
 fn change(context: &Context, request: &Request, dry_run: bool) -> Result<CaptureReport, CliError> {
@@ -82,18 +98,19 @@ fn add_and_backfill(
     table: Option<&str>,
     add: impl Fn(&Context) -> Result<CaptureReport, CliError> + Sync,
 ) -> Result<Exit, CliError> {
-    let backfill = |context: &Context| {
-        backfill::backfill_tables(context, TableSelection::Incomplete(table), BackfillKind::Snapshot, false)
+    let backfill = |context: &Context, warner: &Warner| {
+        backfill::backfill_tables(context, warner, TableSelection::Incomplete(table), BackfillKind::Snapshot, false)
     };
+    let warner = Warner::default();
     match scope {
-        // The warnings about secrets come first, while the operator can still interrupt the backfill.
+        // The report has the warnings, and comes first.
         Scope::File(context) if !json.json => match json.print(&add(context)?)? {
-            Exit::Ok => json.print(&backfill(context)?),
+            Exit::Ok => json.print(&backfill(context, &Warner::silent())?),
             exit => Ok(exit),
         },
         _ => scope.run("capture", FileUse::Write, json, |context| {
             let added = add(context)?;
-            let backfilled = (added.exit() == Exit::Ok).then(|| backfill(context)).transpose()?;
+            let backfilled = (added.exit() == Exit::Ok).then(|| backfill(context, &warner)).transpose()?;
             Ok(BackfilledCaptures { added, backfilled })
         }),
     }

@@ -113,7 +113,7 @@ impl Context {
     /// # Errors
     /// Returns the problems if the database cannot be determined.
     pub fn load_quietly(options: &LoadOptions) -> Result<Self, Problems> {
-        let (decides_nats, mut config, problems) = match config::load(options) {
+        let (decides_nats, mut config, problems) = match load_without_relay(options) {
             Ok(loaded) => (decides_nats(&loaded), loaded.config, None),
             Err(problems) => match config::load_lenient(options) {
                 Some(config) => (false, config, Some(problems)),
@@ -266,6 +266,16 @@ impl From<Fault> for CliError {
     fn from(fault: Fault) -> Self {
         Self { exit: Exit::from_code(fault.exit), message: fault.what, fix: fault.fix }
     }
+}
+
+/// Loads the configuration for a command that runs no relay, and so needs no destination. There is none if the only
+/// webhook was deleted from the file, or is named only by `run --webhook`.
+pub(super) fn load_without_relay(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
+    config::load(options).or_else(|problems| {
+        let mut options = options.clone();
+        options.environment.push(("OUTBOXD_RELAY_ENABLED".into(), "false".into()));
+        config::load(&options).or(Err(problems))
+    })
 }
 
 #[cfg(test)]

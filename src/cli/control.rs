@@ -6,6 +6,7 @@
 pub(super) mod bulk;
 
 use std::future::ready;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -21,8 +22,9 @@ use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::upgrade;
 use outboxd_core::outbox::pause;
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
 use outboxd_core::sqlite::error::{Step, StoreError};
+use outboxd_core::sqlite::wal;
 use outboxd_core::sqlite::writes::yielder::Yielder;
 
 const COMMIT: &str = "commit the change";
@@ -47,6 +49,10 @@ impl<'a> Session<'a> {
         Self { context, conn: None, yielder: None }
     }
 
+    pub(super) fn database(&self) -> &Path {
+        self.context.database()
+    }
+
     /// Like [`change`].
     pub(super) fn change<T: OutcomeKind>(&mut self, request: &Request) -> Result<T, CliError> {
         if self.context.config().tenant.is_none()
@@ -67,6 +73,9 @@ impl<'a> Session<'a> {
             request,
             Request::CaptureAdd { .. }
                 | Request::CaptureBackfill { .. }
+                | Request::CopyResync { .. }
+                | Request::CaptureExclude { .. }
+                | Request::Erase { .. }
                 | Request::EventsDiscard { is_backlog: true, .. }
                 | Request::Webhook {
                     action: WebhookAction::Remove(_) | WebhookAction::Discard { is_backlog: true, .. },
@@ -132,12 +141,19 @@ fn apply_yielding(
     yielder: &Yielder,
     request: &Request,
 ) -> Result<Outcome, StoreError> {
+    // An erasure holds the write lock no longer than retention, so it syncs afterwards.
+    let syncs_later = matches!(request, Request::Erase { .. });
+    connection::set_synchronous(conn, if syncs_later { Synchronous::Normal } else { Synchronous::Full })?;
+    let (inboxes, actor) = (inboxes(context, conn)?, context::actor());
     loop {
         let tx = yielder.begin(conn).map_err(|error| error.with_path(context.database()))?;
-        let outcome = operate::execute(&tx, request, &inboxes(context, &tx)?, &context::actor(), context::now())?;
+        let outcome = operate::execute(&tx, request, &inboxes, &actor, context::now())?;
         if yielder.may_commit(&tx)? {
             tx.commit().step(COMMIT)?;
             yielder.finish();
+            if syncs_later {
+                wal::sync(Path::new(conn.path().unwrap_or_default()))?;
+            }
             return Ok(outcome);
         }
     }

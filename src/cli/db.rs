@@ -60,7 +60,8 @@ pub(super) fn dispatch(load: LoadOptions, command: DbCommand) -> Result<Exit, Cl
             Scope::Tenants(all) => tenants::commands::prune(&all, json.json),
         },
         DbCommand::Uninstall { yes, force, json } => {
-            json.print(&uninstall::uninstall(&existing()?.require_file()?, yes, force)?)
+            // The configuration is no longer valid once its last destination has been removed.
+            json.print(&uninstall::uninstall(&Context::load_lenient(&load)?, yes, force)?)
         }
     }
 }

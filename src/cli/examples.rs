@@ -130,6 +130,14 @@ Events that the stream's limits removed are counted separately. --repair only ch
 have a stream sequence. An event counts as missing only if the stream leader confirms it, and the
 relay checks again before republishing.
 
+## erase
+  outboxd erase --aggregate users/42 --reason 'ticket 1234' --dry-run
+  outboxd erase --aggregate users/42 --aggregate orders/7 --reason 'ticket 1234' --yes
+
+Delete the rows in the application first. The command refuses while an event of the aggregates has
+not been delivered, and lists what it cannot reach. If it exits with 3 or is interrupted, run it
+again. See docs/data.md.
+
 ## doctor
   outboxd doctor
   sudo outboxd doctor                            Also inspect other users' processes
@@ -287,16 +295,28 @@ stream and all webhooks. A request to a webhook that is already in flight may st
   outboxd webhook list
   outboxd webhook list --json | jq '.[] | select(.failed > 0)'
 
+## webhook log
+  outboxd webhook log billing
+  outboxd webhook log billing --event evt-01K6W3P8Y7    Was it sent, and what was the response?
+  outboxd webhook log billing --failed --limit 100 --json
+
+Requests are listed newest first. "evt-1 +99" is a batch of 100 events, and --json has all their
+IDs. The daemon keeps the latest requests in memory, and failed ones for longer, so the log is empty
+after a restart. Exits with 69 if no daemon is running.
+
 ## webhook test
   outboxd webhook test billing
   outboxd webhook test default --database shop.db    Beside `run --webhook`
   outboxd webhook test slack --data '{"total":150}' --json
+  outboxd webhook test search --event evt-01K6W3P8Y7 --dry-run
 
 The sample has the type outboxd.test and a new id. It is built, signed and sent once like a real
 event, whatever event_types and filter say. Nothing is stored. No daemon is needed, except for a
 webhook that only the daemon knows; the daemon then sends the sample itself.
-Exits with 0 after a 2xx response, with 69 after 429, 503 or no response, with 1 after any other
-response, and with 78 if a file is unusable.
+A stored event must pass event_types and filter. It is sent regardless of its state and of the order
+of its aggregate, so look at it with --dry-run first, which prints *** for what may be a secret.
+Exits with 0 if the response delivers the event, with 69 after 429, 503 or no response, with 1 after
+any other response, and with 78 if a file is unusable.
 
 ## webhook remove
   outboxd webhook remove billing --dry-run       Count the events that would be given up
@@ -369,10 +389,12 @@ then 3, unless the table was dropped.
 
 ## copy init
   outboxd copy init shop.db copy.db
-  outboxd copy init north.db hub.db --source-column site
+  outboxd copy init 'tenants/{tenant}.db' hub.db --source-column tenant
+  outboxd copy init shop.db copy.db --alter      After a column's type or a table's key has changed
 
-Does the work of `db init`, and never removes or changes anything, so it is safe to repeat after a
-migration of the source. `outboxd run --database copy.db --copy` then fills the tables.
+Does the work of `db init`, and names each way in which a table differs from the source's. Without
+--alter it only adds, so it is safe to repeat after a migration of the source.
+`outboxd run --database copy.db --copy` then fills the tables.
 
 ## copy schema
   outboxd copy schema shop.db | sqlite3 copy.db
@@ -387,7 +409,25 @@ and no columns that the captures do not publish.
   outboxd --config hub.toml copy compare north.db --table orders --json
 
 Both databases are only read. The table names and the source column are taken from the handlers in
-the copy's configuration, if it has any. Columns that are not published are ignored.
+the copy's configuration, if it has any. What is not compared is named.
+
+## copy resync
+  outboxd copy resync --database shop.db
+  outboxd copy resync orders customers
+
+The source's daemon must be running. Webhooks get none of these events. It is safe while the
+application writes, and can be run again after an interruption.
+
+## copy remove
+  outboxd copy remove acme --database hub.db --dry-run
+  outboxd copy remove acme --database hub.db
+
+Rows that another source has written too are kept.
+
+## copy move
+  outboxd copy move acme acme-inc --database hub.db
+
+A row that already has a later state under the new name is removed instead.
 
 ## asset get
   outboxd asset get asset-042

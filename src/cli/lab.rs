@@ -50,6 +50,7 @@ fn measure(measure: Benchmark) -> bench::Benchmark {
         Benchmark::Flatness => bench::Benchmark::FLATNESS,
         Benchmark::Impact => bench::Benchmark::IMPACT,
         Benchmark::Retention => bench::Benchmark::RETENTION,
+        Benchmark::Erase => bench::Benchmark::ERASE,
         Benchmark::Memory => bench::Benchmark::MEMORY,
         Benchmark::Idle => bench::Benchmark::IDLE,
         Benchmark::Inbox => bench::Benchmark::INBOX,

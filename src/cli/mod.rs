@@ -9,12 +9,14 @@ mod asset;
 mod audit;
 mod capture;
 mod config;
+mod confirm;
 pub mod context;
 mod control;
 mod copy;
 mod db;
 mod dev;
 pub mod doctor;
+mod erase;
 pub mod error;
 mod event_data;
 mod events;
@@ -156,6 +158,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
             Scope::File(context) => json.print(&verify::verify(&context, since, repair)?),
             Scope::Tenants(all) => verify::all_tenants::verify(&all, since, repair, json.json),
         },
+        Command::Erase(args) => args.change.json.print(&erase::erase(&loaded()?, &args)?),
         Command::Doctor { json } => doctor::doctor(&load, json.json),
         Command::Demo { fast, keep } => lab::demo(fast, keep),
         Command::Bench(options) => lab::bench(options),

@@ -17,6 +17,7 @@ use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::pause::POLL_INTERVAL;
 use outboxd_core::suggest;
 use outboxd_core::tenants::claim::FileClaim;
+use outboxd_core::webhook::store;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct PauseArgs {
@@ -135,8 +136,20 @@ fn is_confirmed(tenants: &TenantSet, name: &str, request: &Request) -> bool {
 pub(super) fn resume(scope: &Scope, args: &ResumeArgs) -> Result<Exit, CliError> {
     let webhook = args.webhook.as_deref();
     scope.run("resume", FileUse::Write, args.json, |context| {
-        Ok(ResumeReport { resumed: control::change(context, &Request::Resume.narrowed(webhook))?, webhook })
+        let resumed = match webhook {
+            Some(name) if is_new_to_tenant(context, name)? => Resumed::default(),
+            _ => control::change(context, &Request::Resume.narrowed(webhook))?,
+        };
+        Ok(ResumeReport { resumed, webhook })
     })
+}
+
+/// Returns whether a webhook is configured, but the daemon has yet to register it in this file of many.
+fn is_new_to_tenant(context: &Context, name: &str) -> Result<bool, CliError> {
+    let is_configured = context.config().webhooks.iter().any(|webhook| webhook.name == name);
+    Ok(context.is_one_of_many()
+        && is_configured
+        && direct::read(context.database(), store::list)?.iter().all(|stored| stored.name != name))
 }
 
 #[derive(Serialize)]

@@ -1,6 +1,7 @@
 //! The `status` command. It asks the daemon, and falls back to reading the database if no daemon replies.
 
 mod capture;
+mod copy;
 mod webhooks;
 
 use std::io::IsTerminal;
@@ -219,6 +220,9 @@ pub fn text(status: &Status) -> String {
         let age = inbox.waiting.oldest_age_seconds.map(|age| format!("the oldest for {}", duration(age)));
         let summary = join(&[&count(inbox.waiting.events, "inbound event"), &age.unwrap_or_default()]);
         line("waiting", &format!("{summary}; see `{}`", suggest!(InboxList)));
+    }
+    for (index, text) in status.copy.iter().flat_map(|tables| copy::lines(tables)).enumerate() {
+        line(if index == 0 { "copy" } else { "" }, &text);
     }
     if let Some(until) = &status.paused_until {
         line("paused", &format!("until {until}"));

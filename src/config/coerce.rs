@@ -30,7 +30,7 @@ pub(super) fn parse_env_value<'a>(kind: &ValueKind, text: &'a str) -> Spanned<De
             let quoted = DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
             quoted.unwrap_or_else(|| string(text))
         }
-        ValueKind::TextList { .. } | ValueKind::DurationList { .. } => {
+        ValueKind::TextList { .. } | ValueKind::DurationList { .. } | ValueKind::StatusList { .. } => {
             let list = DeValue::parse(unquoted).ok().filter(|value| value.get_ref().is_array());
             let quoted = || DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
             list.or_else(quoted).unwrap_or_else(|| string(text))
@@ -106,6 +106,7 @@ pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, Str
             let durations = texts.into_iter().map(|text| parse_duration(text, true));
             durations.collect::<Result<_, _>>().map(Value::Durations).map_err(|reason| format!(": {reason}"))
         }
+        ValueKind::StatusList { min } => statuses(value, *min).map(Value::Statuses),
         ValueKind::Factor => {
             let number = match value {
                 DeValue::Float(float) => float.as_str().parse().ok(),
@@ -136,6 +137,22 @@ pub(super) fn duration_texts<'a>(value: &'a DeValue<'_>) -> Result<Vec<&'a str>,
     match value {
         DeValue::Array(items) => items.iter().map(|item| text(item.get_ref())).collect(),
         other => text(other).map(normalize::split_list),
+    }
+}
+
+/// Reads a list of HTTP statuses, which is a TOML list, one status, or one comma-separated string.
+fn statuses(value: &DeValue<'_>, min: u16) -> Result<Vec<u16>, String> {
+    let status = |item: &DeValue<'_>| match integer(item).and_then(|number| u16::try_from(number).ok()) {
+        Some(status @ (429 | 503)) => Err(format!(": {status} asks to try again later, so it is always retried")),
+        Some(status) if (min..600).contains(&status) => Ok(status),
+        _ => Err(format!(", not {}", describe_value(item))),
+    };
+    match value {
+        DeValue::Array(items) => items.iter().map(|item| status(item.get_ref())).collect(),
+        DeValue::String(list) if !list.contains("://") => {
+            normalize::split_list(list).into_iter().map(|item| status(string(item).get_ref())).collect()
+        }
+        single => status(single).map(|status| vec![status]),
     }
 }
 

@@ -133,6 +133,9 @@ fn property<T>(key: &Key<T>) -> Json {
         ValueKind::DurationList { max_len } => {
             json!({ "type": "array", "maxItems": max_len, "items": { "type": "string", "pattern": DURATION } })
         }
+        ValueKind::StatusList { min } => json!({ "type": "array", "items": {
+            "type": "integer", "minimum": min, "maximum": 599, "not": { "enum": [429, 503] },
+        } }),
         ValueKind::Factor => json!({ "type": "number", "minimum": 1 }),
         ValueKind::Choice(names) => json!({ "enum": names() }),
         ValueKind::TextList { min_len: 0, .. } => json!({ "type": "array", "items": { "type": "string" } }),

@@ -15,12 +15,14 @@ use crate::config::value::{
     Apply, Checkpoint, Deliver, Field, LogFormat, Manage, OnFailed, OnGap, Ordering, Value, Watch, names,
 };
 use crate::config::{endpoint_url, normalize, tables, validate};
+use crate::limits;
 use outboxd_core::backoff::Jitter;
 use outboxd_core::capture::Image;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::tenants::types::TenantName;
+use outboxd_core::webhook::batch::BatchFormat;
 
 /// How a reload applies a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +63,8 @@ pub enum ValueKind {
     Duration { allow_zero: bool },
     /// A list of at most `max_len` durations, which may be zero.
     DurationList { max_len: usize },
+    /// A list of HTTP statuses from `min` to 599, other than those that ask a client to come back later.
+    StatusList { min: u16 },
     /// A finite number of at least 1.
     Factor,
     /// One of a fixed set of names.
@@ -93,6 +97,7 @@ impl ValueKind {
             ValueKind::DurationList { max_len } => {
                 format!("a list of at most {max_len} durations, such as [\"5s\", \"1m\"]")
             }
+            ValueKind::StatusList { min } => format!("a list of HTTP statuses from {min} to 599, such as [404, 409]"),
             ValueKind::Factor => "a number of at least 1".into(),
             ValueKind::Choice(names) => {
                 let quoted: Vec<String> = names().iter().map(|n| format!("\"{n}\"")).collect();
@@ -255,7 +260,7 @@ macro_rules! keys {
     };
 }
 
-use ValueKind::{Bool, Choice, Count, DurationList, Factor, Handlers, Path, Size, Text, TextList};
+use ValueKind::{Bool, Choice, Count, DurationList, Factor, Handlers, Path, Size, StatusList, Text, TextList};
 
 const OPTIONAL_PATH: ValueKind = Path { required: false };
 const POSITIVE_DURATION: ValueKind = ValueKind::Duration { allow_zero: false };
@@ -542,12 +547,36 @@ keys! {
         filter: String, EXPRESSION, "\"\"", Hot,
             "Sends only the events for which this expression is true, such as json_extract(:data, '$.total') > 100. \
              It has the parameters of an inbox's SQL handler and cannot read tables.";
+        method: String,
+            Text {
+                description: "POST, PUT, PATCH, DELETE, or an SQL expression for one of them",
+                normalize: normalize::sql,
+                check: validate::method,
+            },
+            "\"POST\"", Hot,
+            "The request method, or an expression such as iif(:event_type LIKE '%.deleted', 'DELETE', 'PUT'). It has \
+             the same parameters as filter.";
+        path: String,
+            Text { description: "an SQL expression, or \"\" for none", normalize: normalize::sql, check: validate::path },
+            "\"\"", Hot,
+            "Computes a JSON array of segments to append to the URL's path, such as json_array('documents', \
+             :aggregate_id). Each is percent-encoded. It has the same parameters as filter.";
         body(Unlogged): String, EXPRESSION, "\"\"", Hot,
             "Computes the request body, such as json_object('text', 'Order ' || :aggregate_id || ' paid'). It has \
-             the same parameters as filter. If empty, format decides.";
+             the same parameters as filter. If empty, format decides. NULL means no body, for DELETE only.";
         format: BodyFormat, Choice(names::<BodyFormat>), "\"envelope\"", Hot,
             "Request body. \"envelope\" sends payload_json unchanged, and \"cloudevents\" wraps it in a structured \
              CloudEvent.";
+        batch: usize, Count { min: 0, max: limits::WEBHOOK_BATCH as u64 }, "0", Hot,
+            "Maximum number of events in a request, or 0 for no batches. A batch has events of different aggregates \
+             with the same method and path, and never waits to fill.";
+        batch_format: BatchFormat, Choice(names::<BatchFormat>), "\"array\"", Hot,
+            "Body of a batch. \"array\" is a JSON array of the events' bodies, and \"ndjson\" has one per line.";
+        delivered_statuses: Vec<u16>, StatusList { min: 200 }, "[]", Hot,
+            "Statuses that deliver an event besides 2xx, such as 404 for a repeated DELETE. A batch of several events \
+             that gets one is split.";
+        rejected_statuses: Vec<u16>, StatusList { min: 300 }, "[]", Hot,
+            "Statuses that reject an event and count as an attempt, besides 400, 413 and 422.";
         concurrency: usize, Count { min: 1, max: 256 }, "16", Hot,
             "Maximum number of requests in flight. Each aggregate has at most one, and fewer are sent while the \
              endpoint is overloaded.";
@@ -775,7 +804,7 @@ keys! {
              an application at least once.";
         sql: String, Text { description: "SQL statements", normalize: normalize::sql, check: |_| Ok(()) }, "\"\"", Hot,
             "For \"sql\": statements to run in the deduplication transaction. Parameters: :event_id, :event_type, \
-             :aggregate_type, :aggregate_id, :aggregate_version, :source, :event (JSON) and :data (JSON).";
+             :aggregate_type, :aggregate_id, :aggregate_version, :source, :tenant, :event (JSON) and :data (JSON).";
         foreign_keys: bool, Bool, "true", Hot,
             "For \"sql\": check foreign keys and run their actions. Turn this off if a row's event can arrive before \
              that of the row it refers to.";
@@ -787,6 +816,9 @@ keys! {
         triggers: bool, Bool, "false", Hot,
             "For \"table\": fire all triggers of the table. If false, only captures with --inbound and triggers that \
              maintain a virtual table fire.";
+        add_columns: bool, Bool, "false", Hot,
+            "For \"table\": add a column that is new in the events to the table, unless another has vanished with it. If \
+             false, such events wait.";
         url(Url): String, ENDPOINT_URL, "\"\"", Hot,
             "For \"http\": the application's HTTP or HTTPS endpoint, such as \"http://127.0.0.1:3000/outbox\".";
         secret_file: PathBuf, OPTIONAL_PATH, "\"\"", Hot,

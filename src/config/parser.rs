@@ -312,7 +312,7 @@ impl ConfigParser {
         for (name, span) in spans.into_iter().filter(|(name, _)| *name != "event_type") {
             let valid_for = match name {
                 "sql" | "foreign_keys" => Apply::Sql,
-                "table" | "source_column" | "triggers" => Apply::Table,
+                "table" | "source_column" | "triggers" | "add_columns" => Apply::Table,
                 _ => Apply::Http,
             };
             if valid_for != apply {

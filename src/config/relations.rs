@@ -14,6 +14,8 @@ use crate::config::value::{Manage, OnGap, format_duration};
 use crate::config::{endpoint_url, tenants, validate};
 use outboxd_core::jetstream::subject::{SubjectTemplate, overlap};
 use outboxd_core::suggest;
+use outboxd_core::webhook::batch::BatchFormat;
+use outboxd_core::webhook::expression;
 
 /// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.
 type Violation = (&'static [&'static str], String);
@@ -202,14 +204,35 @@ fn webhook_errors(webhook: &Webhook, earlier: &[Webhook]) -> Vec<Violation> {
         let message = format!("{subject}: cert_file and key_file must be set together");
         violations.push((&["webhook.cert_file", "webhook.key_file"], message));
     }
+    if let Some(status) = webhook.delivered_statuses.iter().find(|status| webhook.rejected_statuses.contains(status)) {
+        let message =
+            format!("{subject} has {status} in delivered_statuses and in rejected_statuses; remove it from one");
+        violations.push((&["webhook.delivered_statuses", "webhook.rejected_statuses"], message));
+    }
     violations
 }
 
 fn webhook_warnings(webhook: &Webhook) -> Vec<Violation> {
     let has_tls_files = webhook.ca_file.is_some() || webhook.cert_file.is_some();
-    let warning = plain_http_warning(&webhook.url, has_tls_files);
-    let violation = |warning| -> Violation { (&["webhook.url"], format!("{}: {warning}", describe_webhook(webhook))) };
-    warning.map(violation).into_iter().collect()
+    let mut warnings: Vec<Violation> = Vec::new();
+    warnings.extend(plain_http_warning(&webhook.url, has_tls_files).map(|text| (&["webhook.url"][..], text)));
+    if webhook.url.contains("{tenant}") {
+        let text = "{tenant} in a URL is sent as it is; end the URL before it, and set path = \"json_array(:tenant)\"";
+        warnings.push((&["webhook.url"], text.into()));
+    }
+    if let Some(doubt) = expression::doubt_about_path(&webhook.path) {
+        warnings.push((&["webhook.path"], format!("path fails for a sample event: {doubt}")));
+    }
+    if webhook.batch > 0
+        && let Some(doubt) = expression::doubt_about_batch_item(&webhook.body)
+    {
+        warnings.push((&["webhook.body"], format!("body fails for a sample event: {doubt}")));
+    }
+    if webhook.batch == 0 && webhook.batch_format != BatchFormat::default() {
+        let text = "batch_format has no effect without batches; set batch, for example to 100";
+        warnings.push((&["webhook.batch_format"], text.into()));
+    }
+    warnings.into_iter().map(|(keys, text)| (keys, format!("{}: {text}", describe_webhook(webhook)))).collect()
 }
 
 /// Names a webhook in a message. Its name is empty if it is missing or invalid.

@@ -227,6 +227,16 @@ pub(super) fn expression(text: &str) -> Result<(), String> {
     if text.is_empty() { Ok(()) } else { expression::check(text) }
 }
 
+/// Validates a webhook's `method`.
+pub(super) fn method(text: &str) -> Result<(), String> {
+    expression::check_method(text)
+}
+
+/// Validates a webhook's `path`, which may be empty.
+pub(super) fn path(text: &str) -> Result<(), String> {
+    if text.is_empty() { Ok(()) } else { expression::check_path(text) }
+}
+
 /// Validates the URL of a webhook or an HTTP handler. Whether it may be empty depends on other keys.
 pub(super) fn endpoint(text: &str) -> Result<(), String> {
     if text.is_empty() { Ok(()) } else { endpoint_url::parse(text).map(drop) }

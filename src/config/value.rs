@@ -12,6 +12,7 @@ use outboxd_core::capture::Image;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
+use outboxd_core::webhook::batch::BatchFormat;
 
 /// The value of one key.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,6 +25,7 @@ pub enum Value {
     Duration(Duration),
     List(Vec<String>),
     Durations(Vec<Duration>),
+    Statuses(Vec<u16>),
     Handlers(Vec<Handler>),
 }
 
@@ -42,6 +44,7 @@ impl fmt::Display for Value {
                 write!(f, "[{}]", items.join(", "))
             }
             Value::Durations(items) => Value::List(items.iter().copied().map(format_duration).collect()).fmt(f),
+            Value::Statuses(items) => write!(f, "{items:?}"),
             Value::Handlers(handlers) => f.write_str(&Handler::to_toml(handlers, |_, value| value.to_string())),
         }
     }
@@ -237,6 +240,7 @@ field!(f64, Float, v => v, this => *this);
 field!(Duration, Duration, v => v, this => *this);
 field!(Vec<String>, List, v => v, this => this.clone());
 field!(Vec<Duration>, Durations, v => v, this => this.clone());
+field!(Vec<u16>, Statuses, v => v, this => this.clone());
 field!(Vec<Handler>, Handlers, v => v, this => this.clone());
 
 /// An enum whose variants have names in the configuration file.
@@ -265,6 +269,7 @@ choices! {
     Image { After = "after", Both = "both", Key = "key" }
     Synchronous { Full = "full", Normal = "normal" }
     BodyFormat { Envelope = "envelope", CloudEvents = "cloudevents" }
+    BatchFormat { Array = "array", Ndjson = "ndjson" }
     Jitter { Full = "full", None = "none" }
     OwnEventsPolicy { Skip = "skip", Apply = "apply" }
     UnmatchedPolicy { Skip = "skip", Store = "store", Dead = "dead" }

@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::database::current_store::CurrentStore;
+use crate::database::pool::Store;
 use crate::database::writer::{JobKind, Writer};
 use crate::limits;
 use outboxd_core::jetstream::subject::SubjectTemplate;
@@ -172,6 +173,14 @@ impl Ingest {
     /// Returns [`StoreError::Maintenance`] while it is closed for maintenance.
     pub fn check_available(&self) -> Result<(), StoreError> {
         self.store.get().map(drop)
+    }
+
+    /// Returns the store, for work that takes longer than a request may wait.
+    ///
+    /// # Errors
+    /// See [`check_available`](Self::check_available).
+    pub fn store(&self) -> Result<Store, StoreError> {
+        self.store.get()
     }
 
     /// Waits until all jobs accepted so far have finished.

@@ -4,6 +4,7 @@
 
 pub mod client;
 pub mod dashboard_keys;
+pub mod erase;
 pub mod history;
 pub mod ingest;
 pub mod operate;
@@ -30,8 +31,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::config::KeyChange;
 use crate::database::writer::{JobKind, Writer};
 use crate::limits;
-use crate::ports::Clock;
+use crate::ports::{Clock, StreamEraser};
 use crate::telemetry::metrics::Metrics;
+use crate::telemetry::recent_log;
+use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus, SharedStatus};
 use operate::Outcome;
 use outboxd_core::event::Millis;
@@ -39,6 +42,7 @@ use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::maintenance::statistics::DatabaseStats;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::suggestion::spelling::did_you_mean;
 use protocol::Request;
 use status::Status;
 
@@ -125,6 +129,8 @@ pub struct Services {
     pub keys: dashboard_keys::DashboardKeys,
     /// Sockets that were bound before the daemon dropped root privileges.
     pub sockets: socket::PreboundSockets,
+    /// `None` if NATS is not enabled.
+    pub streams: Option<Arc<dyn StreamEraser>>,
     /// With tenants, this represents all files together. See [`tenants::TenantServices::totals`].
     pub database: DatabaseServices,
     pub tenants: Option<tenants::TenantServices>,
@@ -172,6 +178,30 @@ impl Services {
     pub fn health(&self) -> Health {
         let stuck = self.stuck_loops();
         Health { alive: stuck.is_empty(), doing: self.shared_status().snapshot().summary(), stuck }
+    }
+
+    /// Returns a webhook's latest requests, newest first.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::NotFound`] if the daemon has no such webhook.
+    pub fn webhook_requests(&self, name: &str, filter: &RequestFilter) -> Result<Vec<LoggedRequest>, StoreError> {
+        let logs = self.process_status.requests();
+        logs.get(name).map(|log| log.list(filter)).ok_or_else(|| {
+            let hint = did_you_mean(name, logs.names().iter().map(String::as_str));
+            StoreError::NotFound(format!("the running daemon has no webhook named {name:?}{hint}"))
+        })
+    }
+
+    /// Drops the recent requests and errors, which can quote a payload.
+    pub(crate) fn forget_responses(&self) {
+        self.process_status.requests().clear();
+        recent_log::clear();
+        self.database.status.update(|status| {
+            status.last_error = None;
+            for webhook in status.webhooks.values_mut() {
+                (webhook.last_response, webhook.last_error) = (None, None);
+            }
+        });
     }
 
     fn stuck_loops(&self) -> Vec<String> {

@@ -15,15 +15,17 @@ use rusqlite::{Connection, Transaction};
 use crate::control::ControlMsg;
 use crate::control::protocol::{Fault, Request};
 use crate::control::status::PauseEnd;
+use crate::database::writer::JobKind;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
+use outboxd_core::maintenance::exclusion;
 use outboxd_core::outbox::pause;
 use outboxd_core::outbox::replay::{self, ReplaySettings};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_core::webhook::{operations as webhook_operations, store};
 pub use outcome::{
-    BackfillStep, Outcome, OutcomeKind, Paused, Resumed, RowId, RowOutcome, RowState, Tally, WebhookRemoved,
+    BackfillStep, Outcome, OutcomeKind, Paused, Resumed, ResyncStep, RowId, RowOutcome, RowState, Tally, WebhookRemoved,
 };
 
 /// Returns the message for the main loop after `request`, if the daemon would otherwise notice the change late.
@@ -33,9 +35,15 @@ pub(super) fn notification(request: &Request) -> Option<ControlMsg> {
         Request::InboxRetry { .. }
         | Request::InboxDiscard { .. }
         | Request::WaitingRetry { .. }
+        | Request::Erase { .. }
         | Request::WaitingDiscard { .. } => Some(ControlMsg::InboxChanged),
         _ => None,
     }
+}
+
+/// Returns how the writer treats the transaction of a request.
+pub(crate) fn job_kind(request: &Request) -> JobKind {
+    if matches!(request, Request::Erase { .. }) { JobKind::Erase } else { JobKind::Operate }
 }
 
 /// Returns whether the pause that `request` began has taken effect.
@@ -68,6 +76,8 @@ pub fn execute(
         | Request::Health
         | Request::Reload
         | Request::Dashboard
+        | Request::WebhookLog { .. }
+        | Request::ForgetResponses
         | Request::WebhookTest { .. } => {
             return Err(StoreError::Refused("this request does not change the database".into()));
         }
@@ -137,6 +147,13 @@ pub fn execute(
         Request::CaptureBackfill { table, kind, idle } => {
             Outcome::Backfill(captures::backfill(tx, actor, table, *kind, *idle)?)
         }
+        Request::CopyResync { table, id, idle } => {
+            Outcome::Resync(captures::resync(tx, actor, table, id.as_deref(), *idle, now)?)
+        }
+        Request::CaptureExclude { aggregate_type } => {
+            Outcome::Exclusion(exclusion::advance(tx, aggregate_type)?.unwrap_or_default())
+        }
+        Request::Erase { step } => Outcome::Erase(step.run(tx, actor)?),
         Request::CaptureRemove { table, forget_versions, dry_run } => {
             Outcome::Captures(vec![capture::remove(tx, actor, table, *forget_versions, *dry_run)?])
         }

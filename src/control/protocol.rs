@@ -10,9 +10,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::control::webhook_test::TestEvent;
+use crate::telemetry::request_log::RequestFilter;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::waiting::browse::WaitingId;
+use outboxd_core::maintenance::erase::EraseStep;
 use outboxd_core::outbox::replay::MissingEvent;
 use outboxd_core::suggestion::Target;
 use outboxd_core::webhook::removal::RemovalStep;
@@ -76,7 +78,19 @@ pub enum Request {
     WebhookTest {
         name: String,
         sample: TestEvent,
+        /// The ID of a stored event to use instead. An older daemon rejects this and `dry_run`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        event: Option<String>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        dry_run: bool,
     },
+    /// Lists a webhook's latest requests, newest first.
+    WebhookLog {
+        name: String,
+        filter: RequestFilter,
+    },
+    /// Drops the recent requests and errors that the daemon has in memory, which can repeat erased data.
+    ForgetResponses,
     Pause {
         /// The duration in milliseconds, or `None` to pause until `resume`.
         for_ms: Option<u64>,
@@ -149,6 +163,20 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         idle: bool,
     },
+    /// One transaction of a resync. Without the `id` of one, it begins.
+    CopyResync {
+        table: String,
+        id: Option<String>,
+        /// As for a backfill.
+        idle: bool,
+    },
+    /// One transaction of removing excluded columns from the events of an aggregate type.
+    CaptureExclude {
+        aggregate_type: String,
+    },
+    Erase {
+        step: EraseStep,
+    },
     CaptureRemove {
         table: String,
         forget_versions: bool,
@@ -216,6 +244,7 @@ impl Request {
             Request::Status | Request::TenantStatus { .. } | Request::Tenants { .. } | Request::Dashboard => {
                 Duration::from_secs(10)
             }
+            Request::WebhookLog { .. } | Request::ForgetResponses => Duration::from_secs(10),
             Request::Reload => Duration::from_secs(60),
             // The webhook's own timeout normally ends the request first.
             Request::WebhookTest { .. } => Duration::from_secs(300),
@@ -233,6 +262,9 @@ impl Request {
             | Request::CaptureAdd { .. }
             | Request::CaptureRefresh { .. }
             | Request::CaptureBackfill { .. }
+            | Request::CopyResync { .. }
+            | Request::CaptureExclude { .. }
+            | Request::Erase { .. }
             | Request::CaptureRemove { .. } => Duration::from_secs(30),
         }
     }

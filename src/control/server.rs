@@ -12,15 +12,17 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::UNIX_PREFIX;
+use crate::control::ingest::IngestError;
 use crate::control::operate::series::{self, FrontEnd};
 use crate::control::operate::{self, Outcome, OutcomeKind};
 use crate::control::protocol::{DashboardAccess, Fault, Reply, Request, RequestEnvelope};
 use crate::control::socket::{self, RequestHandler, SocketListener};
-use crate::control::webhook_test::{self, TestEvent, WebhookTester};
+use crate::control::tenants::unknown_tenant;
+use crate::control::webhook_test::{self, TestEvent, TestOutcome, WebhookTester};
 use crate::control::{ControlMsg, Services};
-use crate::database::writer::JobKind;
 use crate::limits;
-use outboxd_core::event::Millis;
+use outboxd_core::event::{Millis, PendingEvent};
+use outboxd_core::outbox::rows;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
@@ -139,7 +141,14 @@ impl ControlHandler {
             Request::Health => Reply::ok(self.services.health()),
             Request::Reload => self.reload().await,
             Request::Dashboard => self.dashboard(&actor),
-            Request::WebhookTest { name, sample } => self.test_webhook(name, sample).await,
+            Request::WebhookTest { name, sample, event, dry_run } => {
+                self.test_webhook(name, sample, event.as_deref(), *dry_run).await.map_or_else(Reply::failed, Reply::ok)
+            }
+            Request::WebhookLog { name, filter } => reply(self.services.webhook_requests(name, filter)),
+            Request::ForgetResponses => {
+                self.services.forget_responses();
+                Reply::ok(())
+            }
             _ if self.services.tenants.is_some() => Reply::failed(Fault::new(
                 1,
                 "this daemon serves one file per tenant, and the request names none; nothing was written",
@@ -191,13 +200,40 @@ impl ControlHandler {
         }
     }
 
-    async fn test_webhook(&self, name: &str, sample: &TestEvent) -> Reply {
+    async fn test_webhook(
+        &self,
+        name: &str,
+        sample: &TestEvent,
+        event: Option<&str>,
+        dry_run: bool,
+    ) -> Result<TestOutcome, Fault> {
         let webhooks = self.webhooks.borrow().clone();
-        let result = match webhooks.iter().find(|webhook| webhook.name() == name) {
-            Some(webhook) => webhook.send(sample, self.services.clock.now()).await,
-            None => Err(webhook_test::unknown(name, &Vec::from_iter(webhooks.iter().map(WebhookTester::name)))),
+        let Some(webhook) = webhooks.iter().find(|webhook| webhook.name() == name) else {
+            return Err(webhook_test::unknown(name, &Vec::from_iter(webhooks.iter().map(WebhookTester::name))));
         };
-        result.map_or_else(Reply::failed, Reply::ok)
+        let to_fault = |error| match error {
+            IngestError::Store(error) => operate::to_fault(&error),
+            other => Fault::unavailable(format!("cannot read the event: {other}"), "try again"),
+        };
+        let stored = match event {
+            Some(id) => Some(self.read_event(sample.tenant.as_deref(), id).await.map_err(to_fault)?),
+            None => None,
+        };
+        webhook.run(sample, stored.as_deref(), dry_run, self.services.clock.now()).await
+    }
+
+    async fn read_event(&self, tenant: Option<&str>, id: &str) -> Result<Box<PendingEvent>, IngestError> {
+        let handle = match tenant {
+            Some(name) => {
+                let tenants = self.services.require_tenants()?;
+                let name = tenants.table.find(name).ok_or_else(|| unknown_tenant(name, &tenants.pattern))?;
+                Some((tenants.open)(name).await?)
+            }
+            None => None,
+        };
+        let (database, id) =
+            (handle.as_ref().map_or(&self.services.database, |handle| &handle.database), id.to_owned());
+        database.ingest.read_for_monitoring(move |conn| rows::read_event_by_id(conn, &id)).await
     }
 
     /// Runs one transaction, except for dead letters. The client drives the other series itself, which keeps each
@@ -226,7 +262,7 @@ impl SocketFrontEnd {
     async fn execute(&self, request: &Request) -> Result<Outcome, StoreError> {
         let (database, job) = (&self.services.database, self.services.job(request, &self.actor, self.expires_at));
         let written = match database.ingest.check_available() {
-            Ok(()) => database.writer.write(JobKind::Operate, job).await,
+            Ok(()) => database.writer.write(operate::job_kind(request), job).await,
             Err(error) => Err(error),
         };
         let mut outcome = written.or_else(|error| operate::after_rollback(request, error))?;

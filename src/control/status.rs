@@ -22,6 +22,7 @@ use crate::telemetry::shared_status::{
 pub use capture::{CaptureStatus, WithheldColumns};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
+use outboxd_core::inbox::table::status::CopyStatus;
 use outboxd_core::inbox::waiting::browse::WaitingTotals;
 use outboxd_core::maintenance::statistics::{
     DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
@@ -72,6 +73,9 @@ pub struct Status {
     pub database: DatabaseStatus,
     #[serde(default)]
     pub capture: CaptureStatus,
+    /// Present if a table handler keeps copies of tables in this database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<Box<CopyStatus>>,
     /// Present if the other fields are totals over the files of all tenants.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenants: Option<TenantsStatus>,
@@ -349,6 +353,7 @@ impl Status {
                 ..DatabaseStatus::default()
             },
             capture: CaptureStatus::new(captures),
+            copy: stats.copy.clone(),
             ..Self::default()
         }
     }

@@ -13,7 +13,7 @@ use crate::daemon::settings::broker_settings;
 use crate::daemon::{StartError, duplicate_source, exit, fail};
 use crate::database::DatabaseContext;
 use crate::nats::JetStream;
-use crate::ports::{Broker, Clock, ConnectionState};
+use crate::ports::{Broker, Clock, ConnectionState, StreamEraser};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus};
 
 /// The configuration tables whose keys affect the relay's NATS connection.
@@ -50,6 +50,10 @@ impl BrokerLink {
 
     pub(super) fn connection_state(&self) -> Option<watch::Receiver<ConnectionState>> {
         self.broker.as_ref().map(|broker| broker.connection_state())
+    }
+
+    pub(super) fn eraser(&self) -> Option<Arc<dyn StreamEraser>> {
+        Some(self.broker.clone()?)
     }
 
     /// Returns the broker as the relay of a newly opened database must see it.

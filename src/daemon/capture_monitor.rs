@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use tokio::sync::{Mutex, watch};
 
-use crate::daemon::declared_captures;
+use crate::daemon::{declared_captures, exclusions};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::routine;
@@ -93,6 +93,8 @@ pub(super) async fn run(
             }
             monitor.report(now).await;
         }
+        // Other tasks report a database that cannot be used, and the next round tries again.
+        let _ = exclusions::advance(&monitor.context, next).await;
         if debounce.is_finished() && !declarations.borrow().is_empty() {
             let _updating = updating.lock().await;
             if let Err(error) = declared_captures::backfill(&monitor.context, next).await {

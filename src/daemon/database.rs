@@ -16,7 +16,7 @@ use crate::daemon::monitors::Monitors;
 use crate::daemon::pause::follow_pause;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
-use crate::daemon::{StartError, exit, fail, store_failure};
+use crate::daemon::{StartError, exclusions, exit, fail, store_failure};
 use crate::database::commit_watcher::{self, CommitSource, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
@@ -80,6 +80,7 @@ impl Database {
             // Not fatal: a running daemon also tolerates this while a migration changes the schema.
             tracing::error!(reason = text, "an inbox handler does not match the schema; its events wait until it does");
         }
+        exclusions::finish_before_publishing(&context, config.capture.declarations()).await;
         let relay = ActorSlot::default();
         let has_relay = config.relay.enabled;
         // Without a relay there is no leader election, so the consumers need not wait for one.

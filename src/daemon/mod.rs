@@ -21,6 +21,7 @@ mod database;
 mod declared_captures;
 mod duplicate_source;
 pub mod embedded;
+mod exclusions;
 mod inboxes;
 mod log_capture;
 mod maintenance;

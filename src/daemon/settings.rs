@@ -134,6 +134,7 @@ mod tests {
             (Value::Duration(old), _) => Value::Duration(old * 2 + std::time::Duration::from_secs(1)),
             (Value::List(old), _) => Value::List([old, vec!["x.>".into()]].concat()),
             (Value::Durations(old), _) => Value::Durations(old[1..].to_vec()),
+            (Value::Statuses(old), _) => Value::Statuses([old, vec![404]].concat()),
             (Value::Handlers(_), _) => {
                 Value::Handlers(vec![Handler { event_type: "*".into(), apply: Apply::Store, ..Handler::default() }])
             }

@@ -62,7 +62,7 @@ impl Startup {
             tracing::warn!("{warning}");
         }
         let config = environment.user.with_readable_files(&loaded.config);
-        let webhooks = WebhookClients::start(&config, shared_status.database.clone())?;
+        let webhooks = WebhookClients::start(&config, shared_status.clone())?;
         let control = mpsc::channel(16);
         Ok(Self { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control })
     }
@@ -87,6 +87,7 @@ impl Startup {
             control: control.0,
             keys: DashboardKeys::default(),
             sockets: user.sockets.clone(),
+            streams: broker.eraser(),
             database: database_services,
             tenants,
         };

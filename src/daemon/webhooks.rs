@@ -3,6 +3,8 @@
 //!
 //! The clients belong to the process rather than to the open database, so they outlive `outboxd maintenance`.
 
+mod logged;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +17,8 @@ use crate::daemon::{StartError, exit, fail};
 use crate::database::pool::Store;
 use crate::http_client::{ClientOptions, HttpClient};
 use crate::ports::{WebhookEndpoint, WebhookEndpoints};
-use crate::telemetry::shared_status::SharedDatabaseStatus;
+use crate::telemetry::shared_status::SharedStatus;
+use logged::LoggedEndpoint;
 use outboxd_core::maintenance::statistics::WebhookBacklog;
 use outboxd_core::outbox::private_stream;
 use outboxd_core::outbox::stream_history::published_stream;
@@ -24,7 +27,7 @@ use outboxd_core::suggest;
 use outboxd_core::webhook::store::is_summarizing;
 
 /// The client of each webhook, by name.
-type Clients = BTreeMap<String, Arc<HttpClient>>;
+type Clients = BTreeMap<String, Arc<LoggedEndpoint>>;
 
 /// Clients that have been built and checked, but are not in use yet.
 pub(super) struct PreparedClients(Clients, Vec<WebhookTester>);
@@ -34,12 +37,12 @@ pub(super) struct WebhookClients {
     clients: Clients,
     endpoints: watch::Sender<WebhookEndpoints>,
     testers: watch::Sender<Vec<WebhookTester>>,
-    status: SharedDatabaseStatus,
+    status: SharedStatus,
 }
 
 impl WebhookClients {
     /// Builds the clients of the initial configuration. This reads their files, but does not use the network.
-    pub(super) fn start(config: &Config, status: SharedDatabaseStatus) -> Result<Self, StartError> {
+    pub(super) fn start(config: &Config, status: SharedStatus) -> Result<Self, StartError> {
         let mut this = Self {
             clients: Clients::new(),
             endpoints: watch::Sender::default(),
@@ -69,8 +72,10 @@ impl WebhookClients {
         for webhook in config.webhooks.iter().filter(|_| config.relay.enabled) {
             match self.client_for(webhook, plan) {
                 Ok(client) => {
-                    testers.push(WebhookTester::new(webhook, client.origin(), client.clone()));
-                    clients.insert(webhook.name.clone(), client);
+                    testers.push(WebhookTester::new(webhook, client.outline(), client.clone()));
+                    let log = self.status.process.requests().get(&webhook.name).unwrap_or_default();
+                    let endpoint = LoggedEndpoint { client, settings: Arc::new(webhook.settings()), log };
+                    clients.insert(webhook.name.clone(), Arc::new(endpoint));
                 }
                 Err(problem) => problems.push(problem),
             }
@@ -81,7 +86,8 @@ impl WebhookClients {
     fn client_for(&self, webhook: &Webhook, plan: &ReloadPlan) -> Result<Arc<HttpClient>, String> {
         let (name, options) = (&webhook.name, ClientOptions::from(webhook));
         // The options can differ without a change in the plan: the first client may read copies of root-only files.
-        let running = self.clients.get(name).filter(|client| *client.options() == options);
+        let running =
+            self.clients.get(name).map(|endpoint| &endpoint.client).filter(|client| *client.options() == options);
         if let Some(client) = running.filter(|_| !plan.affects_webhook(name)) {
             return Ok(client.clone());
         }
@@ -98,8 +104,12 @@ impl WebhookClients {
         let endpoints = clients.iter().map(|(name, client)| (name.clone(), client.clone() as Arc<dyn WebhookEndpoint>));
         self.endpoints.send_replace(endpoints.collect());
         self.testers.send_replace(testers);
-        let urls = clients.iter().map(|(name, client)| (name.clone(), client.origin())).collect();
-        self.status.update(|status| status.webhook_urls = urls);
+        self.status
+            .process
+            .requests()
+            .replace(clients.iter().map(|(name, it)| (name.clone(), it.log.clone())).collect());
+        let urls = clients.iter().map(|(name, it)| (name.clone(), it.client.origin())).collect();
+        self.status.database.update(|status| status.webhook_urls = urls);
         self.clients = clients;
     }
 }
@@ -166,9 +176,9 @@ mod tests {
         let running = Config { webhooks: vec![webhook("kept"), webhook("changed")], ..Config::default() };
         let mut next = running.clone();
         next.webhooks[1].concurrency += 1;
-        let Ok(in_use) = WebhookClients::start(&running, SharedDatabaseStatus::default()) else { panic!("rejected") };
+        let Ok(in_use) = WebhookClients::start(&running, SharedStatus::default()) else { panic!("rejected") };
         let PreparedClients(prepared, _) = in_use.prepare(&next, &config::diff(&running, &next)).unwrap();
-        let is_kept = |name: &str| Arc::ptr_eq(&in_use.clients[name], &prepared[name]);
+        let is_kept = |name: &str| Arc::ptr_eq(&in_use.clients[name].client, &prepared[name].client);
         assert!(is_kept("kept") && !is_kept("changed"));
     }
 }

@@ -25,6 +25,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("events.js", "text/javascript", include_str!("dashboard/events.js")),
     ("lists.js", "text/javascript", include_str!("dashboard/lists.js")),
     ("webhooks.js", "text/javascript", include_str!("dashboard/webhooks.js")),
+    ("requests.js", "text/javascript", include_str!("dashboard/requests.js")),
     ("captures.js", "text/javascript", include_str!("dashboard/captures.js")),
     ("waiting.js", "text/javascript", include_str!("dashboard/waiting.js")),
     ("counts.js", "text/javascript", include_str!("dashboard/counts.js")),

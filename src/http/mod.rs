@@ -19,6 +19,7 @@ mod body;
 mod captures;
 mod connection;
 mod dashboard;
+mod erase;
 mod events;
 mod health;
 mod listener;
@@ -33,6 +34,7 @@ mod tenants;
 mod token;
 mod trace_context;
 mod waiting;
+mod webhooks;
 
 use std::sync::Arc;
 use std::time::Duration;

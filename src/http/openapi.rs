@@ -11,10 +11,12 @@ use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use serde_json::{Map, Value};
 
+use crate::control::erase::Erasure;
 use crate::control::history::Sample;
 use crate::control::status::{Status, TenantList};
 use crate::http::response::Json;
 use crate::http::{assets, captures, events, health, ndjson, operate, problem, queries};
+use crate::telemetry::request_log::LoggedRequest;
 use outboxd_core::inbox::messages::MessageSummary;
 use outboxd_core::inbox::waiting::browse::{WaitingGroups, WaitingRow};
 use outboxd_core::maintenance::browse::{EventCounts, EventPayload};
@@ -54,10 +56,12 @@ fn response_schemas() -> Map<String, Value> {
     generator.subschema_for::<WaitingRow>();
     generator.subschema_for::<WaitingGroups>();
     generator.subschema_for::<AuditEntry>();
+    generator.subschema_for::<LoggedRequest>();
     generator.subschema_for::<Sample>();
     generator.subschema_for::<health::Liveness>();
     generator.subschema_for::<health::Readiness>();
     generator.subschema_for::<operate::OperateResponse>();
+    generator.subschema_for::<Erasure>();
     generator.subschema_for::<Status>();
     generator.subschema_for::<TenantList>();
     generator.take_definitions(true)

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -16,7 +17,6 @@ use crate::control::ingest::{IngestError, WhenBusy};
 use crate::control::operate::series::{self, FrontEnd};
 use crate::control::operate::{self, OutcomeKind, Paused, Resumed, RowOutcome, WebhookRemoved};
 use crate::control::protocol::{Fault, Request, WebhookAction};
-use crate::database::writer::JobKind;
 use crate::http::AppState;
 use crate::http::body::{self, MediaType};
 use crate::http::events::ingest_problem;
@@ -32,7 +32,7 @@ use outboxd_core::webhook::removal::{self, RemovalStep};
 pub(super) struct AuditActor(pub(super) String);
 
 /// The maximum size of a request, enough for the longest allowed list of IDs.
-const MAX_BODY_BYTES: usize = 1_024 * 1_024;
+pub(super) const MAX_BODY_BYTES: usize = 1_024 * 1_024;
 
 /// The commands available over HTTP. A pause without `minutes` lasts until `resume`. `webhook` narrows a
 /// command to that webhook.
@@ -53,10 +53,7 @@ enum OperateCommand {
 
 impl OperateCommand {
     fn parse(bytes: &[u8]) -> Result<Request, Problem> {
-        let document: Value = serde_json::from_str(body::json_text(bytes)?)
-            .map_err(|error| bad_request(format!("invalid JSON: {error}")))?;
-        let command = serde_json::from_value::<Self>(document).map_err(|error| unprocessable(error.to_string()))?;
-        command.into_request()
+        parse_json::<Self>(bytes)?.into_request()
     }
 
     fn into_request(self) -> Result<Request, Problem> {
@@ -95,6 +92,13 @@ impl OperateCommand {
     }
 }
 
+/// Parses a body. Invalid JSON is a bad request, and JSON of another shape is unprocessable.
+pub(super) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
+    let document: Value =
+        serde_json::from_str(body::json_text(bytes)?).map_err(|error| bad_request(format!("invalid JSON: {error}")))?;
+    serde_json::from_value(document).map_err(|error| unprocessable(error.to_string()))
+}
+
 fn validate_ids<T>(ids: Vec<T>) -> Result<Vec<T>, Problem> {
     if ids.is_empty() || ids.len() > limits::EVENT_ARRAY {
         return Err(unprocessable(format!(
@@ -113,7 +117,7 @@ fn validate_reason(reason: String) -> Result<String, Problem> {
     Ok(reason)
 }
 
-fn unprocessable(detail: String) -> Problem {
+pub(super) fn unprocessable(detail: String) -> Problem {
     Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
 }
 
@@ -180,10 +184,10 @@ async fn remove_webhook(front: &mut HttpFrontEnd, name: &str) -> Result<WebhookR
 }
 
 /// Runs transactions within the limits on HTTP requests.
-struct HttpFrontEnd {
-    services: Services,
-    actor: AuditActor,
-    when_busy: WhenBusy,
+pub(super) struct HttpFrontEnd {
+    pub(super) services: Services,
+    pub(super) actor: AuditActor,
+    pub(super) when_busy: WhenBusy,
 }
 
 impl FrontEnd for HttpFrontEnd {
@@ -191,10 +195,11 @@ impl FrontEnd for HttpFrontEnd {
 
     async fn run_one<T: OutcomeKind>(&mut self, request: &Request) -> Result<T, IngestError> {
         let job = self.services.job(request, &self.actor.0, Millis::MAX);
-        let mut outcome = match self.services.database.ingest.write(JobKind::Operate, None, self.when_busy, job).await {
-            Err(IngestError::Store(error)) => operate::after_rollback(request, error)?,
-            written => written?,
-        };
+        let mut outcome =
+            match self.services.database.ingest.write(operate::job_kind(request), None, self.when_busy, job).await {
+                Err(IngestError::Store(error)) => operate::after_rollback(request, error)?,
+                written => written?,
+            };
         self.services.finish_request(request, &mut outcome).await;
         Ok(T::from_outcome(outcome)?)
     }

@@ -12,7 +12,9 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 
 use crate::http::problem::Problem;
 use crate::http::tenants::{self, PerDatabase};
-use crate::http::{AppState, assets, auth, captures, dashboard, events, health, openapi, operate, queries, waiting};
+use crate::http::{
+    AppState, assets, auth, captures, dashboard, erase, events, health, openapi, operate, queries, waiting, webhooks,
+};
 
 /// An entry of the route table.
 struct Endpoint {
@@ -144,8 +146,10 @@ fn endpoints() -> Vec<Endpoint> {
         get(Read, "/v1/inbox/waiting-counts", PerDatabase(waiting::counts)),
         get(Read, "/v1/audit", PerDatabase(queries::audit)),
         get(Read, "/v1/tenants", tenants::list),
+        get(Read, "/v1/webhooks/{name}/requests", webhooks::requests),
         get(Read, "/v1/log", queries::log),
         post(Operate, "/v1/operate", PerDatabase(operate::post)),
+        post(Operate, "/v1/erase", PerDatabase(erase::post)),
     ]
 }
 

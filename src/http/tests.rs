@@ -103,6 +103,7 @@ async fn start_server_with(config: Http) -> TestServer {
             history: crate::control::history::History::default(),
             inboxes: tokio::sync::watch::channel(Default::default()).1,
         },
+        streams: None,
         tenants: None,
     };
     let (config, receiver) = watch::channel(config);

@@ -20,8 +20,10 @@ use super::response::{Response, ResponseReader};
 use super::signature::Signer;
 use super::{ClientError, ClientOptions, UrlSource, headers_file, tls};
 use crate::config::endpoint_url::{self, PROXY_FROM_ENVIRONMENT};
+use crate::ports::EndpointOutline;
 use outboxd_core::event::Millis;
 use outboxd_core::text;
+use outboxd_core::webhook::route::{self, PathSuffix};
 
 /// The longest wait for a connection, including DNS and TLS.
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,8 +91,23 @@ impl Destination {
         Ok(Self { files, url, headers, signer, connections, timeout: options.timeout, route, responses })
     }
 
+    pub(super) fn outline(&self) -> EndpointOutline {
+        let signature = self.signer.as_ref().map(|_| "webhook-signature");
+        EndpointOutline {
+            origin: self.route.origin.clone(),
+            has_path: self.url.path() != "/",
+            has_query: self.url.query().is_some(),
+            secret_headers: signature
+                .into_iter()
+                .chain(self.headers.keys().map(HeaderName::as_str))
+                .map(Into::into)
+                .collect(),
+        }
+    }
+
     pub(super) async fn send(
         &self,
+        target: &route::Route,
         id: &str,
         mut headers: HeaderMap,
         body: Bytes,
@@ -111,7 +128,13 @@ impl Destination {
         for (name, value) in &self.headers {
             headers.insert(name, value.clone());
         }
-        let mut request = reqwest::Request::new(Method::POST, self.url.clone());
+        let method = match target.method {
+            route::Method::Post => Method::POST,
+            route::Method::Put => Method::PUT,
+            route::Method::Patch => Method::PATCH,
+            route::Method::Delete => Method::DELETE,
+        };
+        let mut request = reqwest::Request::new(method, with_path(&self.url, &target.path));
         (*request.headers_mut(), *request.body_mut()) = (headers, Some(body.into()));
         match tokio::time::timeout(self.timeout, self.connections.execute(request, now)).await {
             Ok(Ok(response)) => self.responses.read(response, now).await,
@@ -119,6 +142,15 @@ impl Destination {
             Err(_) => Err(self.route.timed_out(self.timeout)),
         }
     }
+}
+
+/// Appends segments to the path of a URL, and changes nothing else.
+fn with_path(base: &Url, suffix: &PathSuffix) -> Url {
+    let mut url = base.clone();
+    if !suffix.as_str().is_empty() {
+        url.set_path(&[base.path().strip_suffix('/').unwrap_or(base.path()), suffix.as_str()].concat());
+    }
+    url
 }
 
 fn parse_url_file(text: &str) -> Result<Url, String> {
@@ -165,4 +197,30 @@ fn select_proxy(setting: Option<&str>, target: &Url, redactor: &mut Redactor) ->
         proxy = proxy.custom_http_auth(credentials);
     }
     Ok(Some((url, proxy)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn segments_change_only_the_end_of_the_path() {
+        for (base, segments, expected) in [
+            ("https://a.example", json!(["docs", 7]), "https://a.example/docs/7"),
+            ("https://a.example/v1/?key=k", json!(["docs"]), "https://a.example/v1/docs?key=k"),
+            ("https://a.example/v1/", json!([]), "https://a.example/v1/"),
+            ("https://a.example/a%2Fb", json!(["%2e%2E", "../x"]), "https://a.example/a%2Fb/%252e%252E/..%2Fx"),
+            ("https://a.example", json!(["/b.example", "\\..\\"]), "https://a.example/%2Fb.example/%5C..%5C"),
+            (
+                "https://a.example?k=1",
+                json!(["@b.example:1?k=2#"]),
+                "https://a.example/%40b.example%3A1%3Fk%3D2%23?k=1",
+            ),
+        ] {
+            let suffix = PathSuffix::from_json(segments.to_string().as_bytes()).unwrap();
+            assert_eq!(with_path(&base.parse().unwrap(), &suffix).as_str(), expected);
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! The HTTP client that posts events, for webhooks and for the inbox's HTTP handlers.
 //!
-//! An [`HttpClient`] serves one URL. It keeps a pool of connections, signs requests according to Standard Webhooks 1.0,
+//! An [`HttpClient`] serves one URL and the paths below it. It keeps a pool of connections, signs requests according to Standard Webhooks 1.0,
 //! and follows no redirects. Its secrets and certificates come from files, which can be replaced while it runs.
 //!
 //! No text that this module returns contains a secret, or the path, query or user info of a URL.
@@ -27,10 +27,11 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::config::endpoint_url;
-use crate::ports::WebhookEndpoint;
+use crate::ports::{EndpointOutline, WebhookEndpoint};
 use destination::Destination;
 use files::Files;
 use outboxd_core::event::Millis;
+use outboxd_core::webhook::route::Route;
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 
 pub use failure::Failure;
@@ -86,6 +87,11 @@ impl HttpClient {
         self.0.current().map(|destination| endpoint_url::origin(&destination.url)).unwrap_or_default()
     }
 
+    /// Returns what may be shown of the URL and the credentials, which is nothing while a file is unusable.
+    pub fn outline(&self) -> EndpointOutline {
+        self.0.current().map(|destination| destination.outline()).unwrap_or_default()
+    }
+
     /// Returns whether requests leave this machine unencrypted.
     pub fn is_plaintext_remote(&self) -> bool {
         self.0.current().is_some_and(|destination| endpoint_url::is_plaintext_remote(&destination.url))
@@ -96,7 +102,18 @@ impl HttpClient {
     /// # Errors
     /// There is no response.
     pub async fn send(&self, id: &str, headers: HeaderMap, body: Bytes, now: Millis) -> Result<Response, Failure> {
-        self.destination().await.map_err(Failure::NotSent)?.send(id, headers, body, now).await
+        self.send_to(&Route::default(), id, headers, body, now).await
+    }
+
+    async fn send_to(
+        &self,
+        route: &Route,
+        id: &str,
+        headers: HeaderMap,
+        body: Bytes,
+        now: Millis,
+    ) -> Result<Response, Failure> {
+        self.destination().await.map_err(Failure::NotSent)?.send(route, id, headers, body, now).await
     }
 
     async fn destination(&self) -> Result<Arc<Destination>, String> {
@@ -169,7 +186,7 @@ impl WebhookEndpoint for HttpClient {
                     headers.insert(name, value);
                 }
             }
-            match client.send(&request.id, headers, request.body, now).await {
+            match client.send_to(&request.route, &request.id, headers, request.body, now).await {
                 Ok(Response { status, retry_after, detail }) => PostResult::Response { status, retry_after, detail },
                 Err(Failure::NotSent(reason)) => PostResult::NotSent(reason),
                 Err(Failure::TimedOut(reason) | Failure::Closed(reason)) => PostResult::NoResponse(reason),

@@ -1,5 +1,8 @@
 //! Removes secrets from the text of a response, since receivers often quote the request in their errors.
 
+use std::collections::BTreeMap;
+
+use foldhash::HashSet;
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 
@@ -10,16 +13,34 @@ const RUN: usize = 8;
 /// Shorter values are not treated as secrets, because they would match ordinary text.
 const MIN_CHARS: usize = 4;
 
-/// The secrets of one endpoint.
+/// The runs of characters in the secrets of one endpoint, by their length. Every response is searched for them.
 #[derive(Default)]
-pub(super) struct Redactor(Vec<Vec<char>>);
+pub(super) struct Redactor(BTreeMap<usize, HashSet<Vec<char>>>);
 
 impl Redactor {
+    /// Adds a secret, also as a URL or JSON would escape it.
     pub(super) fn add(&mut self, secret: &str) {
-        let secret: Vec<char> = secret.chars().collect();
-        if secret.len() >= MIN_CHARS && !self.0.contains(&secret) {
-            self.0.push(secret);
+        let escaped = |escape: fn(char) -> String| {
+            let is_plain = |c: char| c.is_ascii_alphanumeric() || !c.is_ascii() || "-._~".contains(c);
+            String::from_iter(secret.chars().map(|c| if is_plain(c) { c.into() } else { escape(c) }))
+        };
+        let escapes: [fn(char) -> String; 6] = [
+            |c| c.into(),
+            |c| format!("%{:02X}", u32::from(c)),
+            |c| format!("%{:02x}", u32::from(c)),
+            |c| if c == '/' { r"\/".into() } else { c.into() },
+            |c| if c == '/' { c.into() } else { format!(r"\u{:04X}", u32::from(c)) },
+            |c| if c == '/' { c.into() } else { format!(r"\u{:04x}", u32::from(c)) },
+        ];
+        if secret.chars().count() >= MIN_CHARS {
+            escapes.into_iter().for_each(|escape| self.add_exact(&escaped(escape)));
         }
+    }
+
+    fn add_exact(&mut self, secret: &str) {
+        let secret: Vec<char> = secret.chars().collect();
+        let run = RUN.min(secret.len());
+        self.0.entry(run).or_default().extend(secret.windows(run).map(Vec::from));
     }
 
     /// Adds a header value, and separately the credentials in one such as `Bearer TOKEN` or `key=TOKEN`.
@@ -46,10 +67,9 @@ impl Redactor {
         // Looking past the end finds a secret that is cut off there.
         let text: Vec<char> = text.chars().take(max_chars + RUN).collect();
         let mut is_secret = vec![false; text.len()];
-        for secret in &self.0 {
-            let run = RUN.min(secret.len());
+        for (&run, parts) in &self.0 {
             for (start, window) in text.windows(run).enumerate() {
-                if secret.windows(run).any(|part| part == window) {
+                if parts.contains(window) {
                     is_secret[start..start + run].fill(true);
                 }
             }
@@ -74,12 +94,16 @@ mod tests {
     fn secrets_are_removed_also_when_shortened_or_escaped() {
         let mut redactor = Redactor::default();
         redactor.add_header_value("Bearer sk_live_0123456789");
+        redactor.add_header_value("Bearer wJal/rXUt+nFE/K7MD=");
         redactor.add_url(&"https://me:p%40ss@example.com/hook/T0x9/abcdefghijk?key=s3cr3t".parse().unwrap());
         for (text, expected) in [
             ("no such hook", "no such hook"),
             ("bad key sk_live_01...", "bad key***..."),
             ("Cannot POST /hook/T0x9/abcdefghijk?key=s3cr3t", "Cannot POST ***?***"),
-            (r"\/T0x9\/abcdefghijk", r"\/***\***"),
+            (r"\/T0x9\/abcdefghijk", "***"),
+            ("got:wJal%2FrXUt%2BnFE%2FK7MD%3D!", "got:***!"),
+            (r"got:wJal\/rXUt+nFE\/K7MD=!", "got:***!"),
+            (r"got:wJal/rXUt\u002BnFE/K7MD\u003D!", "got:***!"),
             ("p@ss and s3cr3t", "*** and ***"),
         ] {
             assert_eq!(redactor.excerpt(text, 200), expected);

@@ -1,6 +1,6 @@
 //! Reads a response within limits of time and size, whatever the receiver sends.
 //!
-//! Only the status decides the result. The body is read so that the connection can be reused, and to explain an error.
+//! Only the status decides the result. The body is read so that the connection can be reused, and to show its start.
 //! If it is too long or too slow, the connection is closed.
 
 use std::sync::Arc;
@@ -28,6 +28,9 @@ const SUCCESS_WAIT: Duration = Duration::from_millis(50);
 /// How much of a body is quoted.
 const MAX_DETAIL_CHARS: usize = 200;
 
+/// How much of the body of a success is kept for that, which allows for white space and a secret at the end.
+const KEPT_BYTES: usize = 1_024;
+
 /// How nginx, Go and Apache say that they expected TLS. They do so with status 400, which would blame the event.
 const EXPECTED_TLS: [&str; 3] =
     ["HTTP request was sent to HTTPS port", "HTTP request to an HTTPS server", "plain HTTP to an SSL-enabled"];
@@ -38,7 +41,7 @@ pub struct Response {
     pub status: u16,
     /// The delay that `Retry-After` asks for.
     pub retry_after: Option<Duration>,
-    /// For a status other than 2xx, the start of the body or a hint. May be empty.
+    /// The start of the body or a hint. May be empty.
     pub detail: String,
 }
 
@@ -58,8 +61,8 @@ impl ResponseReader {
     pub(super) async fn read(&self, mut response: reqwest::Response, now: Millis) -> Result<Response, Failure> {
         let status = response.status().as_u16();
         if response.status().is_success() {
-            self.drain(response).await;
-            return Ok(Response { status, retry_after: None, detail: String::new() });
+            let detail = excerpt(&String::from_utf8_lossy(&self.drain(response).await), &self.redactor);
+            return Ok(Response { status, retry_after: None, detail });
         }
         let retry_after = retry_after(response.headers(), UNIX_EPOCH + Duration::from_millis(now.max(0) as u64));
         let mut body = Vec::new();
@@ -77,19 +80,22 @@ impl ResponseReader {
         Ok(Response { status, retry_after, detail })
     }
 
-    async fn drain(&self, mut response: reqwest::Response) {
+    /// Reads the body of a success, and returns as much of its start as arrives in time.
+    async fn drain(&self, mut response: reqwest::Response) -> Vec<u8> {
+        let mut start = Vec::new();
         if response.content_length() == Some(0) {
-            return;
+            return start;
         }
-        let mut body = Box::pin(async move { read_body(&mut response, |_| {}).await });
-        if timeout(SUCCESS_WAIT, &mut body).await.is_err()
+        let keep = |chunk: &[u8]| start.extend_from_slice(&chunk[..chunk.len().min(KEPT_BYTES - start.len())]);
+        if timeout(SUCCESS_WAIT, read_body(&mut response, keep)).await.is_err()
             && let Ok(permit) = Arc::clone(&self.late_bodies).try_acquire_owned()
         {
             tokio::spawn(async move {
                 let _permit = permit;
-                let _ = timeout(BODY_TIMEOUT, body).await;
+                let _ = timeout(BODY_TIMEOUT, read_body(&mut response, |_| {})).await;
             });
         }
+        start
     }
 }
 

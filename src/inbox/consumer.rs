@@ -18,6 +18,7 @@
 //!
 //! All in-memory state can be lost at any time, because a new session starts from the position in the database.
 
+mod copy_notices;
 mod http_delivery;
 
 use std::collections::VecDeque;
@@ -93,6 +94,8 @@ pub enum ConsumerMsg {
     ReadPosition(RpcReplyPort<Result<Option<InboxPosition>, String>>),
     /// Overwrites the recorded position.
     ResetPosition(InboxPosition, RpcReplyPort<Result<(), String>>),
+    /// The stream no longer has the message after the recorded position.
+    StreamLoss,
     /// Replaces the settings and handlers for subsequent batches.
     Reconfigure(Arc<Inbox>),
     /// Stops pulling, and replies once everything in flight has been applied and acknowledged.
@@ -222,6 +225,7 @@ impl Actor for Consumer {
             ConsumerMsg::DeliveryFinished(id, attempt) => state.on_delivery_finished(id, attempt),
             ConsumerMsg::ReadPosition(reply) => state.read_position(reply),
             ConsumerMsg::ResetPosition(position, reply) => state.reset_position(position, reply),
+            ConsumerMsg::StreamLoss => state.record_loss(),
             ConsumerMsg::Reconfigure(inbox) => state.args.inbox = inbox,
             ConsumerMsg::Quiesce(reply) => state.quiesce(reply),
         }
@@ -282,6 +286,15 @@ impl ConsumerState {
             let written = writer.write(JobKind::Apply, job).await;
             let _ = reply.send(written.map_err(|error| chain(&error)));
         });
+    }
+
+    /// If this write fails, the next message still shows the loss.
+    fn record_loss(&self) {
+        let (writer, inbox) = (self.args.context.writer.clone(), Arc::clone(&self.args.inbox));
+        if inbox.settings.is_copy() {
+            let job = move |tx: &rusqlite::Transaction<'_>| position::record_loss(tx, &inbox.settings);
+            tokio::spawn(async move { writer.write(JobKind::Apply, job).await });
+        }
     }
 
     /// Submits the next piece of work, unless the writer already has one from this consumer.
@@ -388,7 +401,7 @@ impl ConsumerState {
     fn on_batch_written(&mut self, applied: ApplyResult) {
         self.backoff = INITIAL_BACKOFF;
         self.report(&applied);
-        self.schedule_retry(&applied.waiting);
+        self.schedule_retry(&applied);
         let Some(current) = &mut self.current else { return };
         current.dispositions.extend(applied.dispositions);
         current.crashes = 0;
@@ -412,11 +425,11 @@ impl ConsumerState {
                 if matches!(tries, RetryMode::Single) && !applied.dispositions.is_empty() {
                     self.retries.mode = tries;
                 }
-                let made_progress =
-                    applied.dispositions.iter().any(|disposition| !matches!(disposition, Disposition::Waiting(_)));
+                let made_progress = applied.is_sweeping
+                    || applied.dispositions.iter().any(|disposition| !matches!(disposition, Disposition::Waiting(_)));
                 let pause = if made_progress { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL };
                 self.retries.not_before = Some(Instant::now() + pause);
-                self.schedule_retry(&applied.waiting);
+                self.schedule_retry(&applied);
             }
             Err(error) => {
                 self.retries.mode = match tries {
@@ -432,8 +445,11 @@ impl ConsumerState {
     }
 
     /// Schedules a retry for when the first waiting event is due. The delay is capped, because an operator may unblock
-    /// events at any time.
-    fn schedule_retry(&mut self, waiting: &WaitingSummary) {
+    /// events at any time. A retry also continues the sweep of a resync.
+    fn schedule_retry(&mut self, ApplyResult { waiting, is_sweeping, .. }: &ApplyResult) {
+        if *is_sweeping {
+            return self.schedule_retry_in(Duration::ZERO);
+        }
         if waiting.events == 0 {
             self.retries.next_at = None;
             return;
@@ -493,6 +509,7 @@ impl ConsumerState {
                 "inbox: events changed nothing; a newer version may already have been applied"
             );
         }
+        result.copy_notices.iter().for_each(|notice| copy_notices::log(durable, notice));
         report_version_jumps(&mut self.versions, &self.args, &result.versions);
         if result.missed > 0 {
             let events = result.missed;
@@ -653,6 +670,11 @@ impl DeliverySink for ConsumerSink {
         Box::pin(async move {
             ractor::call!(actor, ConsumerMsg::ResetPosition, position).unwrap_or_else(|_| Err(STOPPED.into()))
         })
+    }
+
+    fn report_loss(&self) {
+        // The next session reports it again.
+        let _ = self.0.cast(ConsumerMsg::StreamLoss);
     }
 
     fn deliver(&self, delivery: Delivery) {

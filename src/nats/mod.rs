@@ -14,12 +14,14 @@
 //! | `publish` | publishing events and handling their acks |
 //! | `consume` | the durable pull consumer of an inbox |
 //! | `read` | reading stored messages for lookups, restores and `verify` |
+//! | `erase` | finding and deleting the messages of aggregates |
 //! | `inspector`, `diagnostics` | the read-only connection that CLI commands use |
 
 mod api;
 pub mod connect;
 pub mod consume;
 pub mod diagnostics;
+pub mod erase;
 pub mod inspector;
 mod permissions;
 pub mod publish;

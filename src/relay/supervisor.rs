@@ -222,7 +222,7 @@ impl SupervisorState {
                     LeadershipClaim::Reclaim(_) => {
                         tracing::info!(
                             tenant,
-                            "the database was migrated, emptied or restored; reading the outbox again"
+                            "the schema has changed, or the database was emptied or restored; reading the outbox again"
                         );
                     }
                 }

@@ -139,7 +139,7 @@ impl Actor for Webhook {
 
 impl WebhookState {
     fn step(&mut self, input: WebhookInput) {
-        if input.withdraws_requests() {
+        if input.withdraws_requests(self.args.machine.settings()) {
             self.waiting = None;
         }
         match &input {
@@ -178,7 +178,7 @@ impl WebhookState {
                     WebhookInput::Written(writer.write(JobKind::Webhook, move |tx| job.run(tx)).await)
                 });
             }
-            WebhookEffect::Post(seq, request) => self.post(seq, (*request).clone(), env.now),
+            WebhookEffect::Post(seq, request) => self.post(seq, Arc::unwrap_or_clone(request), env.now),
             WebhookEffect::WakeAt(at) => self.wake_at(at, env.monotonic),
             WebhookEffect::Report(report) => reporter::report(context, name, report, env.now),
             WebhookEffect::Drained => {

@@ -8,6 +8,7 @@ pub mod log_repeats;
 pub mod logging;
 pub mod metrics;
 pub mod recent_log;
+pub mod request_log;
 pub mod sd_notify;
 pub mod shared_status;
 pub mod trace;

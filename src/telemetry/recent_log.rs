@@ -33,6 +33,10 @@ pub fn lines() -> Vec<LogLine> {
     LINES.read()
 }
 
+pub fn clear() {
+    LINES.0.lock().clear();
+}
+
 /// A layer that records warnings and errors for [`lines`].
 #[derive(Debug)]
 pub(super) struct RecentLogLayer;

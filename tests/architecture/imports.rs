@@ -25,7 +25,7 @@ const CORE_LAYERS: Layers = &[
     ("enqueue", &["event", "outbox", "sqlite"]),
     ("capture", &["event", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
     ("example", &["event", "limits", "outbox", "schema", "sqlite"]),
-    ("inbox", &["backoff", "capture", "event", "example", "jetstream", "limits", "outbox", "schema", "sqlite", "text"]),
+    ("inbox", &["backoff", "capture", "event", "example", "jetstream", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
     ("webhook", &["backoff", "event", "inbox", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "suggestion", "text"]),
     ("publisher", &["backoff", "event", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "text", "webhook"]),
     ("leader", &["event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),

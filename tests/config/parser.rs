@@ -35,7 +35,7 @@ fn misspelled_key_is_reported_along_with_a_duplicate_table() {
 #[test]
 fn key_in_the_wrong_table_names_the_right_one() {
     assert_one(&problems("[stream]\nmax_attempts = 3\n"), "2:1: ", &["it belongs in [relay]"]);
-    assert_one(&problems("batch = 3\n"), "1:1: ", &["it belongs in [relay] or [inbox]"]);
+    assert_one(&problems("batch = 3\n"), "1:1: ", &["it belongs in [relay] or [webhook] or [inbox]"]);
     assert_one(&problems("[relay]\nsource = \"x\"\n"), "2:1: ", &["it belongs in the top level"]);
 }
 
@@ -192,7 +192,12 @@ fn table_and_sql_handlers_take_their_own_keys() {
         + &handler("event_type = 'a.*'\napply = 'table'\ntable = 'all a'\nsource_column = 'site'\ntriggers = true")
         + &handler("event_type = 'b'\napply = 'sql'\nsql = 'SELECT 1'\nforeign_keys = false");
     let settings = parse(&format!("{text}[inbox]\nenabled = true\n")).unwrap().config.inbox.settings("a");
-    let merged = TableTarget { table: Some("all a".into()), source_column: Some("site".into()), fires_triggers: true };
+    let merged = TableTarget {
+        table: Some("all a".into()),
+        source_column: Some("site".into()),
+        fires_triggers: true,
+        adds_columns: false,
+    };
     let expected = [
         HandlerAction::Table(TableTarget::default()),
         HandlerAction::Table(merged),

@@ -7,6 +7,7 @@ use outboxd::config::tables::MAX_WEBHOOKS;
 use outboxd::config::{self, LoadOptions, ReloadPlan};
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::rate_limiter::MaxRate;
+use outboxd_core::webhook::batch::BatchFormat;
 use outboxd_core::webhook::settings::WebhookSettings;
 
 use super::{PATH, assert_one, parse, problems, warnings};
@@ -41,6 +42,12 @@ event_types = ["order.*", "*.refunded"]
 filter = "json_extract(:data, '$.total') > 100"
 body = "json_object('text', 'Order ' || :aggregate_id || ' paid')"
 format = "cloudevents"
+method = "put"
+path = "json_array(:tenant)"
+batch = 100
+batch_format = "ndjson"
+delivered_statuses = [404, 410]
+rejected_statuses = [409]
 concurrency = 256
 timeout = "2s"
 retry_schedule = ["0s", "1m"]
@@ -71,6 +78,12 @@ fn each_table_has_its_own_values() {
         filter: Some("json_extract(:data, '$.total') > 100".into()),
         body: Some("json_object('text', 'Order ' || :aggregate_id || ' paid')".into()),
         format: BodyFormat::CloudEvents,
+        method: "put".into(),
+        path: Some("json_array(:tenant)".into()),
+        batch: Some(100),
+        batch_format: BatchFormat::Ndjson,
+        delivered_statuses: vec![404, 410],
+        rejected_statuses: vec![409],
         concurrency: 256,
         timeout: billing.timeout,
         retry_schedule: vec![Duration::ZERO, Duration::from_secs(60)],
@@ -98,6 +111,8 @@ fn other_spellings_give_the_same_configuration() {
         ("event_types = ['a.*, b']", "event_types = ['a.*', 'b']"),
         ("event_types = 'a.*'", "event_types = ['a.*']"),
         ("filter = ' '", ""),
+        ("delivered_statuses = '404, 410'", "delivered_statuses = [404, 410]"),
+        ("rejected_statuses = 409", "rejected_statuses = ['409']"),
         ("proxy = ' ENV'", "proxy = 'env'"),
     ];
     for (spelling, canonical) in cases {
@@ -123,6 +138,15 @@ fn invalid_value_is_reported_at_its_own_table() {
         ("filter = 'total >'", "webhook.filter must be a string (an SQL expression"),
         ("filter = ':evnt_type = 1'", ":evnt_type"),
         ("body = '(SELECT name FROM users)'", "users"),
+        ("method = 'GET'", "must be POST, PUT, PATCH or DELETE"),
+        ("method = 'iif(:evnt_type, 1, 2)'", ":evnt_type"),
+        ("path = '/docs/{id}'", "such as json_array('documents', :aggregate_id)"),
+        ("path = 'json_array(id)'", "no such column: id"),
+        ("batch = 1001", "webhook.batch must be an integer from 0 to 1000"),
+        ("batch_format = 'jsonl'", "one of \"array\", \"ndjson\""),
+        ("delivered_statuses = [404, 600]", "a list of HTTP statuses from 200 to 599, such as [404, 409], not 600"),
+        ("delivered_statuses = [503]", "503 asks to try again later"),
+        ("rejected_statuses = [200]", "from 300 to 599"),
         ("max_rate = 0.5", "webhook.max_rate.events must be an integer"),
         ("max_rate.event = 1", "did you mean \"events\"?"),
         ("proxy = 'socks5://proxy.example'", "must start with https:// or http://"),
@@ -152,6 +176,37 @@ fn problems_of_all_tables_are_reported_at_once() {
     assert_eq!(found.len(), starts.len(), "{found:#?}");
     for (found, start) in found.iter().zip(starts) {
         assert!(found.starts_with(start), "{found}\n{start}");
+    }
+}
+
+#[test]
+fn status_cannot_both_deliver_and_reject() {
+    let text = webhook("a", "delivered_statuses = [404, 409]\nrejected_statuses = [409]");
+    assert_one(&problems(&text), "4:", &["has 409 in delivered_statuses and in rejected_statuses"]);
+}
+
+#[test]
+fn settings_without_an_effect_draw_a_warning() {
+    assert_one(&warnings(&with_url("https://a.example/{tenant}/events")), "3:", &["json_array(:tenant)"]);
+    assert_one(&warnings(&webhook("a", "batch_format = 'ndjson'")), "4:", &["set batch"]);
+}
+
+#[test]
+fn expression_with_the_wrong_kind_of_result_draws_a_warning() {
+    for path in [":aggregate_id", "'docs/' || :aggregate_id", ":data"] {
+        assert_one(&warnings(&webhook("a", &format!("path = {path:?}"))), "4:", &["must be a JSON array"]);
+    }
+    for body in ["'hello'", "'order ' || :aggregate_id"] {
+        assert_one(&warnings(&webhook("a", &format!("body = {body:?}\nbatch = 5"))), "4:", &["must be JSON"]);
+    }
+    for valid in [
+        "path = \"json_array(:tenant, :data ->> 'id')\"",
+        "path = \":data -> 'segments'\"",
+        "body = \"'order ' || :aggregate_id\"",
+        "body = \"json_object('id', :aggregate_id) -- one item\"\nbatch = 5",
+        "body = ':data'\nbatch = 5",
+    ] {
+        assert_eq!(warnings(&webhook("a", valid)), Vec::<String>::new(), "{valid}");
     }
 }
 

@@ -46,3 +46,13 @@ fn emit(database: &Path, id: &str, event_type: &str) {
 fn suggested(text: &str) -> Vec<&str> {
     text.split('`').skip(1).step_by(2).filter(|quoted| quoted.starts_with("outboxd ")).collect()
 }
+
+#[test]
+fn only_the_relay_needs_a_destination() {
+    let site = Site::new();
+    let node = site.node("shop");
+    node.write_config().expect("written");
+    run(&node, "events list", 0);
+    assert!(run(&node, "config check", 78).contains("no destination"));
+    run(&node, "db uninstall --yes", 0);
+}

@@ -2,14 +2,18 @@
 
 mod compare;
 mod kills;
+mod repair;
+mod resync;
 mod schema;
+mod tenants;
 
 use outboxd_lab::application;
 use outboxd_lab::node::{CommandOutput, Node};
 use outboxd_lab::workdir::Workdir;
 use rusqlite::Connection;
+use serde_json::Value;
 
-use super::support::executable;
+use super::support::{World, eventually, executable, s};
 
 /// A source with captured tables and a node for its copy. Neither runs a daemon.
 struct Pair {
@@ -40,6 +44,28 @@ impl Pair {
     fn succeeds(&self, name: &str, options: &[&str]) -> String {
         self.command(name, options).ok().expect(name)
     }
+}
+
+/// Returns a node whose inbox copies all tables.
+fn copy_node(world: &World, name: &str, handler: toml::Table) -> Node {
+    let mut node = world.bare_node(name);
+    let mut all = toml::toml! { event_type = "*" apply = "table" };
+    all.extend(handler);
+    node.set("inbox.enabled", true).set("inbox.durable", name).set("inbox.handler", vec![all]);
+    node.write_config().expect("written");
+    node
+}
+
+/// Waits until the output of `copy compare` has `expected`, and returns it.
+fn await_comparison(copy: &Node, source: &str, expected: &str) -> String {
+    eventually(expected, s(40), || match copy.cli(&["copy", "compare", source]).expect("it ran") {
+        output if output.stdout.contains(expected) => Ok(output.stdout),
+        output => Err(format!("{}{}{}", output.stdout, output.stderr, copy.log())),
+    })
+}
+
+fn has_problem(status: &Value, kind: &str) -> bool {
+    status["troubles"].as_array().is_some_and(|problems| problems.iter().any(|problem| problem["kind"] == kind))
 }
 
 fn run(node: &Node, arguments: &[&str]) -> String {

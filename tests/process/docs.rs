@@ -266,7 +266,7 @@ fn operations_guide_runs_from_setup_to_restore() {
 fn upgrade_security_and_performance_commands_succeed() {
     let mut operator = Operator::new();
     SETUP_COMMANDS.iter().for_each(|command| drop(operator.run(command)));
-    for name in ["docs/upgrade.md", "docs/security.md", "docs/performance.md"] {
+    for name in ["docs/upgrade.md", "docs/security.md", "docs/data.md", "docs/performance.md"] {
         operator.run_page(name);
     }
 }

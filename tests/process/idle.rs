@@ -1,6 +1,7 @@
 //! An idle daemon uses almost no resources, and wakes up as soon as an event is committed.
 
 use outboxd_lab::application::EventGenerator;
+use outboxd_lab::process;
 
 use super::support::fake_systemd::FakeSystemd;
 use super::support::{World, await_published, s};
@@ -33,9 +34,11 @@ fn idle_daemon_uses_little_cpu_and_memory() {
     let before = node.cpu_seconds().expect("readable");
     systemd.await_pings(ROUNDS);
     let cpu_fraction = (node.cpu_seconds().expect("readable") - before) / ROUNDS as f64;
-    let resident = node.resident_bytes().expect("readable").0 >> 20;
+    // The code of the debug build takes another 50 MiB, which says nothing about the daemon's use of memory.
+    let id = node.daemon().expect("running").id();
+    let resident = process::resident_bytes_without_code(id).expect("readable") >> 20;
     println!("idle: {:.2} % of a core, {resident} MiB", cpu_fraction * 100.0);
     // These limits are for a debug build. `outboxd bench` measures the release build.
     assert!(cpu_fraction < 0.03, "{:.2} % of a core", cpu_fraction * 100.0);
-    assert!(resident < 64, "{resident} MiB");
+    assert!(resident < 16, "{resident} MiB");
 }

@@ -17,6 +17,7 @@ mod demo;
 mod dev;
 mod docs;
 mod doctor;
+mod erase;
 mod examples;
 mod exceptions;
 mod health;

@@ -1,5 +1,6 @@
 //! Webhooks, tested against a real HTTPS server. The submodules share these imports through `use super::*`.
 
+mod batches;
 mod bench;
 mod client;
 mod delivery;
@@ -8,6 +9,8 @@ mod filtered;
 mod lifecycle;
 mod maintenance;
 mod operations;
+mod recipes;
+mod request_log;
 mod stalls;
 mod status;
 mod test_command;

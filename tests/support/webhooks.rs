@@ -12,6 +12,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Request};
 use outboxd_lab::workdir::Workdir;
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+use rusqlite::Connection;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::WebPkiClientVerifier;
@@ -63,6 +64,29 @@ impl Site {
         node.set("relay.lease", "3s").set("log.format", "text");
         node.write_config().expect("write config");
         node
+    }
+
+    /// Creates a node with the configuration of docs/recipes.md that has this webhook, whose endpoint is moved to
+    /// `origin`. Returns it with a connection to the application's file, in which the recipe's table is created.
+    pub fn recipe(&self, webhook: &str, origin: &str) -> (Node, Connection) {
+        const PAGE: &str = include_str!("../../docs/recipes.md");
+        let block = |text: &'static str, language: &str| {
+            let (_, rest) = text.split_once(&format!("```{language}\n")).expect("a block");
+            rest.split_once("```").expect("its end").0
+        };
+        let section =
+            PAGE.split("\n## ").find(|text| text.contains(&format!("name = \"{webhook}\""))).expect("a recipe");
+        let mut recipe: toml::Table =
+            [PAGE, section].map(|text| block(text, "toml")).concat().parse().expect("valid TOML");
+        let mut node = self.bare_node("shop");
+        let mut settings = recipe.remove("webhook").expect("a webhook");
+        if let Some(toml::Value::String(url)) = settings[0].get_mut("url") {
+            *url = format!("{origin}/{}", url.splitn(4, '/').last().expect("a path"));
+        }
+        node.set("webhook", settings).set("capture", recipe["capture"].clone());
+        let application = Connection::open(node.dir().join("shop.db")).expect("open");
+        application.busy_timeout(TIMEOUT).and_then(|()| application.execute_batch(block(PAGE, "sql"))).expect("tables");
+        (node, application)
     }
 
     /// Creates a second node with the database and the current settings of `first`, and its own socket and log.

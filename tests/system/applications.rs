@@ -36,14 +36,19 @@ fn run_script(name: &str, scenario: &str, arguments: &[PathBuf]) {
     run(command.args(["-B", "-u"]).arg(script).arg(executable()).arg(world.nats.url()).arg(scenario).args(arguments));
 }
 
-fn gitea() -> PathBuf {
-    const PACKAGE: &str = "gitea=1.25.5";
-    let home = packages("applications-gitea", PACKAGE, |home| {
-        // Its only dependency that matters is Git, which comes from the PATH.
+/// Installs a program from conda-forge without its dependencies, and returns its path.
+pub(super) fn conda_program(name: &str, version: &str) -> PathBuf {
+    let package = format!("{name}={version}");
+    let home = packages(&format!("applications-{name}"), &package, |home| {
         let create = ["create", "--yes", "--quiet", "--no-deps", "--override-channels", "--channel", "conda-forge"];
-        run(Command::new("micromamba").args(create).arg("--prefix").arg(home.join("env")).arg(PACKAGE));
+        run(Command::new("micromamba").args(create).arg("--prefix").arg(home.join("env")).arg(&package));
     });
-    home.join("env/bin/gitea")
+    home.join("env/bin").join(name)
+}
+
+fn gitea() -> PathBuf {
+    // Its only dependency that matters is Git, which comes from the PATH.
+    conda_program("gitea", "1.25.5")
 }
 
 /// Returns the installed dependencies of a `package.json`.

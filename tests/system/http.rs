@@ -229,8 +229,13 @@ fn schemathesis_finds_no_deviation_from_the_openapi_document() {
     let output = command.current_dir(dir.path()).stdin(Stdio::null()).output().expect("schemathesis");
     assert!(output.status.success(), "{}", combined_output(&output));
     let report = combined_output(&output);
+    let document = Command::new("curl").args(["--silent", "--fail", &url]).output().expect("curl");
+    let document: serde_json::Value = serde_json::from_slice(&document.stdout).expect("the OpenAPI document");
+    let paths = document["paths"].as_object().expect("paths").values();
+    let members = paths.flat_map(|path| path.as_object().expect("a path item").keys());
+    let operations = members.filter(|name| *name != "parameters").count();
     // Schemathesis skips the route of the document itself.
-    assert!(report.contains("Tested: 24"), "every route was tested: {report}");
+    assert!(report.contains(&format!("Tested: {}\n", operations - 1)), "every route was tested: {report}");
     let end = node.stop(std::time::Duration::from_secs(20)).expect("stop daemon");
     assert!(end.success(), "{}", node.log());
 }

@@ -19,6 +19,7 @@ mod frameworks;
 mod http;
 mod hung_disk;
 mod machine;
+mod meilisearch;
 mod migrations;
 mod monitoring;
 mod nats_disk;

@@ -19,6 +19,7 @@ use super::drift::{Drift, Initiator};
 use super::spec::CaptureSpec;
 use super::triggers::{TriggerPlan, UniqueConstraint};
 use super::{CaptureFault, find, not_captured, record, table};
+use crate::event::headers::AFTER_GAP;
 use crate::outbox::audit;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -73,7 +74,7 @@ pub struct BackfillProgress {
 /// A value of the cursor, in a form that JSON preserves exactly.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub(super) enum CursorValue {
+pub(crate) enum CursorValue {
     Integer(i64),
     Text(String),
     Blob(Vec<u8>),
@@ -131,7 +132,7 @@ pub fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<B
     let plan = installed_plan(conn, &table, spec)?;
     table::check_rows(conn, &plan)?;
     let cursor = load_cursor(conn, &table, kind)?;
-    BatchWriter::prepare(conn, &plan, &kind.event_type(&plan), &cursor)?;
+    BatchWriter::prepare(conn, &plan, &kind.event_type(&plan), None, &cursor)?;
     let sql = format!("SELECT count(*) FROM {} AS x {}", quote(&plan.table), where_after(&plan, &cursor));
     let rows = conn.query_row(&sql, params_from_iter(cursor), |r| r.get(0)).step(STEP)?;
     Ok(BackfillProgress { event_type: kind.event_type(&plan), table, rows, finished: false })
@@ -156,25 +157,10 @@ pub fn write_chunk(
     if cursor.is_empty() {
         audit::write(tx, actor, "capture backfill", &table, &format!("begun: every row as {event_type}"))?;
     }
-    let max_rows = BATCH.saturating_mul((budget.as_millis() / TIME_BUDGET.as_millis()).clamp(1, 1 << 32) as i64);
-    let mut writer = BatchWriter::prepare(tx, &plan, &event_type, &cursor)?;
-    // The size of the rows is unknown, so the first batch is one row.
-    let (mut elapsed, mut rows, mut size) = (Duration::ZERO, 0, 1);
-    let finished = loop {
-        // Compiling the statements does not count: for a wide table it alone would use up the time.
-        let started = Instant::now();
-        let batch = writer.write(&cursor, size).step(STEP)?;
-        (elapsed, rows) = (elapsed + started.elapsed(), rows + batch.rows);
-        let Some(last) = batch.last else { break true };
-        let had_cursor = !std::mem::replace(&mut cursor, last).is_empty();
-        size = next_size(size, rows, elapsed, budget).min(max_rows - rows);
-        if size == 0 {
-            break false;
-        }
-        if !had_cursor {
-            writer = BatchWriter::prepare(tx, &plan, &event_type, &cursor)?;
-        }
-    };
+    let has_missed = missed::list(tx)?.iter().any(|missed| missed.table == table);
+    let headers = has_missed.then(|| serde_json::json!({ AFTER_GAP: "true" }).to_string());
+    let WrittenRows { rows, is_finished: finished, .. } =
+        write_rows(tx, &plan, &event_type, headers.as_deref(), &mut cursor, budget)?;
     if finished {
         cursor.clear();
         // Also discard the cursor of an interrupted backfill of the other kind.
@@ -184,6 +170,46 @@ pub fn write_chunk(
     }
     save_cursor(tx, &table, kind, &cursor)?;
     Ok(BackfillProgress { table, event_type, rows, finished })
+}
+
+/// What one transaction has written.
+pub(super) struct WrittenRows {
+    rows: i64,
+    pub(super) events: u64,
+    pub(super) is_finished: bool,
+}
+
+/// Writes events with these `headers` for the rows after `cursor` until `budget` is used up, and advances the cursor.
+pub(super) fn write_rows(
+    tx: &Transaction<'_>,
+    plan: &TriggerPlan,
+    event_type: &str,
+    headers: Option<&str>,
+    cursor: &mut Vec<CursorValue>,
+    budget: Duration,
+) -> Result<WrittenRows> {
+    let max_rows = BATCH.saturating_mul((budget.as_millis() / TIME_BUDGET.as_millis()).clamp(1, 1 << 32) as i64);
+    let mut writer = BatchWriter::prepare(tx, plan, event_type, headers, cursor)?;
+    let mut written = WrittenRows { rows: 0, events: 0, is_finished: false };
+    // The size of the rows is unknown, so the first batch is one row.
+    let (mut elapsed, mut size) = (Duration::ZERO, 1);
+    loop {
+        // Compiling the statements does not count: for a wide table it alone would use up the time.
+        let started = Instant::now();
+        let batch = writer.write(cursor, size).step(STEP)?;
+        elapsed += started.elapsed();
+        written.rows += batch.rows;
+        written.events += batch.events as u64;
+        let Some(last) = batch.last else { return Ok(WrittenRows { is_finished: true, ..written }) };
+        let had_cursor = !std::mem::replace(cursor, last).is_empty();
+        size = next_size(size, written.rows, elapsed, budget).min(max_rows - written.rows);
+        if size == 0 {
+            return Ok(written);
+        }
+        if !had_cursor {
+            writer = BatchWriter::prepare(tx, plan, event_type, headers, cursor)?;
+        }
+    }
 }
 
 /// Returns how many rows fit into the rest of `hold`, at the rate so far.
@@ -225,8 +251,8 @@ pub fn data_version(conn: &Connection) -> Result<i64> {
 
 /// Deletes the cursors of a table. Called when its triggers are recreated or dropped.
 pub(super) fn clear_cursor(tx: &Transaction<'_>, table: &str) -> Result<()> {
-    const SQL: &str =
-        "DELETE FROM outboxd_meta WHERE key COLLATE NOCASE IN ('backfill ' || ?1, 'backfill-updated ' || ?1)";
+    const SQL: &str = "DELETE FROM outboxd_meta
+        WHERE key COLLATE NOCASE IN ('backfill ' || ?1, 'backfill-updated ' || ?1, 'backfill-resync ' || ?1)";
     tx.execute(SQL, [table]).step(STEP).map(drop)
 }
 
@@ -253,7 +279,7 @@ fn save_cursor(tx: &Transaction<'_>, table: &str, kind: BackfillKind, cursor: &[
 
 /// Returns the plan of a capture, provided that its triggers match its table. If they did not, a row could change after
 /// its snapshot without producing a complete event.
-fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) -> Result<TriggerPlan> {
+pub(super) fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) -> Result<TriggerPlan> {
     let drift = Drift::detect(conn, table.into(), spec, Initiator::Daemon)?;
     let (_, plan) = drift.plan(conn)?;
     if !drift.installed.matches(&plan) {
@@ -268,6 +294,8 @@ fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) -> Result<T
 /// The rows whose events were written together.
 struct WrittenBatch {
     rows: i64,
+    /// Two rows with one aggregate id have only one.
+    events: usize,
     /// The cursor after them; `None` if they are the last of the table.
     last: Option<Vec<CursorValue>>,
 }
@@ -282,7 +310,13 @@ struct BatchWriter<'a> {
 
 impl<'a> BatchWriter<'a> {
     /// Prepares the statements for the start of the table if `cursor` is empty, and otherwise for any cursor.
-    fn prepare(conn: &'a Connection, plan: &TriggerPlan, event_type: &str, cursor: &[CursorValue]) -> Result<Self> {
+    fn prepare(
+        conn: &'a Connection,
+        plan: &TriggerPlan,
+        event_type: &str,
+        headers: Option<&str>,
+        cursor: &[CursorValue],
+    ) -> Result<Self> {
         let prepare = |sql: &str| match conn.prepare_cached(sql) {
             Ok(statement) => Ok(statement),
             Err(error) => refuse_if_unreadable(&plan.table, &error).and(Err(error).step(STEP)),
@@ -290,7 +324,7 @@ impl<'a> BatchWriter<'a> {
         let (table, size) = (quote(&plan.table), format!("?{}", cursor.len() + 1));
         let columns = cursor_columns(plan).into_iter().map(|(column, _)| column).collect::<Vec<_>>().join(", ");
         let rows = format!("{} {}", where_after(plan, cursor), order_by(plan));
-        let [versions, events] = plan.snapshots(event_type, &format!("{rows} LIMIT {size}"));
+        let [versions, events] = plan.snapshots(event_type, headers, &format!("{rows} LIMIT {size}"));
         Ok(Self {
             seek: prepare(&format!("SELECT {columns} FROM {table} AS x {rows} LIMIT 2 OFFSET {size} - 1"))?,
             count: prepare(&format!("SELECT count(*) FROM (SELECT 1 FROM {table} AS x {rows} LIMIT {size})"))?,
@@ -302,16 +336,15 @@ impl<'a> BatchWriter<'a> {
     fn write(&mut self, cursor: &[CursorValue], size: i64) -> rusqlite::Result<WrittenBatch> {
         let limit = CursorValue::Integer(size);
         let params = || params_from_iter(cursor.iter().chain([&limit]));
-        for statement in &mut self.snapshots {
-            statement.execute(params())?;
-        }
+        self.snapshots[0].execute(params())?;
+        let events = self.snapshots[1].execute(params())?;
         let columns = self.seek.column_count();
         let read = |row: &rusqlite::Row<'_>| (0..columns).map(|i| row.get(i)).collect();
         let mut found: Vec<Vec<CursorValue>> = self.seek.query_map(params(), read)?.collect::<rusqlite::Result<_>>()?;
         if found.len() == 2 {
-            return Ok(WrittenBatch { rows: size, last: Some(found.swap_remove(0)) });
+            return Ok(WrittenBatch { rows: size, events, last: Some(found.swap_remove(0)) });
         }
-        Ok(WrittenBatch { rows: self.count.query_row(params(), |r| r.get(0))?, last: None })
+        Ok(WrittenBatch { rows: self.count.query_row(params(), |r| r.get(0))?, events, last: None })
     }
 }
 

@@ -3,7 +3,7 @@
 //! A column that was excluded or withheld stays so under a new name. If such a column disappears while others appear,
 //! the new ones are withheld, because any of them may hold its values.
 
-use super::secrets::{extends, suggests_secret};
+use super::secrets::{extends, may_be_secret, suggests_secret};
 use super::spec::{CaptureSpec, contains, lookup};
 
 /// Which changes reach the events.
@@ -67,7 +67,8 @@ pub(super) fn follow(
         |column: &KnownColumn<'_>| !contains(current, column.last_name) && !contains(current, column.name);
     let hidden_has_vanished = known.iter().any(|column| column.role.is_hidden() && has_vanished(column));
     let resembles_hidden = |column: &str| spec.exclude.iter().chain(&spec.retired).any(|name| extends(column, name));
-    let is_secret = |column: &str| policy.screens && (suggests_secret(table, column) || resembles_hidden(column));
+    let has_secret_name = if spec.declared.is_some() { may_be_secret } else { suggests_secret };
+    let is_secret = |column: &str| policy.screens && (has_secret_name(table, column) || resembles_hidden(column));
 
     let last_name = |name: &String| {
         let last = known.iter().find(|column| column.name == name).map_or(name.as_str(), |column| column.last_name);
@@ -81,6 +82,7 @@ pub(super) fn follow(
         withheld: Vec::new(),
         pending: Vec::new(),
         labels: Default::default(),
+        former_names: Default::default(),
         ..spec.clone()
     };
     let mut changes = ColumnChanges::default();
@@ -104,6 +106,15 @@ pub(super) fn follow(
             }
             unchanged => unchanged,
         };
+        let ancestor = known.iter().find(|old| old.last_name.eq_ignore_ascii_case(column));
+        let mut former = ancestor.and_then(|old| spec.former_names.get(old.name)).cloned().unwrap_or_default();
+        if let ColumnRole::Published(label) = &before
+            && role != before
+            && !former.contains(label)
+        {
+            former.push(label.clone());
+        }
+        next.former_names.extend((!former.is_empty()).then(|| (column.clone(), former)));
         if role == ColumnRole::Withheld && before != ColumnRole::Withheld {
             changes.withheld.push(column.clone());
         }

@@ -8,11 +8,13 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::secrets::suggests_secret;
+use super::secrets::may_be_secret;
+use super::settings::SecretSettings;
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 use super::table;
 use super::triggers::TriggerPlan;
 use crate::schema;
+use crate::sqlite::error::Step;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggestion::spelling::did_you_mean;
 use crate::text::matches_pattern;
@@ -50,6 +52,21 @@ impl Declarations {
         (is_listed && !matches(&self.skip_tables)).then(CaptureOptions::default)
     }
 
+    /// Like [`Self::options_of`], for a table that is captured as `spec`. One that was renamed, and that only a pattern
+    /// declares now, keeps the `[[capture.table]]` of its aggregate type, so that its columns stay excluded.
+    pub(super) fn options_of_captured(&self, table: &str, spec: &CaptureSpec) -> Option<CaptureOptions> {
+        self.options_of(table).map(|options| self.inherited_options(table, spec).unwrap_or(options))
+    }
+
+    fn inherited_options(&self, table: &str, spec: &CaptureSpec) -> Option<CaptureOptions> {
+        let has_own = self.options.iter().any(|options| options.table.eq_ignore_ascii_case(table));
+        let has_type = |options: &&CaptureOptions| {
+            options.aggregate_type.as_ref().unwrap_or(&options.table).eq_ignore_ascii_case(&spec.aggregate_type)
+        };
+        let former = self.options.iter().find(has_type).filter(|_| !has_own)?;
+        Some(CaptureOptions { table: String::new(), ..former.clone() })
+    }
+
     /// Returns the tables that are declared by name, not by a pattern.
     fn named(&self) -> impl Iterator<Item = &String> {
         let listed = self.tables.iter().filter(|name| !name.contains('*') && self.options_of(name).is_some());
@@ -75,15 +92,32 @@ impl Declarations {
         self.named().filter(|name| !contains(existing, name)).map(describe).collect()
     }
 
-    /// Returns whether a table may be a copy, such as `users_backup`, of one that excludes this column.
-    fn is_excluded_in_original(&self, table: &str, column: &str) -> bool {
-        let table = table.to_ascii_lowercase();
-        self.options.iter().any(|options| {
-            let original = options.table.to_ascii_lowercase();
-            table != original
-                && table.contains(&original)
-                && contains(options.exclude.as_deref().unwrap_or_default(), column)
-        })
+    /// Returns the columns that the table's original does not publish, if it may have one. It may be a copy, such as
+    /// `users_backup`, or have replaced a table that does not exist.
+    fn hidden_in_originals(
+        &self,
+        conn: &Connection,
+        table: &str,
+        columns: &[String],
+        previous: &CaptureSpec,
+    ) -> Result<Vec<String>> {
+        let (name, key) = (table.to_ascii_lowercase(), table::default_key(conn, table)?);
+        let mut hidden = Vec::new();
+        for options in self.options.iter().filter(|options| !options.table.eq_ignore_ascii_case(table)) {
+            let is_copy = name.contains(&options.table.to_ascii_lowercase());
+            let is_missing = schema::columns(conn, &options.table).step("read the columns of a table")?.is_empty();
+            if is_copy || is_missing {
+                hidden.extend(options.exclude.iter().flatten().cloned());
+            }
+            // Many tables have the columns of a short allow-list, so one that is missing is not evidence enough.
+            if let Some(listed) = &options.columns
+                && (is_copy || is_missing && previous.only.is_some())
+                && listed.iter().all(|name| contains(columns, name))
+            {
+                hidden.extend(columns.iter().filter(|name| !contains(listed, name) && !contains(&key, name)).cloned());
+            }
+        }
+        Ok(hidden)
     }
 
     /// Returns the record and the plan of a declared table. `previous` is its record so far, which must have followed the
@@ -99,6 +133,8 @@ impl Declarations {
         previous: Option<&CaptureSpec>,
         is_logged: bool,
     ) -> Result<(CaptureSpec, TriggerPlan)> {
+        let inherited = previous.and_then(|previous| self.inherited_options(table, previous));
+        let options = inherited.as_ref().unwrap_or(options);
         let spec = match previous {
             Some(previous) if previous.declared.as_deref() == Some(options) => previous.clone(),
             _ => CaptureSpec { is_logged, ..self.new_spec(conn, table, options, previous)? },
@@ -143,9 +179,12 @@ impl Declarations {
         let previous = previous.unwrap_or(&none);
         let named = former.and_then(|former| former.exclude.as_deref()).unwrap_or_default();
         let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(named, column);
+        let settings = SecretSettings::find(conn, table, &spec.columns).map(|found| found.columns).unwrap_or_default();
+        let hidden = self.hidden_in_originals(conn, table, &spec.columns, previous)?;
         let is_doubtful = |column: &&String| {
-            suggests_secret(table, column)
-                || self.is_excluded_in_original(table, column)
+            may_be_secret(table, column)
+                || contains(&settings, column)
+                || contains(&hidden, column)
                 || contains(&previous.withheld, column)
                 || was_renamed(column)
         };
@@ -158,6 +197,7 @@ impl Declarations {
             previous.retired.iter().chain(named).filter(|name| !contains(&spec.columns, name)).cloned().collect();
         spec.retired.sort();
         spec.retired.dedup();
+        spec.former_names.clone_from(&previous.former_names);
         // A renamed table keeps its type.
         if former.is_some_and(|former| former.aggregate_type.is_none()) {
             spec.aggregate_type.clone_from(&previous.aggregate_type);
@@ -176,7 +216,7 @@ pub struct SkippedTable {
     pub table: String,
     /// Why, and what to do.
     pub reason: String,
-    /// False if only a pattern declares the table. It is then not reported as a problem.
+    /// False if only a pattern declares the table, and its name has had no events. It is then not reported as a problem.
     #[serde(rename = "named")]
     pub is_named: bool,
 }
@@ -220,7 +260,7 @@ impl Survey {
         let seen = tables.iter().filter(|table| !stays_new(table)).cloned().collect();
         skipped.sort_by(|a, b| a.table.cmp(&b.table));
         skipped.dedup();
-        Self { seen, skipped, refused: Vec::new() }
+        Self { seen, skipped, ..Self::default() }
     }
 }
 

@@ -7,7 +7,7 @@ use super::fault::{CaptureFault, Difference};
 use super::installed::InstalledTriggers;
 use super::spec::{CaptureSpec, contains};
 use super::triggers::{Image, TRACKER, TriggerPlan};
-use super::{record, sidecar, table};
+use super::{record, redefined, sidecar, table};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{Token, tokens};
@@ -28,6 +28,8 @@ pub(super) struct Drift {
     pub(super) installed: InstalledTriggers,
     pub(super) spec: CaptureSpec,
     changes: ColumnChanges,
+    /// The columns in events that were dropped and added again.
+    redefined: Vec<String>,
     pub(super) newer_triggers: Vec<String>,
     table_exists: bool,
     /// Only the sidecar file knows the capture.
@@ -44,11 +46,22 @@ impl Drift {
             accepts: recorded.follow || is_operator || installed.is_empty(),
             screens: recorded.follow || !is_operator,
         };
+        let last_names = installed.last_names(&recorded);
         let (spec, changes) = if current.is_empty() {
             (recorded.clone(), ColumnChanges::default())
         } else {
-            columns::follow(&recorded, &installed.table, &current, &installed.last_names(&recorded), policy)
+            columns::follow(&recorded, &installed.table, &current, &last_names, policy)
         };
+        let mut redefined = Vec::new();
+        if !installed.is_empty() && spec.image != Image::Key {
+            redefined = redefined::find(conn, (&installed.table, &spec.aggregate_type), &last_names, &current)?;
+            // The column of that name was renamed, and another has taken it.
+            let is_replaced = |column: &&String| {
+                contains(&recorded.columns, column) && !contains(&last_names, column) && !contains(&redefined, column)
+            };
+            redefined.extend(Vec::from_iter(current.iter().filter(is_replaced).cloned()));
+            redefined.retain(|column| spec.publishes(column));
+        }
         let newer_triggers = installed.newer_triggers(conn)?;
         Ok(Self {
             name,
@@ -56,6 +69,7 @@ impl Drift {
             installed,
             spec,
             changes,
+            redefined,
             newer_triggers,
             table_exists: !current.is_empty(),
             is_lost: false,
@@ -128,8 +142,13 @@ impl Drift {
         let lost_its_value = |(_, new): &(String, String)| !contains(&self.spec.key, new);
         let lacked_renamed =
             self.recorded.by_name && self.spec.image != Image::Key && self.changes.renamed.iter().any(lost_its_value);
+        // Consumers know the name already, and have the values of another column under it.
+        let took_a_name =
+            |(old, new): &(String, String)| !old.eq_ignore_ascii_case(new) && contains(&self.recorded.columns, new);
+        let has_other_values = !self.redefined.is_empty() || self.changes.renamed.iter().any(took_a_name);
         Ok(!self.installed.is_complete()
             || lacked_renamed
+            || (has_other_values && table::has_rows(conn, &self.installed.table)?)
             || self.can_be_suppressed(conn)?
             || (self.initiator == Initiator::Operator
                 && table::differs_from_defaults(conn, &self.installed.table, self.added())?))
@@ -150,13 +169,18 @@ impl Drift {
 
     /// Returns true if the triggers that write events have to be replaced.
     pub(super) fn needs_triggers(&self, plan: &TriggerPlan) -> bool {
-        !self.newer_triggers.is_empty() || !self.installed.matches(plan)
+        !self.newer_triggers.is_empty() || !self.redefined.is_empty() || !self.installed.matches(plan)
     }
 
     /// Returns true if anything has to be written, if only the record, or triggers that add the `capture` member.
     pub(super) fn needs_update(&self, spec: &CaptureSpec, plan: &TriggerPlan) -> bool {
         let has_tracker = plan.triggers().last().is_some_and(|(_, sql)| self.installed.has(TRACKER, sql));
-        !has_tracker || *spec != self.recorded || !self.newer_triggers.is_empty() || !self.installed.equals(plan)
+        let is_overtaken = !self.newer_triggers.is_empty();
+        !has_tracker
+            || *spec != self.recorded
+            || is_overtaken
+            || !self.redefined.is_empty()
+            || !self.installed.equals(plan)
     }
 
     /// Returns what an update changes in the events.
@@ -169,6 +193,7 @@ impl Drift {
             (!plan.table.eq_ignore_ascii_case(&self.name)).then(|| Difference::TableRenamed(plan.table.clone())),
             shown(added).map(Difference::ColumnsAdded),
             non_empty(renamed.iter().filter(|(_, new)| is_in_events(new))).map(Difference::ColumnsRenamed),
+            non_empty(self.redefined.iter().filter(|name| !added.contains(name))).map(Difference::ColumnsReplaced),
             shown(dropped).map(Difference::ColumnsDropped),
             shown(withheld).map(Difference::ColumnsWithheld),
             non_empty(self.newer_triggers.iter()).map(Difference::NewerTriggers),

@@ -30,6 +30,13 @@ fn uuid() -> String {
 impl TriggerPlan {
     /// Returns two statements: the first counts the versions of the aggregates, and the second inserts the events.
     pub(super) fn emit(&self, queries: &[EventQuery]) -> [String; 2] {
+        self.emit_with_headers(queries, None)
+    }
+
+    /// `headers` is an expression for `headers_json`.
+    fn emit_with_headers(&self, queries: &[EventQuery], headers: Option<&str>) -> [String; 2] {
+        let (header_column, headers) =
+            headers.map(|value| (", headers_json", format!(", {value}"))).unwrap_or_default();
         let union =
             |select: fn(&EventQuery) -> String| queries.iter().map(select).collect::<Vec<_>>().join(" UNION ALL ");
         let ids = union(|EventQuery { id, source, .. }| format!("SELECT {id} AS id {source}"));
@@ -58,7 +65,7 @@ impl TriggerPlan {
             ),
             format!(
                 "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, \
-                 schema_version, payload_json) SELECT event_id, {ty}, id, version, type, 1, {payload} \
+                 schema_version, payload_json{header_column}) SELECT event_id, {ty}, id, version, type, 1, {payload}{headers} \
                  FROM (SELECT {uuid} AS event_id, e.id || '' AS id, e.type AS type, e.data AS data, (SELECT version \
                  FROM outboxd_versions WHERE aggregate_type = {ty} AND aggregate_id = e.id) AS version \
                  FROM ({events} LIMIT -1 OFFSET 0) AS e LIMIT -1 OFFSET 0)"
@@ -68,10 +75,11 @@ impl TriggerPlan {
 
     /// Returns the statements that write an event with the current state of each row of
     /// `SELECT ... FROM table AS x {rows}`.
-    pub(super) fn snapshots(&self, event_type: &str, rows: &str) -> [String; 2] {
+    pub(super) fn snapshots(&self, event_type: &str, headers: Option<&str>, rows: &str) -> [String; 2] {
         let source = format!("FROM {} AS x {rows}", quote(&self.table));
         let source = self.distinct_by_id(&self.id("x"), &self.snapshot_data(), &source);
-        self.emit(&[EventQuery { id: "r.id".into(), event_type: literal(event_type), data: "r.json".into(), source }])
+        let query = EventQuery { id: "r.id".into(), event_type: literal(event_type), data: "r.json".into(), source };
+        self.emit_with_headers(&[query], headers.map(literal).as_deref())
     }
 
     /// Returns the data of a snapshot of the row `x`.

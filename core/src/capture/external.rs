@@ -10,6 +10,8 @@
 //! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
 //! | `compare` | Find the rows that differ from their hashes |
 //! | `job` | The transactions on outboxd's file |
+//! | `erase` | Find and prune the log rows of aggregates that are erased |
+//! | `restored` | Make a restored outbox send the rows that have had later events |
 //! | `report` | What commands show, and what they request |
 //!
 //! [`log_reader`](crate::log_reader) decides when each of these runs.
@@ -25,6 +27,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod compare;
+pub mod erase;
 mod event;
 pub(crate) mod install;
 pub mod job;
@@ -32,6 +35,7 @@ mod layout;
 pub(crate) mod log;
 pub(crate) mod plan;
 pub mod report;
+pub(crate) mod restored;
 mod row;
 pub(crate) mod store;
 mod triggers;
@@ -39,3 +43,4 @@ mod triggers;
 pub use compare::Findings;
 pub use log::TABLE as LOG_TABLE;
 pub use plan::Notice;
+pub(crate) use triggers::PREFIX as LOG_TRIGGER_PREFIX;

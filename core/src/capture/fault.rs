@@ -77,6 +77,8 @@ pub enum Difference {
     /// The old and the new name of each.
     ColumnsRenamed(Vec<(String, String)>),
     ColumnsDropped(Vec<String>),
+    /// They were dropped and added again.
+    ColumnsReplaced(Vec<String>),
     ColumnsWithheld(Vec<String>),
     /// Triggers of the application that run before those of the capture.
     NewerTriggers(Vec<String>),
@@ -96,6 +98,7 @@ impl Difference {
                 list("columns renamed", &Vec::from_iter(columns.iter().map(|(old, new)| format!("{old} to {new}"))))
             }
             Self::ColumnsDropped(columns) => list("columns dropped", columns),
+            Self::ColumnsReplaced(columns) => list("columns dropped and added again", columns),
             Self::ColumnsWithheld(columns) => list("withheld as possible secrets", columns),
             Self::NewerTriggers(triggers) => {
                 list("newer triggers that run before the capture's and can reorder or prevent events", triggers)

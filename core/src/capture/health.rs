@@ -39,6 +39,10 @@ pub fn check(conn: &Connection, may_update: bool) -> Result<CaptureHealth> {
     }
     for drift in Drift::detect_all(conn, Initiator::Operator)? {
         let Some(fault) = drift.fault(conn)? else { continue };
+        // A declared table may be absent. The survey reports one that is declared by its name.
+        if drift.recorded.declared.is_some() && matches!(fault, CaptureFault::NoTable { .. }) {
+            continue;
+        }
         let list = if !drift.installed.is_complete() {
             &mut health.broken
         } else if may_update && !drift.spec.follow {

@@ -5,7 +5,7 @@ use rusqlite::{Connection, Transaction};
 use super::drift::Drift;
 use super::spec::CaptureSpec;
 use super::triggers::{self, KINDS, TRACKER, TriggerPlan};
-use super::{backfill, record, table};
+use super::{backfill, record, redefined, table};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
@@ -38,11 +38,16 @@ pub(super) fn install(
 fn replace(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &CaptureSpec, plan: &TriggerPlan) -> Result<()> {
     let former = existing.map(|drift| drift.name.as_str());
     record::save(tx, former, &plan.table, spec)?;
+    if existing.is_none() && backfill::missed::list(tx)?.iter().any(|missed| missed.table == plan.table) {
+        // The gap that began with the end of an earlier capture lasts until now.
+        backfill::missed::mark(tx, &plan.table, None)?;
+    }
     if let Some(drift) = existing.filter(|drift| drift.needs_triggers(plan)) {
         remove(tx, &drift.name, &drift.recorded)?;
     }
     drop_triggers(tx, &plan.table, &KINDS)?;
     drop_triggers(tx, &plan.table, &[TRACKER])?;
+    redefined::remember(tx, &plan.table, &spec.aggregate_type)?;
     create_triggers(tx, &plan.table, &plan.triggers())
 }
 

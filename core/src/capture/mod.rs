@@ -5,13 +5,15 @@
 //! | `spec`, `record`, `sidecar` | The options of a capture, their row in `outboxd_captures`, and its copy in a file |
 //! | `table`, `index_sql` | Turn a table's definition into a trigger plan, or reject the table |
 //! | `triggers`, `emit`, `conflicts`, `row_json`, `metadata` | Generate SQL from a plan |
-//! | `installed`, `drift`, `columns`, `secrets` | Detect schema changes and decide what to publish afterwards |
+//! | `installed`, `drift`, `columns`, `redefined`, `secrets`, `settings` | Detect schema changes and decide what to publish afterwards |
 //! | `fault`, `health` | Say what is wrong with a capture, and find those that need attention |
 //! | `install`, `recover` | Create the triggers, and recover a record that was lost |
 //! | `declared` | Apply the captures that the configuration declares |
 //! | `external` | Capture the tables of another file, through a change log |
+//! | `exclusion` | Record that earlier events must lose a column |
 //! | `report` | The results of the commands |
 //! | `backfill` | Write an event for every existing row |
+//! | `resync` | Write the events that make the copies of a table equal |
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
 //! | `overview` | Describe each capture for the dashboard |
 //! | `published` | Describe the rows of its events for `outboxd copy` |
@@ -27,6 +29,7 @@ mod conflicts;
 pub mod declared;
 mod drift;
 mod emit;
+pub mod exclusion;
 pub mod external;
 mod fault;
 pub mod health;
@@ -39,9 +42,12 @@ pub(crate) mod published;
 pub(crate) mod reconcile;
 mod record;
 mod recover;
+mod redefined;
 mod report;
+pub mod resync;
 mod row_json;
 mod secrets;
+mod settings;
 pub mod sidecar;
 mod spec;
 pub mod table;
@@ -55,6 +61,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
 use drift::{Drift, Initiator};
+use exclusion::Exclusion;
 pub use fault::{CaptureFault, Difference};
 use record::{Record, find, not_captured, recorded};
 pub use recover::{has_unregistered, register};
@@ -140,8 +147,13 @@ pub(crate) fn add_on_trial(
         result.sql = triggers.chain([missed, record::statement(&plan.table, &spec)]).collect();
     } else if existing.as_ref().is_none_or(|drift| drift.needs_update(&spec, &plan)) {
         install::install(tx, existing.as_ref(), &spec, &plan)?;
+        exclusion::begin(tx, &base, &spec)?;
         let verb = if options.refresh { "capture refresh" } else { "capture add" };
         audit::write(tx, actor, verb, &plan.table, &spec.to_json())?;
+    }
+    for aggregate_type in [&base.aggregate_type, &spec.aggregate_type].into_iter().filter(|_| !dry_run) {
+        let unfinished = Exclusion::read(tx, aggregate_type)?.filter(|exclusion| exclusion.remaining.is_some());
+        result.excluded = result.excluded.or(unfinished);
     }
     Ok(result)
 }
@@ -327,6 +339,8 @@ pub fn remove(
 ) -> Result<CaptureResult> {
     const COUNT: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
     const FORGET: &str = "DELETE FROM outboxd_versions WHERE aggregate_type = ?1";
+    const PENDING: &str =
+        "SELECT 1 FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending' AND aggregate_type = ?1";
     let (table, spec) = find_even_if_lost(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
     let counters: i64 = tx.query_row(COUNT, [&spec.aggregate_type], |r| r.get(0)).step(STEP)?;
     let mut detail = if forget_versions {
@@ -334,12 +348,19 @@ pub fn remove(
     } else {
         format!("version counters kept: {counters}, so that a later capture continues above them")
     };
+    let has_secret_key = spec.key.iter().any(|key| secrets::may_be_secret(&table, key));
+    if has_secret_key && tx.exists(PENDING, [&spec.aggregate_type]).step(STEP)? {
+        let types = format!("{}.*", spec.aggregate_type);
+        let discard = suggest!(EventsDiscard, "--pending", "--type", types, "--reason", "WHY");
+        detail += &format!("; its pending events are still sent, unless you run `{discard}`");
+    }
     if spec.declared.is_some() {
         detail += "; it is declared, so the daemon captures it again unless it is taken out of capture.tables";
     }
     if !dry_run {
         install::remove(tx, &table, &spec)?;
         backfill::missed::clear(tx, &table)?;
+        redefined::forget(tx, &spec.aggregate_type)?;
         record::delete(tx, &table)?;
         if forget_versions {
             tx.execute(FORGET, [&spec.aggregate_type]).step(STEP)?;
@@ -383,8 +404,17 @@ pub(crate) fn flags_of_record(table: &str, record: &str) -> Vec<String> {
 
 /// Returns the table and text of each warning about what the captures publish.
 pub fn warnings(conn: &Connection) -> Result<Vec<(String, String)>> {
+    warnings_about(conn, |_| true)
+}
+
+/// Like [`warnings()`], for some tables.
+pub fn warnings_about(conn: &Connection, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
-    for (name, recorded) in recorded(conn)? {
+    if let Some(report) = external::report::Report::read(conn)? {
+        // Other checks report an application's file that cannot be read.
+        all = report.secret_warnings(&is_wanted).unwrap_or_default();
+    }
+    for (name, recorded) in recorded(conn)?.into_iter().filter(|(name, _)| is_wanted(name)) {
         let Ok((spec, plan)) = Drift::detect(conn, name, recorded, Initiator::Daemon)?.try_plan(conn)? else {
             continue;
         };

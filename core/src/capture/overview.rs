@@ -10,7 +10,8 @@ use super::backfill::missed;
 use super::backfill::position::BackfillPosition;
 use super::drift::{Drift, Initiator};
 use super::external::report::Report;
-use super::secrets::{extends, suggests_secret};
+use super::secrets::{extends, may_be_secret};
+use super::settings;
 use super::spec::{CaptureSpec, contains};
 use super::{CaptureFault, Image, recorded, sidecar};
 use crate::sqlite::error::{Result, Step};
@@ -133,7 +134,7 @@ fn column(table: &str, spec: &CaptureSpec, name: &str) -> CapturedColumn {
 }
 
 fn withheld_reason(table: &str, spec: &CaptureSpec, name: &str) -> WithheldReason {
-    if suggests_secret(table, name) {
+    if may_be_secret(table, name) || spec.declared.is_some() && settings::is_value_column(name) {
         WithheldReason::SecretName
     } else if spec.exclude.iter().chain(&spec.retired).any(|excluded| extends(name, excluded)) {
         WithheldReason::ResemblesExcluded

@@ -2,10 +2,14 @@
 
 use rusqlite::Connection;
 
+use super::declared::inline;
 use super::drift::{Drift, Initiator};
+use super::external::report::Report;
+use super::resync::Start;
 use super::triggers::{KeyColumn, TriggerPlan};
 use super::{capture_of, not_captured, recorded, split_rejection};
-use crate::sqlite::error::Result;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
 
 /// A captured table as its events show it.
 #[derive(Clone, Debug)]
@@ -18,6 +22,31 @@ pub(crate) struct PublishedTable {
 }
 
 impl PublishedTable {
+    /// Returns the names that its events have.
+    pub(crate) fn names(&self) -> Start {
+        Start {
+            table: self.name.clone(),
+            key: self.key.iter().filter_map(|key| self.label(&key.name).map(String::from)).collect(),
+            columns: self.columns.iter().map(|(_, label)| label.clone()).collect(),
+        }
+    }
+
+    /// Returns whether it has more rows than have had an event or are about to get one. `outbox` is the table's own
+    /// database, unless that is captured from outside.
+    pub(crate) fn has_rows_without_events(&self, conn: &Connection, outbox: &Connection) -> Result<bool> {
+        const STEP: &str = "count the rows that have had an event";
+        const PUBLISHED: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
+        let rows = format!("SELECT count(*) FROM {}", quote(&self.name));
+        // In this order, a row that gets its event meanwhile is counted at least once.
+        let rows: i64 = conn.query_row(&rows, [], |row| row.get(0)).step(STEP)?;
+        let upcoming = match Report::read(outbox)? {
+            Some(report) => report.upcoming_events(conn, &self.name)?,
+            None => (!inline::is_backfill_owed(conn, &self.name)?).then_some(0),
+        };
+        let published: i64 = outbox.query_row(PUBLISHED, [&self.aggregate_type], |row| row.get(0)).step(STEP)?;
+        Ok(upcoming.is_some_and(|upcoming| rows > published.saturating_add_unsigned(upcoming)))
+    }
+
     /// Returns the name that events use for a column, or `None` if they do not carry it.
     pub(crate) fn label(&self, column: &str) -> Option<&str> {
         self.columns.iter().find(|(name, _)| name == column).map(|(_, label)| label.as_str())

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::exclusion::Exclusion;
 use super::fault::Difference;
 use super::spec::CaptureSpec;
 use super::triggers::Image;
@@ -81,6 +82,9 @@ pub struct CaptureResult {
     pub warnings: Vec<String>,
     /// Whether row changes may have produced no event, or an incomplete one.
     pub missed: bool,
+    /// What has become of the earlier events, if columns were excluded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub excluded: Option<Exclusion>,
     /// What a refresh has resolved.
     #[serde(skip)]
     pub differences: Vec<Difference>,

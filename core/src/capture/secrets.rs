@@ -1,4 +1,8 @@
 //! Guesses from its name whether a column holds a secret.
+//!
+//! There are two sets of rules. [`suggests_secret`] decides which added columns a capture made with `capture add`
+//! withholds, and stays as it is so that an upgrade does not change that. [`may_be_secret`] extends it, for warnings
+//! and for declared captures.
 
 /// Words that suggest a secret.
 const WORDS: &[&str] = &[
@@ -111,6 +115,118 @@ pub(super) fn suggests_secret(table: &str, column: &str) -> bool {
         || words.iter().cloned().chain(pairs).any(|word| ENDINGS.iter().any(|ending| word.ends_with(ending)))
 }
 
+/// What a secret can be for. A name with one of these is a secret if it ends with one of [`VALUE_WORDS`]: `auth_code`.
+const PURPOSES: &[&str] = &[
+    "access",
+    "activation",
+    "api",
+    "auth",
+    "authorization",
+    "confirmation",
+    "hmac",
+    "invitation",
+    "invite",
+    "login",
+    "magic",
+    "mfa",
+    "oauth",
+    "priv",
+    "private",
+    "recovery",
+    "refresh",
+    "remember",
+    "reset",
+    "signing",
+    "unlock",
+    "verification",
+    "verify",
+    "vapid",
+];
+const VALUE_WORDS: &[&str] = &["code", "codes", "digest", "hash", "key", "nonce", "pem", "seed", "verifier"];
+
+/// Secrets of two words, written together.
+const PHRASES: &[&str] = &[
+    "authheader",
+    "authorizationheader",
+    "codechallenge",
+    "codeverifier",
+    "connectionstring",
+    "databaseurl",
+    "hashedkey",
+    "keydigest",
+    "keyhash",
+    "securitystamp",
+    "sessiontokens",
+    "webhookurl",
+];
+
+/// A table whose name has one of these, in one word or two, stores secrets.
+const TABLE_WORDS: &[&str] = &[
+    "accesskey",
+    "apikey",
+    "authcode",
+    "authorizationcode",
+    "backupcode",
+    "credential",
+    "devicecode",
+    "invitation",
+    "invite",
+    "jwk",
+    "magiclink",
+    "mfa",
+    "oauth",
+    "otp",
+    "password",
+    "recoverycode",
+    "secret",
+    "signingkey",
+    "token",
+    "totp",
+    "twofactor",
+    "verification",
+    "verificationcode",
+];
+
+/// In such a table, a column whose name ends with one of these or of [`VALUE_WORDS`] holds the secret.
+const CONTENT_WORDS: &[&str] = &["checksum", "data", "dek", "hashed", "payload", "signature", "value"];
+
+/// Like [`KNOWN`], for Gitea, Laravel Passport and Web Push.
+const ALSO_KNOWN: &[(&str, &str)] = &[
+    ("oauth_auth_codes", "id"),
+    ("push_mirror", "remote_address"),
+    ("push_subscriptions", "auth"),
+    ("task", "payload_content"),
+];
+
+/// Like [`DESCRIBING_LAST`]: `token_symbol`, `password_protected`.
+const ALSO_DESCRIBING: &[&str] = &["address", "budget", "decimals", "limit", "protected", "symbol", "usage"];
+
+/// Like [`suggests_secret`], but also judges by what a value is for, and by every word of the table's name.
+pub(super) fn may_be_secret(table: &str, column: &str) -> bool {
+    if KNOWN.iter().chain(ALSO_KNOWN).any(|known| *known == (table, column)) {
+        return true;
+    }
+    let words = words(column);
+    let is_in = |list: &[&str], word: &String| list.contains(&word.as_str());
+    let (Some(first), Some(last)) = (words.first(), words.last()) else { return false };
+    if suggests_secret(table, column) || last == "dsn" {
+        return !is_in(ALSO_DESCRIBING, last);
+    }
+    if is_in(DESCRIBING_FIRST, first) || words.iter().any(|word| word == "public" || word == "pub") {
+        return false;
+    }
+    let is_value = is_in(VALUE_WORDS, last);
+    is_value && words.iter().any(|word| is_in(PURPOSES, word))
+        || words.last_chunk::<2>().is_some_and(|pair| is_in(PHRASES, &pair.concat()))
+        || (is_value || is_in(CONTENT_WORDS, last)) && stores_secrets(table)
+}
+
+fn stores_secrets(table: &str) -> bool {
+    let words = words(table);
+    let mut names = words.iter().cloned().chain(words.windows(2).map(<[String]>::concat));
+    names.any(|name| TABLE_WORDS.iter().any(|word| name.trim_end_matches('s').ends_with(word)))
+}
+
 /// Returns true if the name `column` contains all words of `other`, in order, as `pin_hash` contains `pin`.
 pub(super) fn extends(column: &str, other: &str) -> bool {
     let other = words(other);
@@ -118,7 +234,7 @@ pub(super) fn extends(column: &str, other: &str) -> bool {
 }
 
 /// Splits `snake_case`, `camelCase` and `HTTPServer` into lowercase words. Digits separate words.
-fn words(name: &str) -> Vec<String> {
+pub(super) fn words(name: &str) -> Vec<String> {
     let mut words = Vec::new();
     for part in name.split(|c: char| !c.is_alphabetic()) {
         let letters: Vec<char> = part.chars().collect();
@@ -189,6 +305,53 @@ mod tests {
             "",
         ] {
             assert!(!suggests_secret("users", column), "{column}");
+        }
+    }
+
+    #[test]
+    fn purpose_or_table_reveals_further_secrets() {
+        for (table, column) in [
+            ("users", "remember_digest"),
+            ("users", "activationDigest"),
+            ("users", "email_verification_code"),
+            ("wagtailcore_apitoken", "key_hash"),
+            ("oauth2_provider_grant", "code"),
+            ("oauth2_authorization_code", "code_challenge"),
+            ("password_resets", "digest"),
+            ("ApiKeys", "hashed_key"),
+            ("secrets", "plain_value"),
+            ("secrets", "wrapped_dek"),
+            ("oauth_auth_codes", "id"),
+            ("verification", "value"),
+            ("invites", "code"),
+            ("webhooks", "auth_header"),
+            ("datasources", "dsn"),
+            ("AspNetUsers", "SecurityStamp"),
+        ] {
+            assert!(may_be_secret(table, column) && !suggests_secret(table, column), "{table}.{column}");
+        }
+    }
+
+    #[test]
+    fn hashes_codes_and_keys_of_real_schemas_are_not_secrets() {
+        for (table, column) in [
+            ("wagtailcore_apitoken", "name"),
+            ("wagtailimages_image", "file_hash"),
+            ("wagtailcore_page", "translation_key"),
+            ("webauthn_credential", "public_key"),
+            ("oauth2_authorization_code", "code_challenge_method"),
+            ("commit_status", "context_hash"),
+            ("email_hash", "hash"),
+            ("datasets", "digest"),
+            ("auth_permission", "codename"),
+            ("api_requests", "status_code"),
+            ("addresses", "zip_code"),
+            ("training_sessions", "room_code"),
+            ("transfers", "token_symbol"),
+            ("llm_calls", "token_limit"),
+            ("posts", "password_protected"),
+        ] {
+            assert!(!may_be_secret(table, column), "{table}.{column}");
         }
     }
 

@@ -84,6 +84,9 @@ pub(crate) struct CaptureSpec {
     /// Without `follow`: renamed columns, and the names that events use for them until `capture refresh`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) labels: BTreeMap<String, String>,
+    /// The names that renamed columns have had in events.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) former_names: BTreeMap<String, Vec<String>>,
     /// The options in the configuration that the record was made from. `None` if `capture add` made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) declared: Option<Box<CaptureOptions>>,

@@ -6,6 +6,7 @@ use super::index_sql;
 use super::spec::{CaptureSpec, contains};
 use super::triggers::{KeyColumn, TriggerPlan, UniqueConstraint};
 use crate::schema::{self, ddl, dependents};
+use crate::sqlite::affinity::Affinity;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{mentions, quote};
 use crate::sqlite::statements::CachedStatements;
@@ -65,6 +66,8 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
     check_outbox_triggers(conn, table)?;
     let is_generated = |name: &String| columns.iter().any(|column| column.is_generated && column.name == *name);
     let uses_generated = uniques.iter().flat_map(UniqueConstraint::columns).any(is_generated);
+    let is_real =
+        |column: &&Column| column.is_generated && Affinity::of(&column.declared, kind.strict) == Affinity::Real;
     let plan = TriggerPlan {
         table: table.to_owned(),
         aggregate_type: spec.aggregate_type.clone(),
@@ -72,6 +75,7 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         columns: names.iter().filter(|name| spec.publishes(name)).cloned().collect(),
         labels: spec.labels.clone(),
         generator_inputs: names.iter().filter(|name| uses_generated && !is_generated(name)).cloned().collect(),
+        generated_reals: columns.iter().filter(is_real).map(|column| column.name.clone()).collect(),
         all_columns: names,
         uniques,
         updates_itself: updates_itself(conn, table)?,
@@ -322,17 +326,15 @@ fn key_index<'a>(key: &[String], uniques: &'a [UniqueConstraint]) -> Option<&'a 
     })
 }
 
-/// Follows SQLite's rules for column affinity (<https://www.sqlite.org/datatype3.html>, section 3.1).
 fn check_key_type(table: &str, column: &Column, strict: bool, allows_reals: bool) -> Result<()> {
     let declared = column.declared.to_ascii_uppercase();
-    let has = |words: &[&str]| words.iter().any(|w| declared.contains(w));
     let name = &column.name;
     if declared.is_empty() || (strict && declared == "ANY") {
         return refused(format!(
             "the key column {name} of {table} has no type, so 1 and '1' would be two rows with one id; give it a type"
         ));
     }
-    if !allows_reals && has(&["REAL", "FLOA", "DOUB"]) && !has(&["INT", "CHAR", "CLOB", "TEXT", "BLOB"]) {
+    if !allows_reals && Affinity::of(&declared, strict) == Affinity::Real {
         return refused(format!("the key column {name} of {table} holds real numbers, which cannot identify a row"));
     }
     Ok(())
@@ -366,6 +368,12 @@ pub(super) fn differs_from_defaults(conn: &Connection, table: &str, columns: &[S
     // A default or a generated column may need a function of the application. Then any row counts.
     let statement = conn.prepare(&sql(&any.join(" OR "))).or_else(|_| conn.prepare(&sql("1")));
     statement.and_then(|mut statement| statement.exists([])).step(STEP)
+}
+
+pub(super) fn has_rows(conn: &Connection, table: &str) -> Result<bool> {
+    // A table whose key has a collation of the application cannot be read, and counts as having rows.
+    let Ok(mut statement) = conn.prepare(&format!("SELECT 1 FROM {}", quote(table))) else { return Ok(true) };
+    statement.exists([]).step(STEP)
 }
 
 /// Checks that no row has NULL in its key.

@@ -59,6 +59,8 @@ pub(crate) struct TriggerPlan {
     /// The ordinary columns, if a unique constraint uses a generated one. In a BEFORE UPDATE trigger SQLite computes
     /// generated columns of `NEW` only from the columns that the statement assigns or the trigger mentions.
     pub(crate) generator_inputs: Vec<String>,
+    /// The generated columns with REAL affinity.
+    pub(crate) generated_reals: Vec<String>,
     /// Deleting a row can update other rows of the table, through a foreign key.
     pub(crate) updates_itself: bool,
     pub(crate) image: Image,

@@ -4,11 +4,13 @@ use std::fmt;
 
 use rusqlite::Connection;
 
-use super::secrets::suggests_secret;
-use super::spec::CaptureSpec;
+use super::secrets::may_be_secret;
+use super::settings::SecretSettings;
+use super::spec::{CaptureSpec, contains};
 use super::triggers::{Image, TriggerPlan};
 use crate::sqlite::sql_text::quote;
 use crate::suggest;
+use crate::suggestion::Suggestion;
 
 /// A value is large if it takes this many bytes in an event. NATS refuses messages above 1 MiB by default.
 const LARGE_VALUE: i64 = 128 * 1024;
@@ -36,12 +38,8 @@ pub(super) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan)
 }
 
 pub(super) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
-    let exclude = |names: &[&str]| {
-        let all: Vec<&str> = spec.exclude.iter().map(String::as_str).chain(names.iter().copied()).collect();
-        suggest!(CaptureAdd, plan.table, "--refresh", "--exclude", all.join(","))
-    };
     let mut warnings = Vec::new();
-    for key in plan.key.iter().filter(|key| !key.is_rowid && suggests_secret(&plan.table, &key.name)) {
+    for key in plan.key.iter().filter(|key| !key.is_rowid && may_be_secret(&plan.table, &key.name)) {
         warnings.push(ColumnWarning {
             what: format!("the key {} may be a secret, and a key shows in subjects and in the event list", key.name),
             remedy: Some(format!("choose another with --key, or run `{}`", suggest!(CaptureRemove, plan.table))),
@@ -55,13 +53,7 @@ pub(super) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
         return warnings;
     }
     let values: Vec<&str> = plan.droppable(&plan.columns).into_iter().map(String::as_str).collect();
-    let secrets: Vec<&str> = values.iter().copied().filter(|name| suggests_secret(&plan.table, name)).collect();
-    if !secrets.is_empty() {
-        warnings.push(ColumnWarning {
-            what: format!("events carry possible secrets: {}", secrets.join(", ")),
-            remedy: Some(format!("to omit them, run `{}`", exclude(&secrets))),
-        });
-    }
+    warnings.extend(about_secrets(conn, spec, plan));
     // A generated column may need a function that only the application has. Sizes are not reported then.
     for (name, bytes) in values.iter().zip(largest_values(conn, &plan.table, &values).unwrap_or_default()) {
         if bytes >= LARGE_VALUE {
@@ -71,11 +63,36 @@ pub(super) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
                      limit fails",
                     bytes / 1024
                 ),
-                remedy: Some(format!("to omit the column, run `{}`", exclude(&[name]))),
+                remedy: Some(format!("to omit the column, run `{}`", exclude(spec, plan, &[name]))),
             });
         }
     }
     warnings
+}
+
+/// Returns the command that excludes more columns.
+fn exclude(spec: &CaptureSpec, plan: &TriggerPlan, names: &[&str]) -> Suggestion {
+    let all: Vec<&str> = spec.exclude.iter().map(String::as_str).chain(names.iter().copied()).collect();
+    suggest!(CaptureAdd, plan.table, "--refresh", "--exclude", all.join(","))
+}
+
+/// Names the published columns that may hold a secret, except for those that a declaration names.
+pub(super) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Option<ColumnWarning> {
+    let chosen = spec.declared.iter().flat_map(|options| [&options.include, &options.columns]).flatten();
+    let settings = SecretSettings::find(conn, &plan.table, &plan.all_columns);
+    let is_setting = |column: &str| settings.as_ref().is_some_and(|settings| contains(&settings.columns, column));
+    let mut secrets = Vec::from_iter(plan.droppable(plan.image_columns()).into_iter().map(String::as_str));
+    secrets.retain(|name| may_be_secret(&plan.table, name) || is_setting(name));
+    secrets.retain(|name| !chosen.clone().any(|names| contains(names, name)));
+    let mut what = format!("events carry possible secrets: {}", secrets.join(", "));
+    if let Some(settings) = settings.as_ref().filter(|_| secrets.iter().any(|name| is_setting(name))) {
+        what += &format!(" (in the row named {:?})", settings.example);
+    }
+    let remedy = match spec.declared {
+        Some(_) => format!("name them in exclude or include of a [[capture.table]] with name = {:?}", plan.table),
+        None => format!("to omit them, run `{}`", exclude(spec, plan, &secrets)),
+    };
+    (!secrets.is_empty()).then_some(ColumnWarning { what, remedy: Some(remedy) })
 }
 
 /// Returns the size in an event of each column's largest value. `typeof` and `octet_length` do not read the values.

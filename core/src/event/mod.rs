@@ -128,7 +128,21 @@ pub struct InDoubt {
     pub subjects: String,
 }
 
+/// The payload of a row that an erasure has emptied. Such a row stays until its message is known to be deleted.
+pub(crate) const ERASED_PAYLOAD: &str = r#"{"outboxd":"erased"}"#;
+
 impl PendingEvent {
+    /// Returns whether `copy resync` has written the event, which is then meant for the stream alone.
+    pub fn is_of_resync(&self) -> bool {
+        let first_name = self.headers_json.as_deref().and_then(|json| json.strip_prefix("{\""));
+        first_name.and_then(|rest| rest.strip_prefix(headers::RESYNC)).is_some_and(|rest| rest.starts_with('"'))
+    }
+
+    /// Returns whether an erasure has emptied the event's row.
+    pub fn is_erased(&self) -> bool {
+        self.payload == ERASED_PAYLOAD
+    }
+
     /// Returns whether the application scheduled the event for later and it has never been attempted. Such an event
     /// does not block its aggregate.
     pub fn is_scheduled(&self, now: Millis) -> bool {

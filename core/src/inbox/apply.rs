@@ -26,10 +26,11 @@ use crate::inbox::identity::{
 use crate::inbox::messages::{self, DeadLetterQuota, RetainedContent};
 use crate::inbox::position;
 use crate::inbox::skipped::{self, SkippedCounts};
-use crate::inbox::table::RowRestorer;
+use crate::inbox::table::sweep::{self, Sweeper};
+use crate::inbox::table::{self, CopyNotice, CopySession, MarkerHandler, RowRestorer};
 use crate::inbox::types::{
     Disposition, HandlerAction, HttpTarget, InboxSettings, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL,
-    UnmatchedPolicy,
+    TableTarget, UnmatchedPolicy,
 };
 use crate::inbox::waiting::{self, WaitState, WaitingEvent, WaitingSummary};
 use crate::jetstream::inbound::InboundMessage;
@@ -96,6 +97,14 @@ impl Inbox {
         // Custom handlers come after the configured ones, so their indexes are out of range here.
         match self.routes.find(event_type).and_then(|index| self.settings.handlers.get(index)) {
             Some((_, HandlerAction::Http(target))) => Some(target),
+            _ => None,
+        }
+    }
+
+    /// Returns where this event type is copied to, or `None` if it has no table handler.
+    pub(crate) fn table_target(&self, event_type: &str) -> Option<&TableTarget> {
+        match self.routes.find(event_type).and_then(|index| self.settings.handlers.get(index)) {
+            Some((_, HandlerAction::Table(target))) => Some(target),
             _ => None,
         }
     }
@@ -198,6 +207,9 @@ pub struct ApplyResult {
     pub versions: Vec<(String, i64)>,
     /// The waiting events after this transaction.
     pub waiting: WaitingSummary,
+    pub copy_notices: Vec<CopyNotice>,
+    /// A resync has rows left to check, which [`retry_waiting`] does.
+    pub is_sweeping: bool,
 }
 
 /// Applies the messages in `range`.
@@ -235,7 +247,9 @@ pub fn apply(
             dispositions.push(Disposition::Duplicate);
             continue;
         }
-        job.result.missed += if batch.is_unfiltered { seq - acked - 1 } else { 0 };
+        if batch.is_unfiltered && seq - acked > 1 {
+            job.count_missed(seq - acked - 1)?;
+        }
         let is_expired =
             seq <= expired.stream_seq && message.stored_at < expired.stored_at && !inbox.was_emptied(tx, seq)?;
         let is_repeat = is_expired || dead.contains(message);
@@ -274,7 +288,7 @@ pub fn message_to_deliver(conn: &Connection, id: i64) -> Result<Option<InboundMe
 }
 
 /// Records the `completed` HTTP deliveries, then retries the waiting events that are due, including those that were
-/// just unblocked.
+/// just unblocked, and continues the sweeps of resyncs.
 ///
 /// Processes at most `limit` events in total. `forced_failure` and the errors are as for [`apply`].
 pub fn retry_waiting(
@@ -304,11 +318,21 @@ pub fn retry_waiting(
             forced_failure.map(Err).or(outcome),
         )?);
     }
-    while dispositions.len() < limit
-        && !job.is_over_budget()
-        && let Some(due) = waiting::next_due(tx, inbox.name(), now)?
-    {
-        dispositions.push(job.resume(due, forced_failure)?);
+    let mut resume_due = |job: &mut ApplyJob<'_>| -> Result<()> {
+        while dispositions.len() < limit
+            && !job.is_over_budget()
+            && let Some(due) = waiting::next_due(tx, inbox.name(), now)?
+        {
+            dispositions.push(job.resume(due, forced_failure)?);
+        }
+        Ok(())
+    };
+    resume_due(&mut job)?;
+    if job.is_copy {
+        let (settings, session, enforcement) = (&inbox.settings, &job.copies, &job.enforcement);
+        Sweeper { tx, settings, session, enforcement, now }.run(|kind| inbox.table_target(kind), forced_failure)?;
+        // A sweep frees the unique values that displaced rows wait for.
+        resume_due(&mut job)?;
     }
     job.finish(dispositions)
 }
@@ -319,6 +343,7 @@ pub(crate) fn retry_now(tx: &Transaction<'_>, inbox: &Inbox, event: WaitingEvent
     let mut job = ApplyJob { counts_failures: false, ..ApplyJob::new(tx, inbox, "".into(), now)? };
     let disposition = job.resume(event, None)?;
     job.update_counters(std::slice::from_ref(&disposition))?;
+    job.finish_copies()?;
     Ok(disposition)
 }
 
@@ -344,6 +369,9 @@ pub(crate) struct ApplyJob<'a> {
     /// Whether a handler's failure brings its event closer to becoming a dead letter.
     counts_failures: bool,
     enforcement: EnforcementGuard<'a>,
+    /// Whether the inbox has a table handler.
+    is_copy: bool,
+    copies: CopySession,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
     result: ApplyResult,
 }
@@ -367,6 +395,10 @@ impl<'a> ApplyJob<'a> {
             AND lower(tbl_name) IN ('processed_events', 'inbox_events', 'assets'))";
         let has_waiting = waiting::exists(tx, inbox.name(), None)?;
         let has_triggers = tx.fetch_one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
+        let is_copy = inbox.settings.is_copy();
+        if is_copy {
+            table::create_tables(tx)?;
+        }
         Ok(Self {
             tx,
             inbox,
@@ -378,6 +410,8 @@ impl<'a> ApplyJob<'a> {
             has_triggers,
             counts_failures: true,
             enforcement: EnforcementGuard::new(tx),
+            is_copy,
+            copies: CopySession::default(),
             result: ApplyResult::default(),
         })
     }
@@ -392,10 +426,23 @@ impl<'a> ApplyJob<'a> {
         skipped::add(self.tx, durable, self.result.skipped)
     }
 
+    /// Counts the messages that the stream has dropped before the next one.
+    fn count_missed(&mut self, messages: u64) -> Result<()> {
+        self.result.missed += messages;
+        if self.is_copy { self.copies.note_loss(self.tx) } else { Ok(()) }
+    }
+
+    /// Does what the table handlers have left to the end of the transaction.
+    pub(crate) fn finish_copies(&self) -> Result<Vec<CopyNotice>> {
+        self.copies.finish(self.tx, self.inbox.name(), self.now)
+    }
+
     fn finish(self, dispositions: Vec<Disposition>) -> Result<ApplyResult> {
         self.update_counters(&dispositions)?;
+        let copy_notices = self.finish_copies()?;
+        let is_sweeping = self.is_copy && sweep::is_due(self.tx, self.inbox.name())?;
         let waiting = waiting::summary(self.tx, self.inbox.name())?;
-        Ok(ApplyResult { dispositions, waiting, ..self.result })
+        Ok(ApplyResult { dispositions, waiting, copy_notices, is_sweeping, ..self.result })
     }
 
     /// Processes a waiting event.
@@ -446,7 +493,7 @@ impl<'a> ApplyJob<'a> {
         let result = match &event {
             Err(_) if is_delete_marker(message) => Ok(Disposition::Skipped),
             Err(cause) => Ok(Disposition::Dead(cause.clone())),
-            Ok(event) => match self.route(event) {
+            Ok(event) => match self.route(event, message)? {
                 Err(disposition) => Ok(disposition),
                 Ok(_) if row.is_none() && self.must_wait(aggregate.as_deref())? => {
                     let reason = waiting::BEHIND.to_owned();
@@ -456,19 +503,21 @@ impl<'a> ApplyJob<'a> {
                 Ok(handler) => match known {
                     Some(Err(reason)) => Err(HandlerError::failed(reason)),
                     Some(Ok(())) => self.attempt(message, event, &HttpHandler { is_delivered: true })?,
-                    None => self.attempt(message, event, &*handler)?,
+                    None => self.attempt(message, event, &*handler)?.inspect(|disposition| {
+                        // A table handler skips the echo of a change that this database has passed on.
+                        self.result.skipped.own += u64::from(*disposition == Disposition::Skipped);
+                    }),
                 },
             },
         };
         let (id, failures) = row.map_or((None, 0), |(id, failures)| (Some(id), failures));
-        let later = |after| self.later(after);
         let outcome = match result {
             Ok(disposition) => Ok(disposition),
             Err(HandlerError::Blocked(reason)) => {
-                Err(WaitState { retry_at: later(RECHECK_INTERVAL), failures, reason, dead_letter: None })
+                Err(WaitState { retry_at: self.later(RECHECK_INTERVAL), failures, reason, dead_letter: None })
             }
             Err(HandlerError::Failed(reason)) if !self.counts_failures => {
-                Err(WaitState { retry_at: later(RECHECK_INTERVAL), failures, reason, dead_letter: None })
+                Err(WaitState { retry_at: self.later(RECHECK_INTERVAL), failures, reason, dead_letter: None })
             }
             Err(HandlerError::NeedsHttpDelivery) => Err(WaitState {
                 retry_at: Some(waiting::AWAITING_DELIVERY),
@@ -478,10 +527,15 @@ impl<'a> ApplyJob<'a> {
             }),
             Err(HandlerError::Failed(reason)) => match self.inbox.settings.retry.after_failure(failures, &reason) {
                 Ok(after) => {
-                    Err(WaitState { retry_at: later(after), failures: failures + 1, reason, dead_letter: None })
+                    Err(WaitState { retry_at: self.later(after), failures: failures + 1, reason, dead_letter: None })
                 }
                 Err(cause) => Ok(Disposition::Dead(cause)),
             },
+            Err(HandlerError::LeftOut) => {
+                self.result.unmatched += 1;
+                self.result.skipped.unmatched += 1;
+                Ok(Disposition::Skipped)
+            }
             Err(HandlerError::Store(error)) => return Err(error),
         };
         let disposition = match outcome {
@@ -513,27 +567,43 @@ impl<'a> ApplyJob<'a> {
     }
 
     /// Returns the handler for an event, or its disposition if no handler should run.
-    fn route(&mut self, event: &InboundEvent<'_>) -> std::result::Result<Arc<dyn Handler>, Disposition> {
-        let settings = &self.inbox.settings;
+    fn route(
+        &mut self,
+        event: &InboundEvent<'_>,
+        message: &InboundMessage,
+    ) -> Result<std::result::Result<Arc<dyn Handler>, Disposition>> {
+        let (inbox, settings) = (self.inbox, &self.inbox.settings);
+        let table_target = |event_type: &str| self.is_copy.then(|| inbox.table_target(event_type)).flatten();
+        let target = table_target(&event.event_type);
         if settings.own_events == OwnEventsPolicy::Skip
             && !settings.own_source.is_empty()
             && event.source == settings.own_source
         {
+            target.map_or(Ok(()), |target| table::note_own_event(self.tx, &self.copies, (event, message), target))?;
             self.result.skipped.own += 1;
-            return Err(Disposition::Skipped);
+            return Ok(Err(Disposition::Skipped));
         }
-        if let Some(handler) = self.inbox.handler(&event.event_type).filter(|handler| handler.accepts(self.tx, event)) {
-            return Ok(Arc::clone(handler));
+        // The markers of a resync are meant for the table handler of its rows, and for no other handler.
+        if let Some(rows) = table::announced_type(event) {
+            let handler = |target: &TableTarget| Arc::new(MarkerHandler(target.clone())) as Arc<dyn Handler>;
+            return Ok(table_target(&rows).map(handler).ok_or(Disposition::Skipped));
+        }
+        let handler = inbox.handler(&event.event_type).filter(|handler| handler.accepts(self.tx, event));
+        if self.is_copy && (handler.is_none() || target.is_none()) {
+            self.copies.note_other_event(self.tx, event)?;
+        }
+        if let Some(handler) = handler {
+            return Ok(Ok(Arc::clone(handler)));
         }
         self.result.unmatched += 1;
-        match settings.unmatched {
+        Ok(match settings.unmatched {
             UnmatchedPolicy::Skip => {
                 self.result.skipped.unmatched += 1;
                 Err(Disposition::Skipped)
             }
             UnmatchedPolicy::Store => Ok(handlers::for_action("*", &HandlerAction::Store)),
             UnmatchedPolicy::Dead => Err(Disposition::Dead(DeadLetterCause::Unmatched(event.event_type.to_string()))),
-        }
+        })
     }
 
     fn must_wait(&self, aggregate: Option<&str>) -> Result<bool> {
@@ -589,7 +659,14 @@ impl<'a> ApplyJob<'a> {
 
     fn context<'b>(&'b self, message: &'b InboundMessage) -> HandlerContext<'b> {
         let (settings, now) = (&self.inbox.settings, self.now);
-        HandlerContext { settings, stream: &self.stream, message, now, timestamp: &self.timestamp }
+        HandlerContext {
+            settings,
+            stream: &self.stream,
+            message,
+            now,
+            timestamp: &self.timestamp,
+            copies: &self.copies,
+        }
     }
 
     /// Runs the handler, interrupting its statements after [`limits::HANDLER_TIMEOUT`].
@@ -605,8 +682,12 @@ impl<'a> ApplyJob<'a> {
         let is_timed_out = move || began.elapsed() > limits::HANDLER_TIMEOUT;
         self.tx.progress_handler(STEPS, Some(is_timed_out)).step("set the timeout of a handler")?;
         let guard = TimeoutGuard(self.tx);
+        let mark = self.copies.mark();
         let outcome = handler.apply(self.tx, event, &self.context(message));
         drop(guard);
+        if outcome.is_err() {
+            self.copies.roll_back(mark);
+        }
         let stopped =
             || format!("the handler of type {:?} was stopped after {:?}", event.event_type, limits::HANDLER_TIMEOUT);
         let result = match outcome {
@@ -655,6 +736,10 @@ impl<'a> ApplyJob<'a> {
         let retained = self.inbox.quota.reserve(self.tx, message, self.now)?;
         let is_emptied = retained != RetainedContent::Full;
         self.result.emptied += u64::from(is_emptied);
+        if let Some(event) = event.filter(|_| is_emptied && self.is_copy) {
+            table::record_discard(self.tx, Some(&event.source), event.aggregate_type.as_deref())?;
+            self.copies.invalidate();
+        }
         if retained == RetainedContent::Nothing && !blocks_aggregate {
             return Ok(None);
         }

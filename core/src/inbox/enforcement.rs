@@ -12,6 +12,7 @@ use std::cell::{Cell, OnceCell};
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
+use crate::capture::external::LOG_TRIGGER_PREFIX;
 use crate::capture::table::is_outboxd_table;
 use crate::capture::triggers::{PREFIX, captures_inbound};
 use crate::sqlite::error::{Result, Step};
@@ -25,7 +26,7 @@ const STEP: &str = "switch foreign keys and triggers for a handler";
 pub struct Enforcement {
     /// Whether foreign keys are checked and their actions run.
     pub foreign_keys: bool,
-    /// Whether all triggers fire. If not, only inbound captures and triggers that maintain virtual tables do.
+    /// Whether all triggers fire. If not, only inbound and external captures and triggers that maintain virtual tables do.
     pub triggers: bool,
 }
 
@@ -97,11 +98,12 @@ fn has_foreign_keys(conn: &Connection) -> Result<bool> {
 /// `None` if the application's tables have no others.
 fn kept_triggers(conn: &Connection) -> Result<Option<Vec<String>>> {
     const TRIGGERS: &str = "SELECT lower(tbl_name), sql FROM sqlite_master
-        WHERE type = 'trigger' AND name NOT GLOB ?1 || '*' AND tbl_name COLLATE NOCASE NOT IN
-            (SELECT name FROM sqlite_master WHERE type = 'view')";
+        WHERE type = 'trigger' AND name NOT GLOB ?1 || '*' AND name NOT GLOB ?2 || '*'
+            AND tbl_name COLLATE NOCASE NOT IN (SELECT name FROM sqlite_master WHERE type = 'view')";
     const CAPTURES: &str = "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND name GLOB ?1 || '*'";
     const VIRTUAL: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage = 0";
-    let mut triggers: Vec<(String, String)> = conn.fetch_all(TRIGGERS, [PREFIX], |r| r.try_into()).step(STEP)?;
+    let mut triggers: Vec<(String, String)> =
+        conn.fetch_all(TRIGGERS, [PREFIX, LOG_TRIGGER_PREFIX], |r| r.try_into()).step(STEP)?;
     triggers.retain(|(table, _)| !is_outboxd_table(table));
     if triggers.is_empty() {
         return Ok(None);
@@ -114,6 +116,8 @@ fn kept_triggers(conn: &Connection) -> Result<Option<Vec<String>>> {
     }
     let captures: Vec<(String, String)> = conn.fetch_all(CAPTURES, [PREFIX], |r| r.try_into()).step(STEP)?;
     kept.extend(captures.iter().filter(|(name, sql)| captures_inbound(name, sql)).map(|(_, sql)| sql));
+    let logs: Vec<(String, String)> = conn.fetch_all(CAPTURES, [LOG_TRIGGER_PREFIX], |r| r.try_into()).step(STEP)?;
+    kept.extend(logs.iter().map(|(_, sql)| sql));
     // SQLite stores `CREATE TRIGGER name`, without a schema or IF NOT EXISTS.
     let definition = |sql: &String| Some(sql[tokens(sql).get(2)?.end..].to_owned());
     Ok(Some(kept.into_iter().filter_map(definition).collect()))

@@ -1,8 +1,8 @@
 //! Handlers, which apply an inbound event inside the transaction that records it.
 //!
-//! Every event is applied in stream order, regardless of its version. Only the `assets` handler treats a version at or
-//! below the applied one as stale. An SQL handler can compare versions itself, and the event counts as stale if its
-//! statements change nothing.
+//! Every event is applied in stream order, regardless of its version. Only the `assets` and `table` handlers treat an
+//! event that is older than the applied one as stale. An SQL handler can compare versions itself, and the event counts as
+//! stale if its statements change nothing.
 //!
 //! [`HandlerError`] distinguishes failures caused by the event from a missing part of the schema and from errors of the
 //! database.
@@ -17,7 +17,7 @@ use crate::inbox::enforcement::Enforcement;
 use crate::inbox::identity::{EventBody, InboundEvent};
 use crate::inbox::messages;
 use crate::inbox::sql;
-use crate::inbox::table::TableHandler;
+use crate::inbox::table::{CopySession, TableHandler};
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
@@ -34,6 +34,8 @@ pub enum HandlerError {
     Blocked(String),
     /// The event has to be posted to the application after the commit.
     NeedsHttpDelivery,
+    /// The event belongs to a table that the copy leaves out. It counts as unmatched, and is skipped.
+    LeftOut,
     /// The database failed, which affects the whole transaction.
     Store(StoreError),
 }
@@ -42,6 +44,23 @@ impl HandlerError {
     /// Creates a failure that counts against the event.
     pub fn failed(reason: impl std::fmt::Display) -> Self {
         HandlerError::Failed(reason.to_string())
+    }
+
+    pub(crate) fn into_reason(self) -> String {
+        match self {
+            Self::Failed(reason) | Self::Blocked(reason) => reason,
+            Self::NeedsHttpDelivery => "the event has to be posted to the application".into(),
+            Self::LeftOut => "the copy leaves out the event's table".into(),
+            Self::Store(error) => chain(&error),
+        }
+    }
+
+    /// Converts the error for a command that does a handler's work.
+    pub(crate) fn into_store_error(self) -> StoreError {
+        match self {
+            Self::Store(error) => error,
+            other => StoreError::Refused(other.into_reason()),
+        }
     }
 }
 
@@ -116,6 +135,7 @@ pub struct HandlerContext<'a> {
     pub now: Millis,
     /// The same in the stored form.
     pub timestamp: &'a str,
+    pub(crate) copies: &'a CopySession,
 }
 
 /// Applies inbound events.

@@ -18,10 +18,10 @@ use crate::event::time;
 use crate::inbox::apply::{ApplyJob, Inbox, Inboxes};
 use crate::inbox::handlers::{HandlerContext, HandlerError};
 use crate::inbox::identity::{InboundEvent, identify};
-use crate::inbox::position;
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::operations::RetryState;
 use crate::inbox::waiting::{self, WaitState};
+use crate::inbox::{position, table};
 use crate::jetstream::inbound::{InboundHeaders, InboundMessage};
 use crate::limits;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -171,7 +171,7 @@ pub(crate) fn headers_object(headers: &InboundHeaders) -> serde_json::Map<String
     object
 }
 
-fn parse_headers(json: Option<&str>) -> InboundHeaders {
+pub(crate) fn parse_headers(json: Option<&str>) -> InboundHeaders {
     use serde_json::Value;
     let mut headers = InboundHeaders::default();
     if let Some(Ok(Value::Object(object))) = json.map(serde_json::from_str::<Value>) {
@@ -358,7 +358,10 @@ fn reapply(
     };
     tx.execute_batch("SAVEPOINT outboxd_letter").step(STEP)?;
     waiting::move_to_inbox(tx, dead_letter, inbox.name())?;
-    let attempt = ApplyJob::new(tx, inbox, stream.into(), now)?.attempt(message, &event, &**handler)?;
+    let job = ApplyJob::new(tx, inbox, stream.into(), now)?;
+    let attempt = job.attempt(message, &event, &**handler)?;
+    job.finish_copies()?;
+    drop(job);
     if let Ok(disposition @ (Disposition::Applied | Disposition::Stored | Disposition::Unchanged)) = &attempt {
         position::update_counters(tx, &inbox.settings.durable, std::slice::from_ref(disposition), 0)?;
     }
@@ -366,6 +369,11 @@ fn reapply(
         Ok(Disposition::Applied) => Ok("applied".to_owned()),
         Ok(Disposition::Stored) => Ok("stored".to_owned()),
         Ok(Disposition::Unchanged) => Ok("applied; there was nothing to change".to_owned()),
+        // The table handler knows that the event is obsolete, which another handler only presumes.
+        Ok(Disposition::Stale) if inbox.table_target(&event.event_type).is_some() => {
+            Ok("skipped, because a later event of its row has been applied".to_owned())
+        }
+        Ok(Disposition::Skipped) | Err(HandlerError::LeftOut) => Ok("skipped".to_owned()),
         Ok(Disposition::Stale) => Err("a newer version has already been applied; discard this one".to_owned()),
         Ok(_) => Ok("it has since been applied under another stream sequence".to_owned()),
         Err(HandlerError::Store(error)) => return Err(error),
@@ -415,6 +423,7 @@ pub fn discard(tx: &Transaction<'_>, id: i64) -> Result<MessageDetails> {
         )));
     }
     tx.execute("DELETE FROM inbox_events WHERE id = ?1", [id]).step("discard a dead letter")?;
+    table::record_discard(tx, details.row.source.as_deref(), details.row.aggregate_type.as_deref())?;
     waiting::unblock(tx, id)?;
     Ok(details)
 }

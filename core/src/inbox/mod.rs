@@ -15,7 +15,7 @@ pub mod position;
 pub mod raw_headers;
 pub mod skipped;
 pub mod sql;
-mod table;
+pub mod table;
 pub mod types;
 pub mod version_tracker;
 pub mod waiting;

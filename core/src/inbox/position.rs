@@ -6,6 +6,7 @@
 use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
+use crate::inbox::table;
 use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
 use crate::jetstream::inbound::InboundMessage;
 use crate::schema;
@@ -48,11 +49,30 @@ pub fn reset(tx: &Transaction<'_>, settings: &InboxSettings, position: &InboxPos
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (durable) DO UPDATE
         SET stream = excluded.stream, stream_created = excluded.stream_created, settled_seq = excluded.settled_seq,
             seen_seq = excluded.seen_seq, seen_at = excluded.seen_at, own_ids = excluded.own_ids";
+    if settings.is_copy() && may_skip_events(tx, settings, position)? {
+        table::record_new_position(tx)?;
+    }
     let durable = &settings.durable;
     let InboxPosition { stream, stream_created, acked_seq, last_seen } = position;
     let (settled, seen_seq) = (sql_seq(*acked_seq), sql_seq(last_seen.stream_seq));
     let row = (durable, stream, stream_created, settled, seen_seq, last_seen.stored_at, !settings.has_unprefixed_keys);
     tx.execute(SQL, row).step("record the position of the inbox").map(drop)
+}
+
+/// Records in a table copy that the stream no longer has the message after its position. Any other inbox only counts
+/// missed messages, when the next one arrives.
+pub fn record_loss(tx: &Transaction<'_>, settings: &InboxSettings) -> Result<()> {
+    if settings.is_copy() { table::record_loss(tx) } else { Ok(()) }
+}
+
+/// Returns whether an inbox that continues at `next` may never get some of the events that were published.
+fn may_skip_events(conn: &Connection, settings: &InboxSettings, next: &InboxPosition) -> Result<bool> {
+    let is_same_stream = |position: &InboxPosition| position.stream_created == next.stream_created;
+    Ok(match (read(conn, &settings.durable)?, read(conn, &settings.name)?) {
+        (Some(own), _) => !is_same_stream(&own) || own.acked_seq != next.acked_seq,
+        (None, Some(former)) => !is_same_stream(&former) || former.acked_seq < next.acked_seq,
+        (None, None) => next.acked_seq > 0,
+    })
 }
 
 /// Returns the acknowledged stream sequence of a durable consumer.

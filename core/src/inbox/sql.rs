@@ -9,6 +9,7 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ToSql;
 use rusqlite::{Connection, Transaction};
 
+use crate::event::envelope::cloudevent::decode_header;
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, is_missing_object_error, with_advice};
 use crate::inbox::identity::{EventBody, InboundEvent};
@@ -17,13 +18,14 @@ use crate::sqlite::error::{StoreError, chain};
 use crate::sqlite::sql_text::tokens;
 
 /// The parameters that a statement may use.
-pub const PARAMETERS: [&str; 8] = [
+pub const PARAMETERS: [&str; 9] = [
     ":event_id",
     ":event_type",
     ":aggregate_type",
     ":aggregate_id",
     ":aggregate_version",
     ":source",
+    ":tenant",
     ":event",
     ":data",
 ];
@@ -195,14 +197,16 @@ impl Handler for SqlHandler {
         &self,
         tx: &Transaction<'_>,
         event: &InboundEvent<'_>,
-        _: &HandlerContext<'_>,
+        context: &HandlerContext<'_>,
     ) -> Result<Disposition, HandlerError> {
         let (before, mut writes) = (tx.total_changes(), false);
+        let header = context.message.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("Outboxd-Tenant"));
+        let tenant = header.map(|(_, raw)| decode_header(raw).unwrap_or(raw.into()));
         for statement in &self.statements {
             let mut prepared = tx.prepare_cached(&statement.sql).map_err(explain)?;
             for index in 1..=prepared.parameter_count() {
                 let name = prepared.parameter_name(index).unwrap_or_default().to_owned();
-                let value = parameter_value(&name, event).map_err(HandlerError::Failed)?;
+                let value = parameter_value(&name, event, tenant.as_deref()).map_err(HandlerError::Failed)?;
                 prepared.raw_bind_parameter(index, value).map_err(explain)?;
             }
             writes |= !prepared.readonly();
@@ -225,11 +229,16 @@ fn explain(cause: rusqlite::Error) -> HandlerError {
 }
 
 /// Returns the value of one of [`PARAMETERS`], or why the event has none.
-pub(crate) fn parameter_value<'a>(name: &str, event: &'a InboundEvent<'_>) -> Result<Box<dyn ToSql + 'a>, String> {
+pub(crate) fn parameter_value<'a>(
+    name: &str,
+    event: &'a InboundEvent<'_>,
+    tenant: Option<&'a str>,
+) -> Result<Box<dyn ToSql + 'a>, String> {
     Ok(match name {
         ":event_id" => Box::new(&*event.event_id),
         ":event_type" => Box::new(&*event.event_type),
         ":source" => Box::new(&*event.source),
+        ":tenant" => Box::new(tenant),
         ":aggregate_type" => Box::new(event.aggregate_type.as_deref()),
         ":aggregate_id" => Box::new(event.aggregate_id.as_deref()),
         ":aggregate_version" => Box::new(event.aggregate_version),

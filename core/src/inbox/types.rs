@@ -24,7 +24,7 @@ pub enum Disposition {
     Stale,
     /// The handler ran but changed no rows.
     Unchanged,
-    /// The event has this database's own source, or has no handler under `unmatched = "skip"`. Nothing was written.
+    /// The event has this database's own source, or has no handler under `unmatched = "skip"`. Nothing was applied.
     Skipped,
     /// The message became a dead letter.
     Dead(DeadLetterCause),
@@ -112,6 +112,8 @@ pub struct TableTarget {
     pub source_column: Option<String>,
     /// Whether all triggers of the receiver fire.
     pub fires_triggers: bool,
+    /// Whether a column that is new in the events is added to the table.
+    pub adds_columns: bool,
 }
 
 /// The endpoint of an HTTP handler.
@@ -151,6 +153,11 @@ pub struct InboxSettings {
 }
 
 impl InboxSettings {
+    /// Returns whether it has a table handler.
+    pub fn is_copy(&self) -> bool {
+        self.handlers.iter().any(|(_, action)| matches!(action, HandlerAction::Table(_)))
+    }
+
     /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
     pub(crate) fn stored_name(&self) -> &str {
         if self.has_unprefixed_keys { "" } else { &self.name }

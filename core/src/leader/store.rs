@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
+use crate::outbox::destinations::{self, Destination};
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::outbox::rows::{self, ModifiedAggregate};
@@ -155,6 +156,7 @@ pub fn record_destination(tx: &Transaction<'_>, settings: &RelaySettings) -> Res
     }
     private_stream::record_relay(tx)?;
     meta_set(tx, reconcile::STREAM_KEY, &settings.stream)?;
+    destinations::record(tx, Destination { stream: settings.stream.clone(), source: settings.source.clone() })?;
     subjects::record(tx, &settings.template.to_string())
 }
 

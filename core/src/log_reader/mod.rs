@@ -288,7 +288,8 @@ impl LogReader {
         let action = self.schedule.decide(&Observation { is_writing, is_shared: file.is_shared(), ..seen }, now);
         let position = state.cursor.position.unwrap_or_default();
         if let Action::Read { compare } = action {
-            let changes = Changes::read(&snapshot, &state.layouts, position, self.settings.batch_rows)?;
+            let mut changes = Changes::read(&snapshot, &state.layouts, position, self.settings.batch_rows)?;
+            changes.hidden = state.hidden_by(&self.settings.declarations);
             let compared = compared.filter(|_| compare && changes.is_complete);
             let chunk = compared.map(|id| self.read_chunk(&snapshot, state, id, &changes, now)).transpose()?;
             drop(snapshot);

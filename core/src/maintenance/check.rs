@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::capture;
 use crate::maintenance::direct;
+use crate::outbox::replay::is_erased;
 use crate::schema::{self, SchemaLayout, ddl, dependents, migration_tools, webhooks};
 use crate::sqlite::connection::with_time_limit;
 use crate::sqlite::error::{Result, Step};
@@ -272,9 +273,9 @@ format!("{}, then {discard}", suggest!(EventsList, "--status", "pending"))},
         check: "published events",
         level: Level::Warn,
         // Ignores rows that were published before the classic table was converted.
-        sql: "SELECT count(*) FROM outbox_events WHERE status = 'published' AND stream_seq IS NULL
+        sql: concat!("SELECT count(*) FROM outbox_events WHERE status = 'published' AND stream_seq IS NULL
             AND stream IS NOT '<webhooks>'
-            AND published_at > (SELECT value FROM outboxd_meta WHERE key = 'created_at')",
+            AND published_at > (SELECT value FROM outboxd_meta WHERE key = 'created_at') AND NOT ", is_erased!()),
         description: "published events cannot be verified: another program published them, so their stream sequence is unknown",
         fix: || "stop the classic relay that is running alongside outboxd".into(),
     },

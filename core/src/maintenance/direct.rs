@@ -31,10 +31,23 @@ pub fn read<T>(path: &Path, job: impl FnOnce(&Connection) -> Result<T>) -> Resul
 /// # Errors
 /// Returns the errors of [`connection::open`], [`upgrade::prepare_to_write`], `job` and the commit.
 pub fn write<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
-    upgrade::prepare_to_write(&mut conn, path)?;
+    let mut conn = open_to_write(path)?;
     let tx = connection::begin(&mut conn, path)?;
     let output = job(&tx)?;
     tx.commit().step("commit the transaction")?;
     Ok(output)
+}
+
+/// Like [`write()`], but always rolls back.
+///
+/// # Errors
+/// See [`write()`].
+pub fn try_out<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
+    job(&connection::begin(&mut open_to_write(path)?, path)?)
+}
+
+fn open_to_write(path: &Path) -> Result<Connection> {
+    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    upgrade::prepare_to_write(&mut conn, path)?;
+    Ok(conn)
 }

@@ -6,6 +6,7 @@
 //! | Migrations and upgrades | [`migrate`], [`classic`], [`upgrade`] |
 //! | Backups | [`backup`], [`restore`] |
 //! | Deleting old rows | [`retention`] |
+//! | Removing data on request | [`erase`], [`exclusion`] |
 //! | Inspection | [`statistics`], [`browse`], [`check`], [`diagnostics`] |
 //! | Access without a daemon | [`direct`] |
 //! | The `outboxd maintenance` command | [`session`], [`lock`] |
@@ -21,6 +22,8 @@ pub mod dev;
 pub mod diagnostics;
 pub mod direct;
 pub mod dropped_tables;
+pub mod erase;
+pub mod exclusion;
 pub mod feed;
 mod init;
 pub mod lock;

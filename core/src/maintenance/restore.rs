@@ -8,6 +8,7 @@
 //!   can therefore neither create an empty file nor miss a commit.
 //! - The replaced database is kept.
 
+mod copies;
 mod webhooks;
 
 use std::fs::File;
@@ -21,12 +22,15 @@ use rustix::fs::OFlags;
 use crate::event::Millis;
 use crate::event::time;
 use crate::maintenance::direct;
-use crate::maintenance::{backup, upgrade};
-use crate::outbox::pause;
+use crate::maintenance::{backup, erase, upgrade};
+use crate::outbox::{origin, pause};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file::LeaderLock;
 use crate::sqlite::locks::LockInspector;
+
+const NO_HISTORY: &str = "the previous file is missing, unreadable or another outbox, so nothing shows what was erased \
+    since the backup was made; repeat those erasures before you start the daemon";
 
 /// A temporary copy of a backup, next to the database and ready to replace it. It is deleted if dropped without being
 /// installed.
@@ -40,6 +44,8 @@ pub struct PreparedRestore {
     pub events: u64,
     /// See [`backup::BackupReport::notes`]. They also say what the restore means for the webhooks.
     pub notes: Vec<String>,
+    /// The replaced database has published events that the backup does not have.
+    pub has_later_events: bool,
     lock: LeaderLock,
 }
 
@@ -65,7 +71,7 @@ impl PreparedRestore {
         })?;
         let file = sidecar(&database, &format!(".restore-{}", std::process::id()));
         let backup::BackupReport { events, notes, .. } = backup::copy_backup(backup, &file)?;
-        let mut candidate = Self { database, file, events, notes, lock };
+        let mut candidate = Self { database, file, events, notes, has_later_events: false, lock };
         let mut opened = connection::open(&candidate.file, Access::Write, &ConnectionSettings::default())?;
         upgrade::upgrade_without_backup(&mut opened.conn, backup)?;
         let replaced = open_replaced(&candidate.database);
@@ -73,7 +79,18 @@ impl PreparedRestore {
         if let Some(Ok(pause)) = replaced.as_ref().map(pause::read) {
             direct::write(&candidate.file, |tx| pause::replace(tx, pause))?;
         }
+        let source = origin::source(&opened.conn)?;
+        // Each step advances version counters, which hides from the later ones what it has accounted for.
+        let erasures = match replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(|other| other == source)) {
+            Some(replaced) => {
+                let note = erase::restore::prepare(&candidate.file, replaced)?;
+                candidate.has_later_events = copies::prepare(&candidate.file, replaced)?;
+                note
+            }
+            None => Some(NO_HISTORY.into()),
+        };
         candidate.notes.extend(webhooks::prepare(&candidate.file, replaced.as_ref())?);
+        candidate.notes.extend(erasures);
         Ok(candidate)
     }
 

@@ -28,7 +28,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 
 /// How long one transaction spends deleting. With the commit and an occasional sync at a WAL restart, the lock is held
 /// for less than 5 ms.
-const MAX_HOLD: Duration = Duration::from_millis(1);
+pub(super) const MAX_HOLD: Duration = Duration::from_millis(1);
 
 /// The time and row limits of one prefetch. A transaction deletes about a hundred rows.
 const PREFETCH_TIME: Duration = Duration::from_millis(20);

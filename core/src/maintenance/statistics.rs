@@ -21,6 +21,7 @@ use crate::event::time;
 use crate::event::{Millis, Seq};
 use crate::inbox::messages;
 use crate::inbox::skipped::{self, SkippedCounts};
+use crate::inbox::table::status::CopyStatus;
 use crate::inbox::waiting::browse::{self as waiting, WaitingTotals};
 use crate::outbox::rows::{StoredText, integer, key, timestamp};
 use crate::outbox::{lease, pause};
@@ -47,6 +48,8 @@ pub struct DatabaseStats {
     pub sizes: FileSizes,
     pub captures: CaptureStats,
     pub coverage: Option<Box<CaptureCoverage>>,
+    /// Present if a table handler writes to the database.
+    pub copy: Option<Box<CopyStatus>>,
     /// Our missing views, triggers and indexes, such as `view outboxd_emit`.
     pub missing: Vec<String>,
 }
@@ -147,6 +150,7 @@ impl DatabaseStats {
             sizes: sizes(path),
             captures,
             coverage,
+            copy: CopyStatus::read(conn, now)?.map(Box::new),
             missing,
         })
     }

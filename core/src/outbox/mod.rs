@@ -2,13 +2,14 @@
 //!
 //! An event is inserted by the application, by [`insert`] or, for HTTP ingest, by [`submit`]. It is read by [`rows`],
 //! then leased and marked as published by [`lease`]. [`generation`] and [`pause`] guard those writes, and [`subjects`]
-//! keeps the subject templates under which an in-doubt event may be stored.
+//! keeps the subject templates under which an in-doubt event may be stored. `destinations` has the streams and sources.
 //!
 //! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
 //! that was restored from a backup, and [`stream_history`] tells whether it has ever published to a stream.
 //! [`private_stream`] tells whether that was the stream of `outboxd dev`.
 
 pub mod audit;
+pub(crate) mod destinations;
 pub mod generation;
 pub mod insert;
 pub mod lease;

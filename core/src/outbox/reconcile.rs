@@ -37,10 +37,13 @@ const BACKUP_KEY: &str = "copied_at_seq";
 
 /// The key in `outboxd_meta` for the sequence and time of the stream's newest event at the last reconciliation. Later
 /// reconciliations stop there.
-const RECONCILED_KEY: &str = "compared_up_to";
+pub(crate) const RECONCILED_KEY: &str = "compared_up_to";
 
 /// The key in `outboxd_meta` for the stream that the relay publishes to.
 pub(crate) const STREAM_KEY: &str = "stream";
+
+/// The start of the keys in `outboxd_meta` that name the aggregate types of lost events. Copies still have those changes.
+pub(crate) const RESYNC_DUE_KEY: &str = "resync due ";
 
 const STEP: &str = "reconcile the database with the stream";
 
@@ -110,6 +113,7 @@ impl LostEvents {
         let version = event.aggregate_version;
         let aggregate = (&*event.key.kind, &*event.key.id, version);
         tx.execute_cached(ADVANCE, aggregate).step(STEP)?;
+        schema::meta_set(tx, &format!("{RESYNC_DUE_KEY}{}", event.key.kind), 1)?;
         if tx.fetch_optional(NEWEST, aggregate, |r| r.get(0)).step(STEP)?.unwrap_or(false) {
             let seen = self.stale_aggregates.entry(event.key.clone()).or_default();
             *seen = version.max(*seen);

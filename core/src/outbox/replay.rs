@@ -7,6 +7,7 @@
 //!   would drop it.
 //! - A repaired event is looked up in the stream again before it is published.
 //! - A row that another program published is never repaired.
+//! - A row whose payload was erased is neither compared nor sent again.
 
 use bytes::Bytes;
 use rusqlite::types::{ToSql, ValueRef};
@@ -22,6 +23,17 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
 use crate::sqlite::values::sql_seq;
+
+/// The condition for [`ERASED_PAYLOAD`](crate::event::ERASED_PAYLOAD). The length is checked first, because that does not read a long payload.
+macro_rules! is_erased {
+    () => {
+        r#"CASE WHEN octet_length(payload_json) <= 40 THEN payload_json IS '{"outboxd":"erased"}' ELSE 0 END"#
+    };
+}
+pub(crate) use is_erased;
+
+/// Why an emptied row is not sent again.
+pub(crate) const WAS_ERASED: &str = "its payload was erased";
 
 /// The columns of an event that identify its message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,8 +94,10 @@ fn read_created(
     to: Option<Millis>,
     page: PageRequest,
 ) -> Result<Vec<OutboxRecord>> {
-    let sql =
-        format!("SELECT {COLUMNS}, NULL AS payload_json FROM outbox_events WHERE seq > ?1 {condition} ORDER BY seq");
+    let sql = format!(
+        "SELECT {COLUMNS}, NULL FROM outbox_events WHERE seq > ?1 {condition} AND NOT {} ORDER BY seq",
+        is_erased!()
+    );
     let within = |event: &OutboxRecord| {
         time::parse(&event.created_at).is_some_and(|at| at >= from && to.is_none_or(|to| at <= to))
     };
@@ -95,7 +109,8 @@ fn read_created(
 pub fn read_verifiable(conn: &Connection, since: Option<Millis>, page: PageRequest) -> Result<Vec<OutboxRecord>> {
     let sql = format!(
         "SELECT {COLUMNS}, payload_json FROM outbox_events
-         WHERE seq > ?1 AND status = 'published' AND stream_seq IS NOT NULL ORDER BY seq"
+         WHERE seq > ?1 AND status = 'published' AND stream_seq IS NOT NULL AND NOT {} ORDER BY seq",
+        is_erased!()
     );
     read(conn, &sql, page, |event| is_since(event.published_at.as_deref(), since))
 }
@@ -161,8 +176,12 @@ fn payload(row: &Row<'_>) -> rusqlite::Result<Bytes> {
 /// Counts the published rows with and without a stream sequence, except those that went only to webhooks. Scans the
 /// whole table.
 pub fn count_published(conn: &Connection) -> Result<(u64, u64)> {
-    const SQL: &str = "SELECT count(stream_seq), count(*) - count(stream_seq) FROM outbox_events
-        WHERE status = 'published' AND stream IS NOT ?1";
+    const SQL: &str = concat!(
+        "SELECT count(stream_seq), count(*) - count(stream_seq) FROM outbox_events
+        WHERE status = 'published' AND stream IS NOT ?1 AND (stream_seq IS NOT NULL OR NOT ",
+        is_erased!(),
+        ")"
+    );
     let read = |r: &Row<'_>| Ok((r.get::<_, i64>(0)?.unsigned_abs(), r.get::<_, i64>(1)?.unsigned_abs()));
     conn.query_row(SQL, [SUMMARY_MARKER], read).step("count published events")
 }
@@ -178,10 +197,12 @@ pub struct ReplaySettings {
 }
 
 /// Resets a published row to pending. `?2` is the stream sequence that it must still have, or NULL for any.
-const RESET_TO_PENDING: &str =
+const RESET_TO_PENDING: &str = concat!(
     "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
     published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL
-    WHERE event_id = ?1 AND status = 'published' AND (?2 IS NULL OR stream_seq = ?2)";
+    WHERE event_id = ?1 AND status = 'published' AND (?2 IS NULL OR stream_seq = ?2) AND NOT ",
+    is_erased!()
+);
 
 /// Resets published events to pending. Each keeps its position within its aggregate.
 pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: ReplaySettings) -> Result<OperationResult> {
@@ -208,13 +229,19 @@ pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Replay
 
 /// Returns what [`replay`] would do.
 pub fn would_replay(conn: &Connection, ids: &[String], options: ReplaySettings) -> Result<OperationResult> {
-    const SQL: &str = "SELECT seq, status, coalesce(published_at, created_at) FROM outbox_events WHERE event_id = ?1";
+    const SQL: &str = concat!(
+        "SELECT seq, status, coalesce(published_at, created_at), ",
+        is_erased!(),
+        " FROM outbox_events WHERE event_id = ?1"
+    );
     let leased = lease::leased_rows(conn, options.now)?;
     operations::partition_events(conn, ids, SQL, |row| {
         let (status, at): (String, String) = (row.get(1)?, row.get(2)?);
         let window_end = time::parse(&at).map_or(Millis::MIN, |at| at.saturating_add(options.window));
         Ok(if status != "published" {
             Some(format!("it is {status}, not published"))
+        } else if row.get(3)? {
+            Some(WAS_ERASED.into())
         } else if leased.binary_search(&row.get(0)?).is_ok() {
             Some("the results of its batch are still being recorded; try again".into())
         } else if !options.new_id && window_end > options.now {

@@ -16,7 +16,7 @@ use rusqlite::{Connection, OptionalExtension, Row};
 use crate::event::time;
 use crate::event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq};
 use crate::limits;
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{as_text, lossy, text};
 
@@ -168,6 +168,18 @@ pub fn read_after(conn: &Connection, after: Seq, limit: usize, bytes: usize) -> 
         }
     }
     Ok((events, false))
+}
+
+/// Like [`read_event`], by the ID that lists show.
+///
+/// # Errors
+/// Returns [`StoreError::NotFound`] if there is no such event.
+pub fn read_event_by_id(conn: &Connection, id: &str) -> Result<Box<PendingEvent>> {
+    const STEP: &str = "read an event";
+    let stored = StoredText::event_id(conn, id).step(STEP)?;
+    let seq = conn.fetch_optional("SELECT seq FROM outbox_events WHERE event_id = ?1", [stored], |row| row.get(0));
+    let event = seq.step(STEP)?.map(|seq| read_event(conn, seq)).transpose()?.flatten();
+    event.ok_or_else(|| StoreError::NotFound(format!("there is no event {id:?}; retention may have removed it")))
 }
 
 /// Reads one event of any status.

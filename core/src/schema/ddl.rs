@@ -198,13 +198,58 @@ pub const LOG_TABLES: [SchemaObject; 3] = [
     ),
 ];
 
+/// What the table handler remembers. Created on first use.
+///
+/// The first has a row for each table of each source, where `label` is the value of the source column. The second has
+/// the last event of each of their rows, and keeps it after the row is deleted.
+pub const COPY_TABLES: [SchemaObject; 2] = [
+    table(
+        "CREATE TABLE outboxd_copy_tables (
+    id              INTEGER PRIMARY KEY,
+    table_name      TEXT NOT NULL COLLATE NOCASE,
+    label           TEXT NOT NULL,
+    source          TEXT NOT NULL,
+    aggregate_type  TEXT NOT NULL,
+    source_column   TEXT,
+    shape           TEXT,
+    former_columns  TEXT,
+    listed_at       INTEGER NOT NULL DEFAULT 0,
+    is_selected     INTEGER NOT NULL DEFAULT 0,
+    has_events      INTEGER NOT NULL DEFAULT 0,
+    recency         INTEGER NOT NULL DEFAULT 0,
+    shares_versions INTEGER NOT NULL DEFAULT 0,
+    divergence      TEXT,
+    is_recent       INTEGER NOT NULL DEFAULT 0,
+    generation      INTEGER NOT NULL DEFAULT 0,
+    resync          TEXT,
+    arrived         INTEGER NOT NULL DEFAULT 0,
+    active_at       INTEGER,
+    confirmed_at    INTEGER,
+    UNIQUE (table_name, label, source, aggregate_type),
+    UNIQUE (source, aggregate_type, table_name, label)
+)",
+    ),
+    table(
+        "CREATE TABLE outboxd_copy_rows (
+    copy       INTEGER NOT NULL,
+    key        BLOB NOT NULL,
+    version    INTEGER NOT NULL,
+    at         INTEGER NOT NULL,
+    generation INTEGER NOT NULL,
+    PRIMARY KEY (copy, key)
+) WITHOUT ROWID",
+    ),
+];
+
 /// Optional tables. The last two are left over from schema 5, since an upgrade keeps them.
-pub const OPTIONAL_TABLES: [&str; 7] = [
+pub const OPTIONAL_TABLES: [&str; 9] = [
     IDEMPOTENCY.name,
     ASSET_VERSIONS.name,
     LOG_TABLES[0].name,
     LOG_TABLES[1].name,
     LOG_TABLES[2].name,
+    COPY_TABLES[0].name,
+    COPY_TABLES[1].name,
     "outboxd_inbox_failures",
     "outboxd_inbox_versions",
 ];

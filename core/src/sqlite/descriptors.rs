@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 use crate::sqlite::connection::{FileIdentity, sidecar};
 
@@ -81,8 +81,18 @@ impl Reservation {
     }
 }
 
+/// Held for writing while a [`Reservation`] ends.
+static CLOSING: RwLock<()> = RwLock::new(());
+
+/// Keeps every [`Reservation`] from ending while the result lives, so that the caller can use a connection to a file
+/// that another thread reserves.
+pub(crate) fn postpone_closing() -> RwLockReadGuard<'static, ()> {
+    CLOSING.read()
+}
+
 impl Drop for Reservation {
     fn drop(&mut self) {
+        let _closing = CLOSING.write();
         let shm = sidecar(&self.path, "-shm");
         let is_ours = |kept: &mut Arc<KeptFile>| {
             kept.identity == self.identity || [&self.path, &shm].iter().any(|p| p.as_os_str() == kept.path.as_os_str())

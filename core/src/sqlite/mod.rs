@@ -5,6 +5,7 @@
 //! transaction.
 
 pub mod accounts;
+pub(crate) mod affinity;
 pub mod connection;
 pub(crate) mod descriptors;
 pub mod disk_forecast;
@@ -14,6 +15,7 @@ pub mod lock_file;
 pub mod locks;
 pub mod math;
 pub mod permissions;
+pub(crate) mod secure_delete;
 pub mod span;
 pub mod sql_text;
 pub mod statements;

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 use rusqlite::hooks::Wal;
 use rusqlite::{Connection, Transaction};
 
-use crate::sqlite::connection::{TimeoutExemption, set_busy_timeout, set_busy_timeout_with_exemption};
+use crate::sqlite::connection::{TimeoutExemption, set_busy_timeout, set_busy_timeout_with_exemption, sidecar};
 use crate::sqlite::descriptors::{KeptFile, keep_open};
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::locks::LockInspector;
 
 /// The WAL size in pages at which a commit triggers a checkpoint. It is half of SQLite's default, so that the
@@ -56,6 +56,18 @@ pub fn commit_without_checkpoint(tx: Transaction<'_>) -> Result<Option<WalCommit
 /// the next commit tries again.
 pub fn checkpoint(conn: &Connection) {
     let _ = conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], checkpoint_result);
+}
+
+/// Brings every commit to a database to disk. Without a WAL, a checkpoint or the commit itself has done so.
+///
+/// `database` must be a canonical path. SQLite holds no lock on the WAL, so closing its descriptor is harmless.
+pub fn sync(database: &Path) -> Result<()> {
+    match std::fs::File::open(sidecar(database, "-wal")).and_then(|wal| wal.sync_data()) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(StoreError::SyncFailed { path: database.into(), why: error.to_string() })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Installs a WAL hook that records when each commit releases the write lock. The hook replaces SQLite's automatic

@@ -54,6 +54,9 @@ commands! {
     ConfigCheck = "config check", Daemon;
     ConfigDefault = "config default", Nothing;
     CopyInit = "copy init", Nothing;
+    CopyMove = "copy move", OneFile;
+    CopyRemove = "copy remove", OneFile;
+    CopyResync = "copy resync", AnyFiles;
     CopySchema = "copy schema", Nothing;
     Dashboard = "dashboard", Daemon;
     DbBackup = "db backup", OneFile;

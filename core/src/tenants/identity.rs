@@ -8,6 +8,7 @@ use std::path::Path;
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use crate::outbox::audit;
+use crate::outbox::destinations;
 pub use crate::outbox::origin::source;
 use crate::outbox::origin::{HAS_EVENTS_KEY, SOURCE_KEY, may_have_published};
 use crate::schema::{meta_get, meta_set};
@@ -69,6 +70,9 @@ pub fn adopt(conn: &mut Connection, name: &str, expected: &FileState) -> Result<
 
 /// Stores the name of the tenant together with its source.
 pub fn assign(tx: &Transaction<'_>, name: &str, source: &str) -> Result<()> {
+    if self::source(tx)? != source {
+        destinations::forget(tx)?;
+    }
     meta_set(tx, SOURCE_KEY, source)?;
     meta_set(tx, TENANT_KEY, name)
 }

@@ -1,4 +1,4 @@
-//! Evaluates `filter` and `body`, which are SQL expressions with the parameters of inbox SQL handlers.
+//! Evaluates `filter`, `method`, `path` and `body`, which are SQL expressions with the parameters of inbox SQL handlers.
 //!
 //! Each expression has a private in-memory connection without tables, so it cannot read or change the application's
 //! data and takes no locks. It is limited in time and in the size of its values.
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::{CachedStatement, Connection, ErrorCode};
 use serde::de::IgnoredAny;
 
 use crate::inbox::identity::InboundEvent;
@@ -18,6 +18,7 @@ use crate::inbox::sql::{parameter_problem, parameter_value};
 use crate::jetstream::message::JSON;
 use crate::sqlite::math;
 use crate::sqlite::sql_text::tokens;
+use crate::webhook::route::{Method, NOT_AN_ARRAY, PathSuffix};
 
 /// How long one evaluation may take.
 pub const TIME_LIMIT: Duration = Duration::from_secs(1);
@@ -33,7 +34,64 @@ const INSTRUCTIONS: i32 = 100;
 /// # Errors
 /// The text is not a single valid expression, or it names a table or an unknown parameter.
 pub fn check(sql: &str) -> Result<(), String> {
-    Compiled::new(sql, Role::Body).map(drop)
+    Compiled::new(sql, Role::Value).map(drop)
+}
+
+/// Checks a `method`, which is a name or an expression.
+///
+/// # Errors
+/// As for [`check`], or the result is invalid whatever the event.
+pub fn check_method(text: &str) -> Result<(), String> {
+    if text.trim().bytes().all(|byte| byte.is_ascii_alphabetic()) {
+        return text.parse::<Method>().map(drop);
+    }
+    Compiled::new(text, Role::Value)?.check_constant(to_method)
+}
+
+/// Checks a `path`.
+///
+/// # Errors
+/// As for [`check_method`].
+pub fn check_path(sql: &str) -> Result<(), String> {
+    if sql.trim_start().starts_with('/') && !sql.trim_start().starts_with("/*") {
+        return Err(NOT_AN_ARRAY.into());
+    }
+    Compiled::new(sql, Role::Value)?.check_constant(to_path)
+}
+
+/// Returns why a `path` is unlikely to work for any event, judging by its result for a made-up one.
+pub fn doubt_about_path(sql: &str) -> Option<&'static str> {
+    let result = sample_result(sql)?;
+    serde_json::from_slice::<Vec<IgnoredAny>>(&result).is_err().then_some(NOT_AN_ARRAY)
+}
+
+/// Like [`doubt_about_path`], for the `body` of a webhook with batches.
+pub fn doubt_about_batch_item(sql: &str) -> Option<&'static str> {
+    const NOT_JSON: &str = "with batches the result must be JSON, such as json_object('id', :aggregate_id)";
+    let result = sample_result(sql)?;
+    serde_json::from_slice::<IgnoredAny>(&result).is_err().then_some(NOT_JSON)
+}
+
+/// Evaluates an expression for an event without data. Returns `None` if it fails or gives NULL, as one that reads the
+/// data may well do.
+fn sample_result(sql: &str) -> Option<Vec<u8>> {
+    let compiled = Compiled::new(&format!("CAST(({}) AS BLOB)", single_expression(sql).ok()?), Role::Value).ok()?;
+    let mut statement = compiled.statement().ok()?;
+    for (index, name) in (1usize..).zip(&compiled.parameters) {
+        let value = match name.as_str() {
+            ":event" | ":data" => "{}",
+            ":aggregate_version" => "1",
+            _ => "a",
+        };
+        statement.raw_bind_parameter(index, value).ok()?;
+    }
+    compiled.run(&mut statement, |value| Ok(value.as_blob().ok().map(Vec::from))).ok()?
+}
+
+/// The values of the parameters.
+pub(super) struct Parameters<'a> {
+    pub(super) event: InboundEvent<'a>,
+    pub(super) tenant: Option<&'a str>,
 }
 
 /// A `filter`.
@@ -45,9 +103,50 @@ impl Filter {
     }
 
     /// Returns whether the expression is true, as in a `WHERE` clause. NULL is not true.
-    pub(super) fn matches(&self, event: &InboundEvent<'_>) -> Result<bool, String> {
+    pub(super) fn matches(&self, event: &Parameters<'_>) -> Result<bool, String> {
         self.0.evaluate(event, |value| Ok(value == ValueRef::Integer(1))).map_err(|reason| format!("filter: {reason}"))
     }
+}
+
+/// A `method`.
+pub(super) enum MethodTemplate {
+    Fixed(Method),
+    Computed(Box<Expression>),
+}
+
+impl MethodTemplate {
+    pub(super) fn new(text: &str) -> Self {
+        text.parse().map_or_else(|_| Self::Computed(Box::new(Expression::new(text, Role::Value))), Self::Fixed)
+    }
+
+    /// Calls `event` only for an expression, because it parses the payload.
+    pub(super) fn render<'a>(&self, event: impl FnOnce() -> &'a Parameters<'a>) -> Result<Method, String> {
+        match self {
+            Self::Fixed(method) => Ok(*method),
+            Self::Computed(sql) => sql.evaluate(event(), to_method).map_err(|reason| format!("method: {reason}")),
+        }
+    }
+}
+
+fn to_method(value: ValueRef<'_>) -> Result<Method, String> {
+    value.as_str().unwrap_or_default().parse()
+}
+
+/// A `path`.
+pub(super) struct PathTemplate(Expression);
+
+impl PathTemplate {
+    pub(super) fn new(sql: &str) -> Self {
+        Self(Expression::new(sql, Role::Value))
+    }
+
+    pub(super) fn render(&self, event: &Parameters<'_>) -> Result<PathSuffix, String> {
+        self.0.evaluate(event, to_path).map_err(|reason| format!("path: {reason}"))
+    }
+}
+
+fn to_path(value: ValueRef<'_>) -> Result<PathSuffix, String> {
+    PathSuffix::from_json(value.as_bytes().unwrap_or_default())
 }
 
 /// A `body`.
@@ -55,12 +154,20 @@ pub(super) struct BodyTemplate(Expression);
 
 impl BodyTemplate {
     pub(super) fn new(sql: &str) -> Self {
-        Self(Expression::new(sql, Role::Body))
+        Self(Expression::new(sql, Role::Value))
     }
 
-    /// Returns the content type and the body.
-    pub(super) fn render(&self, event: &InboundEvent<'_>) -> Result<(&'static str, Bytes), String> {
-        self.0.evaluate(event, to_body).map_err(|reason| format!("body: {reason}"))
+    /// Returns the content type and the body, or `None` for a DELETE without a body.
+    pub(super) fn render(
+        &self,
+        event: &Parameters<'_>,
+        method: Method,
+    ) -> Result<Option<(&'static str, Bytes)>, String> {
+        let convert = |value: ValueRef<'_>| match (value, method) {
+            (ValueRef::Null, Method::Delete) => Ok(None),
+            _ => to_body(value).map(Some),
+        };
+        self.0.evaluate(event, convert).map_err(|reason| format!("body: {reason}"))
     }
 }
 
@@ -88,11 +195,11 @@ fn to_body(value: ValueRef<'_>) -> Result<(&'static str, Bytes), String> {
 #[derive(Clone, Copy)]
 enum Role {
     Filter,
-    Body,
+    Value,
 }
 
 /// An expression that is compiled on first use, so that a failure to do so is reported for the event.
-struct Expression {
+pub(super) struct Expression {
     sql: String,
     role: Role,
     compiled: Mutex<Option<Compiled>>,
@@ -105,23 +212,20 @@ impl Expression {
 
     fn evaluate<T>(
         &self,
-        event: &InboundEvent<'_>,
+        event: &Parameters<'_>,
         convert: impl FnOnce(ValueRef<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
         let mut slot = self.compiled.lock();
-        let Compiled { conn, query, parameters } = match &mut *slot {
+        let compiled = match &mut *slot {
             Some(compiled) => compiled,
             empty => empty.insert(Compiled::new(&self.sql, self.role)?),
         };
-        let mut statement = conn.prepare_cached(query).map_err(describe)?;
-        for (index, name) in (1usize..).zip(parameters.iter()) {
-            statement.raw_bind_parameter(index, parameter_value(name, event)?).map_err(describe)?;
+        let mut statement = compiled.statement()?;
+        for (index, name) in (1usize..).zip(&compiled.parameters) {
+            let value = parameter_value(name, &event.event, event.tenant)?;
+            statement.raw_bind_parameter(index, value).map_err(describe)?;
         }
-        let deadline = Instant::now() + TIME_LIMIT;
-        conn.progress_handler(INSTRUCTIONS, Some(move || Instant::now() > deadline)).map_err(describe)?;
-        let mut rows = statement.raw_query();
-        let row = rows.next().map_err(describe)?.ok_or("there is no result")?;
-        convert(row.get_ref(0).map_err(describe)?)
+        compiled.run(&mut statement, convert)
     }
 }
 
@@ -137,7 +241,7 @@ impl Compiled {
         let expression = single_expression(sql)?;
         let query = match role {
             Role::Filter => format!("SELECT ({expression}) IS TRUE"),
-            Role::Body => format!("SELECT ({expression})"),
+            Role::Value => format!("SELECT ({expression})"),
         };
         let conn = open().map_err(describe)?;
         let statement = conn.prepare_cached(&query).map_err(|error| with_advice(describe(error)))?;
@@ -146,6 +250,27 @@ impl Compiled {
         let parameters = names.map(checked).collect::<Result<_, _>>()?;
         drop(statement);
         Ok(Self { conn, query, parameters })
+    }
+
+    fn statement(&self) -> Result<CachedStatement<'_>, String> {
+        self.conn.prepare_cached(&self.query).map_err(describe)
+    }
+
+    fn run<T>(
+        &self,
+        statement: &mut CachedStatement<'_>,
+        convert: impl FnOnce(ValueRef<'_>) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let deadline = Instant::now() + TIME_LIMIT;
+        self.conn.progress_handler(INSTRUCTIONS, Some(move || Instant::now() > deadline)).map_err(describe)?;
+        let mut rows = statement.raw_query();
+        let row = rows.next().map_err(describe)?.ok_or("there is no result")?;
+        convert(row.get_ref(0).map_err(describe)?)
+    }
+
+    /// Checks the result of an expression that has no parameters.
+    fn check_constant<T>(&self, convert: impl FnOnce(ValueRef<'_>) -> Result<T, String>) -> Result<(), String> {
+        if self.parameters.is_empty() { self.run(&mut self.statement()?, convert).map(drop) } else { Ok(()) }
     }
 }
 

@@ -253,7 +253,7 @@ impl EndpointHealth {
         now: Millis,
         random: f64,
     ) -> bool {
-        let (class, elapsed) = (result.class(), now - attempt.sent_at);
+        let (class, elapsed) = (settings.classify(result), now - attempt.sent_at);
         let ticket = attempt.ticket.with_others_in_flight(self.in_flight.total);
         let is_overload = self.throttle.record(ticket, attempt.lane, result, elapsed, settings);
         match class {

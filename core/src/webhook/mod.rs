@@ -6,7 +6,8 @@
 //!
 //! [`state_machine`] makes the decisions, with the events in `window` and the endpoint's state in `health` and
 //! `throttle`. [`read`] and [`write`](mod@write) are the jobs that it asks for, and [`request`] turns an event into a
-//! request. [`sharing`] coordinates the state machines of tenants that post to one endpoint.
+//! request, which [`batch`] may join with others. [`sharing`] coordinates the state machines of tenants that post to one
+//! endpoint.
 //!
 //! # Invariants
 //!
@@ -22,7 +23,9 @@
 //! - W7: While the endpoint responds, an untried event that is first in its aggregate waits only for probes of the
 //!   untried aggregates between it and the nearer end of the backlog, and for as many from the other end. A success
 //!   among the oldest events ends that alternation, until they have failed for a second again.
+//! - W8: A batch has at most one event per aggregate, and only a 2xx delivers it. Its failure costs no attempt.
 
+pub mod batch;
 pub mod deliveries;
 pub mod event_state;
 pub mod expression;
@@ -32,6 +35,7 @@ pub mod operations;
 pub mod read;
 pub mod removal;
 pub mod request;
+pub mod route;
 pub mod settings;
 pub mod sharing;
 pub mod state_machine;

@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use crate::event::{Millis, time};
 use crate::outbox::audit;
 use crate::outbox::operations::{self as stream, OperationResult};
+use crate::outbox::replay::WAS_ERASED;
 use crate::schema::webhooks::{bump_revision, resumes};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;
@@ -137,7 +138,9 @@ pub fn replay_candidates(conn: &Connection, webhook: Option<&str>, ids: &[String
 
 /// A `discarded` row is not replayed, because the leader may have read it and be about to pass the event.
 fn select_replay(conn: &Connection, webhook: Option<&str>, ids: &[String]) -> Result<Selection> {
-    Selection::read(conn, &replay_targets(conn, webhook)?, ids, |event| event.keep(|state| *state == EventState::Done))
+    Selection::read(conn, &replay_targets(conn, webhook)?, ids, |event| {
+        if event.is_erased { Err(WAS_ERASED.into()) } else { event.keep(|state| *state == EventState::Done) }
+    })
 }
 
 fn replay_targets(conn: &Connection, webhook: Option<&str>) -> Result<Vec<store::StoredWebhook>> {

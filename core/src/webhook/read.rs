@@ -24,6 +24,8 @@ pub struct ReadJob {
     pub now: Millis,
     /// Read the events after this `seq`, or after the position if that is higher.
     pub new_after: Option<Seq>,
+    /// The maximum number of new events.
+    pub limit: usize,
     /// Read these due deliveries, except those of the aggregates in `except`.
     pub due: Vec<DueRead>,
     pub except: HashSet<AggregateKey>,
@@ -203,7 +205,7 @@ impl ReadJob {
         const DISCARDED: &str = "SELECT seq FROM outboxd_webhook_deliveries
             WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3 AND state = 'discarded' ORDER BY seq";
         let webhook = &*self.fence.webhook;
-        let (events, has_more) = rows::read_after(conn, after, limits::WEBHOOK_READ, limits::WEBHOOK_READ_BYTES)?;
+        let (events, has_more) = rows::read_after(conn, after, self.limit, limits::WEBHOOK_READ_BYTES)?;
         let Some(last) = events.last() else { return Ok(()) };
         let discarded: Vec<Seq> = conn.fetch_all(DISCARDED, (webhook, after, last.seq), |row| row.get(0)).step(STEP)?;
         let has_queues = conn.exists(ANY_QUEUE, [webhook]).step(STEP)?;

@@ -2,8 +2,10 @@
 //!
 //! The request has the same descriptive headers as the event's message in the stream. Their values are
 //! percent-encoded, so the text of an event never becomes a header line. Of `headers_json` only [`FORWARDED`] is sent,
-//! because a producer must not be able to set headers such as `Authorization` or `Host`.
+//! because a producer must not be able to set headers such as `Authorization` or `Host`. The item of a batch has
+//! no headers.
 
+use std::cell::LazyCell;
 use std::fmt;
 use std::sync::Arc;
 
@@ -13,7 +15,9 @@ use crate::inbox::identity::{InboundEvent, read_body, webhook_id};
 use crate::jetstream::head::all_bytes;
 use crate::jetstream::message::{self, HeaderSink, JSON, percent_encode_into};
 use crate::limits;
-use crate::webhook::expression::{BodyTemplate, Filter};
+use crate::webhook::batch;
+use crate::webhook::expression::{BodyTemplate, Filter, MethodTemplate, Parameters, PathTemplate};
+use crate::webhook::route::Route;
 use crate::webhook::settings::{WebhookSettings, matches_event_type};
 use crate::webhook::types::{Prepared, WebhookRequest};
 
@@ -26,6 +30,8 @@ pub struct RequestBuilder {
     source: String,
     tenant: Option<Arc<str>>,
     filter: Option<Filter>,
+    method: MethodTemplate,
+    path: Option<PathTemplate>,
     body: Option<BodyTemplate>,
 }
 
@@ -33,8 +39,10 @@ impl RequestBuilder {
     /// Creates a builder. `source` identifies this database.
     pub fn new(settings: Arc<WebhookSettings>, source: &str) -> Self {
         let filter = settings.filter.as_deref().map(Filter::new);
+        let method = MethodTemplate::new(&settings.method);
+        let path = settings.path.as_deref().map(PathTemplate::new);
         let body = settings.body.as_deref().map(BodyTemplate::new);
-        Self { settings, source: source.to_owned(), tenant: None, filter, body }
+        Self { settings, source: source.to_owned(), tenant: None, filter, method, path, body }
     }
 
     /// Makes the requests name the tenant, if there is one.
@@ -44,12 +52,16 @@ impl RequestBuilder {
 
     /// Returns whether [`Self::prepare`] evaluates SQL, and so may block until the time limit of an expression.
     pub fn runs_sql(&self) -> bool {
-        self.filter.is_some() || self.body.is_some()
+        let has_computed_route = self.path.is_some() || matches!(self.method, MethodTemplate::Computed(_));
+        self.filter.is_some() || self.body.is_some() || has_computed_route
     }
 
     /// Decides whether the event is sent, and builds its request.
     pub fn prepare(&self, event: &PendingEvent) -> Prepared {
-        if !matches_event_type(&self.settings.event_types, &event.event_type) {
+        if !matches_event_type(&self.settings.event_types, &event.event_type)
+            || event.is_of_resync()
+            || event.is_erased()
+        {
             return Prepared::Skip;
         }
         self.build(event).unwrap_or_else(Prepared::Invalid)
@@ -63,27 +75,46 @@ impl RequestBuilder {
                 limits::PAYLOAD_BYTES >> 20
             ));
         }
-        let parameters = self.runs_sql().then(|| self.parameters(event));
-        if let Some((filter, parameters)) = self.filter.as_ref().zip(parameters.as_ref())
-            && !filter.matches(parameters)?
+        let parameters = LazyCell::new(|| self.parameters(event));
+        if let Some(filter) = &self.filter
+            && !filter.matches(&parameters)?
         {
             return Ok(Prepared::Skip);
         }
         message::check_columns(event).map_err(|error| error.to_string())?;
 
+        let method = self.method.render(|| &*parameters)?;
+        let path = self.path.as_ref().map(|path| path.render(&parameters)).transpose()?.unwrap_or_default();
         let [data_type, traceparent, tracestate] = forwarded_headers(event);
         let time = to_rfc3339(&event.created_at);
-        let (content_type, body) = match self.body.as_ref().zip(parameters.as_ref()) {
-            Some((template, parameters)) => template.render(parameters)?,
+        let content = match &self.body {
+            Some(template) => template.render(&parameters, method)?,
             None => {
                 let data_type = data_type.as_deref().unwrap_or(JSON);
-                message::encode_body(event, &self.source, self.settings.format, time.as_deref(), data_type)
-                    .map_err(|error| error.to_string())?
+                let encoded =
+                    message::encode_body(event, &self.source, self.settings.format, time.as_deref(), data_type);
+                Some(encoded.map_err(|error| error.to_string())?)
             }
         };
-        let mut request =
-            WebhookRequest { id: webhook_id(&self.source, &event.event_id), headers: Vec::with_capacity(14), body };
-        message::describe(event, &self.source, time.as_deref(), content_type, &mut request);
+        let (content_type, body) = content.unzip();
+        let mut request = WebhookRequest {
+            id: webhook_id(&self.source, &event.event_id),
+            route: Route { method, path },
+            headers: Vec::new(),
+            is_batch_item: self.settings.batch.is_some() && body.is_some(),
+            body: body.unwrap_or_default(),
+            event_ids: vec![event.event_id.clone()],
+            tenant: self.tenant.clone(),
+        };
+        if request.is_batch_item {
+            request.body = batch::compact(request.body)?;
+            return Ok(Prepared::Send(request));
+        }
+        request.headers.reserve(14);
+        message::describe(event, &self.source, time.as_deref(), content_type.unwrap_or_default(), &mut request);
+        if content_type.is_none() {
+            request.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
+        }
         message::describe_tenant(self.tenant.as_deref(), &mut request);
         request.headers.extend(traceparent.map(|value| ("traceparent", value)));
         request.headers.extend(tracestate.map(|value| ("tracestate", value)));
@@ -91,8 +122,8 @@ impl RequestBuilder {
     }
 
     /// Returns the event as the SQL handler of an inbox would see it.
-    fn parameters<'a>(&'a self, event: &'a PendingEvent) -> InboundEvent<'a> {
-        InboundEvent {
+    fn parameters<'a>(&'a self, event: &'a PendingEvent) -> Parameters<'a> {
+        let event = InboundEvent {
             source: self.source.as_str().into(),
             event_id: event.event_id.as_str().into(),
             event_type: event.event_type.as_str().into(),
@@ -101,7 +132,8 @@ impl RequestBuilder {
             aggregate_version: Some(event.aggregate_version),
             body: read_body(&event.payload, &event.event_id),
             is_structured: false,
-        }
+        };
+        Parameters { event, tenant: self.tenant.as_deref() }
     }
 }
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use crate::jetstream::message::BodyFormat;
 use crate::rate_limiter::MaxRate;
+use crate::webhook::batch::BatchFormat;
+use crate::webhook::types::{PostResult, ResultClass};
 
 /// The settings of one webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,9 +15,19 @@ pub struct WebhookSettings {
     pub event_types: Vec<String>,
     /// An SQL expression that selects events.
     pub filter: Option<String>,
+    /// The name of a method, or an SQL expression for it.
+    pub method: String,
+    /// An SQL expression for the segments that are appended to the URL's path.
+    pub path: Option<String>,
     /// An SQL expression for the request body.
     pub body: Option<String>,
     pub format: BodyFormat,
+    /// The maximum number of events in a request, or `None` if events are not sent in batches.
+    pub batch: Option<usize>,
+    pub batch_format: BatchFormat,
+    /// Statuses that deliver or reject an event, besides those of [`PostResult::class`].
+    pub delivered_statuses: Vec<u16>,
+    pub rejected_statuses: Vec<u16>,
     /// The maximum number of requests in flight, at least 1.
     pub concurrency: usize,
     /// How long the HTTP client waits for a response.
@@ -34,13 +46,37 @@ impl WebhookSettings {
             name: name.to_owned(),
             event_types: vec!["*".into()],
             filter: None,
+            method: "POST".into(),
+            path: None,
             body: None,
             format: BodyFormat::Envelope,
+            batch: None,
+            batch_format: BatchFormat::Array,
+            delivered_statuses: Vec::new(),
+            rejected_statuses: Vec::new(),
             concurrency: 1,
             timeout: Duration::from_secs(15),
             retry_schedule: Vec::new(),
             block_on_failure: true,
             max_rate: MaxRate::default(),
+        }
+    }
+
+    /// Returns what the result of a request with one event means. The endpoint's health follows this for any request.
+    pub fn classify(&self, result: &PostResult) -> ResultClass {
+        match result {
+            PostResult::Response { status, .. } if self.delivered_statuses.contains(status) => ResultClass::Delivered,
+            PostResult::Response { status, .. } if self.rejected_statuses.contains(status) => ResultClass::Rejected,
+            _ => result.class(),
+        }
+    }
+
+    /// Like [`Self::classify`], for a request with this many events. One of `delivered_statuses` may concern only one of
+    /// several events, so it rejects their batch.
+    pub fn classify_batch(&self, result: &PostResult, events: usize) -> ResultClass {
+        match self.classify(result) {
+            ResultClass::Delivered if events > 1 && result.class() != ResultClass::Delivered => ResultClass::Rejected,
+            class => class,
         }
     }
 }
@@ -53,6 +89,21 @@ pub fn matches_event_type(patterns: &[String], event_type: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn configured_statuses_override_the_defaults_and_deliver_no_batch() {
+        use ResultClass::{Ambiguous, Delivered, Rejected};
+        let (delivered_statuses, rejected_statuses) = (vec![200, 404, 410], vec![409]);
+        let settings = WebhookSettings { delivered_statuses, rejected_statuses, ..WebhookSettings::new("crm") };
+        let classes = |events| {
+            [200, 404, 410, 409, 422, 500].map(|status| {
+                let result = PostResult::Response { status, retry_after: None, detail: String::new() };
+                settings.classify_batch(&result, events)
+            })
+        };
+        assert_eq!(classes(1), [Delivered, Delivered, Delivered, Rejected, Rejected, Ambiguous]);
+        assert_eq!(classes(2), [Delivered, Rejected, Rejected, Rejected, Rejected, Ambiguous]);
+    }
 
     #[test]
     fn star_matches_any_text() {

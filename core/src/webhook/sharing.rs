@@ -71,6 +71,10 @@ impl<W> SharedEndpoint<W> {
         self.health.resume();
     }
 
+    pub fn settings(&self) -> &WebhookSettings {
+        &self.settings
+    }
+
     pub fn enqueue(&mut self, request: TurnRequest, waiter: W) {
         self.waiting.push_back((request, waiter));
     }
@@ -119,7 +123,7 @@ impl<W> SharedEndpoint<W> {
         self.health.release(attempt);
         let Some(result) = result else { return };
         self.health.record(attempt, result, false, &self.settings, now, random);
-        if !matches!(result.class(), ResultClass::Outage | ResultClass::Ambiguous) {
+        if !matches!(self.settings.classify(result), ResultClass::Outage | ResultClass::Ambiguous) {
             self.failed.clear();
         } else if attempt.lane != Lane::Retry && !self.failed.contains(&tenant) && self.failed.len() < OUTAGE_TENANTS {
             self.failed.push(tenant);

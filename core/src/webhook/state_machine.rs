@@ -23,6 +23,7 @@ use crate::webhook::types::{PostResult, ResultClass, WebhookRequest};
 use crate::webhook::window::Window;
 use crate::webhook::write::{WriteJob, WriteOutput};
 
+mod batch_limits;
 mod handover;
 mod reading;
 mod sending;
@@ -99,11 +100,13 @@ pub enum Notice {
 impl WebhookInput {
     /// Returns whether requests that still wait for their turn must be withdrawn, because the machine might not send
     /// them after this input.
-    pub fn withdraws_requests(&self) -> bool {
+    pub fn withdraws_requests(&self, settings: &WebhookSettings) -> bool {
         match self {
             Self::Drain | Self::Suspend | Self::Reassign(_) => true,
             Self::Reconfigure(_) | Self::Notice(Notice::Operator | Notice::Modified(_)) => true,
-            Self::Posted(_, result) => !matches!(result.class(), ResultClass::Delivered | ResultClass::Rejected),
+            Self::Posted(_, result) => {
+                !matches!(settings.classify(result), ResultClass::Delivered | ResultClass::Rejected)
+            }
             Self::Tick | Self::Notice(Notice::NewEvents) | Self::Read(_) | Self::Written(_) => false,
             Self::Started(_) | Self::Withdrawn(_) => false,
         }
@@ -111,12 +114,13 @@ impl WebhookInput {
 }
 
 /// What a drained machine has learned about its endpoint. A tenant's file is opened many times, and would otherwise
-/// restart its backoff each time.
+/// restart its backoff and the splitting of a failed batch each time.
 #[derive(Debug)]
 pub struct EndpointMemory {
     health: EndpointHealth,
     last_success: Option<Millis>,
     control: Option<Control>,
+    batch_limits: batch_limits::BatchLimits,
 }
 
 impl EndpointMemory {
@@ -133,7 +137,7 @@ pub enum WebhookEffect {
     Read(ReadJob),
     /// Run the job in a write transaction. Reply with [`WebhookInput::Written`].
     Write(Arc<WriteJob>),
-    /// Send the request. Reply with [`WebhookInput::Posted`].
+    /// Send the request, which the `seq` of its first event identifies. Reply with [`WebhookInput::Posted`].
     Post(Seq, Arc<WebhookRequest>),
     /// Send a tick at this monotonic time, unless an earlier one is due. Each tick is followed by the next request.
     WakeAt(Millis),
@@ -147,11 +151,12 @@ pub enum WebhookEffect {
 /// Something to log, count or show in the status.
 #[derive(Debug)]
 pub enum WebhookReport {
-    /// A request ended after `elapsed` milliseconds. `created` is the time of its event.
+    /// A request ended after `elapsed` milliseconds. `created` has the time of each of its events.
     Completed {
         result: PostResult,
+        class: ResultClass,
         elapsed: Millis,
-        created: Option<Millis>,
+        created: Vec<Option<Millis>>,
     },
     EventFailed {
         seq: Seq,
@@ -280,14 +285,16 @@ impl WebhookStateMachine {
     pub fn take_memory(&mut self) -> Option<EndpointMemory> {
         let control = self.control.or(self.recalled);
         let (health, last_success) = (std::mem::take(&mut self.sender.health), self.sender.last_success);
-        self.sender.in_flight.is_empty().then_some(EndpointMemory { health, last_success, control })
+        let batch_limits = std::mem::take(&mut self.sender.batch_limits);
+        self.sender.in_flight.is_empty().then_some(EndpointMemory { health, last_success, control, batch_limits })
     }
 
     /// Makes this the machine of a tenant. It continues with the `memory` of a predecessor that had the same monotonic
     /// clock, if there was one. Call this before the first step.
     pub fn serve_tenant(&mut self, memory: Option<EndpointMemory>) {
         self.sender.is_tenant = true;
-        if let Some(EndpointMemory { health, last_success, control }) = memory {
+        if let Some(EndpointMemory { health, last_success, control, batch_limits }) = memory {
+            self.sender.batch_limits = batch_limits;
             (self.sender.health, self.sender.last_success, self.recalled) = (health, last_success, control);
         }
     }
@@ -384,6 +391,7 @@ impl WebhookStateMachine {
             self.requeue(|_| true);
             self.reader.ignore_outstanding();
             self.sender.health.reset_throttle();
+            self.sender.batch_limits = Default::default();
         }
         // The URL may have changed.
         self.sender.health.resume();

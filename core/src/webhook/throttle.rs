@@ -107,7 +107,7 @@ impl Throttle {
         elapsed: Millis,
         settings: &WebhookSettings,
     ) -> bool {
-        let is_delivered = result.class() == ResultClass::Delivered;
+        let is_delivered = settings.classify(result) == ResultClass::Delivered;
         let is_slow = is_slow(elapsed, settings);
         let is_load = match result {
             PostResult::NotSent(_) => return false,

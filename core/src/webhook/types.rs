@@ -1,17 +1,26 @@
 //! The request to a webhook and its result.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-/// An unsigned request for one event.
+use crate::webhook::route::Route;
+
+/// An unsigned request for one event or for a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WebhookRequest {
     /// The value of `webhook-id`, which is the same for every delivery of the event.
     pub id: String,
+    pub route: Route,
     /// Headers that describe the event, named as in its stream message. Values are printable ASCII.
     pub headers: Vec<(&'static str, String)>,
     pub body: Bytes,
+    /// The body is compact JSON, and the request is sent only as part of a [batch](super::batch).
+    pub is_batch_item: bool,
+    /// The events in the request and their tenant, for the request log.
+    pub event_ids: Vec<String>,
+    pub tenant: Option<Arc<str>>,
 }
 
 /// What a webhook's settings make of an event.
@@ -47,7 +56,7 @@ pub enum PostResult {
         status: u16,
         /// The delay that `Retry-After` asks for.
         retry_after: Option<Duration>,
-        /// For a status other than 2xx, the start of the body or a hint. May be empty.
+        /// The start of the body or a hint. May be empty.
         detail: String,
     },
     /// Nothing was sent: the connection, DNS or TLS failed, or a file with credentials is unusable.
@@ -71,6 +80,8 @@ pub enum ResultClass {
 }
 
 impl PostResult {
+    /// Returns the class by default. [`WebhookSettings::classify`](super::settings::WebhookSettings::classify) adds the
+    /// statuses that a webhook configures.
     pub fn class(&self) -> ResultClass {
         match self {
             PostResult::Response { status: 200..=299, .. } => ResultClass::Delivered,
@@ -98,9 +109,11 @@ impl PostResult {
         }
     }
 
-    /// Describes the result in one line, for `last_error` and the log.
+    /// Describes the result in one line, for `last_error` and the log. The body of a 2xx is left out, because it often
+    /// repeats the payload.
     pub fn describe(&self) -> String {
         match self {
+            PostResult::Response { status: status @ 200..=299, .. } => format!("HTTP {status}"),
             PostResult::Response { status, detail, .. } if detail.is_empty() => format!("HTTP {status}"),
             PostResult::Response { status, detail, .. } => format!("HTTP {status}: {detail}"),
             PostResult::NotSent(reason) | PostResult::NoResponse(reason) => reason.clone(),

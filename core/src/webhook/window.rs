@@ -10,6 +10,8 @@ use std::sync::Arc;
 use foldhash::{HashMap, HashSet};
 
 use crate::event::{AggregateKey, Millis, Seq};
+use crate::limits;
+use crate::webhook::batch;
 use crate::webhook::read::LastFailure;
 use crate::webhook::state_machine::Fingerprint;
 use crate::webhook::types::{Lane, WebhookRequest};
@@ -27,6 +29,8 @@ pub(super) struct Delivery {
     pub(super) fingerprint: Fingerprint,
     pub(super) origin: Origin,
     pub(super) request: Arc<WebhookRequest>,
+    /// The most events that its request may have. It is lowered when a batch with this event fails.
+    pub(super) batch_limit: usize,
 }
 
 /// Where an event was read from. Each origin has its own queue, so that none can starve another.
@@ -118,6 +122,10 @@ impl Window {
         self.active.len() + self.deferred.len()
     }
 
+    pub(super) fn active_count(&self) -> usize {
+        self.active.len()
+    }
+
     pub(super) fn ready(&self, origin: Origin) -> usize {
         self.ready[origin.index()].events.len()
     }
@@ -138,6 +146,12 @@ impl Window {
 
     pub(super) fn results(&self) -> &[DeliveryResult] {
         &self.results
+    }
+
+    /// Returns whether a write of the results would have to add rows for earlier events that have none yet.
+    pub(super) fn has_gap(&self) -> bool {
+        let first = self.unrecorded.first_key_value();
+        first.is_some_and(|(first, _)| self.results.iter().any(|result| result.seq > *first))
     }
 
     pub(super) fn has_deferred(&self) -> bool {
@@ -184,8 +198,40 @@ impl Window {
         queue.events.insert(index, delivery);
     }
 
-    /// Takes the next ready event of a lane.
-    pub(super) fn pop(&mut self, lane: Lane) -> Option<Delivery> {
+    /// Puts an event of a batch that has failed back at the front of its queue.
+    pub(super) fn push_front(&mut self, delivery: Delivery) {
+        let queue = &mut self.ready[delivery.origin.index()];
+        queue.bytes += delivery.request.body.len();
+        queue.events.push_front(delivery);
+    }
+
+    /// Takes the events for the next request of a lane. Only [`Lane::Oldest`] has batches of several events, because the
+    /// other lanes exist to find out which events an endpoint refuses.
+    pub(super) fn pop_batch(&mut self, lane: Lane, ceiling: usize) -> Option<Vec<Delivery>> {
+        let first = self.pop(lane)?;
+        let (limit, mut bytes) = (first.batch_limit, first.request.body.len());
+        let mut events = vec![first];
+        if lane != Lane::Oldest {
+            return Some(events);
+        }
+        for origin in [Origin::Row(lane), Origin::Outbox] {
+            let (queue, mut index) = (&mut self.ready[origin.index()], 0);
+            while let Some(next) = queue.events.get(index).filter(|_| events.len() < limit.min(ceiling)) {
+                let total = bytes + next.request.body.len();
+                let fits = batch::body_size(events.len() + 1, total) <= limits::WEBHOOK_BATCH_BYTES;
+                // Equal limits keep the events of a failed batch apart from the others.
+                if fits && next.batch_limit == limit && next.request.route == events[0].request.route {
+                    bytes = total;
+                    events.extend(queue.remove(index));
+                } else {
+                    index += 1;
+                }
+            }
+        }
+        Some(events)
+    }
+
+    fn pop(&mut self, lane: Lane) -> Option<Delivery> {
         let rows = Origin::Row(lane);
         if lane != Lane::Oldest {
             return self.ready[rows.index()].remove(0);

@@ -1,6 +1,7 @@
 //! Tests of the core crate against real SQLite databases. The simulation tests the relay as a whole.
 
 mod capture;
+mod erase;
 mod inbox_docs;
 mod lease;
 mod migrate;

@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 
 use crate::bench::drain::{DRAIN_TIMEOUT, drain_backlog, percent};
 use crate::bench::report::{format_rate, format_thousands};
-use crate::bench::{AGGREGATES, BenchContext, BenchFixture, median, median_of, micros_per_event, rate, table_copy};
+use crate::bench::{
+    AGGREGATES, BenchContext, BenchFixture, median, median_of, micros_per_event, rate, resync, table_copy,
+};
 use crate::nats_client::Client;
 use crate::node::Node;
 use crate::{LabError, application, baseline, cannot, ensure, wait};
@@ -76,6 +78,7 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "raw_grown": { "per_second": grown_rate, "batch": GROWN_BATCH },
         "ratio_to_raw": ratio,
         "copy": table_copy::compare(ctx)?,
+        "resync": resync::compare(ctx)?,
     }))
 }
 

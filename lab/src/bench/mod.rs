@@ -8,6 +8,7 @@
 mod capture;
 mod context;
 mod drain;
+mod erase;
 mod flatness;
 mod impact;
 mod inbox;
@@ -15,6 +16,7 @@ mod ingest;
 mod latency;
 mod memory;
 mod report;
+mod resync;
 mod retention;
 mod sqlite_baseline;
 mod table_copy;
@@ -56,6 +58,8 @@ impl Benchmark {
     pub const IMPACT: Self = Self("impact", impact::impact);
     /// How long retention holds the write lock, and its effect on an application's commits.
     pub const RETENTION: Self = Self("retention", retention::retention);
+    /// How long it takes to erase one aggregate from a long history, and how long that holds the write lock.
+    pub const ERASE: Self = Self("erase", erase::erase);
     /// Peak memory while draining large rows and many rows, and while an inbox applies those or makes them wait.
     pub const MEMORY: Self = Self("memory", memory::memory);
     /// CPU and memory use of an idle daemon.
@@ -89,9 +93,11 @@ pub struct BenchOptions {
     pub rounds: usize,
     /// The duration of the latency, trickle, impact and idle benchmarks, and of such measurements in other ones.
     pub duration: Duration,
-    /// The rows that precede the backlog in `flatness`. `retention` removes this many published rows.
+    /// The rows that precede the backlog in `flatness`. `retention` removes this many published rows, and `erase`
+    /// publishes as many.
     pub history: History,
-    /// The number of small pending rows in `memory`, `webhook` and `tenants`, and of the rows that `capture` compares.
+    /// The number of small pending rows in `memory`, `webhook` and `tenants`, and of the rows that `capture` compares
+    /// and `inbox` resyncs.
     pub pending: usize,
     /// The largest number of idle files in `tenants`. Its other measurements use a tenth of them.
     pub files: usize,

@@ -16,7 +16,7 @@ use crate::{LabError, history};
 const COMMIT_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The target for the p99 of the time for which retention holds the write lock.
-const TARGET_P99_HOLD: Duration = Duration::from_millis(5);
+pub(super) const TARGET_P99_HOLD: Duration = Duration::from_millis(5);
 
 /// How often to poll the daemon's metrics, and how long to wait without progress before failing.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -152,7 +152,7 @@ impl LockHistogram {
 }
 
 /// Returns the value of one series in Prometheus text format.
-fn sample(metrics: &str, series: &str) -> Option<f64> {
+pub(super) fn sample(metrics: &str, series: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok())
 }
 

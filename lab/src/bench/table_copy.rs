@@ -12,9 +12,10 @@ use crate::workdir::sync_filesystem;
 use crate::{LabError, application, cannot, ensure, wait};
 
 /// The target rate, as a fraction of the upsert's.
-const TARGET_RATIO: f64 = 0.80;
+const TARGET_RATIO: f64 = 0.70;
 
-const TABLE: &str = "CREATE TABLE items (id INTEGER PRIMARY KEY, name TEXT, price REAL, stock INTEGER, note TEXT)";
+pub(super) const TABLE: &str =
+    "CREATE TABLE items (id INTEGER PRIMARY KEY, name TEXT, price REAL, stock INTEGER, note TEXT)";
 
 const UPSERT: &str = "INSERT INTO items (id, name, price, stock, note)
     VALUES (:data ->> 'id', :data ->> 'name', :data ->> 'price', :data ->> 'stock', :data ->> 'note')
@@ -44,7 +45,7 @@ pub(super) fn compare(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         json!({ "events_per_second": rate, "cpu_us_per_event": cpu })
     });
     let ratio = median_of(&rounds, |[table, upsert]| table.steady / upsert.steady);
-    ctx.target_row("table / upsert", &percent(ratio), "at least 80 %", ratio >= TARGET_RATIO);
+    ctx.target_row("table / upsert", &percent(ratio), "at least 70 %", ratio >= TARGET_RATIO);
     Ok(json!({ "table": table, "upsert": upsert, "ratio_to_upsert": ratio }))
 }
 

@@ -2,9 +2,10 @@
 //! backlog.
 //!
 //! The baseline is a bare pooled HTTP client that posts the same bodies and headers to the same receiver with the same
-//! concurrency. It has no database, computes no signatures and keeps no order.
+//! concurrency. It has no database, computes no signatures and keeps no order. Batches are compared with single requests.
 
 mod bare_client;
+mod batches;
 mod tally;
 
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::bench::report::{format_rate, format_thousands};
 use crate::bench::{AGGREGATES, BenchContext, PAYLOAD_BYTES, median_of, micros_per_event, millis};
 use crate::checker::percentile;
 use crate::node::Node;
-use crate::receiver::{Receiver, SigningSecret};
+use crate::receiver::{Receiver, Request, SigningSecret};
 use crate::workdir::{Workdir, sync_filesystem};
 use crate::{LabError, ensure, wait};
 
@@ -63,8 +64,11 @@ pub(super) fn webhook(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     Ok(json!({
         "slow_receiver": throughput(ctx, &SLOW)?,
         "instant_receiver": throughput(ctx, &INSTANT)?,
+        "slow_receiver_batches": batches::compare(ctx, &batches::SLOW)?,
+        "instant_receiver_batches": batches::compare(ctx, &batches::INSTANT)?,
         "latency": latency(ctx)?,
-        "memory": memory(ctx)?,
+        "memory": memory(ctx, None)?,
+        "memory_batches": memory(ctx, Some(batches::BATCH))?,
     }))
 }
 
@@ -77,13 +81,13 @@ struct WebhookFixture {
 }
 
 impl WebhookFixture {
-    fn new(ctx: &BenchContext<'_>, concurrency: usize) -> Result<Self, LabError> {
+    fn new(ctx: &BenchContext<'_>, concurrency: usize, batch: Option<usize>) -> Result<Self, LabError> {
         let (dir, receiver, secret) = (ctx.dir.subdir("webhook")?, Receiver::start()?, SigningSecret::generate());
         let mut node = Node::without_nats(&ctx.executable, dir.path(), "plant-a")?;
         secret.write(&node.dir().join("secret"))?;
         node.set("log.format", "text").add_webhook(WEBHOOK, &receiver.url());
         node.set_webhook(WEBHOOK, "secret_file", "secret").set_webhook(WEBHOOK, "concurrency", concurrency as i64);
-        node.write_config()?;
+        node.set_webhook(WEBHOOK, "batch", batch.unwrap_or(0) as i64).write_config()?;
         node.init(&[])?;
         Ok(Self { node, receiver, secret, dir })
     }
@@ -98,6 +102,20 @@ impl WebhookFixture {
         sync_filesystem(self.dir.path())
     }
 
+    /// Delivers a backlog of `count` events to a receiver that responds after `delay`, and stops the daemon.
+    fn drain(&mut self, count: usize, delay: Duration) -> Result<Drain, LabError> {
+        self.fill(count)?;
+        let tally = Tally::ordered(&self.receiver, delay);
+        self.node.spawn()?;
+        let (rate, first) = tally.wait_for(count, DRAIN_TIMEOUT)?;
+        self.wait_until_published(count)?;
+        ensure(self.secret.has_signed(&first), || "the first request has no valid signature")?;
+        let cpu_us_per_event = micros_per_event(self.node.cpu_seconds()?, count);
+        self.node.stop_cleanly()?;
+        sync_filesystem(self.dir.path())?;
+        Ok(Drain { rate, cpu_us_per_event, events_per_request: count as f64 / tally.requests() as f64, first })
+    }
+
     /// Waits until the outbox shows `count` events as published.
     fn wait_until_published(&self, count: usize) -> Result<(), LabError> {
         let probe = application::OutboxProbe::open(&self.node.database())?;
@@ -105,6 +123,15 @@ impl WebhookFixture {
         let published = probe.published_count()?;
         ensure(published == count, || format!("{published} of {count} events were published"))
     }
+}
+
+/// The measurements of [`WebhookFixture::drain`].
+struct Drain {
+    /// Events per second, from the first request.
+    rate: f64,
+    cpu_us_per_event: f64,
+    events_per_request: f64,
+    first: Request,
 }
 
 fn backlog() -> EventGenerator {
@@ -150,16 +177,8 @@ fn throughput(ctx: &BenchContext<'_>, workload: &Workload) -> Result<Value, LabE
 
 /// Drains a backlog with outboxd and then posts the same events with the bare client. The receiver times both.
 fn run_round(ctx: &BenchContext<'_>, workload: &Workload, events: usize) -> Result<WebhookRound, LabError> {
-    let mut fixture = WebhookFixture::new(ctx, workload.concurrency)?;
-    fixture.fill(events)?;
-    let tally = Tally::ordered(&fixture.receiver, workload.delay);
-    fixture.node.spawn()?;
-    let (rate, first) = tally.wait_for(events, DRAIN_TIMEOUT)?;
-    fixture.wait_until_published(events)?;
-    ensure(fixture.secret.has_signed(&first), || "the first request has no valid signature")?;
-    let cpu_us_per_event = micros_per_event(fixture.node.cpu_seconds()?, events);
-    fixture.node.stop_cleanly()?;
-    sync_filesystem(fixture.dir.path())?;
+    let mut fixture = WebhookFixture::new(ctx, workload.concurrency, None)?;
+    let Drain { rate, cpu_us_per_event, first, .. } = fixture.drain(events, workload.delay)?;
 
     let bodies = backlog().take(events).into_iter().map(|event| event.payload.into()).collect();
     let tally = Tally::unordered(&fixture.receiver, workload.delay);
@@ -175,7 +194,7 @@ fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "webhook latency: another process commits one event per transaction, {per_second} per second for {seconds} s"
     ));
     let (count, expected) = (seconds as usize * per_second, ExpectedEvents::default());
-    let mut fixture = WebhookFixture::new(ctx, INSTANT.concurrency)?;
+    let mut fixture = WebhookFixture::new(ctx, INSTANT.concurrency, None)?;
     fixture.node.start()?;
     let mut application =
         Application::open(&fixture.node.database(), &fixture.dir.path().join("committed"), &expected)?;
@@ -201,15 +220,16 @@ fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     Ok(results)
 }
 
-fn memory(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
+fn memory(ctx: &BenchContext<'_>, batch: Option<usize>) -> Result<Value, LabError> {
     let (rows, outage) = (ctx.options.pending.max(1), ctx.options.duration / 2);
     ctx.heading(&format!(
-        "webhook memory: {} pending events; the endpoint is down for {:.1} s and then takes them all",
+        "webhook memory: {} pending events{}; the endpoint is down for {:.1} s and then takes them all",
         format_thousands(rows as f64),
+        batch.map(|batch| format!(", batch = {batch}")).unwrap_or_default(),
         outage.as_secs_f64()
     ));
     let peak_mib = |node: &mut Node| node.resident_bytes().map(|(_, peak)| peak as f64 / f64::from(1 << 20));
-    let mut fixture = WebhookFixture::new(ctx, INSTANT.concurrency)?;
+    let mut fixture = WebhookFixture::new(ctx, INSTANT.concurrency, batch)?;
     fixture.fill(rows)?;
     fixture.receiver.stop();
     fixture.node.start()?;

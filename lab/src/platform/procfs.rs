@@ -37,6 +37,20 @@ pub fn resident_bytes(id: u32) -> Result<(u64, u64), LabError> {
     Ok((bytes("VmRSS:")?, bytes("VmHWM:")?))
 }
 
+/// Returns the resident memory of a process in bytes, without the unmodified pages of its executable.
+pub fn resident_bytes_without_code(id: u32) -> Result<u64, LabError> {
+    let executable = std::fs::read_link(format!("/proc/{id}/exe")).map_err(cannot("find the executable"))?;
+    let (mut kib, mut field) = (0, "Rss:");
+    for line in proc_file(id, "smaps")?.lines() {
+        // A mapping starts with its address range, and its fields follow.
+        if line.split(' ').next().is_some_and(|word| !word.ends_with(':')) {
+            field = if line.ends_with(&*executable.to_string_lossy()) { "Anonymous:" } else { "Rss:" };
+        }
+        kib += status_field(line, field).unwrap_or(0);
+    }
+    Ok(kib * 1024)
+}
+
 /// What a process holds at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct ResourceUsage {

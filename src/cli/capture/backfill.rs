@@ -1,10 +1,12 @@
 //! `capture backfill`: one request per transaction, until no row is left. The cursor is stored in the database.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use serde::Serialize;
 
+use super::warner::Warner;
 use crate::cli::context::Context;
 use crate::cli::control::Session;
 use crate::cli::progress::Progress;
@@ -20,27 +22,53 @@ use outboxd_core::capture::external::report as external;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::webhook::settings::matches_event_type;
+use outboxd_core::webhook::store;
 
 /// Backfills one table.
 pub(super) fn backfill_table(
     context: &Context,
+    warner: &Warner,
     table: &str,
     kind: BackfillKind,
     dry_run: bool,
 ) -> Result<TableReport, CliError> {
     let mut result = direct::read(context.database(), |conn| remaining(conn, table, kind))?;
+    warner.warn(context, std::slice::from_ref(&result.table))?;
     if !dry_run {
         Backfill::new(context, kind, result.rows)
             .run(&mut result)
             .map_err(|error| with_resume_hint(error, result.rows))?;
     }
-    Ok(TableReport { result, dry_run })
+    let webhooks = if dry_run { receiving_webhooks(context, &result.event_type)? } else { Vec::new() };
+    Ok(TableReport { result, webhooks, dry_run })
+}
+
+/// Returns the webhooks that take events of this type, unless their filter leaves them out.
+fn receiving_webhooks(context: &Context, event_type: &str) -> Result<Vec<String>, StoreError> {
+    // A daemon that was started with `--webhook` has one that the configuration lacks.
+    let stored =
+        direct::read(context.database(), store::list)?.into_iter().map(|known| (known.name, known.event_types));
+    let configured =
+        context.config().webhooks.iter().map(|webhook| (webhook.name.clone(), webhook.event_types.clone()));
+    let all = BTreeMap::from_iter(stored.chain(configured));
+    Ok(all.into_iter().filter(|(_, types)| matches_event_type(types, event_type)).map(|(name, _)| name).collect())
+}
+
+/// Says which webhooks a backfill would reach.
+fn warn_of_webhooks<'a>(webhooks: impl IntoIterator<Item = &'a String>) -> Option<String> {
+    let names = Vec::from_iter(BTreeSet::from_iter(webhooks.into_iter().map(String::as_str)));
+    (!names.is_empty())
+        .then(|| format!("these webhooks would get every row that their filter admits: {}", names.join(", ")))
 }
 
 #[derive(Serialize)]
 pub(super) struct TableReport {
     #[serde(flatten)]
     result: BackfillProgress,
+    /// In a dry run, the webhooks that would get the events.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    webhooks: Vec<String>,
     #[serde(skip)]
     dry_run: bool,
 }
@@ -50,6 +78,7 @@ impl Report for TableReport {
         let BackfillProgress { table, event_type, rows, .. } = &self.result;
         let events = count(rows.unsigned_abs(), "event");
         out.line(format!("{table}: {} {events} {event_type}", created_label(self.dry_run)));
+        out.lines(warn_of_webhooks(&self.webhooks));
     }
 }
 
@@ -70,6 +99,9 @@ pub(super) struct TableResult {
     skipped: bool,
     /// Why the table was skipped.
     detail: String,
+    /// In a dry run, the webhooks that would get the events.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    webhooks: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -89,11 +121,13 @@ pub(super) struct TablesReport {
 /// Backfills several tables.
 pub(super) fn backfill_tables(
     context: &Context,
+    warner: &Warner,
     which: TableSelection<'_>,
     kind: BackfillKind,
     dry_run: bool,
 ) -> Result<TablesReport, CliError> {
     let tables = direct::read(context.database(), |conn| select(conn, which))?;
+    warner.warn(context, &tables)?;
     let outcomes = run(context, &tables, kind, dry_run)?;
     let existing = direct::read(context.database(), backfill::existing_tables)?;
     let is_partial = outcomes.iter().any(|outcome| outcome.skipped && existing.contains(&outcome.result.table));
@@ -144,7 +178,7 @@ fn run(context: &Context, tables: &[String], kind: BackfillKind, dry_run: bool) 
     let mut outcomes = Vec::new();
     for table in tables {
         let empty = BackfillProgress { table: table.clone(), event_type: String::new(), rows: 0, finished: false };
-        let mut outcome = TableResult { result: empty, skipped: false, detail: String::new() };
+        let mut outcome = TableResult { result: empty, skipped: false, detail: String::new(), webhooks: Vec::new() };
         match remaining(&conn, table, kind) {
             Ok(result) => outcome.result = result,
             Err(error) => outcome.skip(error.into())?,
@@ -153,6 +187,9 @@ fn run(context: &Context, tables: &[String], kind: BackfillKind, dry_run: bool) 
     }
     drop(conn);
     if dry_run {
+        for outcome in outcomes.iter_mut().filter(|outcome| !outcome.skipped) {
+            outcome.webhooks = receiving_webhooks(context, &outcome.result.event_type)?;
+        }
         return Ok(outcomes);
     }
     let mut backfill = Backfill::new(context, kind, outcomes.iter().map(|outcome| outcome.result.rows).sum());
@@ -207,6 +244,7 @@ impl Report for TablesReport {
             created_label(self.dry_run),
             count(done.len() as u64, "table")
         ));
+        out.lines(warn_of_webhooks(done.iter().flat_map(|outcome| &outcome.webhooks)));
     }
 
     fn exit(&self) -> Exit {
@@ -262,7 +300,7 @@ const BUSY_FOR: Duration = Duration::from_secs(2);
 
 /// Decides how much of the time a backfill leaves the write lock to others.
 #[derive(Debug, Default)]
-struct Pacer {
+pub(in crate::cli) struct Pacer {
     data_version: Option<i64>,
     foreign_commit_at: Option<Instant>,
     /// No other process has the database open.
@@ -271,20 +309,20 @@ struct Pacer {
 
 impl Pacer {
     /// Records the `data_version` of the writing connection, which changes only when another connection commits.
-    fn observe(&mut self, data_version: Option<i64>, is_alone: bool, now: Instant) {
+    pub(in crate::cli) fn observe(&mut self, data_version: Option<i64>, is_alone: bool, now: Instant) {
         if self.data_version.is_some() && self.data_version != data_version {
             self.foreign_commit_at = Some(now);
         }
         (self.data_version, self.is_alone) = (data_version, is_alone);
     }
 
-    fn is_idle(&self, now: Instant) -> bool {
+    pub(in crate::cli) fn is_idle(&self, now: Instant) -> bool {
         self.data_version.is_some() && self.foreign_commit_at.is_none_or(|at| now - at >= BUSY_FOR)
     }
 
     /// Returns the pause after a transaction. An idle database gets one too if another process has it open, because a
     /// process that waits for the lock is invisible until it has committed.
-    fn pause(&self, transaction: Duration, now: Instant) -> Duration {
+    pub(in crate::cli) fn pause(&self, transaction: Duration, now: Instant) -> Duration {
         let pause = match self.is_idle(now) {
             false => transaction,
             true if self.is_alone => Duration::ZERO,

@@ -8,6 +8,7 @@ use crate::cli::render::{Listing, cells, escape_control};
 use crate::cli::report::{Output, Report};
 use crate::control::operate::Tally;
 use crate::telemetry::humanize::count;
+use outboxd_core::capture::exclusion::Exclusion;
 use outboxd_core::capture::{CaptureInfo, CaptureResult, CaptureState};
 use outboxd_core::suggest;
 
@@ -33,15 +34,31 @@ impl Report for CaptureReport {
         } else {
             self.describe_each(out)
         }
+        out.lines(self.tables.iter().filter_map(describe_exclusion));
         out.lines(&self.advice);
         for CaptureResult { table, warnings, .. } in &self.tables {
-            out.notes(warnings.iter().map(|warning| escape_control(&format!("outboxd: warning: {table}: {warning}"))));
+            out.notes(warnings.iter().map(|warning| warning_line(table, warning)));
         }
     }
 
     fn exit(&self) -> Exit {
         if self.covers_all { Exit::Ok } else { Exit::from_code(Tally::of_captures(&self.tables).exit_code()) }
     }
+}
+
+pub(super) fn warning_line(table: &str, warning: &str) -> String {
+    escape_control(&format!("outboxd: warning: {table}: {warning}"))
+}
+
+fn describe_exclusion(result: &CaptureResult) -> Option<String> {
+    let Exclusion { columns, removed_from, still_in, .. } = result.excluded.as_ref()?;
+    Some(format!(
+        "{}: removed {} from {}; still in {} in the outbox, and in whatever was sent earlier",
+        result.table,
+        columns.join(", "),
+        count(*removed_from, "undelivered event"),
+        count(*still_in, "other event"),
+    ))
 }
 
 /// Returns the prefix of a line that is not SQL.

@@ -82,7 +82,7 @@ pub(super) fn restore(context: &Context, copy: &Path) -> Result<Restored, CliErr
     let has_published = !matches!(source, RestoredSource::Unused);
     let comparison = (has_published && context.uses_nats_with(&[path, &candidate.file])).then(|| {
         progress.set_message("comparing with the stream".into());
-        compare_with_stream(context, &candidate.file)
+        compare_with_stream(context, &candidate)
     });
     let comparison = comparison.transpose()?;
     let kept = candidate.install(context::now())?;
@@ -118,11 +118,16 @@ fn daemon_pid(context: &Context) -> Option<u32> {
 }
 
 /// Reconciles a restored file with the stream, and describes the result.
-fn compare_with_stream(context: &Context, file: &Path) -> Result<String, CliError> {
+fn compare_with_stream(context: &Context, candidate: &PreparedRestore) -> Result<String, CliError> {
+    let file = &candidate.file;
     let source = direct::read(file, |conn| context.source(conn))?;
     let compared =
         verify::runtime()?.block_on(restore_gate::compare_file(context.config(), file, &source, &context::actor()));
     Ok(match compared {
+        Ok(None) if candidate.has_later_events => {
+            "the stream no longer has the events that were published since the backup was made, but its readers may"
+                .into()
+        }
         Ok(None) => "nothing was published since the backup was made".into(),
         Ok(Some(lost)) => format!("{lost}; new events continue with higher versions"),
         Err(reason) => {

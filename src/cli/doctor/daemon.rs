@@ -27,6 +27,7 @@ pub(super) fn check(
     broker: BrokerUse,
     daemon: &StatusResult,
     loaded: Option<&LoadedConfig>,
+    captured_file: Option<&str>,
 ) -> Vec<Finding> {
     const NAME: &str = "daemon";
     let mut findings = match daemon {
@@ -35,7 +36,12 @@ pub(super) fn check(
         Ok(None) => {
             let run =
                 if broker == BrokerUse::LastRunHadNone { suggest!(Run, "--webhook", "URL") } else { suggest!(Run) };
-            let fix = format!("run `systemctl start outboxd` or `{run}`");
+            let fix = match captured_file.filter(|_| config.capture.database.is_none()) {
+                Some(file) => {
+                    format!("run `{}` with the same --capture flags as before", run.args(["--capture-from", file]))
+                }
+                None => format!("run `systemctl start outboxd` or `{run}`"),
+            };
             vec![Finding::warn(NAME, "no daemon is running on this database, so nothing is published", fix)]
         }
     };

@@ -110,7 +110,7 @@ pub(super) fn doctor(
             .filter(|f| f.check != "source" || f.level != Level::Ok),
     );
     shared.extend(webhooks::check(context.config(), Some(&status), &problems));
-    shared.extend(daemon::check(sample.config(), broker, &daemon, loaded));
+    shared.extend(daemon::check(sample.config(), broker, &daemon, loaded, None));
     // A total adds nothing to the findings of the files, unless it has to replace a check that passed.
     problems.retain(|total| {
         let has_passed = |own: &Finding| own.check == total.finding.check && own.level == Level::Ok;

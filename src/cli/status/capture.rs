@@ -17,7 +17,7 @@ const TABLES_SHOWN: usize = 5;
 type Line = (&'static str, String);
 
 pub(super) fn lines(status: &Status) -> Vec<Line> {
-    let CaptureStatus { missed, withheld, skipped, external, log } = &status.capture;
+    let CaptureStatus { missed, withheld, skipped, external, log, .. } = &status.capture;
     let mut lines = Vec::new();
     if let Some(external) = external {
         let tables = format!("{} of {}", count(external.tables, "table"), external.database);

@@ -1,6 +1,5 @@
 //! `outboxd tenants remove`.
 
-use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -12,15 +11,17 @@ use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::cli::report::{Output, Report};
-use crate::cli::{CliError, maintenance, render};
+use crate::cli::{CliError, confirm, maintenance};
 use crate::config::LoadOptions;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::control::status::{Status, TenantState};
 use crate::telemetry::humanize::count;
+use outboxd_core::capture::resync;
 use outboxd_core::maintenance::lock::ExclusiveLock;
-use outboxd_core::maintenance::session;
+use outboxd_core::maintenance::{direct, session};
 use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::removal::{TenantFiles, Undelivered};
 
 /// How long the daemon may go without delivering one of the tenant's events.
@@ -64,6 +65,8 @@ pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs) -> Result<Te
         }
         Ok(undelivered) => undelivered,
     };
+    let has_captures =
+        context.uses_nats() && direct::read(context.database(), resync::tables).is_ok_and(|tables| !tables.is_empty());
     if !args.change.dry_run {
         confirm(args, &listed)?;
         if !args.force {
@@ -77,24 +80,21 @@ pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs) -> Result<Te
     }
     let [files, kept] = [listed, kept].map(|paths| paths.iter().map(|path| path.display().to_string()).collect());
     let Undelivered { pending, failed } = lost;
-    Ok(TenantRemoved { name: name.into(), files, kept, pending, failed, removed: !args.change.dry_run })
+    Ok(TenantRemoved { name: name.into(), files, kept, pending, failed, removed: !args.change.dry_run, has_captures })
 }
 
 fn confirm(args: &RemoveArgs, files: &[PathBuf]) -> Result<(), CliError> {
     if args.yes {
         return Ok(());
     }
-    if !io::stdin().is_terminal() {
+    if !confirm::is_possible() {
         return Err(CliError::usage("removing a tenant needs confirmation; nothing was removed").fix(format!(
             "make a backup with `{backup}` if you need one, then run again with --yes",
             backup = suggest!(DbBackup, "FILE")
         )));
     }
     let files: String = files.iter().map(|file| format!("  {}\n", file.display())).collect();
-    render::stderr(&format!("{files}delete these files, with all data of tenant {}? [y/N]", args.name));
-    let mut answer = String::new();
-    let is_confirmed =
-        io::stdin().read_line(&mut answer).is_ok() && ["y", "yes"].contains(&&*answer.trim().to_lowercase());
+    let is_confirmed = confirm::ask(&format!("{files}delete these files, with all data of tenant {}?", args.name));
     is_confirmed.then_some(()).ok_or_else(|| CliError::failure("nothing was removed"))
 }
 
@@ -168,6 +168,9 @@ pub(in crate::cli) struct TenantRemoved {
     failed: u64,
     /// False for a dry run.
     removed: bool,
+    /// Its tables were published to a stream.
+    #[serde(skip)]
+    has_captures: bool,
 }
 
 impl Report for TenantRemoved {
@@ -176,6 +179,10 @@ impl Report for TenantRemoved {
         let action = if *removed { "removed" } else { "would remove" };
         out.lines(files.iter().map(|file| format!("{action}: {file}")));
         out.lines(kept.iter().map(|file| format!("kept: {file}")));
+        if self.has_captures && *removed {
+            let remove = suggest!(CopyRemove, &self.name).render(&Target::default());
+            out.line(format!("a merged copy keeps the tenant's rows until you run `{remove}` there"));
+        }
         if pending + failed > 0 {
             let outcome = if *removed { "gave up" } else { "not delivered yet:" };
             out.line(format!("{outcome} {pending} pending and {failed} failed events"));

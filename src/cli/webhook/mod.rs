@@ -1,6 +1,7 @@
 //! `outboxd webhook`: the commands that concern a webhook as a whole.
 
 mod list;
+mod log;
 mod remove;
 mod test;
 
@@ -18,7 +19,9 @@ pub(super) enum WebhookCommand {
         #[command(flatten)]
         json: JsonFlag,
     },
-    /// Send a sample event to a webhook, and explain the response
+    /// Show a webhook's latest requests and their responses
+    Log(log::LogArgs),
+    /// Send a sample or a stored event to a webhook, and explain the response
     Test(test::TestArgs),
     /// Remove a webhook that is no longer configured, and give up the events that it has not received
     Remove {
@@ -34,7 +37,8 @@ pub(super) fn dispatch(load: &LoadOptions, command: WebhookCommand) -> Result<Ex
         WebhookCommand::List { json } => {
             json.print(&list::list(&Context::load_any(load).and_then(maintenance::reject_during_maintenance)?)?)
         }
-        WebhookCommand::Test(args) => args.json.print(&test::test(&Context::load_any(load)?.valid()?, &args)?),
+        WebhookCommand::Log(args) => args.json.print(&log::log(&Context::load_any(load)?, &args)?),
+        WebhookCommand::Test(args) => args.json.print(&test::test(Context::load_any(load)?.valid()?, &args)?),
         WebhookCommand::Remove { name, change } => change.json.print(&remove::remove(load, &name, change.dry_run)?),
     }
 }

@@ -1,11 +1,11 @@
 //! `outboxd webhook remove`.
 
-use crate::cli::context::Context;
+use crate::cli::context::{self, Context};
 use crate::cli::control::{self, Session};
 use crate::cli::progress::Progress;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, maintenance};
-use crate::config::{self, LoadOptions};
+use crate::config::LoadOptions;
 use crate::control::operate::{WebhookRemoved, series};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
@@ -14,7 +14,6 @@ use outboxd_core::suggest;
 use outboxd_core::webhook::removal::{self, RemovalStep};
 
 pub(super) fn remove(load: &LoadOptions, name: &str, dry_run: bool) -> Result<WebhookRemoved, CliError> {
-    let load = &allow_no_destination(load);
     let context = &Context::load_lenient(load).and_then(maintenance::reject_during_maintenance)?;
     let (webhooks, uses_nats) = (&context.config().webhooks, context.uses_nats());
     if context.config().webhook(name).is_some() {
@@ -37,7 +36,8 @@ pub(super) fn remove(load: &LoadOptions, name: &str, dry_run: bool) -> Result<We
     // Without a valid file, nothing shows that the next daemon will start without this webhook. But the webhook of
     // `run --webhook` has no file to be deleted from.
     let is_from_flag = is_last_destination && direct::read(context.database(), removal::is_only_destination)?;
-    let is_unconfigured = config::load(load).is_ok_and(|loaded| !loaded.is_without_file() || is_from_flag);
+    let is_unconfigured =
+        context::load_without_relay(load).is_ok_and(|loaded| !loaded.is_without_file() || is_from_flag);
     let unfinished = direct::read(context.database(), |conn| {
         removal::find_removable(conn, name, is_unconfigured)?;
         removal::count_unfinished(conn, name)
@@ -56,12 +56,4 @@ impl Report for WebhookRemoved {
         let (removed, gave_up) = if *removed { ("removed", "gave up") } else { ("would remove", "give up") };
         out.line(format!("{removed} webhook {name} and {gave_up} {pending} pending and {failed} failed events"));
     }
-}
-
-/// A relay without a destination is invalid, which is what remains when the only webhook is deleted from the file. This
-/// command runs no relay, so it then loads the configuration with the relay disabled.
-fn allow_no_destination(load: &LoadOptions) -> LoadOptions {
-    let mut without_relay = load.clone();
-    without_relay.environment.push(("OUTBOXD_RELAY_ENABLED".into(), "false".into()));
-    if config::load(load).is_err() && config::load(&without_relay).is_ok() { without_relay } else { load.clone() }
 }

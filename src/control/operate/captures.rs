@@ -1,12 +1,16 @@
-//! The transactions behind `outboxd capture`.
+//! The transactions behind `outboxd capture` and `outboxd copy resync`.
 
 use std::path::Path;
+use std::time::Duration;
 
 use rusqlite::Transaction;
 
-use super::BackfillStep;
+use super::{BackfillStep, ResyncStep};
 use outboxd_core::capture::backfill::{self, BackfillKind, missed};
 use outboxd_core::capture::{self, CaptureOptions, CaptureResult, CaptureState};
+use outboxd_core::event::Millis;
+use outboxd_core::maintenance::copy::resync;
+use outboxd_core::maintenance::exclusion;
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::locks;
 
@@ -21,7 +25,13 @@ pub(super) fn add(
         return Ok(CaptureResult::skipped(&definition.table, why));
     }
     match capture::add(tx, actor, definition, dry_run) {
-        Ok(result) if !dry_run => record_missed(tx, result),
+        Ok(mut result) if !dry_run => {
+            // Unless the backlog is long, the relay gets no chance to send an event with an excluded column.
+            if let Some(begun) = result.excluded.take() {
+                result.excluded = exclusion::advance(tx, &begun.aggregate_type)?;
+            }
+            record_missed(tx, result)
+        }
         // The script for all tables has only what is missing.
         Ok(mut result) if skip_refused && result.state == CaptureState::Unchanged => {
             result.sql.clear();
@@ -52,13 +62,35 @@ pub(super) fn backfill(
     kind: BackfillKind,
     idle: bool,
 ) -> Result<BackfillStep> {
-    let is_alone = || tx.path().is_some_and(|path| !locks::is_open_elsewhere(Path::new(path)));
-    let hold = match idle {
-        false => backfill::TIME_BUDGET,
-        true if is_alone() => backfill::EXCLUSIVE_TIME_BUDGET,
-        true => backfill::IDLE_TIME_BUDGET,
-    };
-    let progress = backfill::write_chunk(tx, actor, table, kind, hold)?;
+    let progress = backfill::write_chunk(tx, actor, table, kind, time_budget(tx, idle))?;
     // Checked again, because a process that opened the database meanwhile may be waiting for the lock.
-    Ok(BackfillStep { progress, data_version: Some(backfill::data_version(tx)?), alone: is_alone() })
+    Ok(BackfillStep { progress, data_version: Some(backfill::data_version(tx)?), alone: is_alone(tx) })
+}
+
+/// Runs one transaction of a resync.
+pub(super) fn resync(
+    tx: &Transaction<'_>,
+    actor: &str,
+    table: &str,
+    id: Option<&str>,
+    idle: bool,
+    now: Millis,
+) -> Result<ResyncStep> {
+    let progress = match id {
+        None => resync::start(tx, actor, table)?,
+        Some(id) => resync::scan(tx, table, id, time_budget(tx, idle), now)?,
+    };
+    Ok(ResyncStep { progress, data_version: backfill::data_version(tx)?, alone: is_alone(tx) })
+}
+
+fn time_budget(tx: &Transaction<'_>, idle: bool) -> Duration {
+    match idle {
+        false => backfill::TIME_BUDGET,
+        true if is_alone(tx) => backfill::EXCLUSIVE_TIME_BUDGET,
+        true => backfill::IDLE_TIME_BUDGET,
+    }
+}
+
+fn is_alone(tx: &Transaction<'_>) -> bool {
+    tx.path().is_some_and(|path| !locks::is_open_elsewhere(Path::new(path)))
 }

@@ -57,9 +57,12 @@ pub fn dry_run(conn: &Connection, ids: &[i64], state: RowState) -> Result<Vec<Ro
     Ok(RowOutcome::list(operations::select_dead_letters(conn, ids)?, state, true))
 }
 
-/// Records the retry of an inbound message, and returns its row.
+/// Records the retry of an inbound message, and returns its row. Its error is left out, because that may quote the
+/// payload, and an erasure could not tell whose it is once the message is gone.
 pub(super) fn audit_retry(tx: &Transaction<'_>, actor: &str, row: RowOutcome) -> Result<RowOutcome> {
-    audit::write(tx, actor, "inbox retry", &row.id.to_string(), &format!("{}: {}", row.state, row.detail))?;
+    let has_error = matches!(row.state, RowState::Dead | RowState::Left);
+    let detail = if has_error { row.state.to_string() } else { format!("{}: {}", row.state, row.detail) };
+    audit::write(tx, actor, "inbox retry", &row.id.to_string(), &detail)?;
     Ok(row)
 }
 

@@ -8,9 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::status::PauseEnd;
 use outboxd_core::capture::backfill::BackfillProgress;
+use outboxd_core::capture::exclusion::Exclusion;
+use outboxd_core::capture::resync::ResyncProgress;
 use outboxd_core::capture::{CaptureResult, CaptureState};
 use outboxd_core::inbox::waiting::browse::WaitingId;
 use outboxd_core::inbox::waiting::operations::RetryState;
+use outboxd_core::maintenance::erase::EraseProgress;
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::removal::UnfinishedCounts;
@@ -46,9 +49,12 @@ outcomes! {
     Rows(Vec<RowOutcome>),
     Captures(Vec<CaptureResult>),
     Backfill(BackfillStep),
+    Resync(ResyncStep),
     Paused(Paused),
     Resumed(Resumed),
     Removal(RemovalProgress),
+    Exclusion(Exclusion),
+    Erase(EraseProgress),
 }
 
 impl Outcome {
@@ -56,7 +62,8 @@ impl Outcome {
         match self {
             Self::Rows(rows) => Tally::of_rows(rows).exit_code(),
             Self::Captures(tables) => Tally::of_captures(tables).exit_code(),
-            Self::Backfill(_) | Self::Paused(_) | Self::Resumed(_) | Self::Removal(_) => 0,
+            Self::Backfill(_) | Self::Resync(_) | Self::Paused(_) | Self::Resumed(_) | Self::Removal(_) => 0,
+            Self::Exclusion(_) | Self::Erase(_) => 0,
         }
     }
 }
@@ -223,6 +230,14 @@ pub struct BackfillStep {
     pub data_version: Option<i64>,
     /// Whether no other process has the database open.
     #[serde(default)]
+    pub alone: bool,
+}
+
+/// One transaction of a resync. The other fields are as in a [`BackfillStep`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResyncStep {
+    pub progress: ResyncProgress,
+    pub data_version: i64,
     pub alone: bool,
 }
 

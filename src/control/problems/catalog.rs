@@ -14,9 +14,11 @@ use crate::telemetry::shared_status::{
 };
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::table::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::maintenance::check::Level::{Fail, Warn};
 use outboxd_core::maintenance::statistics::{FileSizes, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
 use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::Condition;
 
@@ -108,6 +110,9 @@ catalog! {
     /// Tables that are declared by name are not captured.
     TablesSkipped { tables: &'a [SkippedTable] } =>
         "tables_skipped", Capture, WARN, Check::new("declared tables", Warn), Some(Warning);
+    /// A restore has taken back changes to captured tables that the stream has.
+    ResyncDue {} =>
+        "resync_due", Capture, WARN, Check::new("copies", Warn), Some(Warning);
 
     InboxDisconnected { reason: &'a str } =>
         "inbox_disconnected", Inbox, WARN, Check::probed("inbox", Warn), None;
@@ -118,6 +123,10 @@ catalog! {
     /// The count never returns to zero, so it would stay in `status` for good.
     InboxMissed { messages: u64 } =>
         "inbox_missed", Inbox, None, Check::new("inbound messages", Warn), None;
+    CopyDiverged { copy: &'a CopyStatus } =>
+        "copy_diverged", Inbox, WARN, Check::new("copied tables", Warn), None;
+    CopySourcesMixed { conflicts: &'a [SourceConflict] } =>
+        "copy_sources_mixed", Inbox, WARN, Check::new("copied tables", Warn), None;
 
     WebhookRemoved { name: &'a str, backlog: WebhookBacklog } =>
         "webhook_removed", Webhook, WARN, Check::new("webhook", Warn), None;
@@ -188,6 +197,10 @@ pub(in crate::control) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
         found.extend((inbox.counts.dead > 0).then_some(Problem::DeadLetters { inbox: inbox.counts }));
         found.extend((inbox.counts.missed > 0).then_some(Problem::InboxMissed { messages: inbox.counts.missed }));
         found.extend((config.last_reload == LastReload::Rejected).then_some(Problem::ReloadRejected { config }));
+    }
+    if let Some(copy) = facts.status.and_then(|status| status.copy.as_deref()) {
+        found.extend(copy.has_diverged().then_some(Problem::CopyDiverged { copy }));
+        found.extend(any(&copy.conflicts).map(|conflicts| Problem::CopySourcesMixed { conflicts }));
     }
     facts.webhooks.iter().for_each(|webhook| find_in_webhook(webhook, facts, &mut found));
     if facts.can_write() && facts.may_be_late() {
@@ -302,6 +315,7 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     found.extend(
         facts.skipped.iter().any(|table| table.is_named).then_some(Problem::TablesSkipped { tables: facts.skipped }),
     );
+    found.extend(facts.is_resync_due.then_some(Problem::ResyncDue {}));
     found.extend(present(&problems.capture_drift).map(|_| Problem::CaptureOutdated { problems }));
     found
         .extend(facts.status.and_then(|status| present(&status.relay.twin)).map(|host| Problem::SourceShared { host }));
@@ -600,6 +614,21 @@ impl Problem<'_> {
                     .in_doctor(capture_drift, refresh)
             }
 
+            Self::ResyncDue {} => {
+                let what = "a restore has taken back changes that copies and other readers of the stream still have";
+                let fix = format!("run `{}`", suggest!(CopyResync));
+                let both = format!("{what}; {fix}");
+                Description::new("Copies may differ from this database", &both).in_list(both).in_doctor(what, fix)
+            }
+            Self::CopyDiverged { copy } => describe_divergence(copy),
+            Self::CopySourcesMixed { conflicts } => {
+                const ADVICE: &str = "No rows are removed until you decide.";
+                let items = shortlist(conflicts.iter().map(ToString::to_string));
+                Description::new("The copy does not keep its sources apart", items.join(". "))
+                    .in_doctor("its sources are not kept apart", items.join(". "))
+                    .with_items(items, ADVICE)
+            }
+
             Self::InboxDisconnected { reason } => Description::new("The inbox is not receiving messages", reason)
                 .in_doctor(format!("the daemon is not pulling: {reason}"), "fix the cause; it retries automatically"),
             Self::InboxWaiting { events, durable, reason } => {
@@ -626,7 +655,8 @@ impl Problem<'_> {
             }
             Self::InboxMissed { messages } => Description::new(
                 format!("the stream dropped {} before delivery to the inbox", count(messages, "message")),
-                "raise the stream's limits (max_age, max_msgs, max_bytes), and have the producers replay the events",
+                "raise the stream's limits (max_age, max_msgs, max_bytes), and have the producers replay the events; a \
+                 copy needs a resync instead",
             ),
 
             Self::WebhookRemoved { name, backlog: WebhookBacklog { pending, failed, .. } } => Description::new(
@@ -646,7 +676,8 @@ impl Problem<'_> {
                     )
                 });
                 let advice = format!(
-                    "{}{delay}Events are kept and will be delivered in order. To check the endpoint, run `{}`.",
+                    "{}{delay}Events are kept and will be delivered in order. To check the endpoint with a sample \
+                     event, which an API may store, run `{}`.",
                     since(outage_since.as_deref()),
                     suggest!(WebhookTest, name)
                 );
@@ -822,6 +853,28 @@ fn changes_without_event(tables: &[String]) -> &'static str {
 /// Lists a destination's response apart from the advice, because it can be long.
 fn with_response(headline: String, response: &str, advice: String) -> Description {
     Description::new(headline, format!("{advice} ({response})")).with_items(vec![response.into()], advice)
+}
+
+fn describe_divergence(copy: &CopyStatus) -> Description {
+    let describe = |CopiedTableStatus { table, divergence, diverged_sources, .. }: &CopiedTableStatus| {
+        let sources =
+            if diverged_sources.is_empty() { String::new() } else { format!(" ({})", diverged_sources.join(", ")) };
+        divergence.as_ref().map(|why| format!("{table}{sources}: {why}"))
+    };
+    let items = Vec::from_iter(copy.tables.iter().filter_map(describe));
+    let headline =
+        format!("{} from the source", count_with(items.len() as u64, "table may differ", "tables may differ"));
+    // The source has another configuration and database.
+    let resync = format!("`{}` at the source", suggest!(CopyResync).render(&Target::default()));
+    let tables = copy.tables.iter().filter(|table| table.needs_alter).flat_map(|table| ["--table", &table.table]);
+    let fix = match copy.tables.iter().any(|table| table.needs_alter) {
+        true => format!("`{}`, and then {resync}", suggest!(CopyInit, "SOURCE", "COPY", "--alter").args(tables)),
+        false => resync,
+    };
+    let items = shortlist(items.into_iter());
+    Description::new(&headline, format!("{}. Run {fix}.", items.join("; ")))
+        .in_doctor(format!("{headline}: {}", items.join("; ")), format!("run {fix}"))
+        .with_items(items, format!("Run {fix}."))
 }
 
 fn of_tenant(name: &str, predicate: &str, reason: String) -> Description {

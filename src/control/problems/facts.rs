@@ -30,6 +30,7 @@ pub(in crate::control) struct Facts<'a> {
     /// The captured tables that need a backfill.
     pub missed: &'a [String],
     pub skipped: &'a [SkippedTable],
+    pub is_resync_due: bool,
     pub webhooks: Vec<WebhookFacts<'a>>,
 }
 
@@ -90,6 +91,7 @@ impl<'a> From<&'a Status> for Facts<'a> {
             },
             missed: &status.capture.missed,
             skipped: &status.capture.skipped,
+            is_resync_due: status.capture.resync_due,
             webhooks: status.webhooks.iter().map(WebhookFacts::from).collect(),
         }
     }

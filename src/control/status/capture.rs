@@ -17,6 +17,9 @@ pub struct CaptureStatus {
     pub missed: Vec<String>,
     /// New columns that may hold a secret.
     pub withheld: Vec<WithheldColumns>,
+    /// A restore has taken back published changes, and no `copy resync` has followed. Absent if false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub resync_due: bool,
     /// Declared tables that are not captured. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedTable>,
@@ -55,9 +58,9 @@ pub struct WithheldSettings {
 
 impl CaptureStatus {
     pub fn new(captures: &CaptureStats) -> Self {
-        let CaptureStats { missed, withheld, skipped, external } = captures.clone();
+        let CaptureStats { missed, withheld, skipped, external, is_resync_due: resync_due } = captures.clone();
         let withheld = withheld.iter().map(WithheldColumns::new).collect();
-        Self { missed: missed.into(), withheld, skipped: skipped.into(), external, log: None }
+        Self { missed: missed.into(), withheld, resync_due, skipped: skipped.into(), external, log: None }
     }
 }
 

@@ -198,6 +198,7 @@ impl<'a> Row<'a> {
             }),
             missed: &captures.missed,
             skipped: &captures.skipped,
+            is_resync_due: captures.is_resync_due,
             webhooks: webhooks.collect(),
         };
         let mut found = problems::find(&facts);

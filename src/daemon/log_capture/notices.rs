@@ -29,7 +29,8 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             }
             Notice::TakenOver => tracing::warn!(
                 %database,
-                "the change log belonged to an outbox that is gone; run `{}` to send every row",
+                "the change log belonged to an outbox that is gone, so rows that were deleted since have no event; \
+                 unless capture.backfill is set, run `{}` to send every other row",
                 suggest!(CaptureBackfill, "--missed")
             ),
             Notice::Advice(advice) => {

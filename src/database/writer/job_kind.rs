@@ -25,6 +25,8 @@ pub enum JobKind {
     Capture,
     Prune,
     Operate,
+    /// A step of an erasure, which holds the write lock no longer than retention.
+    Erase,
 }
 
 /// How long a job that nothing waits for is delayed so that it can share a transaction.
@@ -45,7 +47,8 @@ impl JobKind {
             | JobKind::Enqueue
             | JobKind::Capture
             | JobKind::Prune
-            | JobKind::Operate => false,
+            | JobKind::Operate
+            | JobKind::Erase => false,
         }
     }
 
@@ -58,7 +61,7 @@ impl JobKind {
             JobKind::Apply | JobKind::ApplyFew => WriteLockHolder::inbox,
             JobKind::Asset | JobKind::Enqueue | JobKind::Capture => WriteLockHolder::ingest,
             JobKind::Prune => WriteLockHolder::retention,
-            JobKind::Operate => WriteLockHolder::operator,
+            JobKind::Operate | JobKind::Erase => WriteLockHolder::operator,
         }
     }
 
@@ -76,7 +79,8 @@ impl JobKind {
             | JobKind::Asset
             | JobKind::Enqueue
             | JobKind::Capture
-            | JobKind::Operate => Duration::ZERO,
+            | JobKind::Operate
+            | JobKind::Erase => Duration::ZERO,
         }
     }
 
@@ -134,6 +138,8 @@ impl Durability {
             JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Webhook | JobKind::Leadership => {
                 SyncPoint::BeforeReply
             }
+            // Only the next step of the erasure depends on it.
+            JobKind::Erase => SyncPoint::BeforeReply,
             JobKind::Apply | JobKind::ApplyFew | JobKind::Asset | JobKind::Enqueue | JobKind::Operate => {
                 SyncPoint::AtCommit
             }

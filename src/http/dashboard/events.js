@@ -286,7 +286,7 @@ export function whole(root, { event: of, timeline }, tools, webhook) {
       fact("Attempts", of.attempt_count > 0 && number(of.attempt_count)),
       fact("Crashes while in flight", of.crashes > 0 && number(of.crashes)),
     ),
-    ...(of.webhooks && !webhook ? deliveries(of.webhooks, buttons) : []),
+    ...(of.webhooks && !webhook ? deliveries(of.event_id, of.webhooks, buttons) : []),
     h("h3", {}, "Timeline"),
     h(
       "ol",

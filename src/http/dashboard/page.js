@@ -6,6 +6,7 @@ import * as outbox from "./events.js";
 import { RANGES } from "./history.js";
 import * as lists from "./lists.js";
 import { overview } from "./overview.js";
+import * as requests from "./requests.js";
 import { scopedPath, tenant } from "./scope.js";
 import * as tenants from "./tenants.js";
 import * as waiting from "./waiting.js";
@@ -225,6 +226,13 @@ const views = {
     badge: (status) => failures(status).total,
     address: (status) => failures(status).address,
   },
+  requests: {
+    name: "Requests",
+    show: requests.show,
+    read: (get, options) => requests.read(get, options, known.rows),
+    // Each webhook's card leads here.
+    isHidden: () => true,
+  },
   captures: {
     name: "Captures",
     show: captures,
@@ -260,7 +268,7 @@ function route() {
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
   const options = new URLSearchParams(query);
   if (path === "failed") options.set("status", "failed");
-  if (hasTenants() && path in views) return { view: "tenants", path, options };
+  if (hasTenants() && path in views && path !== "requests") return { view: "tenants", path, options };
   return { view: path in views ? path : "overview", path, options };
 }
 

@@ -63,6 +63,15 @@ export function listAddress(webhook, status) {
 }
 
 /**
+ * Returns the address of a webhook's request log.
+ * @param {string} webhook
+ * @param {Record<string, string>} [filter]
+ */
+export function requestsAddress(webhook, filter) {
+  return `#/requests?${new URLSearchParams({ webhook, ...filter })}`;
+}
+
+/**
  * Returns the destination that is furthest behind by `field`. Its `webhook` is empty if that is the outbox itself, and
  * `others` counts the other destinations that are behind. Backlogs are not added up, because they share their events.
  * @param {Status} status
@@ -156,6 +165,8 @@ function card(webhook, tools) {
       "div",
       { class: "actions" },
       h("a", { href: listAddress(name), class: "button", "data-key": `events ${name}` }, "Events"),
+      state !== "removed" &&
+        h("a", { href: requestsAddress(name), class: "button", "data-key": `requests ${name}` }, "Requests"),
       tools && state !== "removed" && toggle,
     ),
   );
@@ -210,10 +221,11 @@ export function statusBadge({ status, filtered }) {
 
 /**
  * Returns the part of an event's details that shows its state at each webhook.
+ * @param {string} event
  * @param {Delivery[]} all
  * @param {(delivery: Delivery) => HTMLElement[]} buttons
  */
-export function deliveries(all, buttons) {
+export function deliveries(event, all, buttons) {
   const items = all.map((delivery) =>
     h(
       "li",
@@ -226,7 +238,20 @@ export function deliveries(all, buttons) {
         statusBadge(delivery),
         progress(delivery).map((line) => h("small", {}, line)),
       ),
-      h("div", { class: "actions" }, buttons(delivery)),
+      h(
+        "div",
+        { class: "actions" },
+        h(
+          "a",
+          {
+            href: requestsAddress(delivery.name, { with: event }),
+            class: "button",
+            "data-key": `requests ${delivery.name}`,
+          },
+          "Requests",
+        ),
+        buttons(delivery),
+      ),
     ),
   );
   return [h("h3", {}, "Webhooks"), h("ul", { class: "deliveries" }, items)];

@@ -149,6 +149,9 @@ impl SessionSetup<'_> {
             self.context.sink.set_position(position).await.map_err(position_error)?;
         }
         let covers_stream = stream.is_covered_by(&self.settings.inbox.filter_subjects);
+        if covers_stream && self.lacks_next(&stream, plan.start_after).await {
+            self.context.sink.report_loss();
+        }
         if plan.recreate {
             self.history.replaced = consumer.as_ref().map(|consumer| consumer.config.clone());
             match self.durable.delete().await {
@@ -221,6 +224,17 @@ impl SessionSetup<'_> {
                 () = tokio::time::sleep(limits::PROBE_INTERVAL) => {}
             }
         }
+    }
+
+    /// Returns whether the message after `seq` has been removed. A later one would show that too, but none may come.
+    async fn lacks_next(&self, stream: &StreamInfo, seq: u64) -> bool {
+        if stream.retains_until_acked() || stream.state.last_seq <= seq {
+            return false;
+        }
+        let reader = StreamReader::new(self.read_context.clone(), stream.clone());
+        stream.state.first_seq > seq + 1
+            || stream.state.messages <= stream.state.last_seq - stream.state.first_seq
+                && reader.first(seq + 1, ">").await.is_ok_and(|next| next.is_none())
     }
 
     async fn stream_info(&self) -> Result<StreamInfo, SessionEnd> {

@@ -60,6 +60,10 @@ const DIRECT_ATTEMPTS: usize = 4;
 /// Multiplies the number of attempts for a message that is expected to exist.
 const EXPECTED_MESSAGE_FACTOR: usize = 4;
 
+/// How many timeouts a search by subject tolerates. The server may have to load every block of a long stream, and keeps
+/// their indexes for the next attempt.
+const SEARCH_TIMEOUTS: u32 = 5;
+
 /// The delay between attempts, which lets a lagging replica catch up.
 const REPLICA_RETRY_DELAY: Duration = Duration::from_millis(25);
 
@@ -156,6 +160,28 @@ impl StreamReader {
         let (mut next, last) = range.into_inner();
         while next <= last {
             next = self.page(next..=last, &mut each).await?;
+        }
+        Ok(())
+    }
+
+    /// Passes every message whose subject matches `filter` to `each`, at least once and in any order.
+    pub(super) async fn scan_subjects(
+        &self,
+        filter: &str,
+        mut each: impl FnMut(StreamEntry) + Send,
+    ) -> Result<(), RequestError> {
+        let (next, last) = (self.info.state.first_seq.max(1), self.info.state.last_seq);
+        // The limit keeps a filter with few messages from getting a consumer.
+        let mut page = PageRead { next, last, filter, limit: LONG_RANGE, on_entry: &mut each };
+        let mut timeouts = 0;
+        while page.next <= last {
+            if page.limit == 0 {
+                page.limit = usize::MAX;
+            }
+            match self.read(&mut page).await {
+                Err(RequestError::Timeout { .. }) if timeouts < SEARCH_TIMEOUTS => timeouts += 1,
+                result => result?,
+            }
         }
         Ok(())
     }

@@ -14,8 +14,8 @@ use outboxd_core::webhook::types::ResultClass;
 pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookReport, now: Millis) {
     let (metrics, tenant) = (&context.metrics, context.shared_status.tenant());
     match report {
-        WebhookReport::Completed { result, elapsed, created } => {
-            let (class, text) = (result.class(), sanitize_reason(&result.describe()));
+        WebhookReport::Completed { result, class, elapsed, created } => {
+            let text = sanitize_reason(&result.describe());
             // A tenant whose requests all fail must not keep the files of others from being opened.
             if !matches!(class, ResultClass::Outage | ResultClass::Ambiguous) {
                 context.shared_status.record_progress();
@@ -27,15 +27,16 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                 }
                 match class {
                     ResultClass::Delivered => status.verdicts.accept(now),
-                    ResultClass::Rejected => status.verdicts.reject(now),
-                    ResultClass::Outage | ResultClass::Ambiguous | ResultClass::Gone => {}
+                    // The batches that one event makes fail do not point to the endpoint.
+                    ResultClass::Rejected if created.len() == 1 => status.verdicts.reject(now),
+                    ResultClass::Rejected | ResultClass::Outage | ResultClass::Ambiguous | ResultClass::Gone => {}
                 }
                 status.last_response = Some((now, text));
             });
             if is_configured.is_some() {
                 metrics.webhook_request(webhook, class, Duration::from_millis(elapsed.unsigned_abs()));
-                if let (ResultClass::Delivered, Some(created)) = (class, created) {
-                    metrics.webhook_delivered(webhook, created, now);
+                if class == ResultClass::Delivered {
+                    created.into_iter().flatten().for_each(|created| metrics.webhook_delivered(webhook, created, now));
                 }
             }
         }

@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopMonitor;
+use crate::telemetry::request_log::RequestLogs;
 use outboxd_core::event::{Millis, time};
 use outboxd_core::jetstream::types::{ConnectionState, Outage};
 
@@ -142,6 +143,7 @@ impl LiveProcessStatus {
 pub struct SharedProcessStatus {
     status: Arc<Mutex<LiveProcessStatus>>,
     loops: LoopMonitor,
+    requests: RequestLogs,
 }
 
 impl SharedProcessStatus {
@@ -158,6 +160,11 @@ impl SharedProcessStatus {
     /// Returns the monitor with which loops register their heartbeats.
     pub fn loops(&self) -> &LoopMonitor {
         &self.loops
+    }
+
+    /// Returns the recent requests of the webhooks, which all tenants share.
+    pub fn requests(&self) -> &RequestLogs {
+        &self.requests
     }
 }
 

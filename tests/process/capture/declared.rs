@@ -8,6 +8,7 @@ use rusqlite::Connection;
 use serde_json::json;
 
 use super::{World, application, eventually, last_row, open, run, run_json, s};
+use crate::support::await_status;
 
 fn execute(file: &Path, sql: &str) {
     let conn = Connection::open(file).expect("open database");
@@ -55,6 +56,64 @@ fn daemon_applies_declarations_and_leaves_other_captures_alone() {
     await_captured(&node, &["later", "manual"]);
     const TRIGGERS: &str = "SELECT count(*) FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'orders'";
     assert_eq!(application::query_i64(&file, TRIGGERS).expect("query"), 0);
+}
+
+#[test]
+fn table_that_is_declared_again_is_compared_or_has_missed_changes() {
+    for is_external in [false, true] {
+        let world = World::new();
+        let mut node = world.bare_node("shop");
+        node.init(&[]).expect("db init");
+        let file = if is_external { node.dir().join("shop.db") } else { node.database() };
+        execute(&file, "CREATE TABLE orders (id INTEGER PRIMARY KEY); CREATE TABLE users (id INTEGER PRIMARY KEY)");
+        if is_external {
+            node.set("capture.database", "shop.db");
+        }
+        node.set("capture.tables", vec!["orders", "users"]).start().expect("start daemon");
+        await_captured(&node, &["orders", "users"]);
+        let mut declare = |tables: &[&str]| {
+            node.set("capture.tables", tables.to_vec()).write_config().expect("write config");
+            run(&node, "reload --wait");
+            await_captured(&node, tables);
+            node.status().expect("a status")
+        };
+        assert!(!declare(&["users"]).to_string().contains("backfill --missed"));
+        execute(&file, "INSERT INTO orders VALUES (1)");
+        declare(&["orders", "users"]);
+        if is_external {
+            await_subjects(&world, &node, &["events.orders.1.created"]);
+        } else {
+            await_status(&node, "the report", s(60), |status| status.to_string().contains("backfill --missed"));
+            run(&node, "capture backfill --missed");
+            await_subjects(&world, &node, &["events.orders.1.snapshot"]);
+        }
+        await_status(&node, "no report", s(60), |status| !status.to_string().contains("backfill --missed"));
+    }
+}
+
+#[test]
+fn table_of_a_pattern_may_be_dropped_and_keeps_its_exclusions_when_renamed() {
+    let world = World::new();
+    let mut node = world.bare_node("shop");
+    node.init(&[]).expect("db init");
+    let file = node.database();
+    execute(&file, "CREATE TABLE users (id INTEGER PRIMARY KEY, phone); CREATE TABLE tmp (id INTEGER PRIMARY KEY)");
+    let config = "database.path = 'app.db'\nhttp.listen = ''\nnats.urls = ['URL']\n\
+        capture.tables = ['*']\n[[capture.table]]\nname = 'users'\nexclude = ['phone']";
+    std::fs::write(node.config(), config.replace("URL", &world.nats.url())).expect("write config");
+    node.spawn().and_then(|()| node.wait_until_ready()).expect("start daemon");
+    await_captured(&node, &["tmp", "users"]);
+    execute(&file, "DROP TABLE tmp; ALTER TABLE users RENAME TO members");
+    await_captured(&node, &["members", "tmp"]);
+    execute(&file, "INSERT INTO members VALUES (1, 'private')");
+    await_subjects(&world, &node, &["events.users.1.created"]);
+    assert_eq!(last_row(&node), json!({"id": 1}));
+    let status = await_status(&node, "the old name", s(60), |status| status.to_string().contains("no such table"));
+    assert!(
+        !status["problems"].to_string().contains("tmp") && !node.log().contains("ERROR"),
+        "{status}\n{}",
+        node.log()
+    );
 }
 
 #[test]

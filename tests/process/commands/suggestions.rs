@@ -6,7 +6,7 @@ use std::process::Command;
 use outboxd_lab::tenants::{FLAT, Tenants};
 
 use super::*;
-use crate::support::executable;
+use crate::support::{World, executable};
 
 const USERS: &str = "CREATE TABLE users (id INTEGER PRIMARY KEY, password TEXT)";
 
@@ -18,8 +18,8 @@ struct Shell {
 }
 
 impl Shell {
-    fn new(site: &Site, options: &'static str) -> Self {
-        let dir = site.path().join("elsewhere");
+    fn new(parent: &Path, options: &'static str) -> Self {
+        let dir = parent.join("elsewhere");
         std::fs::create_dir_all(&dir).expect("created");
         Self { dir, options }
     }
@@ -82,7 +82,7 @@ fn single_file(options: &'static str) {
     let database = node.database();
     sql(&database, USERS);
     let _receiver = start(&site, &mut node, &[database]);
-    with_and_without_daemon(&mut node, &Shell::new(&site, options));
+    with_and_without_daemon(&mut node, &Shell::new(site.path(), options));
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn advice_names_the_tenant_and_leaves_the_others_alone() {
     let site = Site::new();
     let (mut node, _tenants, _receiver) = tenants(&site);
     run(&node, "pause --webhook hook --tenant globex", 0);
-    with_and_without_daemon(&mut node, &Shell::new(&site, "--config ../saas/config.toml --tenant acme"));
+    with_and_without_daemon(&mut node, &Shell::new(site.path(), "--config ../saas/config.toml --tenant acme"));
     assert_eq!(run(&node, "resume --webhook hook --tenant globex", 0), "resumed\n");
 }
 
@@ -119,7 +119,7 @@ fn merged_output_suggests_commands_for_the_tenants_that_it_is_about() {
     let site = Site::new();
     let (mut node, tenants, _receiver) = tenants(&site);
     node.stop(TIMEOUT).unwrap();
-    let shell = Shell::new(&site, "--config ../saas/config.toml");
+    let shell = Shell::new(site.path(), "--config ../saas/config.toml");
     assert!(shell.follow("capture add users").contains("2 tenants: 2 done"));
 
     shell.outboxd("pause --webhook hook");
@@ -135,14 +135,15 @@ fn merged_output_suggests_commands_for_the_tenants_that_it_is_about() {
 
 #[test]
 fn advice_of_a_comparison_names_the_source() {
-    let site = Site::new();
-    let source = site.node("shop").database();
-    let shell = Shell::new(&site, "");
+    let world = World::new();
+    let mut shop = world.node("shop");
+    let source = shop.database();
+    let shell = Shell::new(world.path(), "");
     assert!(shell.outboxd("copy init ../shop/app.db copy.db").contains("--database ../shop/app.db`"));
     sql(&source, "CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)");
     shell.outboxd("capture add orders --database ../shop/app.db");
     assert!(shell.follow("copy compare ../shop/app.db copy.db").contains("ready to receive 1 table"));
-    let compared = shell.outboxd("copy compare ../shop/app.db copy.db");
-    let backfill = suggested(&compared).pop().expect("advice").replace("TABLE", "orders");
-    assert_eq!(shell.execute(&backfill), (true, "orders: created 1 event orders.snapshot\n".into()));
+    shop.start().expect("the daemon starts");
+    let resync = shell.follow("copy compare ../shop/app.db copy.db");
+    assert!(resync.starts_with("sent 1 row of 1 table"), "{resync}");
 }

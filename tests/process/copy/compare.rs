@@ -36,9 +36,10 @@ t: k = 'b' differs: v is x'cafe' in the source and 'cafe' in the copy
 t: k = 'd' is missing from the copy
 t: k = 'e' differs: k is 'e' in the source and 'E' in the copy
 t: k = 'z' is only in the copy
+not compared: columns of t that are not published: pin
+not compared: columns of t that only the copy has: own
 the copy differs in 1 of 1 table
-to resend the rows of a table, run `outboxd capture backfill TABLE --database ../site/app.db` on the source
-a backfill does not remove extra rows; delete them from the copy
+to make it equal, run `outboxd copy resync --database ../site/app.db`
 ";
     let output = pair.command("compare", &[]);
     assert_eq!((output.code, output.stdout.as_str()), (Some(3), expected));

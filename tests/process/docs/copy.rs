@@ -70,7 +70,7 @@ impl Shell {
 fn three_commands_make_a_live_copy() {
     const COMPARE: &str = "outboxd copy compare shop.db copy.db";
     let mut shell = Shell::new("shop.db");
-    assert_eq!(shell.run_block("--capture-from shop.db") + shell.run_block("copy init shop.db"), 3);
+    assert_eq!(shell.run_block("--capture-from shop.db") + shell.run_block("--database copy.db --copy"), 3);
     let promised = block(&page("docs/copy.md"), "console", COMPARE);
     shell.await_output(COMPARE, promised.split_once('\n').expect("output").1);
     let dashboard = shell.operator.run("outboxd dashboard --database copy.db");
@@ -83,6 +83,13 @@ fn three_commands_make_a_live_copy() {
     shell.sql("shop.db", "UPDATE orders SET note = 'late'");
     shell.await_output(COMPARE, "waiting");
     shell.operator.run("outboxd reload --database copy.db; outboxd copy init shop.db copy.db");
+    shell.await_output(COMPARE, "equal: 2 rows");
+
+    shell.sql("copy.db", "INSERT INTO customers (id) VALUES (9)");
+    shell.run_block("sent 5 rows");
+    shell.await_output(COMPARE, "equal: 2 rows");
+    shell.sql("shop.db", "ALTER TABLE orders RENAME note TO remark");
+    shell.run_block("--alter");
     shell.await_output(COMPARE, "equal: 2 rows");
 
     shell.run_block("copy schema");

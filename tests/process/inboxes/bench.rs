@@ -7,9 +7,11 @@ use crate::support::World;
 #[test]
 fn benchmark_compares_the_inbox_and_the_table_handler_with_their_baselines() {
     let world = World::new();
-    let output = world.bare_node("bench").cli(&["bench", "inbox", "--events=1200", "--rounds=1", "--json"]);
+    let arguments = ["bench", "inbox", "--events=1200", "--pending=1200", "--rounds=1", "--json"];
+    let output = world.bare_node("bench").cli(&arguments);
     let result: Value = serde_json::from_str(&output.expect("run command").ok().expect("bench")).expect("JSON");
-    for field in ["/inbox/ratio_to_raw", "/inbox/raw_grown/per_second", "/inbox/copy/ratio_to_upsert"] {
+    let copy = ["/inbox/copy/ratio_to_upsert", "/inbox/resync/ratio_to_first_copy"];
+    for field in ["/inbox/ratio_to_raw", "/inbox/raw_grown/per_second"].into_iter().chain(copy) {
         assert!(result.pointer(field).and_then(Value::as_f64).is_some(), "{field}: {result:#}");
     }
 }

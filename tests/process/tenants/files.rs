@@ -189,7 +189,8 @@ fn abandoned_wal_is_emptied_even_if_checkpoints_are_off() {
             .expect("configure");
         application.execute_batch(sql).expect(sql);
     }
-    saas.node.start().expect("daemon starts");
+    // Until the daemon answers, `status` opens the files itself, and would be taken for a replicator.
+    saas.node.write_config().and_then(|()| saas.node.spawn()).expect("daemon starts");
     saas.next_message("events");
     saas.await_closed(2);
     for name in ["events", "quiet"] {

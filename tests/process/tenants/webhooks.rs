@@ -76,6 +76,29 @@ fn requests_name_their_tenant_and_share_the_concurrency() {
 }
 
 #[test]
+fn expressions_and_the_request_log_know_the_tenant() {
+    let mut scenario = Scenario::new();
+    scenario.node.set_webhook(WEBHOOK, "filter", ":tenant <> 't0'").set_webhook(WEBHOOK, "batch", 10);
+    scenario.node.set_webhook(WEBHOOK, "path", "json_array(:tenant)");
+    scenario.start_with(3, 2);
+    let node = &scenario.node;
+    let log = |options: &[&str]| node.cli(&[&["webhook", "log", WEBHOOK], options].concat()).expect("runs").stdout;
+    eventually("both requests", TIMEOUT, || Some(log(&[])).filter(|text| text.lines().count() == 3).ok_or("fewer"));
+    await_webhook(node, WEBHOOK, "an empty backlog", |webhook| webhook["pending"] == 0);
+    let requests = scenario.receiver.requests();
+    let seen = BTreeSet::from_iter(requests.iter().map(|it| (it.header("outboxd-tenant"), it.target.as_str())));
+    assert_eq!(seen, BTreeSet::from([("t1", "/events/t1"), ("t2", "/events/t2")]));
+    let text = log(&["--tenant", "t2"]);
+    assert!(text.contains("t2-evt-000000000 +1") && !text.contains("t1"), "{text}");
+
+    let preview = ["webhook", "test", WEBHOOK, "--dry-run", "--event", "t1-evt-000000000"];
+    assert!(node.cli(&preview).expect("runs").stderr.contains("--tenant"));
+    assert!(node.cli(&preview[..4]).expect("runs").stderr.contains("--tenant NAME"), "the sample has no tenant");
+    let text = node.cli(&[&preview[..], &["--tenant", "t1"]].concat()).expect("runs").stdout;
+    assert!(text.contains("/***/t1\n"), "{text}");
+}
+
+#[test]
 fn rate_holds_for_all_tenants_and_waiting_is_no_failure() {
     let mut scenario = Scenario::new();
     scenario.node.set_webhook(WEBHOOK, "max_rate", 20);
@@ -200,6 +223,16 @@ fn resume_ends_retry_after_for_all_tenants() {
     scenario.add("later", 1);
     scenario.node.cli(&["resume", "--webhook", WEBHOOK]).expect("command runs").ok().expect("resumed");
     scenario.assert_received();
+}
+
+#[test]
+fn resume_accepts_a_tenant_that_does_not_know_the_webhook_yet() {
+    let scenario = Scenario::new();
+    scenario.add("new", 1);
+    scenario.node.write_config().expect("written");
+    let resume = |name| scenario.node.cli(&["resume", "--webhook", name]).expect("command runs").ok();
+    assert!(resume(WEBHOOK).expect("accepted").contains("was not paused"));
+    assert!(resume("misspelled").is_err());
 }
 
 #[test]

@@ -23,6 +23,9 @@ fn benchmark_reports_every_measurement_without_a_nats_server() {
     for (section, field) in [
         ("slow_receiver", "ratio_to_bare"),
         ("instant_receiver", "ratio_to_bare"),
+        ("slow_receiver_batches", "ratio_to_single"),
+        ("instant_receiver_batches", "ratio_to_single"),
+        ("memory_batches", "peak_resident_mib"),
         ("latency", "max_ms"),
         ("memory", "peak_resident_mib"),
     ] {

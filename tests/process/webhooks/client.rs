@@ -50,7 +50,7 @@ impl Fixture {
 
     fn post_at(&self, client: &HttpClient, now: i64) -> PostResult {
         let headers = vec![("Content-Type", "application/json".into())];
-        let request = WebhookRequest { id: "shop:e-1".into(), headers, body: "{}".into() };
+        let request = WebhookRequest { id: "shop:e-1".into(), headers, body: "{}".into(), ..WebhookRequest::default() };
         let result = self.runtime.block_on(client.post(request, now));
         assert!(!result.describe().contains("hunter2"), "{result:?}");
         result

@@ -77,6 +77,11 @@ fn daemon_tests_the_webhook_of_its_flag_and_keeps_the_url_to_itself() {
     assert!(text.contains("HTTP 204") && text.contains(", signed") && !text.contains("hunter2"), "{text}");
     let [sample] = &receiver.requests()[..] else { panic!("expected one request") };
     assert!(is_signed(sample, SECRET) && sample.json()["data"]["n"] == 1, "{sample:?}");
+    let event = NewEvent::asset("evt-1", "tank", 1, "Tank");
+    site.application(&node).commit(std::slice::from_ref(&event)).unwrap();
+    receiver.wait_for_requests(2, TIMEOUT).unwrap();
+    let text = node.cli(&["webhook", "test", "default", "--event", "evt-1", "--dry-run"]).unwrap().ok().unwrap();
+    assert!(text.contains(&event.payload) && !text.contains("hunter2") && receiver.requests().len() == 2, "{text}");
     receiver.always(Response::status(503));
     assert_eq!(node.cli(&["webhook", "test", "default"]).unwrap().code, Some(69));
     let misspelled = node.cli(&["webhook", "test", "defualt"]).unwrap();
@@ -94,6 +99,42 @@ fn body_expression_is_applied_to_the_given_data() {
     assert_eq!(node.cli(&["webhook", "test", "billing", "--data", "[]"]).unwrap().code, Some(2));
     node.cli(&["webhook", "test", "billing", "--data", r#"{"total": 7}"#]).unwrap().ok().unwrap();
     assert_eq!(receiver.requests().iter().map(Request::text).collect::<Vec<_>>(), ["Total: 7"]);
+}
+
+#[test]
+fn stored_event_is_previewed_without_secrets_or_sent_without_a_trace() {
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let receiver = site.webhook(&mut node, "billing");
+    let headers_file = write_file(&node, "headers", "Authorization: Bearer hunter2\n");
+    node.set_webhook("billing", "url", receiver.url() + "?key=hunter2").set_webhook("billing", "method", "PUT");
+    node.set_webhook("billing", "headers_file", headers_file).set_webhook("billing", "batch", 10);
+    node.set_webhook("billing", "path", "json_array(:aggregate_id)").set_webhook("billing", "body", ":data -> 'name'");
+    node.set_webhook("billing", "filter", ":aggregate_version = 1").set_webhook("billing", "delivered_statuses", 409);
+    node.write_config().unwrap();
+    let events = [NewEvent::asset("evt-1", "a/b", 1, "Tank"), NewEvent::asset("evt-2", "a/b", 2, "Tank")];
+    site.application(&node).commit(&events).unwrap();
+    let run = |options: &[&str]| node.cli(&[&["webhook", "test", "billing", "--event"], options].concat()).unwrap();
+
+    let text = run(&["evt-1", "--dry-run"]).ok().unwrap();
+    let start =
+        format!("PUT {}/***/a%2Fb?***\nauthorization: ***\ncontent-type: application/json\n", receiver.origin());
+    assert!(text.starts_with(&start) && text.contains("webhook-signature: ***\n"), "{text}");
+    assert!(text.ends_with("\n\n[\"Tank\"]\n") && receiver.requests().is_empty(), "{text}");
+    let preview: Value = serde_json::from_str(&run(&["evt-1", "--dry-run", "--json"]).ok().unwrap()).unwrap();
+
+    receiver.always(Response::status(409).body("exists"));
+    let text = run(&["evt-1"]).ok().unwrap();
+    assert!(text.contains("HTTP 409: exists") && text.contains("as delivered"), "{text}");
+    let [request] = &receiver.requests()[..] else { panic!("expected one request") };
+    assert_eq!((request.method.as_str(), request.target.as_str()), ("PUT", "/events/a%2Fb?key=hunter2"));
+    assert!(preview["body"] == request.text() && preview["headers"]["webhook-id"] == request.header("webhook-id"));
+    assert_eq!(crate::support::count_by_status(&node, "pending"), 2);
+
+    for (id, reason) in [("evt-2", "filter is not true for event evt-2"), ("evt-3", "there is no event \"evt-3\"")] {
+        let output = run(&[id]);
+        assert!(output.code == Some(1) && output.stderr.contains(reason), "{output:?}");
+    }
 }
 
 #[test]

@@ -198,7 +198,10 @@ def capture_from(executable):
     outboxd.assert_replicated()
     assert len(outboxd.reader.rows["issue"]) == 20
     assert [skipped["table"] for skipped in outboxd.status()["capture"]["skipped"]] == SECRET_KEYS
-    assert "passwd" in outboxd.captures()["user"]["withheld"]
+    outboxd.assert_withheld(
+        {"user.passwd", "oauth2_authorization_code.code_challenge", "push_mirror.remote_address"},
+        {"commit_status.context_hash", "public_key.content", "webauthn_credential.public_key", "user.login_name"},
+    )
     assert "is locked" not in gitea.server.log(), gitea.server.log()
 
     gitea.server.stop()

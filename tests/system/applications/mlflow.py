@@ -86,6 +86,10 @@ def capture_from(old_programs, new_programs):
     assert "logged_models" in outboxd.captures()
     assert len(outboxd.reader.rows["metrics"]) == 3 * RUNS * 11
     assert len(outboxd.reader.rows["model_versions"]) == 2 * RUNS
+    outboxd.assert_withheld(
+        {"secrets.encrypted_value", "secrets.wrapped_dek", "webhooks.secret"},
+        {"datasets.digest", "metrics.value", "params.value", "trace_info.input_tokens"},
+    )
     outboxd.assert_healthy()
 
 

@@ -95,6 +95,14 @@ class Outbox:
         listed = run(*self.command, "capture", "list", "--json", codes=(0, 1, 3))
         return {capture["table"]: capture for capture in json.loads(listed.stdout)}
 
+    def assert_withheld(self, secrets, ordinary):
+        """Each argument is a set of `table.column`. `ordinary` has columns whose names resemble those of secrets."""
+        captures = self.captures()
+        withheld = {f"{table}.{column}" for table, capture in captures.items() for column in capture["withheld"]}
+        existing = {f"{table}.{column}" for table in self.tables() & captures.keys() for column in self.columns(table)}
+        assert secrets <= withheld, f"published: {sorted(secrets - withheld)}"
+        assert ordinary <= existing - withheld, f"not published: {sorted(ordinary - (existing - withheld))}"
+
     def query(self, sql, *parameters):
         with self._connected():
             return self._connection.execute(sql, parameters).fetchall()
@@ -171,7 +179,8 @@ class Outbox:
     def assert_healthy(self):
         """Neither `status` nor `doctor` reports a fault, and the file is intact."""
         self.cli("status")
-        troubles = self.status()["troubles"]
+        # The forecast for the disk depends on what else is being written to it, such as a build.
+        troubles = [trouble for trouble in self.status()["troubles"] if trouble["kind"] != "disk_filling"]
         assert not troubles, troubles
         # Exit code 3 means warnings, such as those about secrets.
         self.cli("doctor", codes=(0, 3))

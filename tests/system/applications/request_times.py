@@ -1,5 +1,6 @@
 """Measures the requests of an application with and without a capture from another file."""
 
+import shutil
 import statistics
 from pathlib import Path
 
@@ -48,6 +49,8 @@ def compare_requests(name, create, skipped=()):
     _, wal, captured = (variant.application for variant in variants)
     with connect(wal.database) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
+    # The daemon becomes the owner of the application's file, and then creates its own.
+    shutil.chown(Path.cwd(), Path(captured.database).stat().st_uid)
     outboxd = ExternalOutbox(captured.database, skipped)
     outboxd.daemon.start()
     for variant in variants:

@@ -171,6 +171,10 @@ def capture_from(programs, *upgrades):
     assert "No changes detected" in run(*site.manage, "makemigrations", "--check").stdout
     outboxd.assert_replicated()
     assert "Größe captured-0" in {page["title"] for page in outboxd.reader.rows["wagtailcore_page"].values()}
+    outboxd.assert_withheld(
+        {"auth_user.password", "wagtailcore_apitoken.key_hash"},
+        {"wagtailcore_apitoken.name", "wagtailcore_page.translation_key", "wagtailimages_image.file_hash"},
+    )
     outboxd.assert_healthy()
 
 

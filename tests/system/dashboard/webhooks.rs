@@ -86,6 +86,30 @@ fn operator_retries_and_replays_at_one_webhook() {
 }
 
 #[test]
+fn request_log_shows_responses_as_text_and_leads_to_their_events() {
+    let fixture = Fixture::new();
+    let browser = &fixture.browser;
+    browser.await_text("HTTP 204");
+    browser.run("document.querySelector('[data-key=\"requests billing\"]').click()");
+    browser.await_text("Requests to webhook billing");
+    browser.await_text("rejected HTTP 422");
+    browser.await_text(MARKUP);
+    assert_eq!(browser.run("return document.getElementById('injected')"), serde_json::Value::Null);
+    browser.run("document.querySelector('tbody a').click()");
+    browser.await_text("Show all destinations");
+
+    fixture.open("events?event=evt-2");
+    browser.await_text("crm published");
+    browser.run("document.querySelector('[data-key=\"requests crm\"]').click()");
+    browser.await_text("The latest requests with event evt-2");
+    assert_eq!(browser.run("return document.querySelectorAll('dialog[open], tbody tr').length"), 1);
+    browser.await_text("delivered HTTP 204");
+    browser.run("document.querySelector('[data-key=\"requests Failed\"]').click()");
+    browser.await_text("No such requests.");
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
 fn operator_pauses_discards_and_resumes_at_one_webhook() {
     let fixture = Fixture::new();
     let Fixture { browser, node, billing, crm, site, .. } = &fixture;
@@ -146,6 +170,11 @@ fn operator_sends_the_events_that_wait_for_a_retry() {
 #[test]
 fn views_of_webhooks_are_accessible_and_fit_a_phone() {
     let fixture = Fixture::new();
-    let views = [("", "Last response"), ("failed?webhook=billing", "Outbox"), ("events?event=evt-1", "Timeline")];
+    let views = [
+        ("", "Last response"),
+        ("failed?webhook=billing", "Outbox"),
+        ("events?event=evt-1", "Timeline"),
+        ("requests?webhook=billing", "HTTP 422"),
+    ];
     assert_accessible(&fixture.browser, &fixture.address, &views);
 }

@@ -39,6 +39,20 @@ pub fn mark(tx: &Transaction<'_>, table: &str, from: Option<Millis>) -> Result<(
     super::clear_cursor(tx, table)
 }
 
+/// Records that a capture ends now. The record shows only if its aggregate type is captured again. It begins
+/// with the `earlier` gap, if that was not repaired.
+pub(in crate::capture) fn mark_for_next_capture(
+    tx: &Transaction<'_>,
+    aggregate_type: &str,
+    earlier: Option<&MissedChanges>,
+) -> Result<()> {
+    const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value)
+        SELECT 'missed ' || ?1, json_object('from', iif(?2, ?3, now), 'to', now)
+        FROM (SELECT CAST(unixepoch('subsec') * 1000 AS INTEGER) AS now)";
+    let values = (aggregate_type, earlier.is_some(), earlier.and_then(|gap| gap.from));
+    tx.execute_cached(SQL, values).map(drop).step("record the end of a capture")
+}
+
 /// Returns the statement with which a migration that creates the triggers of `table` records missed changes. If the
 /// table has a capture and rows already, it was rebuilt without events. SQLite 3.35 can run it.
 pub(in crate::capture) fn statement(table: &str, aggregate_type: &str) -> String {

@@ -14,7 +14,9 @@ use crate::capture::external::report;
 use crate::capture::installed::InstalledTriggers;
 use crate::capture::spec::{CaptureSpec, contains};
 use crate::capture::triggers::TriggerPlan;
-use crate::capture::{CaptureResult, CaptureState, capture_of, install, record, sidecar, split_rejection, table};
+use crate::capture::{
+    CaptureResult, CaptureState, capture_of, exclusion, install, record, sidecar, split_rejection, table,
+};
 use crate::outbox::audit;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
@@ -46,9 +48,9 @@ impl Differences {
         for (name, spec) in recorded {
             let current =
                 if contains(&existing, &name) { name.clone() } else { InstalledTriggers::read(conn, &name)?.table };
-            match (spec.declared, declarations.options_of(&current)) {
+            match (&spec.declared, declarations.options_of_captured(&current, &spec)) {
                 (Some(_), None) => differences.tables.push(name),
-                (Some(applied), Some(declared)) if *applied != declared => {}
+                (Some(applied), Some(declared)) if **applied != declared => {}
                 _ => settled.push(current),
             }
         }
@@ -131,13 +133,17 @@ fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result
 pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, name: &str) -> Result<CaptureResult> {
     let record = record::find(tx, name)?;
     let Some(Replacement { existing, spec, plan }) = prepare_or_remove(tx, declarations, name)? else {
-        if record.is_some_and(|(_, spec)| spec.declared.is_some()) {
-            return crate::capture::remove(tx, actor, name, false, false);
+        if let Some((_, spec)) = record.filter(|(_, spec)| spec.declared.is_some()) {
+            let earlier = backfill::missed::list(tx)?.into_iter().find(|missed| missed.table == name);
+            let removed = crate::capture::remove(tx, actor, name, false, false)?;
+            backfill::missed::mark_for_next_capture(tx, &spec.aggregate_type, earlier.as_ref())?;
+            return Ok(removed);
         }
         return Ok(CaptureResult::new(name, name, CaptureState::Unchanged, String::new()));
     };
     let has_missed = existing.as_ref().map_or(Ok(false), |drift| drift.has_missed_changes(tx))?;
     install::install(tx, existing.as_ref(), &spec, &plan)?;
+    existing.iter().try_for_each(|drift| exclusion::begin(tx, &drift.spec, &spec))?;
     audit::write(tx, actor, "capture add", &plan.table, &spec.to_json())?;
     if has_missed || existing.is_none() && (declarations.backfill || Survey::is_new(Survey::read(tx)?.as_ref(), name)) {
         schema::meta_set(tx, &format!("{OWED}{}", plan.table), 1)?;
@@ -157,6 +163,10 @@ pub fn owed_backfill(conn: &Connection) -> Result<Option<String>> {
     const SQL: &str =
         "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key GLOB ?1 || '*' LIMIT 1";
     conn.fetch_optional(SQL, [OWED], |row| row.get(0)).step(STEP)
+}
+
+pub(in crate::capture) fn is_backfill_owed(conn: &Connection, table: &str) -> Result<bool> {
+    Ok(schema::meta_get(conn, &format!("{OWED}{table}"))?.is_some())
 }
 
 /// Writes the next events of an [`owed_backfill`]. One that cannot go on is left to the operator, as missed changes.

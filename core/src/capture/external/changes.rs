@@ -11,6 +11,7 @@ use rusqlite::Connection;
 use super::layout::{self, Entry, Layout};
 use super::log::{self, FIRST_VALUE, Position, STEP};
 use super::row::{self, Row, Value};
+use super::store::HiddenColumns;
 use crate::capture::Image;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
@@ -39,6 +40,8 @@ pub(super) struct Change {
     pub(super) at: Millis,
     /// Identifies the log row.
     pub(super) origin: u64,
+    /// The `headers_json` of its event, if a table handler has made the change.
+    pub(super) headers: Option<String>,
 }
 
 /// The changes in consecutive rows of the log.
@@ -51,6 +54,7 @@ pub(crate) struct Changes {
     pub(crate) is_complete: bool,
     /// One of them is missing, or is from triggers that the outbox does not know.
     pub(super) has_gap: bool,
+    pub(crate) hidden: HiddenColumns,
 }
 
 /// A row of the log.
@@ -58,16 +62,19 @@ struct Logged {
     seq: i64,
     at: f64,
     replaced: Vec<i64>,
+    headers: Option<String>,
     values: Vec<Value>,
 }
 
 impl Logged {
     fn read(row: &rusqlite::Row<'_>, width: usize) -> rusqlite::Result<Self> {
-        let replaced =
-            row.get_ref(3)?.as_str().unwrap_or_default().split(',').filter_map(|seq| seq.parse().ok()).collect();
+        let note = row.get_ref(3)?.as_str().unwrap_or_default();
+        let (replaced, headers) = note.split_once(log::HEADERS).map_or((note, None), |(list, json)| (list, Some(json)));
+        let (replaced, headers) =
+            (replaced.split(',').filter_map(|seq| seq.parse().ok()).collect(), headers.map(String::from));
         let values =
             (FIRST_VALUE..FIRST_VALUE + width).map_while(|index| row.get_ref(index).ok()).map(Value::from).collect();
-        Ok(Self { seq: row.get(0)?, at: row.get(2).unwrap_or(UNIX_EPOCH_DAY), replaced, values })
+        Ok(Self { seq: row.get(0)?, at: row.get(2).unwrap_or(UNIX_EPOCH_DAY), replaced, headers, values })
     }
 
     fn key(&self, layout: &Layout) -> &[Value] {
@@ -124,9 +131,11 @@ impl Changes {
     fn add(&mut self, conn: &Connection, layout: &Arc<Layout>, entry: Entry, logged: Logged) -> rusqlite::Result<()> {
         let at = ((logged.at - UNIX_EPOCH_DAY) * 86_400_000.0).round() as Millis;
         let origin = (self.position.fingerprint ^ self.position.log).cast_unsigned();
+        let headers = logged.headers.clone();
         let mut push = |operation, values, before| {
             // A row whose key is NULL has no events.
-            let change = |row| Change { layout: layout.clone(), operation, row, before, at, origin };
+            let change =
+                |row| Change { layout: layout.clone(), operation, row, before, at, origin, headers: headers.clone() };
             self.changes.extend(Row::new(layout, values).map(change));
         };
         if entry == Entry::Deleted {

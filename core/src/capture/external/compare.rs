@@ -18,6 +18,7 @@ use super::layout::{Layout, logged_columns};
 use super::row::{self, Row, Value};
 use super::store::{Record, State};
 use crate::capture::backfill::{self, CursorValue};
+use crate::capture::resync::Scan;
 use crate::capture::table;
 use crate::capture::triggers::{TriggerPlan, column};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -39,6 +40,9 @@ pub(crate) struct Comparison {
     pub(super) differing: EventKind,
     /// The event for every row, in a backfill.
     pub(super) backfill: Option<EventKind>,
+    /// Every row also gets an event of this resync.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) resync: Option<Scan>,
     /// False if the table is compared only because another part of the schema has changed.
     pub(crate) is_urgent: bool,
     /// Such a comparison follows this one.
@@ -92,6 +96,7 @@ impl Comparison {
             unknown: Some(EventKind::Created),
             differing: EventKind::Updated,
             backfill: None,
+            resync: None,
             is_urgent: true,
             is_repeated: false,
             findings: Findings::default(),
@@ -120,6 +125,7 @@ impl Comparison {
             unknown: unfinished.unknown.or(has_gap.then_some(EventKind::Snapshot)),
             differing: if unfinished.differing == EventKind::Snapshot { EventKind::Snapshot } else { self.differing },
             backfill: self.backfill.or(unfinished.backfill),
+            resync: self.resync.or_else(|| unfinished.resync.clone()),
             findings: Findings { rows: 0, ..unfinished.findings },
             ..self
         }
@@ -305,7 +311,7 @@ impl Scanner {
                     .zip(values(layout.width()).inspect(|value| bytes += value.as_bytes().map_or(0, <[u8]>::len))),
             );
             let stored = known.get(&id)?;
-            let is_certain = comparison.backfill.is_none() && !changed.contains(&id[..]);
+            let is_certain = comparison.backfill.is_none() && comparison.resync.is_none() && !changed.contains(&id[..]);
             if stored != Some(hash) || !is_certain {
                 let needs_event = stored.is_some() || comparison.unknown.is_some() || !is_certain;
                 let kept = if needs_event { layout.width() } else { layout.key_len() };

@@ -11,6 +11,8 @@ use super::row::{Row, Value, digest, is_absent, push_hex, text};
 use crate::capture::Image;
 use crate::event::{Millis, time};
 use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
+use crate::outbox::reconcile::RECONCILED_KEY;
+use crate::sqlite::statements::CachedStatements;
 
 /// The largest integer that every JSON parser reads exactly.
 const MAX_EXACT: i64 = (1 << 53) - 1;
@@ -39,6 +41,8 @@ impl EventKind {
 /// An event without its version.
 pub(super) struct Draft<'a> {
     pub(super) layout: &'a Layout,
+    /// The columns of the layout that the event omits.
+    pub(super) hidden: &'a [String],
     pub(super) kind: EventKind,
     pub(super) row: &'a Row,
     /// The row before an update, if it is known.
@@ -46,6 +50,8 @@ pub(super) struct Draft<'a> {
     pub(super) at: Millis,
     /// Determines the event id together with `at` and the row, so a change that is read again keeps its id.
     pub(super) origin: u64,
+    /// The value of `headers_json`.
+    pub(super) headers: Option<&'a str>,
 }
 
 /// The statements that insert events in one transaction.
@@ -54,6 +60,9 @@ pub(super) struct EventWriter<'a> {
     count: CachedStatement<'a>,
     insert: CachedStatement<'a>,
     payload: Vec<u8>,
+    /// Changes when a restored outbox is reconciled with the stream. That raises the versions, so the stream would refuse
+    /// a change that is read again under the id of its first event.
+    salt: u64,
 }
 
 impl<'a> EventWriter<'a> {
@@ -65,8 +74,11 @@ impl<'a> EventWriter<'a> {
         const COUNT: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
             ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version";
         const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
-            event_type, schema_version, payload_json) VALUES (?1, ?2, ?3, ?4, ?5, 1, ?6)";
+            event_type, schema_version, payload_json, headers_json) VALUES (?1, ?2, ?3, ?4, ?5, 1, ?6, ?7)";
+        const RECONCILED: &str = "SELECT value FROM outboxd_meta WHERE key = ?1";
+        let reconciled: Option<String> = tx.fetch_optional(RECONCILED, [RECONCILED_KEY], |row| row.get(0))?;
         Ok(Self {
+            salt: reconciled.map_or(0, |position| digest(0, position.as_bytes())),
             last_version: tx.prepare_cached(LAST_VERSION)?,
             count: tx.prepare_cached(COUNT)?,
             insert: tx.prepare_cached(INSERT)?,
@@ -80,18 +92,20 @@ impl<'a> EventWriter<'a> {
             .last_version
             .query_row((aggregate_type, &id, MAX_VERSION, MAX_FOLLOWED_VERSION), |row| row.get::<_, i64>(0))?;
         self.count.execute((aggregate_type, &id, version))?;
-        let (event_id, event_type) = (event.id(), format!("{aggregate_type}.{}", event.kind.as_str()));
+        let (event_id, event_type) = (event.id(self.salt), format!("{aggregate_type}.{}", event.kind.as_str()));
         self.payload.clear();
         event.write_envelope(&event_id, &event_type, version, &mut self.payload);
-        self.insert.execute((event_id, aggregate_type, &id, version, event_type, text(&self.payload))).map(drop)
+        self.insert
+            .execute((event_id, aggregate_type, &id, version, event_type, text(&self.payload), event.headers))
+            .map(drop)
     }
 }
 
 impl Draft<'_> {
     /// Returns a UUID of version 7.
-    fn id(&self) -> String {
+    fn id(&self, salt: u64) -> String {
         // One statement can delete and create rows with one id, such as `x'ab'` and `'ab'`.
-        let seed = self.origin ^ self.layout.id.cast_unsigned() ^ u64::from(self.kind == EventKind::Deleted);
+        let seed = self.origin ^ salt ^ self.layout.id.cast_unsigned() ^ u64::from(self.kind == EventKind::Deleted);
         let [high, low] = [seed, !seed].map(|seed| u128::from(digest(seed, &self.row.id)));
         let mut random = [0; 10];
         random.copy_from_slice(&(high << 64 | low).to_le_bytes()[3..13]);
@@ -157,7 +171,7 @@ impl Draft<'_> {
         let is_key_only = is_key_only || self.layout.image() == Image::Key;
         let (key, all) = if is_key_only { (0..self.layout.key_len(), &[][..]) } else { (0..0, self.layout.order()) };
         let columns = key.chain(all.iter().copied()).filter_map(|index| Some((index, values.get(index)?.get())));
-        columns.filter(|(_, value)| !is_absent(*value))
+        columns.filter(|(index, value)| !is_absent(*value) && !self.hidden.contains(self.layout.label(*index)))
     }
 
     fn push_object<'a>(

@@ -10,8 +10,9 @@ use super::event::{Draft, EventKind, EventWriter};
 use super::layout::Layout;
 use super::plan::{Notice, Revision};
 use super::row::{self, Row, Value};
-use super::store::{self, Cursor, Record, Source, WRITE};
+use super::store::{self, Cursor, HiddenColumns, Record, Source, WRITE};
 use crate::capture::declared::Survey;
+use crate::capture::resync::Scan;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
@@ -87,7 +88,7 @@ impl Job {
                 cursor.planned = cursor.revision;
             }
             Work::Batch(changes, chunk, now) => {
-                let mut batch = Batch::new(tx).step(WRITE)?;
+                let mut batch = Batch::new(tx, &changes.hidden).step(WRITE)?;
                 changes.changes.iter().try_for_each(|change| batch.apply(change))?;
                 if let Some(chunk) = chunk {
                     notices.extend(batch.compare(chunk, *now, &mut cursor)?);
@@ -121,22 +122,24 @@ struct Target {
 struct Batch<'a> {
     tx: &'a Transaction<'a>,
     events: EventWriter<'a>,
+    hidden: &'a HiddenColumns,
     find: CachedStatement<'a>,
     save: CachedStatement<'a>,
     delete: CachedStatement<'a>,
-    /// By aggregate type. `None` for a capture that has been removed.
+    /// By aggregate type. `None` for a capture that has ended.
     targets: HashMap<&'a str, Option<Target>>,
     /// By how much the number of hashes of each capture has grown.
     growth: HashMap<i64, i64>,
 }
 
 impl<'a> Batch<'a> {
-    fn new(tx: &'a Transaction<'a>) -> rusqlite::Result<Self> {
+    fn new(tx: &'a Transaction<'a>, hidden: &'a HiddenColumns) -> rusqlite::Result<Self> {
         const SAVE: &str = "INSERT INTO outboxd_log_rows (capture, id, hash, layout, key) VALUES (?1, ?2, ?3, ?4, ?5)
             ON CONFLICT DO UPDATE SET hash = excluded.hash, layout = excluded.layout, key = excluded.key";
         Ok(Self {
             tx,
             events: EventWriter::new(tx)?,
+            hidden,
             find: tx.prepare_cached("SELECT hash FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?,
             save: tx.prepare_cached(SAVE)?,
             delete: tx.prepare_cached("DELETE FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?,
@@ -149,12 +152,18 @@ impl<'a> Batch<'a> {
         if let Some(target) = self.targets.get(aggregate_type) {
             return Ok(*target);
         }
-        let target = store::find(self.tx, aggregate_type)?.map(|(id, comparison)| Target {
-            id,
-            is_baseline: comparison.is_some_and(|comparison| comparison.is_baseline()),
-        });
+        let target = match store::find(self.tx, aggregate_type)? {
+            Some((id, comparison)) if !store::record(self.tx, id)?.is_undeclared => {
+                Some(Target { id, is_baseline: comparison.is_some_and(|comparison| comparison.is_baseline()) })
+            }
+            Some(_) | None => None,
+        };
         self.targets.insert(aggregate_type, target);
         Ok(target)
+    }
+
+    fn hidden(&self, layout: &Layout) -> &'a [String] {
+        self.hidden.get(layout.aggregate_type()).map_or(&[], Vec::as_slice)
     }
 
     /// Stores the hash of a row, and returns the previous one.
@@ -177,7 +186,7 @@ impl<'a> Batch<'a> {
     }
 
     fn apply(&mut self, change: &'a Change) -> Result<()> {
-        let Change { layout, operation, row, at, origin, .. } = change;
+        let Change { layout, operation, row, at, origin, headers, .. } = change;
         let Some(Target { id, is_baseline }) = self.target(layout.aggregate_type())? else { return Ok(()) };
         let kind = if *operation == Operation::Delete {
             self.forget(id, row)?;
@@ -193,7 +202,16 @@ impl<'a> Batch<'a> {
         };
         let before = change.before.as_deref().filter(|_| kind == EventKind::Updated);
         self.events
-            .write(&Draft { layout, kind, row, before, at: *at, origin: *origin })
+            .write(&Draft {
+                layout,
+                hidden: self.hidden(layout),
+                kind,
+                row,
+                before,
+                at: *at,
+                origin: *origin,
+                headers: headers.as_deref(),
+            })
             .step("write the event of a change")
     }
 
@@ -209,6 +227,7 @@ impl<'a> Batch<'a> {
             return Ok(None);
         }
         store::save_comparison(self.tx, *capture, comparison.is_repeated.then(Comparison::in_background).as_ref())?;
+        comparison.resync.iter().try_for_each(|resync| resync.finish(self.tx, layout.aggregate_type()))?;
         if comparison.backfill.is_some() {
             let record = Record { has_missed: false, ..store::record(self.tx, *capture)? };
             store::save_record(self.tx, Some(*capture), &record)?;
@@ -226,20 +245,41 @@ impl<'a> Batch<'a> {
                 // The image or the table's name may have changed since the row's last event.
                 let layout = if former.has_key_of(layout) { layout } else { former };
                 self.events
-                    .write(&Draft { layout, kind: EventKind::Deleted, row, before: None, at, origin })
+                    .write(&Draft {
+                        layout,
+                        hidden: &[],
+                        kind: EventKind::Deleted,
+                        row,
+                        before: None,
+                        at,
+                        origin,
+                        headers: None,
+                    })
                     .step(STEP)?;
                 comparison.findings.count(EventKind::Deleted);
             }
         }
+        let resync_headers = comparison.resync.as_ref().map(Scan::headers);
         for row in &chunk.rows {
             let differing = match self.remember(*capture, layout, row)? {
                 None => comparison.unknown,
                 Some(hash) => (hash != row.hash).then_some(comparison.differing),
             };
-            let Some(kind) = comparison.backfill.or(differing) else { continue };
-            let before = (kind == EventKind::Snapshot || comparison.backfill.is_some()).then_some(&row.values[..]);
-            self.events.write(&Draft { layout, kind, row, before, at, origin }).step(STEP)?;
-            comparison.findings.count(kind);
+            let hidden = self.hidden(layout);
+            if let Some(kind) = comparison.backfill.or(differing) {
+                let before = (kind == EventKind::Snapshot || comparison.backfill.is_some()).then_some(&row.values[..]);
+                self.events
+                    .write(&Draft { layout, hidden, kind, row, before, at, origin, headers: None })
+                    .step(STEP)?;
+                comparison.findings.count(kind);
+            }
+            // Webhooks skip this event, so it does not replace the one above.
+            if let Some(resync) = &mut comparison.resync {
+                let (kind, before, headers) = (EventKind::Snapshot, Some(&row.values[..]), resync_headers.as_deref());
+                let origin = row::digest(origin, resync.id.as_bytes());
+                self.events.write(&Draft { layout, hidden, kind, row, before, at, origin, headers }).step(STEP)?;
+                resync.end.rows += 1;
+            }
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::row::digest;
+use crate::capture::resync::Start;
 use crate::capture::triggers::{Image, TriggerPlan};
 
 /// Why a row was logged. It is the low bits of `op`.
@@ -105,9 +106,20 @@ impl Layout {
         &self.definition.aggregate_type
     }
 
+    /// Returns the names that its events have.
+    pub(super) fn names(&self) -> Start {
+        let Definition { table, labels, key_len, order, .. } = &self.definition;
+        let columns = order.iter().map(|index| labels[*index].clone()).collect();
+        Start { table: table.clone(), key: labels[..*key_len].into(), columns }
+    }
+
     /// Returns the number of logged values.
     pub(super) fn width(&self) -> usize {
         self.definition.labels.len()
+    }
+
+    pub(super) fn label(&self, index: usize) -> &String {
+        &self.definition.labels[index]
     }
 
     pub(super) fn key_len(&self) -> usize {

@@ -24,6 +24,9 @@ pub(super) const FIRST_VALUE: usize = 4;
 /// The `op` of the marker, whose values are its [`Marker`] and its fingerprint.
 const MARKER_OP: i64 = 0;
 
+/// In `replaced`, it separates the list from the headers of the row's event.
+pub(super) const HEADERS: &str = ",;";
+
 /// The last row that has been read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
@@ -90,6 +93,17 @@ fn read_marker(conn: &Connection) -> Result<Option<(Marker, Position)>> {
     };
     let first = conn.fetch_optional("SELECT seq, op, v1, v2 FROM outboxd_changes ORDER BY seq LIMIT 1", [], read);
     Ok(first.step(STEP)?.flatten().map(|(position, marker)| (marker, position)))
+}
+
+/// Returns the `seq` of the last row.
+pub(crate) fn end(conn: &Connection) -> Result<i64> {
+    conn.fetch_one("SELECT coalesce(max(seq), 0) FROM outboxd_changes", [], |row| row.get(0)).step(STEP)
+}
+
+/// Gives `headers_json` to the events of the rows after `after`, in the transaction that has logged them.
+pub(crate) fn set_headers(tx: &Transaction<'_>, after: i64, headers: &str) -> Result<()> {
+    const SQL: &str = "UPDATE outboxd_changes SET replaced = coalesce(replaced, '') || ?2 || ?3 WHERE seq > ?1";
+    tx.execute_cached(SQL, (after, HEADERS, headers)).step(WRITE).map(drop)
 }
 
 pub(crate) fn exists(conn: &Connection) -> Result<bool> {

@@ -188,8 +188,8 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// Returns the record of a table: the one of its name, or that of a table which is gone and has left it its triggers
-    /// or its aggregate type.
+    /// Returns the record of a table: the one of its name, or that of a table which is gone or undeclared and has left
+    /// it its triggers or its aggregate type.
     fn previous(&self, name: &str, options: &CaptureOptions) -> Option<(i64, &'a Record)> {
         let find = |matches: &dyn Fn(&Record) -> bool| {
             self.unmatched
@@ -199,11 +199,12 @@ impl<'a> Planner<'a> {
                 .min_by_key(|(id, _)| *id)
         };
         let is_gone = |record: &Record| !contains(self.tables, &record.table);
+        let has_left = |record: &Record| is_gone(record) || self.given.declarations.options_of(&record.table).is_none();
         let has_triggers = |record: &Record| self.schema.of(name).has_trigger(&triggers::name("insert", &record.table));
         let aggregate_type = options.aggregate_type.as_deref().unwrap_or(name);
         find(&|record| record.table.eq_ignore_ascii_case(name))
             .or_else(|| find(&|record| is_gone(record) && has_triggers(record)))
-            .or_else(|| find(&|record| is_gone(record) && record.spec.aggregate_type == aggregate_type))
+            .or_else(|| find(&|record| has_left(record) && record.spec.aggregate_type == aggregate_type))
     }
 
     fn add(&mut self, name: &str, options: &CaptureOptions) -> Result<()> {
@@ -255,7 +256,13 @@ impl<'a> Planner<'a> {
     ) -> Result<Option<(CaptureSpec, TriggerPlan)>> {
         match split_rejection(self.resolve(name, options, previous))? {
             Ok(resolved) => return Ok(Some(resolved)),
-            Err(reason) => self.skipped.push(self.given.declarations.skip(name, reason)),
+            Err(reason) => {
+                let mut skipped = self.given.declarations.skip(name, reason);
+                // Consumers take the events of a renamed table for those of this one.
+                skipped.is_named |=
+                    self.state.records.values().any(|other| other.spec.aggregate_type == name && other.table != name);
+                self.skipped.push(skipped);
+            }
         }
         match previous.and_then(|spec| spec.declared.as_deref()) {
             Some(applied) if applied != options => Ok(split_rejection(self.resolve(name, applied, previous))?.ok()),
@@ -322,14 +329,16 @@ impl<'a> Planner<'a> {
         }
         let (id, former) = previous.unzip();
         // An attempt that has failed has announced nothing.
-        self.announce(table, former.filter(|former| former.has_begun), &spec, needs_triggers);
+        self.announce(table, former.filter(|former| former.has_begun && !former.is_undeclared), &spec, needs_triggers);
+        let had_earlier_capture = self.given.is_takeover && objects.is_captured();
         let record = Record {
             table: table.clone(),
             spec,
             layout: layout.id,
             definition: self.schema.definition(table).filter(|_| !needs_triggers),
             has_begun: former.is_some_and(|former| former.has_begun),
-            has_missed: former.map_or(self.given.is_takeover && objects.is_captured(), |former| former.has_missed),
+            has_missed: former.map_or(had_earlier_capture, |former| former.has_missed),
+            is_undeclared: false,
         };
         let comparison = match previous {
             None => Some(self.first_comparison(table)),
@@ -387,13 +396,18 @@ impl<'a> Planner<'a> {
 
     fn finish(mut self, own: &Connection) -> Result<Plan> {
         for (id, record) in std::mem::take(&mut self.unmatched) {
-            // A table that was dropped may come back, and is then compared with what it had.
-            let has_state =
-                store::known_rows(own, id)? > 0 || !record.spec.exclude.is_empty() || !record.spec.withheld.is_empty();
-            if has_state && self.given.declarations.options_of(&record.table).is_some() {
-                self.keep(id, Record { definition: None, ..record.clone() });
+            // A table may come back or be declared again, and is then compared with what it had.
+            let has_state = store::known_rows(own, id)? > 0
+                || !record.spec.exclude.is_empty()
+                || !record.spec.withheld.is_empty()
+                || record.has_begun && contains(self.tables, &record.table);
+            let is_undeclared = self.given.declarations.options_of(&record.table).is_none();
+            if has_state {
+                self.keep(id, Record { definition: None, is_undeclared, ..record.clone() });
             } else {
                 self.removed.push(id);
+            }
+            if !record.is_undeclared && (is_undeclared || !has_state) {
                 self.notices.push(Notice::Removed { table: record.table.clone() });
             }
         }

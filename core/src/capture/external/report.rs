@@ -17,7 +17,9 @@ use crate::capture::backfill::position::{BackfillPosition, BackfillRows};
 use crate::capture::backfill::{BackfillKind, BackfillProgress};
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
 use crate::capture::published::PublishedTable;
-use crate::capture::{CaptureInfo, split_rejection, table};
+use crate::capture::resync::{Scan, Start};
+use crate::capture::spec::CaptureSpec;
+use crate::capture::{CaptureInfo, split_rejection, table, warnings};
 use crate::outbox::audit;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
@@ -173,6 +175,29 @@ impl Report {
             .map(|record| (record.table.clone(), record.spec.to_json()))
     }
 
+    /// Returns each captured table with its options.
+    pub(in crate::capture) fn specs(&self) -> Vec<(String, CaptureSpec)> {
+        let captured = self.records().filter(|record| record.definition.is_some());
+        captured.map(|record| (record.table.clone(), record.spec.clone())).collect()
+    }
+
+    /// Ends the scan of an earlier resync, and returns the table's options and the names in its events.
+    pub(in crate::capture) fn start_resync(&self, tx: &Transaction<'_>, table: &str) -> Result<(CaptureSpec, Start)> {
+        let (id, record) = self.find(table)?;
+        if let Some(unfinished) = self.0.comparison(id).filter(|comparison| comparison.resync.is_some()) {
+            self.save_comparison(tx, id, &Comparison { resync: None, ..unfinished.clone() })?;
+        }
+        let layout = self.0.layouts.get(&record.layout);
+        let layout = layout.ok_or_else(|| StoreError::Refused(format!("{table} is not captured yet")))?;
+        Ok((record.spec.clone(), layout.names()))
+    }
+
+    /// Replaces a comparison, and fences the transaction that the reader may have prepared for it.
+    fn save_comparison(&self, tx: &Transaction<'_>, id: i64, comparison: &Comparison) -> Result<()> {
+        store::save_comparison(tx, id, Some(comparison))?;
+        Cursor { revision: self.0.cursor.revision + 1, ..self.0.cursor }.write(tx)
+    }
+
     /// Returns why a table has no triggers, or not those of its options.
     fn fault(&self, record: &Record) -> Option<String> {
         let mut skipped = self.0.survey.iter().flat_map(|survey| &survey.skipped);
@@ -252,6 +277,17 @@ impl Report {
         Ok((published, skipped))
     }
 
+    /// Returns the table and text of a warning for each table that publishes what may be a secret. A column is withheld
+    /// only if it looks like one when it is first captured.
+    pub(crate) fn secret_warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, String)>> {
+        let application = open_application(self.application_path(), Access::Read)?;
+        let warn = |Record { table, spec, .. }: &Record| {
+            let plan = table::trigger_plan(&application, table, spec).ok()?;
+            Some((table.clone(), warnings::about_secrets(&application, spec, &plan)?.to_string()))
+        };
+        Ok(self.records().filter(|record| is_wanted(&record.table)).filter_map(warn).collect())
+    }
+
     /// Returns the number of rows of the log that have not been read, or `None` if it has a gap.
     pub fn unread(&self, application: &Connection) -> Result<Option<u64>> {
         let position = self.0.cursor.position;
@@ -259,6 +295,12 @@ impl Report {
             (Continuity::Intact { last, .. }, Some(position)) => Some(last.abs_diff(position.seq)),
             _ => None,
         })
+    }
+
+    /// Returns at most how many rows of a table are about to get an event, or `None` if any of them may.
+    pub(in crate::capture) fn upcoming_events(&self, application: &Connection, table: &str) -> Result<Option<u64>> {
+        let sends_rows = |comparison: &Comparison| comparison.unknown.or(comparison.backfill).is_some();
+        if self.0.comparison(self.find(table)?.0).is_some_and(sends_rows) { Ok(None) } else { self.unread(application) }
     }
 
     /// Returns whether the log in the application's file is this outbox's, or nobody's. A copy of the outbox does not own
@@ -306,9 +348,20 @@ pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Ba
         return Ok(());
     }
     let comparison = Comparison { backfill: Some(kind), ..Comparison::new() }.including(unfinished, false);
-    store::save_comparison(tx, id, Some(&comparison))?;
-    Cursor { revision: report.0.cursor.revision + 1, ..report.0.cursor }.write(tx)?;
+    report.save_comparison(tx, id, &comparison)?;
     audit::write(tx, actor, "capture backfill", &record.table, "begun")
+}
+
+/// Hands a scan that `is_new` to the reader. Returns the number of its events so far, or `None` once it has ended.
+pub(in crate::capture) fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -> Result<Option<u64>> {
+    let report = Report::read(tx)?.ok_or_else(|| StoreError::NotFound("no other file is captured".into()))?;
+    let (id, _) = report.find(&scan.end.table)?;
+    let unfinished = report.0.comparison(id);
+    if is_new {
+        let comparison = Comparison { resync: Some(scan.clone()), ..Comparison::new() }.including(unfinished, false);
+        return report.save_comparison(tx, id, &comparison).map(|()| Some(0));
+    }
+    Ok(unfinished.and_then(|comparison| comparison.resync.as_ref()).map(|resync| resync.end.rows))
 }
 
 /// Returns the kind and the name of each of our objects in the application's file, in the order of their removal.

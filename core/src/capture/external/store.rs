@@ -12,6 +12,7 @@ use super::compare::Comparison;
 use super::layout::Layout;
 use super::log::Position;
 use crate::capture::declared::{Declarations, Survey};
+use crate::capture::exclusion;
 use crate::capture::spec::CaptureSpec;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -52,7 +53,7 @@ pub(crate) struct Cursor {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) table: String,
-    pub(super) spec: CaptureSpec,
+    pub(in crate::capture) spec: CaptureSpec,
     pub(super) layout: i64,
     /// The hash of the table's schema objects when its triggers were in place. `None` while they are not.
     pub(crate) definition: Option<i64>,
@@ -60,7 +61,13 @@ pub(crate) struct Record {
     pub(super) has_begun: bool,
     /// An earlier outbox has captured the table, and what it had not delivered is lost.
     pub(super) has_missed: bool,
+    /// The table is no longer declared. Its hashes stay, so that it can be compared if it is declared again.
+    #[serde(default)]
+    pub(super) is_undeclared: bool,
 }
+
+/// The names of columns that events must omit although they are logged, by aggregate type.
+pub(crate) type HiddenColumns = HashMap<String, Vec<String>>;
 
 /// Everything but the hashes of the rows.
 #[derive(Debug)]
@@ -144,9 +151,24 @@ impl State {
         self.comparisons.iter().find(|(capture, _)| *capture == id).map(|(_, comparison)| comparison)
     }
 
-    /// Returns the records with their ids, ordered by table.
+    /// Returns the columns that must not reach an event. The log is read before new declarations are applied, and can
+    /// have rows of earlier triggers afterwards.
+    pub(crate) fn hidden_by(&self, declarations: &Declarations) -> HiddenColumns {
+        let is_applied = self.source.declarations == *declarations;
+        let hidden = |Record { table, spec, .. }: &Record| {
+            let mut names = exclusion::hidden(spec);
+            if !is_applied {
+                names.extend(exclusion::about_to_be_hidden(spec, table, declarations));
+            }
+            (!names.is_empty()).then(|| (spec.aggregate_type.clone(), names))
+        };
+        self.records.values().filter_map(hidden).collect()
+    }
+
+    /// Returns the records of the declared tables with their ids, ordered by table.
     pub(super) fn sorted(&self) -> Vec<(i64, &Record)> {
         let mut records = Vec::from_iter(self.records.iter().map(|(id, record)| (*id, record)));
+        records.retain(|(_, record)| !record.is_undeclared);
         records.sort_by_key(|(_, record)| &record.table);
         records
     }
@@ -180,6 +202,10 @@ pub(super) fn record(conn: &Connection, id: i64) -> Result<Record> {
 pub(super) fn save_record(tx: &Transaction<'_>, id: Option<i64>, record: &Record) -> Result<i64> {
     const SQL: &str = "INSERT INTO outboxd_log_captures (id, aggregate_type, record) VALUES (?1, ?2, ?3)
         ON CONFLICT (id) DO UPDATE SET record = excluded.record RETURNING id";
+    const PREVIOUS: &str = "SELECT record FROM outboxd_log_captures WHERE id = ?1";
+    if let Some(json) = tx.fetch_optional(PREVIOUS, [id], |row| row.get::<_, String>(0)).step(READ)? {
+        exclusion::begin(tx, &parse::<Record>(&json)?.spec, &record.spec)?;
+    }
     tx.fetch_one(SQL, (id, &record.spec.aggregate_type, to_json(record)), |row| row.get(0)).step(WRITE)
 }
 

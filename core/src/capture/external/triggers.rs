@@ -26,7 +26,7 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::{quote, tokens, unquoted};
 
 /// The start of the name of every trigger that writes to the log.
-pub(super) const PREFIX: &str = "outboxd_log_";
+pub(crate) const PREFIX: &str = "outboxd_log_";
 
 /// The kind of the no-op trigger that lists all columns twice: as names, which RENAME COLUMN rewrites, and as text.
 const TRACKER: &str = "columns";
@@ -242,9 +242,19 @@ impl Generator<'_> {
     /// Returns the statement that logs the rows of the query `source`.
     fn log(&self, op: &str, replaced: Option<String>, key: &[String], source: &str) -> String {
         let head = insert(replaced.is_some(), self.layout.width());
-        let values = self.values().into_iter().map(|name| quote(name));
+        let values = self.values().into_iter().map(|name| self.logged_value(name));
         let columns = [op.into(), NOW.into()].into_iter().chain(replaced).chain(key.iter().cloned()).chain(values);
         format!("{head} SELECT {} FROM ({source})", Vec::from_iter(columns).join(", "))
+    }
+
+    /// SQLite stores a generated real without a fraction as an integer if the target has no type. Arithmetic prevents that.
+    fn logged_value(&self, name: &String) -> String {
+        let value = quote(name);
+        if self.plan.generated_reals.contains(name) {
+            format!("iif(typeof({value}) = 'real', {value} + 0.0, {value})")
+        } else {
+            value
+        }
     }
 
     /// Returns for each constraint a condition that is true for a row `x` that cannot exist beside `NEW`.

@@ -952,3 +952,13 @@ fn dead_letters_are_limited_in_size_and_number() {
     fixture.apply(vec![raw(5, b"noise")]);
     assert!(fixture.text(kept).ends_with(" 5:5"), "{}", fixture.text(kept));
 }
+
+#[test]
+fn sql_handler_gets_the_tenant_of_the_sender() {
+    let insert = sql("INSERT INTO stock VALUES (coalesce(:tenant, 'none'), 1)");
+    let mut fixture = Fixture::new(inbox_settings(&[("*", insert)]));
+    let mut of_tenant = event(2, "b", 1);
+    of_tenant.headers.push("Outboxd-Tenant", "Z%C3%BCrich");
+    fixture.apply(vec![event(1, "a", 1), of_tenant]);
+    assert_eq!(fixture.text("SELECT group_concat(id, ' ' ORDER BY id) FROM stock"), "Zürich none");
+}

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use super::value::ColumnValue;
 use crate::capture::Image;
 use crate::event::envelope::json;
+use crate::event::{Millis, time};
 use crate::inbox::handlers::HandlerError;
 use crate::inbox::identity::{EventBody, InboundEvent};
 
@@ -71,6 +72,27 @@ pub(super) fn has_metadata(event: &InboundEvent<'_>) -> bool {
         || matches!(&event.body, EventBody::Json { event, .. } if Metadata::read(event).is_some())
 }
 
+/// Returns the name of the source's table, if the envelope has it.
+pub(super) fn captured_table<'a>(event: &'a InboundEvent<'_>) -> Option<Cow<'a, str>> {
+    let EventBody::Json { event, .. } = &event.body else { return None };
+    Metadata::read(event).map(|metadata| metadata.table)
+}
+
+/// Returns the time in the envelope.
+pub(super) fn occurred_at(event: &InboundEvent<'_>) -> Option<Millis> {
+    #[derive(Deserialize)]
+    struct Envelope {
+        occurred_at: String,
+    }
+    let EventBody::Json { event, .. } = &event.body else { return None };
+    // A capture writes the member before any nested object, which saves a pass over the data.
+    let flat = event.split_once(",\"occurred_at\":\"").filter(|(before, _)| before.rfind('{') == Some(0));
+    match flat.and_then(|(_, rest)| rest.split_once('"')) {
+        Some((text, _)) => time::parse(text),
+        None => time::parse(&serde_json::from_str::<Envelope>(event).ok()?.occurred_at),
+    }
+}
+
 /// Returns the part of the event type after the aggregate type, if it is one that a capture writes.
 pub(super) fn verb<'a>(event: &'a InboundEvent<'_>) -> Option<&'a str> {
     let verb = event.event_type.strip_prefix(event.aggregate_type.as_deref()?)?.strip_prefix('.')?;
@@ -78,6 +100,11 @@ pub(super) fn verb<'a>(event: &'a InboundEvent<'_>) -> Option<&'a str> {
 }
 
 impl<'a> RowChange<'a> {
+    /// Returns whether the row has all columns that the source publishes.
+    pub(super) fn is_complete(&self) -> bool {
+        !self.is_deletion && matches!(self.image, Some(Image::After | Image::Both))
+    }
+
     pub(super) fn read(event: &'a InboundEvent<'_>) -> Result<Self, HandlerError> {
         let lacks = |what: &str| HandlerError::Failed(format!("the table handler needs {what}"));
         let (Some(verb), Some(aggregate_type)) = (verb(event), event.aggregate_type.as_deref()) else {

@@ -12,12 +12,15 @@ use serde_json::{Map, json};
 use super::cache::PlanCache;
 use super::change::{Row, RowChange};
 use super::plan::{WritePlan, Written};
+use super::relay::Path;
 use super::value::ColumnValue;
+use crate::event::Millis;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::identity::{InboundEvent, identify};
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::{self, DISPLACED_LANE, WaitState};
 use crate::jetstream::inbound::InboundMessage;
+use crate::sqlite::statements::CachedStatements;
 use crate::text;
 
 /// Returns the lane in which this row waits while it is displaced.
@@ -45,6 +48,37 @@ pub(super) fn take(
     let event = identify(&displaced.message).map_err(HandlerError::failed)?;
     let columns = RowChange::read(&event)?.row.columns;
     Ok(columns.into_iter().map(|(name, value)| (name.into_owned(), value.into_owned())).collect())
+}
+
+/// The waiting events that are the displaced rows of the table whose [`lanes`] are the parameter.
+const IS_OF_TABLE: &str = "lower(substr(lane, 1, length(?1))) = lower(?1)";
+
+fn lanes(table: &str) -> String {
+    format!("{DISPLACED_LANE}{table}\n")
+}
+
+/// Makes the displaced rows of a table due, because their values may have become free.
+pub(super) fn wake(tx: &Transaction<'_>, table: &str, now: Millis) -> rusqlite::Result<()> {
+    let sql = format!("UPDATE outboxd_inbox_waiting SET retry_at = ?2 WHERE retry_at > ?2 AND {IS_OF_TABLE}");
+    tx.execute_cached(&sql, (lanes(table), now)).map(drop)
+}
+
+/// Removes the displaced rows of a table that `is_unwanted` selects, and counts them.
+pub(super) fn remove_where(
+    tx: &Transaction<'_>,
+    table: &str,
+    is_unwanted: impl Fn(&Row<'_>) -> Result<bool, HandlerError>,
+) -> Result<u64, HandlerError> {
+    let (sql, mut removed) = (format!("SELECT id FROM outboxd_inbox_waiting WHERE {IS_OF_TABLE}"), 0);
+    for id in tx.fetch_all(&sql, [lanes(table)], |row| row.get(0))? {
+        let Some(displaced) = waiting::get(tx, id)? else { continue };
+        let event = identify(&displaced.message).map_err(HandlerError::failed)?;
+        if is_unwanted(&RowChange::read(&event)?.row)? {
+            waiting::remove(tx, id)?;
+            removed += 1;
+        }
+    }
+    Ok(removed)
 }
 
 /// Stores a row that is not in its table. `plan` must fit the key columns of the row.
@@ -93,10 +127,11 @@ impl Handler for RowRestorer {
         &self,
         tx: &Transaction<'_>,
         event: &InboundEvent<'_>,
-        _: &HandlerContext<'_>,
+        context: &HandlerContext<'_>,
     ) -> Result<Disposition, HandlerError> {
         let row = Row { fallback: None, ..RowChange::read(event)?.row };
-        match self.0.get(tx, &row)?.write(tx, &row)? {
+        let plan = self.0.get(tx, &row)?;
+        match Path::of(event, context, &row.table).relay(tx, context.copies, &plan.table, || plan.write(tx, &row))? {
             Written::Stored => Ok(Disposition::Restored),
             Written::Conflict(reason) => Err(HandlerError::Blocked(reason)),
         }

@@ -8,9 +8,11 @@ use super::change::Row;
 use super::target::{TargetTable, UniqueColumns};
 use super::value::ColumnValue;
 use crate::inbox::handlers::HandlerError;
+use crate::sqlite::affinity::Affinity;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
+use crate::suggestion::Target;
 
 /// The result of writing a row.
 #[derive(Debug)]
@@ -28,7 +30,12 @@ pub(super) struct WritePlan {
     targets: Vec<Option<usize>>,
     /// The positions in the row of the key columns, in the order of the table.
     key: Vec<usize>,
-    /// FROM and WHERE for the row with exactly this key.
+    /// The position in the table of the source column, and the unique constraint that finds a row by its key.
+    source_column: Option<usize>,
+    index: UniqueColumns,
+    /// The condition for the row with exactly this key.
+    condition: String,
+    /// FROM and WHERE for that row.
     source: String,
     delete: String,
     /// The statement, or why the table cannot take such rows. They can be deleted all the same.
@@ -38,6 +45,8 @@ pub(super) struct WritePlan {
 #[derive(Debug)]
 struct Upsert {
     sql: String,
+    /// The columns that it writes.
+    columns: String,
     /// The position in the row of each parameter.
     parameters: Vec<usize>,
     /// The conflict target may match a row with another key, which the statement then leaves alone.
@@ -58,10 +67,102 @@ impl WritePlan {
             })
         };
         let positions = key.iter().map(in_row).collect::<Result<_, _>>()?;
-        let source = format!("FROM main.{} WHERE {}", quote(&table.name), key_condition(&table, &key, index));
+        let condition = key_condition(&table, &key, index);
+        let source = format!("FROM main.{} WHERE {condition}", quote(&table.name));
         let upsert =
             check_columns(&table, row, &targets, source_column).map(|()| upsert(&table, &targets, &key, index));
-        Ok(Self { delete: format!("DELETE {source}"), source, upsert, key: positions, targets, table })
+        Ok(Self {
+            source_column: source_column.and_then(|name| table.position(name)),
+            index: index.clone(),
+            delete: format!("DELETE {source}"),
+            condition,
+            source,
+            upsert,
+            key: positions,
+            targets,
+            table,
+        })
+    }
+
+    /// Returns whether the table can take rows of this shape, and not only delete them.
+    pub(super) fn can_write(&self) -> bool {
+        self.upsert.is_ok()
+    }
+
+    /// Returns the values of a row's key without the source column, each with the affinity of its column.
+    pub(super) fn own_key<'a>(&self, row: &'a Row<'_>) -> impl Iterator<Item = (Affinity, &'a ColumnValue<'a>)> {
+        let own = self
+            .key
+            .iter()
+            .filter_map(|at| Some((*at, self.targets[*at].filter(|to| Some(*to) != self.source_column)?)));
+        own.map(|(at, target)| (self.table.columns[target].affinity, &row.columns[at].1))
+    }
+
+    /// Returns the condition that the source column is `?1`, if there is such a column.
+    pub(super) fn source_condition(&self) -> Option<String> {
+        self.source_column.map(|column| key_condition(&self.table, &[column], &self.index))
+    }
+
+    /// Returns the columns by which the key's index orders the rows of one source, each with its COLLATE clause.
+    pub(super) fn index_order(&self) -> Vec<(String, String)> {
+        let orders = |(at, _): &&(usize, Option<String>)| Some(*at) != self.source_column || self.index.len() == 1;
+        let term = |(at, collation): &(usize, Option<String>)| {
+            let collate = collation.as_deref().map(|name| format!(" COLLATE {}", quote(name)));
+            (quote(&self.table.columns[*at].name), collate.unwrap_or_default())
+        };
+        self.index.iter().filter(orders).map(term).collect()
+    }
+
+    /// Returns a column that would store another value than the row has.
+    pub(super) fn converted_column(&self, conn: &Connection, row: &Row<'_>) -> rusqlite::Result<Option<&str>> {
+        for ((_, value), target) in row.columns.iter().zip(&self.targets) {
+            let Some(column) = target.filter(|at| Some(*at) != self.source_column).map(|at| &self.table.columns[at])
+            else {
+                continue;
+            };
+            if !column.is_generated && column.affinity.convert(conn, value)?.is_some() {
+                return Ok(Some(&column.name));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns a generated column that has another value than in the row, although all other columns are equal.
+    pub(super) fn miscomputed_column(&self, conn: &Connection, row: &Row<'_>) -> Result<Option<&str>, HandlerError> {
+        for ((_, value), target) in row.columns.iter().zip(&self.targets) {
+            let Some(column) = target.map(|at| &self.table.columns[at]).filter(|column| column.is_generated) else {
+                continue;
+            };
+            let sql = format!("SELECT {} {}", quote(&column.name), self.source);
+            let key = params_from_iter(self.key(row).map(|(_, value)| value));
+            let differs = conn.fetch_optional(&sql, key, |stored| Ok(stored.get_ref_unwrap(0) != value.as_value()))?;
+            if differs == Some(true) && self.holds(conn, row)? {
+                return Ok(Some(&column.name));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the table has the row already, with the same values.
+    pub(super) fn holds(&self, conn: &Connection, row: &Row<'_>) -> Result<bool, HandlerError> {
+        let Ok(Upsert { columns, parameters, .. }) = &self.upsert else { return Ok(false) };
+        let is_equal = |stored: &rusqlite::Row<'_>| {
+            Ok(parameters
+                .iter()
+                .enumerate()
+                .all(|(index, at)| stored.get_ref_unwrap(index) == row.columns[*at].1.as_value()))
+        };
+        let key = params_from_iter(self.key(row).map(|(_, value)| value));
+        Ok(conn.fetch_optional(&format!("SELECT {columns} {}", self.source), key, is_equal)? == Some(true))
+    }
+
+    /// Gives a row another value in the source column. Returns false if a unique constraint does not allow that.
+    pub(super) fn relabel(&self, conn: &Connection, row: &Row<'_>, label: &str) -> Result<bool, HandlerError> {
+        let Some(column) = self.source_column.map(|at| quote(&self.table.columns[at].name)) else { return Ok(false) };
+        let (table, number) = (quote(&self.table.name), self.key.len() + 1);
+        let sql = format!("UPDATE OR IGNORE main.{table} SET {column} = ?{number} WHERE {}", self.condition);
+        let values = self.key(row).map(|(_, value)| value.clone()).chain([ColumnValue::Text(label.into())]);
+        Ok(conn.execute_cached(&sql, params_from_iter(values))? > 0)
     }
 
     /// Returns the names and values of a row's key.
@@ -109,8 +210,9 @@ impl WritePlan {
         };
         Ok(Written::Conflict(format!(
             "another row of {:?} has one of this row's unique values ({constraint}); the row is written once that one \
-             changes. If it never does, delete it or relax the constraint",
-            self.table.name
+             changes. If the source no longer has that constraint, run `{}` and then a resync",
+            self.table.name,
+            suggest!(CopyInit, "SOURCE", "COPY", "--alter")
         )))
     }
 
@@ -159,9 +261,11 @@ fn find_table(conn: &Connection, row: &Row<'_>, source_column: Option<&str>) -> 
 
 fn missing_column(table: &TargetTable, column: &str) -> String {
     format!(
-        "table {} has no column named {column}; add it with ALTER TABLE ADD COLUMN, as in the output of `{schema}`",
+        "table {} has no column named {column}; add it with `{init}` and any --table options of the copy, or with \
+         ALTER TABLE. If the source no longer has it, run that command too, or `{resync}` at the source",
         table.name,
-        schema = suggest!(CopySchema, "SOURCE")
+        init = suggest!(CopyInit, "SOURCE", "COPY"),
+        resync = suggest!(CopyResync).render(&Target::default())
     )
 }
 
@@ -206,9 +310,11 @@ fn key_index<'a>(
     };
     table.uniques.iter().filter(fits).max_by_key(|index| index.len()).ok_or_else(|| {
         HandlerError::Blocked(format!(
-            "table {} has no primary key or unique index on ({}), the columns that identify a copied row; create one",
+            "table {} has no primary key or unique index on ({}), the columns that identify a copied row; create one, \
+             or run `{}`",
             table.name,
-            table.list(key.iter().copied())
+            table.list(key.iter().copied()),
+            suggest!(CopyInit, "SOURCE", "COPY", "--alter")
         ))
     })
 }
@@ -283,17 +389,17 @@ fn upsert(table: &TargetTable, targets: &[Option<usize>], key: &[usize], index: 
     let guards =
         key.iter().filter(|at| !is_exact(at)).map(|at| format!("x.{0} = excluded.{0} COLLATE BINARY", name(*at)));
     let guard = guards.collect::<Vec<_>>().join(" AND ");
+    let names = columns.iter().map(|at| name(*at)).collect::<Vec<_>>().join(", ");
     // A constraint's own ON CONFLICT clause would remove another row or drop this one. OR ABORT overrides it, but also
     // the clauses of statements in triggers, so it is used only where it is needed.
     let sql = format!(
-        "INSERT {}INTO main.{} AS x ({}) VALUES ({}) ON CONFLICT ({}) DO UPDATE SET {}{}{guard}",
+        "INSERT {}INTO main.{} AS x ({names}) VALUES ({}) ON CONFLICT ({}) DO UPDATE SET {}{}{guard}",
         if table.has_conflict_clause { "OR ABORT " } else { "" },
         quote(&table.name),
-        columns.iter().map(|at| name(*at)).collect::<Vec<_>>().join(", "),
         vec!["?"; columns.len()].join(", "),
         index.iter().map(term).collect::<Vec<_>>().join(", "),
         assignments.join(", "),
         if guard.is_empty() { "" } else { " WHERE " },
     );
-    Upsert { sql, parameters, is_guarded: !guard.is_empty() }
+    Upsert { sql, columns: names, parameters, is_guarded: !guard.is_empty() }
 }

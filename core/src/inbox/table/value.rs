@@ -69,7 +69,7 @@ impl<'a> ColumnValue<'a> {
         self.as_value().into()
     }
 
-    fn as_value(&self) -> ValueRef<'_> {
+    pub(super) fn as_value(&self) -> ValueRef<'_> {
         match self {
             Self::Null => ValueRef::Null,
             Self::Integer(number) => ValueRef::Integer(*number),

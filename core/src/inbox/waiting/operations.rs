@@ -7,8 +7,8 @@ use serde::Serialize;
 use crate::event::Millis;
 use crate::inbox::apply::{self, Inboxes};
 use crate::inbox::types::Disposition;
-use crate::inbox::waiting;
 use crate::inbox::waiting::browse::{self, WaitingDetails, WaitingId};
+use crate::inbox::{table, waiting};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -85,6 +85,7 @@ pub fn discard(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Mill
     } else {
         waiting::remove(tx, id.0)?;
     }
+    table::record_discard(tx, details.row.source.as_deref(), details.row.aggregate_type.as_deref())?;
     Ok(details)
 }
 

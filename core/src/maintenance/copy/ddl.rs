@@ -8,6 +8,8 @@ use rusqlite::{Connection, Transaction};
 
 use super::TableCopy;
 use super::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
+use super::differences::{self, SchemaDifference};
+use crate::inbox::table::registry::KnownColumns;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::math;
@@ -21,7 +23,7 @@ const COLLATIONS: [&str; 3] = ["BINARY", "NOCASE", "RTRIM"];
 /// The statements that create the copy of one table. They do nothing if their object exists.
 #[derive(Clone, Debug)]
 pub struct TableDdl {
-    table: String,
+    pub(super) table: String,
     source_column: Option<String>,
     columns: Vec<ColumnDdl>,
     create_table: String,
@@ -43,6 +45,12 @@ struct ColumnDdl {
 impl ColumnDdl {
     fn sql(&self) -> String {
         format!("{}{}", self.plain, self.value)
+    }
+
+    fn add_to(&self, tx: &Transaction<'_>, table: &str) -> Result<()> {
+        let alter = |sql: &str| tx.execute_batch(&format!("ALTER TABLE {} ADD COLUMN {sql}", quote(table)));
+        // SQLite cannot add a stored column or a non-constant default to a table that has rows.
+        alter(&self.sql()).or_else(|_| alter(&self.plain)).step("add a column to a copy")
     }
 }
 
@@ -82,7 +90,8 @@ impl TableDdl {
             let before = schema::cookie(tx)?;
             tx.execute_batch(sql).step("create an index of a copy").map_err(|error| match error {
                 StoreError::Constraint(cause) | StoreError::Sqlite(cause) => StoreError::Refused(format!(
-                    "cannot create the index {name} on {table}: {cause}; if the copy is behind, try again later"
+                    "cannot create the index {name} on {table}: {cause}; if the copy is behind, try again later, and \
+                     otherwise add --alter"
                 )),
                 other => other,
             })?;
@@ -93,20 +102,48 @@ impl TableDdl {
         Ok(changes)
     }
 
-    fn add_columns(&self, tx: &Transaction<'_>, existing: &TableDefinition) -> Result<Vec<String>> {
-        let table = &self.table;
-        if let Some(name) = self.source_column.as_ref().filter(|name| existing.column(name).is_none()) {
-            return Err(StoreError::Refused(format!(
-                "the copy's table {table} has no column {name}, which cannot be added to its key; drop the table or \
-                 use a new file"
-            )));
+    /// Returns how an existing table differs from this one.
+    pub(super) fn differences(
+        &self,
+        existing: &TableDefinition,
+        known: &KnownColumns,
+    ) -> Result<Vec<SchemaDifference>> {
+        let scratch = scratch()?;
+        scratch.execute_batch(&self.script()).step(STEP)?;
+        let wanted = TableDefinition::read(&scratch, &self.table)?;
+        Ok(wanted.map(|wanted| differences::find(&wanted, existing, known)).unwrap_or_default())
+    }
+
+    pub(super) fn has_index(&self, name: &str) -> bool {
+        self.indexes.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
+    }
+
+    /// Adds a column that only the copy has.
+    pub(super) fn add_own_column(&self, tx: &Transaction<'_>, column: &ColumnDefinition) -> Result<()> {
+        let collation = column.collation.as_deref().filter(|name| is_built_in(name));
+        let collate = collation.map(|name| format!(" COLLATE {name}")).unwrap_or_default();
+        let generated = column.expression.as_ref().map(|expression| format!(" AS {expression}"));
+        let value = generated.unwrap_or_else(|| default_clause(column.default.as_deref()));
+        let plain = format!("{} {}{collate}", quote(&column.name), column.declared);
+        ColumnDdl { name: column.name.clone(), plain, value }.add_to(tx, &self.table)
+    }
+
+    pub(super) fn check_source_column(&self, existing: &TableDefinition) -> Result<()> {
+        match self.source_column.as_ref().filter(|name| existing.column(name).is_none()) {
+            None => Ok(()),
+            Some(name) => Err(StoreError::Refused(format!(
+                "the copy's table {} has no column {name}, which cannot be added to its key; drop the table or use a \
+                 new file",
+                self.table
+            ))),
         }
-        let add = |column: &ColumnDdl| {
-            let alter = |sql: &str| tx.execute_batch(&format!("ALTER TABLE {} ADD COLUMN {sql}", quote(table)));
-            // SQLite cannot add a stored column or a non-constant default to a table that has rows.
-            alter(&column.sql()).or_else(|_| alter(&column.plain)).step("add a column to a copy")?;
-            Ok(format!("{table}: column {} added", column.name))
-        };
+    }
+
+    fn add_columns(&self, tx: &Transaction<'_>, existing: &TableDefinition) -> Result<Vec<String>> {
+        self.check_source_column(existing)?;
+        let table = &self.table;
+        let add =
+            |column: &ColumnDdl| column.add_to(tx, table).map(|()| format!("{table}: column {} added", column.name));
         self.columns.iter().filter(|column| existing.column(&column.name).is_none()).map(add).collect()
     }
 }
@@ -139,9 +176,7 @@ impl Generator<'_> {
             let plain = format!("{}{collation}", format!("{} {declared}", quote(label)).trim_end());
             let value = match (&column.expression, &column.default) {
                 (Some(expression), _) => self.generated(column, expression, key.is_some())?,
-                (None, Some(default)) if is_literal(default) => format!(" DEFAULT {default}"),
-                (None, Some(default)) => format!(" DEFAULT ({})", without_trailing_comment(default)),
-                (None, None) => String::new(),
+                (None, default) => default_clause(default.as_deref()),
             };
             columns.push(ColumnDdl { name: label.into(), plain, value });
         }
@@ -246,6 +281,14 @@ fn is_built_in(collation: &str) -> bool {
 
 fn is_integer(column: &ColumnDefinition) -> bool {
     matches!(&tokens(&column.declared)[..], [word] if word.text.to_ascii_lowercase().contains("integer"))
+}
+
+fn default_clause(default: Option<&str>) -> String {
+    match default {
+        Some(default) if is_literal(default) => format!(" DEFAULT {default}"),
+        Some(default) => format!(" DEFAULT ({})", without_trailing_comment(default)),
+        None => String::new(),
+    }
 }
 
 /// Returns whether a default needs no parentheses. A name must not have them, because it stands for a string.

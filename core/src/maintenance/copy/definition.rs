@@ -77,6 +77,11 @@ impl TableDefinition {
         Ok(Some(Self { columns, indexes: indexes(conn, table)?, is_without_rowid, is_strict }))
     }
 
+    /// Returns whether it has an `INTEGER PRIMARY KEY`.
+    pub(super) fn has_rowid_alias(&self) -> bool {
+        self.indexes.first().is_some_and(|key| key.name.is_empty())
+    }
+
     /// Finds a column as SQLite does, ignoring ASCII case.
     pub(super) fn column(&self, name: &str) -> Option<&ColumnDefinition> {
         self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(name))

@@ -4,6 +4,10 @@
 //! |---|---|
 //! | `definition` | Reads the columns and indexes of a table |
 //! | `ddl` | Generates and creates the tables of a copy |
+//! | `differences`, `rebuild` | Find how an existing table differs from that, and replace it |
+//! | `setup` | Does that for all tables, and records the sources |
+//! | `resync` | Sends all rows again, at the source |
+//! | `omissions` | Lists what a comparison leaves out |
 //! | `compare` | Compares a copy with its source |
 //! | `backlog` | Counts the events that have not reached the copy |
 
@@ -11,9 +15,15 @@ mod backlog;
 mod compare;
 mod ddl;
 mod definition;
+mod differences;
+mod omissions;
+mod rebuild;
+pub mod resync;
+mod setup;
 
 use rusqlite::Connection;
 
+use crate::capture;
 use crate::capture::external::report::Report;
 use crate::capture::published::{self, PublishedTable};
 use crate::inbox::identity::HandlerRoutes;
@@ -25,6 +35,9 @@ pub use backlog::CopyBacklog;
 pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifference};
 pub use ddl::TableDdl;
 use definition::TableDefinition;
+pub use differences::SchemaDifference;
+pub use omissions::Omission;
+pub use setup::{CopySetup, SetupResult, SourceIdentity, TableDifference};
 
 /// Which tables are copied, and where to.
 #[derive(Clone, Debug, Default)]
@@ -43,6 +56,8 @@ pub struct TableCopy {
     source: PublishedTable,
     pub target: String,
     pub source_column: Option<String>,
+    /// The target is named after the aggregate type, as when the source's table was renamed.
+    has_former_name: bool,
 }
 
 /// The tables of a copy.
@@ -54,6 +69,17 @@ pub struct CopyPlan {
 }
 
 impl CopyPlan {
+    /// Returns whether a table that `receiver` does not have yet has rows that no event will bring.
+    pub fn needs_backfill(&self, source: &Connection, outbox: &Connection, receiver: &Connection) -> Result<bool> {
+        for table in &self.tables {
+            let is_new = definition::TableDefinition::read(receiver, &table.target)?.is_none();
+            if is_new && table.source.has_rows_without_events(source, outbox)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Pairs the source's captured tables with the tables that the receiver's handlers write.
     ///
     /// # Errors
@@ -79,7 +105,7 @@ impl CopyPlan {
             .iter()
             .flat_map(|inbox| &inbox.handlers)
             .any(|(_, action)| matches!(action, HandlerAction::Table(_)));
-        let mut tables = Vec::new();
+        let (mut tables, names) = (Vec::new(), capture::application_tables(source)?);
         for table in captured {
             let destination = options.destination(&table);
             if destination.is_none() && has_handlers && options.tables.is_empty() {
@@ -88,9 +114,11 @@ impl CopyPlan {
             }
             let (target, source_column) =
                 destination.map(|to| (to.table.clone(), to.source_column.clone())).unwrap_or_default();
-            let target = target.map_or_else(|| default_target(receiver, &table), Ok)?;
+            let has_former_name = target.is_none() && uses_type(receiver, &table, &names)?;
+            let target =
+                target.unwrap_or_else(|| if has_former_name { &table.aggregate_type } else { &table.name }.clone());
             let source_column = options.source_column.clone().or(source_column);
-            let copy = TableCopy { source: table, target, source_column };
+            let copy = TableCopy { source: table, target, source_column, has_former_name };
             copy.validate(source)?;
             tables.push(copy);
         }
@@ -103,6 +131,11 @@ impl CopyPlan {
         }
         Ok(Self { tables, skipped })
     }
+}
+
+/// Returns the tables whose migration an external capture has yet to follow. A plan has their former columns.
+pub fn outdated(source: &Connection, outbox: &Connection) -> Result<Vec<String>> {
+    Report::read(outbox)?.map_or(Ok(Vec::new()), |report| report.outdated(source))
 }
 
 impl CopyOptions {
@@ -118,12 +151,13 @@ impl CopyOptions {
     }
 }
 
-/// Chooses as the handler does: the table's name, unless the receiver has only a table named after the aggregate type.
-fn default_target(receiver: Option<&Connection>, table: &PublishedTable) -> Result<String> {
+/// Returns whether the receiver has only a table named after the aggregate type, which the handler then writes. That
+/// does not count if one of the source's tables has this name.
+fn uses_type(receiver: Option<&Connection>, table: &PublishedTable, names: &[String]) -> Result<bool> {
     let exists =
         |name| receiver.map_or(Ok(false), |conn| TableDefinition::read(conn, name).map(|found| found.is_some()));
-    let uses_type = !exists(&table.name)? && exists(&table.aggregate_type)?;
-    Ok(if uses_type { &table.aggregate_type } else { &table.name }.clone())
+    let is_taken = names.iter().any(|name| name.eq_ignore_ascii_case(&table.aggregate_type));
+    Ok(!is_taken && !exists(&table.name)? && exists(&table.aggregate_type)?)
 }
 
 impl TableCopy {

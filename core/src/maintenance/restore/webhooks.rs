@@ -10,6 +10,7 @@ use std::sync::Arc;
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
+use crate::capture::external::restored::Restored;
 use crate::event::Millis;
 use crate::limits;
 use crate::maintenance::direct;
@@ -86,14 +87,19 @@ fn keep_counters(tx: &Transaction<'_>, replaced: &Connection) -> Result<u64> {
         ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version
         WHERE version < excluded.version";
     const STEP: &str = "copy the version counters";
-    let mut advanced = 0;
+    let (mut advanced, captures) = (0, Restored::read(tx, replaced)?);
     for sql in [EVENTS, COUNTERS] {
         let mut statement = replaced.prepare(sql).step(STEP)?;
         let mut rows = statement.query([limits::MAX_FOLLOWED_VERSION]).step(STEP)?;
         while let Some(row) = rows.next().step(STEP)? {
             // Copied as stored, because an ID need not be valid UTF-8.
             let column = |index| row.get_ref(index).map(ToSqlOutput::Borrowed).step(STEP);
-            advanced += tx.execute_cached(ADVANCE, (column(0)?, column(1)?, column(2)?)).step(STEP)? as u64;
+            if tx.execute_cached(ADVANCE, (column(0)?, column(1)?, column(2)?)).step(STEP)? == 0 {
+                continue;
+            }
+            advanced += 1;
+            let bytes = |index| row.get_ref_unwrap(index).as_bytes().unwrap_or_default();
+            captures.iter().try_for_each(|captures| captures.doubt(tx, bytes(0), bytes(1)))?;
         }
     }
     reconcile::advance_seq(tx, generation::highest_seq(replaced)?)?;

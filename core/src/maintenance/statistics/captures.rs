@@ -6,7 +6,7 @@ use serde::Deserialize;
 use crate::capture::backfill::missed;
 use crate::capture::declared::{SkippedTable, Survey};
 use crate::capture::external::report::{ExternalCaptures, Report};
-use crate::capture::{CaptureOptions, Image};
+use crate::capture::{CaptureOptions, Image, resync};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -19,6 +19,8 @@ pub struct CaptureStats {
     /// Declared tables that are not captured.
     pub skipped: Box<[SkippedTable]>,
     pub external: Option<Box<ExternalCaptures>>,
+    /// A restore has taken back changes that copies may have.
+    pub is_resync_due: bool,
 }
 
 /// A table with columns that are not published until an operator decides.
@@ -55,6 +57,7 @@ impl CaptureStats {
         let matters = |table: &WithheldTable| !table.columns.is_empty() && table.image != Image::Key;
         Ok(Self {
             missed: missed.into(),
+            is_resync_due: resync::is_due(conn)?,
             skipped: Survey::read(conn)?.unwrap_or_default().skipped.into(),
             external: report.map(|report| report.summary(conn).map(Box::new)).transpose()?,
             withheld: records.into_iter().filter_map(parse).filter(matters).collect(),

@@ -386,8 +386,10 @@ impl Tenant {
         let mut has_lasted =
             |since: Option<Millis>| since.is_some_and(|since| plan.has_reached(since + GRACE, clocks.monotonic));
         let (is_locked, is_duplicate) = (has_lasted(self.locked_since), has_lasted(self.duplicate_since));
+        // Every new file is unavailable until it has not been written for a moment.
+        let stays_unavailable = has_lasted(self.locked_since.map(|since| since + COPY_PAUSE));
         match (&self.found, right) {
-            (Some(Inspection::Unavailable(reason)), _) if is_locked => Condition::Locked(reason.clone()),
+            (Some(Inspection::Unavailable(reason)), _) if stays_unavailable => Condition::Locked(reason.clone()),
             (Some(Inspection::Ready(FileState { locked_by: Some(holder), .. })), _) if is_locked => {
                 Condition::Locked(format!("{holder} holds the write lock"))
             }

@@ -6,6 +6,7 @@ use rusqlite::{Connection, Row};
 
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::operations::OperationResult;
+use crate::outbox::replay::is_erased;
 use crate::outbox::rows::{self, StoredText};
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -47,6 +48,7 @@ pub(super) struct SelectedEvent {
     pub(super) status: String,
     /// Whether the status was written as a summary of the webhooks.
     pub(super) is_summary: bool,
+    pub(super) is_erased: bool,
     /// The time for which the application scheduled the event.
     pub(super) scheduled_at: Option<Millis>,
     /// The name of each webhook and the state there. A decision keeps only those that are to be changed.
@@ -112,9 +114,12 @@ impl Selection {
 
 pub(super) fn read_event(conn: &Connection, webhooks: &[StoredWebhook], id: &str) -> Result<Option<SelectedEvent>> {
     // The stream's relay also writes `available_at`, but only together with an attempt.
-    const SQL: &str = "SELECT seq, aggregate_type, aggregate_id, event_type, status, stream IS ?2, created_at,
-            iif(attempt_count = 0 OR stream IS ?2, available_at, NULL)
-        FROM outbox_events WHERE event_id = ?1";
+    const SQL: &str = concat!(
+        "SELECT seq, aggregate_type, aggregate_id, event_type, status, stream IS ?2, created_at,
+            iif(attempt_count = 0 OR stream IS ?2, available_at, NULL), ",
+        is_erased!(),
+        " FROM outbox_events WHERE event_id = ?1"
+    );
     let read = |row: &Row<'_>| {
         let created_at = rows::timestamp(row, 6)?;
         let event = SelectedEvent {
@@ -123,6 +128,7 @@ pub(super) fn read_event(conn: &Connection, webhooks: &[StoredWebhook], id: &str
             key: rows::key(row, 1)?,
             status: row.get(4)?,
             is_summary: row.get(5)?,
+            is_erased: row.get(8)?,
             scheduled_at: rows::timestamp(row, 7)?.filter(|at| Some(*at) > created_at),
             states: Vec::new(),
         };

@@ -7,7 +7,7 @@ use super::*;
 use crate::event::AggregateKey;
 use crate::jetstream::message::{BodyFormat, build_message};
 use crate::jetstream::subject::SubjectTemplate;
-use crate::webhook::expression::check;
+use crate::webhook::expression::{check, check_method, check_path};
 
 const PAYLOAD: &str = r#"{"event_id":"evt-1", "data":{"total":150,"items":[{"sku":"a"},{"sku":"b"}]}}"#;
 
@@ -188,5 +188,64 @@ fn check_accepts_only_a_single_expression_without_tables() {
         ("nothing_like_it(1)", "no such function"),
     ] {
         assert!(check(sql).is_err_and(|error| error.contains(expected)), "{sql}: {:?}", check(sql));
+    }
+}
+
+fn rest_builder(batch: Option<usize>) -> RequestBuilder {
+    builder(|settings| {
+        settings.method = "iif(:event_type LIKE '%.deleted', 'delete', :event_type)".into();
+        settings.path = Some("json_array(coalesce(:tenant, 'main'), :aggregate_id)".into());
+        settings.body = Some("iif(:aggregate_version = 8, NULL, ' [1, 2]')".into());
+        settings.batch = batch;
+    })
+}
+
+fn typed(event_type: &str, aggregate_version: i64) -> PendingEvent {
+    PendingEvent { event_type: event_type.into(), aggregate_version, ..event() }
+}
+
+#[test]
+fn event_chooses_the_method_and_the_path() {
+    let line = |request: WebhookRequest| format!("{} {}", request.route.method, request.route.path.as_str());
+    assert_eq!(line(sent(builder(|_| {}).prepare(&event()))), "POST ");
+    assert_eq!(line(sent(builder(|settings| settings.method = "patch".into()).prepare(&event()))), "PATCH ");
+    assert_eq!(line(sent(rest_builder(None).prepare(&typed("PUT", 1)))), "PUT /main/4711");
+    let of_tenant = rest_builder(None).with_tenant(Some("acme".into()));
+    assert_eq!(line(sent(of_tenant.prepare(&typed("order.deleted", 1)))), "DELETE /acme/4711");
+
+    assert_invalid(of_tenant.prepare(&typed("GET", 1)), "method: the method must be POST, PUT, PATCH or DELETE");
+    let climbing = PendingEvent { key: AggregateKey::new("order", ".."), ..typed("PUT", 1) };
+    assert_invalid(of_tenant.prepare(&climbing), r#"path: segment 2 is "..""#);
+}
+
+#[test]
+fn only_a_delete_may_have_no_body_and_is_then_no_part_of_a_batch() {
+    for batch in [None, Some(10)] {
+        let request = sent(rest_builder(batch).prepare(&typed("order.deleted", 8)));
+        assert!(request.body.is_empty() && !request.is_batch_item);
+        assert_eq!((header(&request, "content-type"), header(&request, "ce-id")), (None, Some("evt-1")));
+        assert_invalid(rest_builder(batch).prepare(&typed("PUT", 8)), "body: the result is NULL");
+    }
+}
+
+#[test]
+fn item_of_a_batch_is_compact_json_without_headers() {
+    let item = sent(rest_builder(Some(10)).prepare(&typed("PUT", 1)));
+    assert!(item.is_batch_item && item.headers.is_empty() && item.body == "[1,2]", "{item:?}");
+    let opaque = PendingEvent { payload: "a,b".into(), ..event() };
+    assert_invalid(builder(|settings| settings.batch = Some(10)).prepare(&opaque), "the body is not JSON");
+}
+
+#[test]
+fn check_rejects_a_method_or_path_that_no_event_can_satisfy() {
+    for valid in ["put", "'PUT'", "iif(:tenant IS NULL, 'PUT', 'POST')"] {
+        assert_eq!(check_method(valid), Ok(()), "{valid}");
+    }
+    for invalid in ["", "GET", "'GET'", "iif(1, 'PUT'", "iif(:id, 'PUT', 'POST')"] {
+        assert!(check_method(invalid).is_err(), "{invalid}");
+    }
+    assert_eq!(check_path("json_array('docs', :aggregate_id)"), Ok(()));
+    for invalid in ["/docs/{id}", "docs", "'docs'", "json_array('..')", "json_array(:id)"] {
+        assert!(check_path(invalid).is_err(), "{invalid}");
     }
 }

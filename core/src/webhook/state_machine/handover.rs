@@ -22,21 +22,27 @@ pub(in crate::webhook) struct Fingerprint(u64);
 
 impl Fingerprint {
     pub(super) fn new(seq: Seq, created: Option<Millis>, request: &WebhookRequest) -> Self {
-        Self(foldhash::quality::FixedState::default().hash_one((seq, created, &request.id, &request.body)))
+        Self(foldhash::quality::FixedState::default().hash_one((
+            seq,
+            created,
+            &request.id,
+            &request.route,
+            &request.body,
+        )))
     }
 }
 
 /// The inherited results, by aggregate.
 pub(super) type InheritedResults = HashMap<AggregateKey, (Fingerprint, Outcome)>;
 
-/// The relation of a request in flight to the window.
+/// The relation of an event in flight to the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ownership {
-    /// Its event is active in the window.
+    /// It is active in the window.
     Own,
-    /// It is from an earlier epoch, and its event has not been read again.
+    /// It was sent in an earlier epoch, and has not been read again.
     Inherited,
-    /// Another event has taken its `seq` or its place in the aggregate. Nothing is sent until it has ended.
+    /// Another event has taken its `seq` or its place in the aggregate. Nothing is sent until its request has ended.
     Superseded,
 }
 
@@ -81,8 +87,8 @@ impl WebhookStateMachine {
                 self.inherit(result.key.clone(), fingerprint, result.outcome.clone());
             }
         }
-        for request in self.sender.in_flight.values_mut().filter(|request| request.ownership == Ownership::Own) {
-            request.ownership = Ownership::Inherited;
+        for sent in self.sender.events_mut().filter(|sent| sent.ownership == Ownership::Own) {
+            sent.ownership = Ownership::Inherited;
         }
         self.sender.has_inherited = !self.sender.in_flight.is_empty();
         self.reader = reading::Reader::default();
@@ -107,13 +113,13 @@ impl WebhookStateMachine {
             return self.window.finish(delivery.seq, delivery.key, outcome);
         }
         if self.sender.has_inherited {
-            for request in self.sender.in_flight.values_mut() {
-                if request.ownership == Ownership::Inherited && request.delivery.fingerprint == delivery.fingerprint {
-                    (request.ownership, request.is_outdated, request.delivery) = (Ownership::Own, false, delivery);
+            for sent in self.sender.events_mut() {
+                if sent.ownership == Ownership::Inherited && sent.delivery.fingerprint == delivery.fingerprint {
+                    (sent.ownership, sent.is_outdated, sent.delivery) = (Ownership::Own, false, delivery);
                     return;
                 }
-                if request.delivery.seq == delivery.seq || request.delivery.key == delivery.key {
-                    request.ownership = Ownership::Superseded;
+                if sent.delivery.seq == delivery.seq || sent.delivery.key == delivery.key {
+                    sent.ownership = Ownership::Superseded;
                 }
             }
         }

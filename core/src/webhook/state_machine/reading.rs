@@ -2,6 +2,9 @@
 //!
 //! During a search for events that the endpoint accepts, the position moves to the end of the outbox, and every event
 //! that it passes gets a delivery row. Both ends of the backlog are then at the ends of an index.
+//!
+//! An event whose aggregate is active also needs a row, which costs several times as much as its share of a batch. While
+//! there are enough events to fill the batches, reading therefore waits for that aggregate instead.
 
 use std::sync::Arc;
 
@@ -19,8 +22,14 @@ use crate::webhook::types::{Lane, Prepared};
 use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::{Outcome, Unfinished};
 
-/// More events are read when fewer than this are ready, or fewer than the concurrency if that is higher.
+/// More events are read when fewer than this are ready, or fewer than the concurrency or a batch if that is higher.
 const LOW_WATER: usize = 128;
+
+/// This many active events keep a webhook with batches busy, and so does twice what its requests can hold.
+const BUSY_EVENTS: usize = 512;
+
+/// For how long after its last request a busy webhook waits for results before it reads past their events.
+const BUSY_WAIT: Millis = 250;
 
 /// The time between two looks for further retries and for scheduled events, while retries are already waiting.
 const RETRY_POLL: Millis = 1_000;
@@ -36,6 +45,8 @@ const SWEEP_INTERVAL: Millis = 600_000;
 pub(super) struct Reader {
     /// The outbox may have events after the cursor.
     pub(super) has_new: bool,
+    /// The aggregate of the next new event, if that was left in the outbox because its predecessor was active.
+    awaited: Option<AggregateKey>,
     /// The stored state must be read even if there is nothing to send.
     pub(super) needs_control: bool,
     next_due: DueTimes,
@@ -70,6 +81,7 @@ impl Default for Reader {
     fn default() -> Self {
         Self {
             has_new: true,
+            awaited: None,
             needs_control: true,
             next_due: DueTimes::NOW,
             scheduled_until: 0,
@@ -87,6 +99,10 @@ impl Default for Reader {
 impl Reader {
     pub(super) fn is_reading(&self) -> bool {
         self.outstanding.is_some()
+    }
+
+    pub(super) fn awaits_results(&self) -> bool {
+        self.awaited.is_some()
     }
 
     pub(super) fn request_sweep(&mut self) {
@@ -149,9 +165,32 @@ impl WebhookStateMachine {
             // Newer events replace those that are ready.
             Origin::Row(Lane::Newest) => is_searching,
             Origin::Row(Lane::Retry) => ready < LOW_WATER,
-            Origin::Row(Lane::Oldest) | Origin::Outbox => ready < LOW_WATER.max(self.settings.concurrency),
+            Origin::Row(Lane::Oldest) | Origin::Outbox => {
+                ready < LOW_WATER.max(self.settings.concurrency).max(self.batch_size())
+            }
         };
         has_few && self.window.bytes(origin) < limits::WEBHOOK_QUEUE_BYTES && self.sender.bytes < limits::WEBHOOK_BYTES
+    }
+
+    fn batch_size(&self) -> usize {
+        self.settings.batch.unwrap_or(1)
+    }
+
+    pub(super) fn may_read_ahead(&self) -> bool {
+        let limit = if self.batch_size() > 1 { limits::WEBHOOK_BATCH_READ_AHEAD } else { limits::WEBHOOK_READ_AHEAD };
+        self.window.read_ahead() < limit
+    }
+
+    /// Returns whether batches are being delivered, and there are enough events for them until the next results.
+    pub(super) fn is_busy(&self, step: &mut Step<'_>) -> bool {
+        self.batch_size() > 1
+            && self.window.active_count() >= BUSY_EVENTS.min(2 * self.settings.concurrency * self.batch_size())
+            && !self.sender.health.has_failures()
+            && !step.has_reached(self.sender.busy_at + BUSY_WAIT)
+    }
+
+    fn must_wait_for(&self, key: &AggregateKey, step: &mut Step<'_>) -> bool {
+        self.is_busy(step) && self.window.is_active(key)
     }
 
     /// Returns how many events of this origin may be ready. A search holds few, so that either end can reach the rest.
@@ -187,7 +226,7 @@ impl WebhookStateMachine {
                 job.due.push(DueRead { lane, limit: self.capacity(Origin::Row(lane)), after });
             }
         }
-        if let Some(share) = limits::WEBHOOK_READ.checked_div(job.due.len()) {
+        if let Some(share) = job.limit.checked_div(job.due.len()) {
             job.due.iter_mut().for_each(|due| due.limit = due.limit.min(share));
             job.except = self.window.active();
         }
@@ -197,10 +236,12 @@ impl WebhookStateMachine {
         if self.reader.is_reading() || !step.has_reached(self.reader.not_before) {
             return;
         }
+        self.reader.awaited = self.reader.awaited.take().filter(|key| self.must_wait_for(key, step));
         let mut job = ReadJob {
             fence: self.fence.clone(),
             now: step.now,
             new_after: None,
+            limit: limits::WEBHOOK_READ.max(self.batch_size()),
             due: Vec::new(),
             except: HashSet::default(),
             scheduled_after: None,
@@ -210,7 +251,7 @@ impl WebhookStateMachine {
         if !needs_confirmation {
             // Results accumulate while the database cannot be written.
             let has_room = !is_paused && self.window.len() < limits::WEBHOOK_WINDOW;
-            let may_read_ahead = self.window.read_ahead() < limits::WEBHOOK_READ_AHEAD;
+            let may_read_ahead = self.may_read_ahead() && !self.reader.awaits_results();
             if has_room && may_read_ahead && self.is_low(Origin::Outbox) && std::mem::take(&mut self.reader.has_new) {
                 job.new_after = Some(self.window.cursor());
             }
@@ -266,6 +307,9 @@ impl WebhookStateMachine {
             None => {}
         }
         self.writer.outdated.extend(output.outdated);
+        if self.window.len() == 0 {
+            self.sender.busy_at = step.monotonic;
+        }
         for event in output.due {
             if !self.window.is_active(&event.key) {
                 let origin = Origin::Row(event.lane);
@@ -274,6 +318,10 @@ impl WebhookStateMachine {
         }
         let has_capacity = self.capacity(Origin::Outbox) > 0;
         for event in output.new {
+            if self.must_wait_for(&event.key, step) && event.content != Prepared::Skip {
+                (self.reader.has_new, self.reader.awaited) = (true, Some(event.key));
+                break;
+            }
             self.window.pass(event.seq);
             let is_scheduled = event.eligibility == Eligibility::Scheduled;
             match event.content {
@@ -295,8 +343,20 @@ impl WebhookStateMachine {
             Prepared::Send(request) => {
                 let (fingerprint, request) = (Fingerprint::new(seq, created, &request), Arc::new(request));
                 self.window.activate(seq, &key, Some(fingerprint));
-                let delivery =
-                    Delivery { seq, key, event_id, created, attempts, failure, fingerprint, origin, request };
+                let batch_size = if request.is_batch_item { self.batch_size() } else { 1 };
+                let batch_limit = self.sender.batch_limits.of(seq, batch_size);
+                let delivery = Delivery {
+                    seq,
+                    key,
+                    event_id,
+                    created,
+                    attempts,
+                    failure,
+                    fingerprint,
+                    origin,
+                    request,
+                    batch_limit,
+                };
                 return self.inherit_or_queue(delivery);
             }
         };

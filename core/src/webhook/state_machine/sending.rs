@@ -1,11 +1,19 @@
-//! Decides which requests to send, and what their results mean for the event and the endpoint.
+//! Decides which requests to send, and what their results mean for the events and the endpoint.
+//!
+//! A batch takes the events that are ready, and never waits for more. If it fails for a reason that may be an event's,
+//! its events return to the front of their queue with half its size as their limit. Only the result of an event that was
+//! sent alone is recorded as a failure.
+
+use std::sync::Arc;
 
 use foldhash::HashMap;
 
+use super::batch_limits::BatchLimits;
 use super::handover::Ownership;
 use super::{Step, WebhookEffect, WebhookReport, WebhookStateMachine};
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::text::sanitize_reason;
+use crate::webhook::batch;
 use crate::webhook::health::{self, Attempt, Demand, EndpointHealth, MAX_BACKOFF, SLOW_PACE};
 use crate::webhook::types::{Lane, PostResult, ResultClass};
 use crate::webhook::window::{Delivery, Origin};
@@ -16,6 +24,7 @@ const UNCOUNTED_RETRY_DELAY: Millis = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct Sender {
+    /// The requests, by the `seq` of their first event.
     pub(super) in_flight: HashMap<Seq, InFlight>,
     /// The size of their bodies.
     pub(super) bytes: usize,
@@ -24,30 +33,47 @@ pub(super) struct Sender {
     pub(super) health: EndpointHealth,
     /// The latest system time at which a request was sent that went on to succeed.
     pub(super) last_success: Option<Millis>,
+    /// The monotonic time of the last request, or of the last read that found nothing in memory.
+    pub(super) busy_at: Millis,
     /// The database is a tenant's, and is closed while it has nothing due.
     pub(super) is_tenant: bool,
+    pub(super) batch_limits: BatchLimits,
 }
 
 #[derive(Debug)]
 pub(super) struct InFlight {
-    pub(super) delivery: Delivery,
+    events: Vec<SentEvent>,
     attempt: Attempt,
+    bytes: usize,
+}
+
+/// An event of a request in flight.
+#[derive(Debug)]
+pub(super) struct SentEvent {
+    pub(super) delivery: Delivery,
     /// The event may have changed in the database, so it must be read again before another request.
     pub(super) is_outdated: bool,
     pub(super) ownership: Ownership,
 }
 
 impl Sender {
+    fn events(&self) -> impl Iterator<Item = &SentEvent> {
+        self.in_flight.values().flat_map(|request| &request.events)
+    }
+
+    pub(super) fn events_mut(&mut self) -> impl Iterator<Item = &mut SentEvent> {
+        self.in_flight.values_mut().flat_map(|request| &mut request.events)
+    }
+
     fn must_wait_for_predecessor(&self) -> bool {
-        self.has_inherited && self.in_flight.values().any(|request| request.ownership == Ownership::Superseded)
+        self.has_inherited && self.events().any(|sent| sent.ownership == Ownership::Superseded)
     }
 
     fn end_request(&mut self, seq: Seq) -> Option<InFlight> {
         let request = self.in_flight.remove(&seq)?;
         self.health.release(request.attempt);
-        self.bytes -= request.delivery.request.body.len();
-        self.has_inherited =
-            self.has_inherited && self.in_flight.values().any(|other| other.ownership != Ownership::Own);
+        self.bytes -= request.bytes;
+        self.has_inherited = self.has_inherited && self.events().any(|sent| sent.ownership != Ownership::Own);
         Some(request)
     }
 }
@@ -63,13 +89,21 @@ impl WebhookStateMachine {
             if step.monotonic >= self.confirmed_until {
                 return true;
             }
-            let Some(delivery) = window.pop(lane) else { break };
-            let bytes = delivery.request.body.len();
+            let Some(deliveries) = window.pop_batch(lane, sender.batch_limits.ceiling()) else { break };
+            let (seq, mut request) = (deliveries[0].seq, deliveries[0].request.clone());
+            if request.is_batch_item {
+                let items = Vec::from_iter(deliveries.iter().map(|delivery| &*delivery.request));
+                request = Arc::new(batch::join(&items, settings));
+            }
+            let bytes = request.body.len();
             let attempt = sender.health.start(lane, demand, bytes, settings, step.monotonic);
-            step.effects.push(WebhookEffect::Post(delivery.seq, delivery.request.clone()));
+            step.effects.push(WebhookEffect::Post(seq, request));
             sender.bytes += bytes;
-            let request = InFlight { delivery, attempt, is_outdated: false, ownership: Ownership::Own };
-            sender.in_flight.insert(request.delivery.seq, request);
+            sender.busy_at = step.monotonic;
+            let sent = |delivery| SentEvent { delivery, is_outdated: false, ownership: Ownership::Own };
+            sender
+                .in_flight
+                .insert(seq, InFlight { events: deliveries.into_iter().map(sent).collect(), attempt, bytes });
         }
         false
     }
@@ -89,8 +123,8 @@ impl WebhookStateMachine {
 
     /// Hands events back to the database, because they may have changed there. Those in flight follow if they fail.
     pub(super) fn requeue(&mut self, is_affected: impl Fn(&AggregateKey) -> bool) {
-        for request in self.sender.in_flight.values_mut() {
-            request.is_outdated |= is_affected(&request.delivery.key);
+        for sent in self.sender.events_mut() {
+            sent.is_outdated |= is_affected(&sent.delivery.key);
         }
         self.window.requeue(is_affected);
     }
@@ -111,39 +145,68 @@ impl WebhookStateMachine {
 
     pub(super) fn on_withdrawn(&mut self, seq: Seq) {
         if let Some(request) = self.sender.end_request(seq) {
-            self.settle(request, None);
+            request.events.into_iter().for_each(|sent| self.settle(sent, None));
         }
     }
 
     pub(super) fn on_posted(&mut self, seq: Seq, result: PostResult, step: &mut Step<'_>) {
-        let Some(request) = self.sender.end_request(seq) else { return };
-        let (Sender { health, last_success, .. }, delivery) = (&mut self.sender, &request.delivery);
-        let (elapsed, created) = (step.monotonic - request.attempt.sent_at, delivery.created);
-        let was_failing = health.is_failing();
+        let Some(InFlight { mut events, attempt, .. }) = self.sender.end_request(seq) else { return };
+        let Sender { health, last_success, batch_limits, .. } = &mut self.sender;
+        let (class, is_alone) = (self.settings.classify_batch(&result, events.len()), events.len() == 1);
+        let (elapsed, was_failing) = (step.monotonic - attempt.sent_at, health.is_failing());
+        let created = events.iter().map(|sent| sent.delivery.created).collect();
         // A success proves that the endpoint works only if it was sent after the event's previous failure.
-        let others_succeed = delivery.failure.is_some_and(|failure| *last_success >= Some(failure.at));
+        let failure = events[0].delivery.failure.filter(|_| is_alone);
+        let others_succeed = failure.is_some_and(|failure| *last_success >= Some(failure.at));
         let (now, random) = (step.monotonic, (step.random)());
-        let counts = health.record(request.attempt, &result, others_succeed, &self.settings, now, random);
-        let outcome = if result.class() == ResultClass::Delivered {
+        let counts = health.record(attempt, &result, others_succeed, &self.settings, now, random);
+        if let Some(until) = result.endpoint_delay().and(health.retry_after(now)) {
+            step.report(WebhookReport::RetryAfter(step.system_time(until)));
+        }
+        if let (ResultClass::Gone, PostResult::Response { status, .. }) = (class, &result) {
+            // The response may quote the event, and the reason is stored where an erasure does not look.
+            self.writer.request_pause(format!("HTTP {status}"), step);
+        }
+        if class == ResultClass::Delivered {
             *last_success = (*last_success).max(Some(step.now - elapsed));
-            Some(Outcome::Finished)
+            batch_limits.record_success(events.len());
+            events.into_iter().for_each(|sent| self.settle(sent, Some(Outcome::Finished)));
+        } else if let Some(sent) = events.pop_if(|_| is_alone) {
+            let outcome = self.on_failure(&sent.delivery, &result, counts, others_succeed, step);
+            self.settle(sent, outcome);
+        } else if class == ResultClass::Gone || result.endpoint_delay().is_some() {
+            events.into_iter().for_each(|sent| self.settle(sent, None));
         } else {
-            self.on_failure(delivery, &result, counts, others_succeed, step)
-        };
-        self.settle(request, outcome);
+            self.split(events, &result);
+        }
         match self.sender.health.failing_since() {
             None if was_failing => step.report(WebhookReport::Recovered),
-            Some(since) if matches!(result.class(), ResultClass::Outage | ResultClass::Ambiguous) => {
+            Some(since) if matches!(class, ResultClass::Outage | ResultClass::Ambiguous) => {
                 let (since, reason) = (step.system_time(since), sanitize_reason(&result.describe()));
                 step.report(WebhookReport::Failing { since, reason, is_new: !was_failing });
             }
             _ => {}
         }
-        step.report(WebhookReport::Completed { result, elapsed, created });
+        step.report(WebhookReport::Completed { result, class, elapsed, created });
     }
 
-    /// Passes on the outcome of a request that has ended. Without one, the event is sent again.
-    fn settle(&mut self, InFlight { delivery, is_outdated, ownership, .. }: InFlight, outcome: Option<Outcome>) {
+    /// Queues the events of a failed batch for two requests of half its size.
+    fn split(&mut self, events: Vec<SentEvent>, result: &PostResult) {
+        let batch_limit = self.sender.batch_limits.split(events.iter().map(|sent| sent.delivery.seq), result);
+        for sent in events.into_iter().rev() {
+            if sent.ownership == Ownership::Own && !sent.is_outdated {
+                self.window.push_front(Delivery { batch_limit, ..sent.delivery });
+            } else {
+                self.settle(sent, None);
+            }
+        }
+    }
+
+    /// Passes on the outcome of an event whose request has ended. Without one, the event is sent again.
+    fn settle(&mut self, SentEvent { delivery, is_outdated, ownership }: SentEvent, outcome: Option<Outcome>) {
+        if outcome.is_some() {
+            self.sender.batch_limits.forget(delivery.seq);
+        }
         match (ownership, outcome) {
             (Ownership::Own, Some(outcome)) => self.window.finish(delivery.seq, delivery.key, outcome),
             (Ownership::Own, None) if is_outdated => self.window.finish(delivery.seq, delivery.key, Outcome::Requeued),
@@ -153,27 +216,21 @@ impl WebhookStateMachine {
         }
     }
 
-    /// Returns what to record for a request that did not deliver its event, or `None` if it was never sent.
+    /// Returns what to record for an event that failed alone, or `None` if it was never sent.
     ///
     /// A refused event leaves memory, so that any number of them cannot keep the others out.
     fn on_failure(
-        &mut self,
+        &self,
         delivery: &Delivery,
         result: &PostResult,
         counts: bool,
         others_succeed: bool,
         step: &mut Step<'_>,
     ) -> Option<Outcome> {
-        let (health, reason) = (&self.sender.health, sanitize_reason(&result.describe()));
-        if let Some(until) = result.endpoint_delay().and(health.retry_after(step.monotonic)) {
-            step.report(WebhookReport::RetryAfter(step.system_time(until)));
-        }
-        if result.class() == ResultClass::Gone {
-            self.writer.request_pause(reason.clone(), step);
-        }
         if matches!(result, PostResult::NotSent(_)) {
             return None;
         }
+        let reason = sanitize_reason(&result.describe());
         let (attempts, wait) = if counts {
             let attempts = delivery.attempts.saturating_add(1);
             let Some(wait) = self.settings.retry_schedule.get(delivery.attempts as usize) else {

@@ -108,12 +108,16 @@ impl WebhookStateMachine {
             None => {}
         }
         let is_starving = self.window.untried() < self.settings.concurrency || self.sender.health.is_searching();
-        let is_read_blocked = self.window.read_ahead() >= limits::WEBHOOK_READ_AHEAD && self.is_low(Origin::Outbox);
+        let is_read_blocked = !self.may_read_ahead() && self.is_low(Origin::Outbox) && !self.is_busy(step);
+        let has_enough =
+            self.window.results().len() >= limits::WEBHOOK_READ || has_results && self.reader.awaits_results();
+        // A batch that another one has overtaken is probably about to end, and each of its events would need a row.
+        let is_overtaking = has_enough && self.settings.batch.is_some() && self.window.has_gap();
         let Self { writer, window, .. } = self;
         let is_late = writer.deadline.is_some_and(|at| step.has_reached(at));
         let flush = is_read_blocked || window.has_deferred() && (is_starving || is_late && !has_results);
         let is_idle = is_paused && !control.is_idle && !writer.is_pausing() && self.sender.in_flight.is_empty();
-        let is_urgent = window.results().len() >= limits::WEBHOOK_READ
+        let is_urgent = has_enough && !is_overtaking
             || is_starving && window.results().iter().any(|result| window.has_row(result.seq))
             || self.phase == Phase::Draining && (has_results || window.can_advance());
         if !(is_late || flush || is_idle || is_urgent || writer.is_pausing() || writer.is_repairing()) {

@@ -1,9 +1,10 @@
-//! Records which events a webhook finished without a request, because its `filter` or `event_types` left them out.
+//! Records which events a webhook finished without a request, because they belong to a resync or its `filter` or
+//! `event_types` left them out.
 //!
 //! Nothing else tells them from delivered events: neither has a delivery row, and evaluating the filter again would be
 //! wrong once it has changed. The record has one bit per `seq`, in pages that are rows of `outboxd_meta`. It is kept
-//! from the moment that a webhook first has a filter. Only lists read it; no delivery depends on it, and earlier
-//! releases ignore it.
+//! from the moment that a webhook first has a filter or meets a resync. Only lists read it; no delivery depends on it,
+//! and earlier releases ignore it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ fn marker(webhook: &str) -> String {
 }
 
 /// Starts the record of a webhook, unless it has one.
-pub(super) fn enable(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
+pub(crate) fn enable(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
     if is_enabled(tx, webhook)? { Ok(()) } else { meta_set(tx, &marker(webhook), 1) }
 }
 

@@ -66,6 +66,19 @@ fn rebuild_that_changes_nothing_sends_nothing() {
 }
 
 #[test]
+fn generated_real_is_the_same_in_the_log_and_in_a_comparison() {
+    const TABLE: &str =
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, a, virtual_copy REAL AS (a), stored_copy DOUBLE AS (a) STORED)";
+    let mut file = Kind::External.captured(TABLE, &of("t"));
+    file.run("INSERT INTO t VALUES (1, 4), (2, 0.5), (3, 'text'), (4, NULL)");
+    assert_eq!(file.data()[0], json!({"id": 1, "a": 4, "virtual_copy": 4.0, "stored_copy": 4.0}));
+    file.clear_events();
+    file.cause(Gap::DropTriggers);
+    file.settle();
+    assert_eq!(file.history(), [""; 0]);
+}
+
+#[test]
 fn gap_is_found_although_the_triggers_were_put_back() {
     let mut file = three_rows(&of("t"));
     rebuild_with_triggers(&file, CHANGES);
@@ -87,6 +100,22 @@ fn column_that_is_dropped_and_added_again_changes_the_rows_that_had_a_value() {
     file.run("ALTER TABLE t DROP COLUMN b; ALTER TABLE t ADD COLUMN b");
     file.settle();
     assert_eq!(file.history(), ["t.updated 1 2", "t.updated 3 2"]);
+}
+
+#[test]
+fn inline_capture_has_missed_changes_if_a_column_takes_the_name_of_a_renamed_one() {
+    let mut file = super::kinds::Kind::Inline.file("CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT)");
+    file.capture(&of("t"));
+    file.run("INSERT INTO t VALUES (1, 'x'); ALTER TABLE t RENAME a TO old_a; ALTER TABLE t ADD a TEXT");
+    assert!(file.follow()[0].missed);
+}
+
+#[test]
+fn inline_capture_has_missed_changes_if_two_columns_swap_their_names() {
+    let mut file = Kind::Inline.captured(TABLE, &of("t"));
+    file.run("INSERT INTO t VALUES (1, 'a1', 'b1')");
+    file.run("ALTER TABLE t RENAME a TO z; ALTER TABLE t RENAME b TO a; ALTER TABLE t RENAME z TO b");
+    assert!(file.follow()[0].missed);
 }
 
 #[test]
@@ -191,6 +220,29 @@ fn table_that_comes_back_is_compared_with_what_it_had() {
     file.run(&format!("{TABLE}; INSERT INTO t SELECT * FROM kept; {CHANGES}"));
     file.settle();
     assert_eq!(file.history(), DIFFERENCES);
+}
+
+#[test]
+fn table_that_is_declared_again_is_compared_with_what_it_had() {
+    let mut file = three_rows(&of("t"));
+    let with_triggers = backup(&file.conn);
+    file.remove_capture("t");
+    file.restore(Some(&with_triggers));
+    file.run(CHANGES);
+    file.settle();
+    assert_eq!(file.history(), [""; 0]);
+    assert!(outboxd_core::capture::list(file.outbox()).unwrap().is_empty());
+    file.capture(&of("t"));
+    assert_eq!(file.history(), DIFFERENCES);
+}
+
+#[test]
+fn table_that_takes_the_type_of_an_undeclared_one_is_compared_with_its_rows() {
+    let mut file = three_rows(&of("t"));
+    file.run("CREATE TABLE n (id INTEGER PRIMARY KEY, a, b); INSERT INTO n SELECT * FROM t WHERE id < 3");
+    file.remove_capture("t");
+    file.capture(&CaptureOptions { aggregate_type: Some("t".into()), ..of("n") });
+    assert_eq!(file.history(), ["t.deleted 3 2"]);
 }
 
 #[test]

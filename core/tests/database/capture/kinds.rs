@@ -20,35 +20,41 @@ use rusqlite::Connection;
 use super::{TestDb, connect, file, python, texts};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// The triggers of `capture add` write the events.
     Inline,
     /// The log reader writes them to another file.
     External,
 }
 
-pub(super) const KINDS: [Kind; 2] = [Kind::Inline, Kind::External];
+pub(crate) const KINDS: [Kind; 2] = [Kind::Inline, Kind::External];
+
+pub(crate) fn real_time() -> Millis {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as Millis
+}
 
 /// outboxd's own file, and the reader that writes to it.
-pub(super) struct Daemon {
+pub(crate) struct Daemon {
     pub(super) conn: Connection,
     pub(super) settings: ReaderSettings,
     pub(super) reader: RefCell<LogReader>,
     started: (Instant, Millis),
     elapsed: Cell<Duration>,
+    /// Only the timers are virtual, so that the times of all events are in order.
+    pub(crate) has_real_time: Cell<bool>,
 }
 
 impl Daemon {
     /// Creates outboxd's file if it is missing.
     pub(super) fn start(settings: ReaderSettings) -> Self {
         maintenance::init(&settings.outbox, "test", false).unwrap();
-        let clock = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as Millis;
         Self {
             conn: connect(&settings.outbox),
             reader: RefCell::new(LogReader::open(settings.clone()).unwrap()),
             settings,
-            started: (Instant::now(), clock),
+            started: (Instant::now(), real_time()),
             elapsed: Cell::default(),
+            has_real_time: Cell::default(),
         }
     }
 
@@ -71,6 +77,7 @@ impl Daemon {
     ) -> Result<Next> {
         let (now, clock) =
             (self.started.0 + self.elapsed.get(), self.started.1 + self.elapsed.get().as_millis() as Millis);
+        let clock = if self.has_real_time.get() { real_time() } else { clock };
         self.reader.borrow_mut().step(write, is_written, now, clock)
     }
 
@@ -136,14 +143,14 @@ pub(super) fn replace_file(path: &Path, backup: Option<&[u8]>) {
 }
 
 /// Returns the contents of a database, with its schema version and root pages unchanged.
-pub(super) fn backup(conn: &Connection) -> Vec<u8> {
+pub(crate) fn backup(conn: &Connection) -> Vec<u8> {
     conn.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
     std::fs::read(conn.path().unwrap()).unwrap()
 }
 
 impl Kind {
     /// Returns a database with these tables, none of which is captured.
-    pub(super) fn file(self, tables: &str) -> TestDb {
+    pub(crate) fn file(self, tables: &str) -> TestDb {
         // The output of a test that fails shows the kind.
         println!("{self:?}");
         if self == Self::Inline {
@@ -165,7 +172,7 @@ impl Kind {
 }
 
 impl TestDb {
-    pub(super) fn daemon(&self) -> &Daemon {
+    pub(crate) fn daemon(&self) -> &Daemon {
         self.daemon.as_ref().unwrap()
     }
 
@@ -177,12 +184,12 @@ impl TestDb {
     }
 
     /// Makes the reader take this many rows at a time, so that batches end in the middle of a statement.
-    pub(super) fn limit_batches(&mut self, rows: usize) {
+    pub(crate) fn limit_batches(&mut self, rows: usize) {
         self.reconfigure(|settings| (settings.batch_rows, settings.chunk_rows) = (rows, rows));
     }
 
     /// Captures a table, or changes the options of its capture.
-    pub(super) fn capture(&mut self, options: &CaptureOptions) {
+    pub(crate) fn capture(&mut self, options: &CaptureOptions) {
         let Some(daemon) = &mut self.daemon else { return drop(self.add(options).unwrap()) };
         daemon.reconfigure(|settings| {
             settings.declarations.options.retain(|known| known.table != options.table);
@@ -196,8 +203,38 @@ impl TestDb {
         );
     }
 
+    pub(crate) fn remove_capture(&mut self, table: &str) {
+        self.reconfigure(|settings| settings.declarations.options.retain(|known| known.table != table));
+        if self.daemon.is_none() {
+            self.change(|tx| outboxd_core::capture::remove(tx, "test", table, false, false)).unwrap();
+        }
+        self.settle();
+    }
+
+    /// Renames a captured table, and declares it under its new name.
+    pub(crate) fn follow_rename(&mut self, from: &str, to: &str) {
+        self.run(&format!("ALTER TABLE {from} RENAME TO {to}"));
+        self.reconfigure(|settings| {
+            let declared = settings.declarations.options.iter_mut().filter(|known| known.table == from);
+            declared.for_each(|known| known.table = to.into());
+        });
+        self.settle();
+    }
+
+    /// Like [`Self::settle`], but first does what an operator must do for an inline capture whose key is gone.
+    pub(crate) fn settle_with_new_keys(&mut self) {
+        if self.daemon.is_none() {
+            self.follow();
+            for capture in self.list().into_iter().filter(|capture| capture.state != DriftState::Ok) {
+                self.change(|tx| outboxd_core::capture::remove(tx, "test", &capture.table, false, false)).unwrap();
+                self.capture(&super::of(&capture.table));
+            }
+        }
+        self.settle();
+    }
+
     /// Does what the daemon does after a migration, for either kind.
-    pub(super) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         match &self.daemon {
             Some(daemon) => daemon.settle(),
             None => drop(self.follow()),
@@ -206,7 +243,7 @@ impl TestDb {
     }
 
     /// Returns the database that has the outbox, with the events of everything that was logged.
-    pub(super) fn outbox(&self) -> &Connection {
+    pub(crate) fn outbox(&self) -> &Connection {
         self.daemon.as_ref().map_or(&self.conn, |daemon| {
             daemon.catch_up();
             &daemon.conn
@@ -239,7 +276,7 @@ impl TestDb {
     }
 
     /// Replaces the application's file by a backup, or by an empty one.
-    pub(super) fn restore(&mut self, backup: Option<&[u8]>) {
+    pub(crate) fn restore(&mut self, backup: Option<&[u8]>) {
         self.while_closed(|path| replace_file(path, backup));
     }
 

@@ -62,7 +62,7 @@ fn by_name_a_column_can_be_renamed_and_then_dropped() {
         capture::backfill::remaining(&file.conn, "t", capture::backfill::BackfillKind::Snapshot).unwrap().rows,
         1
     );
-    assert_eq!(file.follow(), [], "the triggers still fit");
+    assert!(file.follow()[0].missed, "nothing shows that every row had an event after the column was replaced");
 
     file.run("ALTER TABLE t RENAME COLUMN fax TO phone; UPDATE t SET phone = 6");
     assert_eq!(file.data()[2], json!({"id": 1, "nick": null, "salary": null}));

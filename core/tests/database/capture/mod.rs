@@ -3,8 +3,9 @@
 
 mod backfill;
 mod events;
+mod exclusion;
 mod gaps;
-mod kinds;
+pub(crate) mod kinds;
 mod lifecycle;
 mod log_reader;
 mod migrations;
@@ -12,6 +13,7 @@ mod parity;
 mod random_migrations;
 mod rejections;
 mod resets;
+mod secrets;
 mod statements;
 
 use std::collections::BTreeMap;
@@ -25,10 +27,10 @@ use outboxd_core::sqlite::error::StoreError;
 use rusqlite::{Connection, TransactionBehavior};
 use serde_json::{Value, json};
 
-struct TestDb {
+pub(crate) struct TestDb {
     /// Only for a capture from another file.
     daemon: Option<kinds::Daemon>,
-    conn: Connection,
+    pub(crate) conn: Connection,
     path: PathBuf,
     _dir: tempfile::TempDir,
 }
@@ -84,7 +86,7 @@ impl TestDb {
         file
     }
 
-    fn run(&self, sql: &str) {
+    pub(crate) fn run(&self, sql: &str) {
         self.conn.execute_batch(sql).unwrap_or_else(|e| panic!("{sql}: {e}"));
     }
 

@@ -1,28 +1,40 @@
 //! The table handler, fed with the events of real captures.
 
+mod deployment;
+mod disturbances;
 mod events;
 pub(crate) mod generator;
+mod history;
 mod random;
+mod resync;
 mod rules;
 mod schemas;
+mod sources;
+mod versions;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use outboxd_core::capture::backfill::{self, BackfillKind};
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, Inbox};
+use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, Inbox, Inboxes};
+use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::position;
+use outboxd_core::inbox::table::status::CopyStatus;
 use outboxd_core::inbox::types::{
     Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
     OwnEventsPolicy, TableTarget, UnmatchedPolicy,
 };
+use outboxd_core::inbox::waiting::{self, browse::WaitingId};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::Result;
 use rusqlite::{Connection, Transaction};
+
+use crate::capture::kinds::real_time;
 
 /// A database in memory, with outboxd's tables.
 struct Site {
@@ -75,29 +87,57 @@ impl Site {
     /// Runs statements, and returns the events since the last call.
     fn change(&mut self, sql: &str) -> Vec<InboundMessage> {
         self.run(sql);
-        let mut query = self.conn.prepare("SELECT seq, payload_json FROM outbox_events WHERE seq > ?1").unwrap();
-        let rows = query.query_map([self.taken], |row| <(i64, String)>::try_from(row)).unwrap();
-        let (seqs, payloads): (Vec<i64>, Vec<String>) = rows.map(std::result::Result::unwrap).unzip();
-        self.taken = seqs.last().copied().unwrap_or(self.taken);
-        payloads.into_iter().map(|payload| message(self.source, payload)).collect()
+        take_events(&self.conn, self.source, &mut self.taken)
     }
 
-    /// Returns the rows of a query, sorted, with the storage class and all bits of each value.
     fn dump(&self, query: &str) -> Vec<String> {
-        let mut statement = self.conn.prepare(query).unwrap();
-        let width = statement.column_count();
-        let read = |row: &rusqlite::Row<'_>| {
-            Ok(format!("{:?}", (0..width).map(|at| row.get_ref_unwrap(at)).collect::<Vec<_>>()))
-        };
-        let mut rows: Vec<String> = statement.query_map([], read).unwrap().map(|row| row.unwrap()).collect();
-        rows.sort();
-        rows
+        dump(&self.conn, query).unwrap()
     }
 
     /// Returns the first column of a query.
     fn texts(&self, query: &str) -> Vec<String> {
         self.conn.prepare(query).unwrap().query_map([], |row| row.get(0)).unwrap().map(|row| row.unwrap()).collect()
     }
+}
+
+/// Returns the events after the `seq` in `taken` as messages, and advances that.
+fn take_events(outbox: &Connection, source: &str, taken: &mut i64) -> Vec<InboundMessage> {
+    const SQL: &str = "SELECT seq, event_id, payload_json, coalesce(headers_json, '{}') FROM outbox_events
+        WHERE seq > ?1 ORDER BY seq";
+    let mut query = outbox.prepare(SQL).unwrap();
+    let rows = query.query_map([*taken], |row| <(i64, String, String, String)>::try_from(row)).unwrap();
+    let mut messages = Vec::new();
+    for (seq, id, payload, headers) in rows.map(std::result::Result::unwrap) {
+        let mut message = message(source, payload);
+        message.headers.push("Nats-Msg-Id", &id);
+        message.headers.push("Outboxd-Seq", &seq.to_string());
+        for (name, value) in serde_json::from_str::<BTreeMap<String, String>>(&headers).unwrap() {
+            message.headers.push(&name, &value);
+        }
+        *taken = seq;
+        messages.push(message);
+    }
+    messages
+}
+
+/// Returns the rows of a query, sorted, with the storage class and all bits of each value.
+fn dump(conn: &Connection, query: &str) -> rusqlite::Result<Vec<String>> {
+    let mut statement = conn.prepare(query)?;
+    let width = statement.column_count();
+    let read =
+        |row: &rusqlite::Row<'_>| Ok(format!("{:?}", (0..width).map(|at| row.get_ref_unwrap(at)).collect::<Vec<_>>()));
+    let mut rows = statement.query_map([], read)?.collect::<rusqlite::Result<Vec<String>>>()?;
+    rows.sort();
+    Ok(rows)
+}
+
+/// Returns a time that is later than that of every event so far, and earlier than that of any other.
+fn tick() -> Millis {
+    let now = real_time() + 1;
+    while real_time() <= now {
+        std::thread::yield_now();
+    }
+    now
 }
 
 fn message(source: &str, payload: String) -> InboundMessage {
@@ -124,11 +164,15 @@ impl Receiver {
     }
 
     fn with_handlers(tables: &str, handlers: Vec<(String, HandlerAction)>) -> Self {
+        Self::named("hub", tables, handlers)
+    }
+
+    fn named(source: &'static str, tables: &str, handlers: Vec<(String, HandlerAction)>) -> Self {
         let settings = InboxSettings {
             durable: "hub".into(),
             name: "hub".into(),
             has_unprefixed_keys: true,
-            own_source: "hub".into(),
+            own_source: source.into(),
             own_events: OwnEventsPolicy::Skip,
             unmatched: UnmatchedPolicy::Skip,
             block_on_dead: false,
@@ -138,7 +182,7 @@ impl Receiver {
         };
         let (stream, stream_created) = ("EVENTS".into(), "t".into());
         let start = InboxPosition { stream, stream_created, acked_seq: 0, last_seen: MessageMarker::default() };
-        let site = Site::new("hub", tables);
+        let site = Site::new(source, tables);
         site.write(|tx| position::reset(tx, &settings, &start));
         Self { site, inbox: Inbox::new(settings), seq: 0, now: 1_790_000_000_000 }
     }
@@ -149,7 +193,12 @@ impl Receiver {
 
     /// Applies messages as one batch.
     fn apply(&mut self, messages: &[InboundMessage]) -> Vec<Disposition> {
-        let numbered = messages.iter().zip(self.seq + 1..);
+        self.apply_after(self.seq, messages)
+    }
+
+    /// Applies the messages that follow the stream sequence `seq`. The stream has dropped any others before them.
+    fn apply_after(&mut self, seq: u64, messages: &[InboundMessage]) -> Vec<Disposition> {
+        let numbered = messages.iter().zip(seq + 1..);
         let batch = InboundBatch {
             stream: "EVENTS".into(),
             stream_created: "t".into(),
@@ -159,7 +208,7 @@ impl Receiver {
                 numbered.map(|(message, stream_seq)| InboundMessage { stream_seq, ..message.clone() }).collect(),
             ),
         };
-        self.seq += messages.len() as u64;
+        self.seq = if messages.is_empty() { self.seq } else { seq + messages.len() as u64 };
         let mut dispositions = Vec::new();
         // On a slow machine, a transaction ends before the batch does.
         while dispositions.len() < messages.len() {
@@ -169,10 +218,43 @@ impl Receiver {
         dispositions
     }
 
-    /// Retries every waiting event once.
+    /// Retries every waiting event once, and finishes the sweeps.
     fn retry(&mut self) {
         self.now += MAX_RETRY_DELAY.as_millis() as Millis;
-        while !self.write(|tx| apply::retry_waiting(tx, &self.inbox, &[], 100, None, self.now)).is_empty() {}
+        loop {
+            let retry = |tx: &Transaction<'_>| apply::retry_waiting(tx, &self.inbox, &[], 100, None, self.now);
+            let result = self.site.write(|tx| capture::suppressed(tx, || retry(tx)));
+            if result.dispositions.is_empty() && !result.is_sweeping {
+                return;
+            }
+        }
+    }
+
+    fn discard_waiting(&self) {
+        let inboxes = Inboxes::new(&self.site.conn, vec![self.inbox.settings.clone()], &Handlers::default()).unwrap();
+        for id in self.site.texts("SELECT id || '' FROM outboxd_inbox_waiting") {
+            self.site.write(|tx| waiting::operations::discard(tx, &inboxes, WaitingId(id.parse().unwrap()), self.now));
+        }
+    }
+
+    /// Forgets what the inbox has cached, and continues after the stream sequence `seq`.
+    fn restart(&mut self, seq: u64) {
+        (self.inbox, self.seq) = (Inbox::new(self.inbox.settings.clone()), seq);
+    }
+
+    fn status(&self) -> CopyStatus {
+        CopyStatus::read(&self.site.conn, self.now).unwrap().unwrap_or_default()
+    }
+
+    /// Returns why each table may differ.
+    fn divergences(&self) -> Vec<String> {
+        self.status().tables.into_iter().filter_map(|table| table.divergence).collect()
+    }
+
+    #[track_caller]
+    fn assert_divergence(&self, expected: &str) {
+        let found = self.divergences();
+        assert!(found.first().is_some_and(|why| why.contains(expected)), "{found:?}");
     }
 
     /// Returns the reasons of the waiting events and the dead letters.

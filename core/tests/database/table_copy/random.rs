@@ -13,7 +13,7 @@ use super::generator::Generator;
 use super::{Receiver, Site};
 
 /// Interleaves the events at random, keeping only the order within each aggregate.
-fn shuffle(random: &mut Generator, events: Vec<InboundMessage>) -> Vec<InboundMessage> {
+pub(super) fn shuffle(random: &mut Generator, events: Vec<InboundMessage>) -> Vec<InboundMessage> {
     let mut aggregates: BTreeMap<String, VecDeque<InboundMessage>> = BTreeMap::new();
     for message in events {
         let name = identify(&message).map(|event| format!("{:?}", (event.aggregate_type, event.aggregate_id))).unwrap();

@@ -115,9 +115,9 @@ fn only_search_indexes_and_inbound_captures_fire_by_default() {
         CREATE TRIGGER changed AFTER UPDATE ON notes BEGIN UPDATE search SET body = NEW.body WHERE rowid = NEW.id; END;
         CREATE TRIGGER removed AFTER DELETE ON notes BEGIN DELETE FROM search WHERE rowid = OLD.id; END;";
     let (mut source, mut last) = (Site::captured(NOTES), Receiver::new(NOTES));
-    let mut middle = Receiver::new(&format!("{NOTES}{SEARCH}"));
+    let handlers = vec![("*".into(), HandlerAction::Table(TableTarget::default()))];
+    let mut middle = Receiver::named("middle", &format!("{NOTES}{SEARCH}"), handlers);
     middle.site.capture("notes", CaptureOptions { inbound: Some(true), ..CaptureOptions::default() });
-    middle.site.source = "middle";
     let events = source.change(EDITS);
     events.chunks(2).for_each(|batch| drop(middle.apply(batch)));
     middle.assert_equals(&source, "notes");

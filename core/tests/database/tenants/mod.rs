@@ -1,5 +1,6 @@
 //! The files of tenants: inspections, claims and sources. Tests that need a second process are in `tests/process`.
 
+mod batches;
 mod claim;
 mod identity;
 mod inspect;

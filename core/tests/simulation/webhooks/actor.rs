@@ -1,5 +1,6 @@
 //! Simulated webhook actors. Like the real ones, they only perform effects and leave all decisions to the state machine.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use outboxd_core::event::{Millis, PendingEvent, Seq};
@@ -21,7 +22,7 @@ use super::injected_bugs::InjectedBug;
 use super::oracle::Invariant;
 use super::pacing::Pacing;
 use super::plan::{FaultPoint, WEBHOOKS};
-use super::receiver::TIMEOUT;
+use super::receiver::{self, TIMEOUT};
 use super::simulator::{DaemonEvent, SimEvent, Simulator, Stage};
 use super::trace;
 
@@ -39,6 +40,8 @@ pub(crate) struct Actor {
     preparer: Arc<Preparer>,
     /// The number of reads, writes and requests in progress. They outlive the actor.
     tasks: usize,
+    /// The events of each request in flight.
+    requests: BTreeMap<Seq, Vec<Seq>>,
     alarm: Option<Millis>,
     pacing: Pacing,
     /// Its last write has committed but reported an error, so it will run again.
@@ -109,6 +112,7 @@ impl Simulator {
             machine: WebhookStateMachine::new(assignment),
             preparer: self.preparer(settings),
             tasks: 0,
+            requests: BTreeMap::new(),
             alarm: None,
             pacing: Pacing::new(self.now),
             repeats_write: false,
@@ -169,12 +173,16 @@ impl Simulator {
         self.schedule(delay, SimEvent::Daemon(self.actors[actor].daemon, event));
     }
 
-    pub(crate) fn on_reply(&mut self, actor: usize, input: WebhookInput) {
+    pub(crate) fn on_reply(&mut self, actor: usize, mut input: WebhookInput) {
         self.actors[actor].tasks -= 1;
-        if let WebhookInput::Posted(seq, result) = &input {
-            let Actor { webhook, pacing, .. } = &mut self.actors[actor];
-            let is_first_failure = self.oracle.on_result(*webhook, *seq, result);
+        if let WebhookInput::Posted(seq, result) = &mut input {
+            let Actor { webhook, pacing, requests, .. } = &mut self.actors[actor];
+            let seqs = requests.remove(seq).expect("a request in flight");
+            let is_first_failure = self.oracle.on_result(*webhook, &seqs, result);
             pacing.on_result(*seq, result, is_first_failure, self.now);
+            if seqs.len() > 1 {
+                self.corrupt_batch_result(&seqs, result);
+            }
         }
         self.deliver(actor, input);
         if self.actors[actor].is_stopped() {
@@ -333,17 +341,22 @@ impl Simulator {
     }
 
     fn post(&mut self, actor: usize, seq: Seq, request: &WebhookRequest) {
-        let Actor { webhook, epoch, pacing, preparer, .. } = &mut self.actors[actor];
-        let (webhook, is_retry) = (*webhook, self.oracle.was_refused(*webhook, seq));
-        self.oracle.on_send(webhook, *epoch, seq, request);
+        let seqs = receiver::events_in(request);
+        let Actor { webhook, epoch, pacing, preparer, requests, .. } = &mut self.actors[actor];
+        let (webhook, is_retry) = (*webhook, seqs.len() == 1 && self.oracle.was_refused(*webhook, seq));
+        let poison = seqs.iter().find_map(|seq| self.oracle.poison(webhook, *seq));
+        self.oracle.check_request(&seqs, request, &preparer.settings);
+        seqs.iter().for_each(|seq| self.oracle.on_send(webhook, *epoch, *seq, poison.is_none() || seqs.len() == 1));
+        requests.insert(seq, seqs.clone());
         let checked = pacing.on_send(seq, is_retry, &preparer.settings, self.oracle.pause_commands, self.now);
         self.oracle.report(checked);
-        let exchange = self.receivers[webhook].handle(self.oracle.poison(webhook, seq), self.now, &mut self.rng);
-        self.fault_point(FaultPoint::Request, actor, Some(seq));
+        let is_too_large = self.receivers[webhook].max_events.is_some_and(|max| seqs.len() > max);
+        let poison = poison.or(is_too_large.then_some(receiver::Misbehavior::Responds(504)));
+        let exchange = self.receivers[webhook].handle(poison, self.now, &mut self.rng);
+        self.fault_point(FaultPoint::Request, actor, Some(seqs[self.now as usize % seqs.len()]));
         if let Some(delay) = exchange.processed_after {
-            let arrival = SimEvent::Arrival { actor, seq, is_late: delay > TIMEOUT };
-            let delay = self.corrupt_arrival(delay);
-            self.schedule(delay, arrival);
+            let (is_late, delay) = (delay > TIMEOUT, self.corrupt_arrival(delay));
+            seqs.into_iter().for_each(|seq| self.schedule(delay, SimEvent::Arrival { actor, seq, is_late }));
         }
         self.reply(actor, exchange.result_after, WebhookInput::Posted(seq, exchange.result));
     }

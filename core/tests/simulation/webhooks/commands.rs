@@ -5,8 +5,8 @@ use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::error::Result;
-use outboxd_core::webhook::operations;
 use outboxd_core::webhook::removal::{self, RemovalStep};
+use outboxd_core::webhook::{operations, store};
 use rusqlite::{Params, Transaction};
 
 use super::plan::{EventType, PlannedEvent, WEBHOOKS};
@@ -31,7 +31,7 @@ impl Simulator {
     pub(crate) fn commit(&mut self, events: &[PlannedEvent]) {
         const SQL: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
                 event_type, schema_version, payload_json, created_at, available_at)
-            VALUES ('e' || ?1, 'order', ?2, ?1, ?3, 1, '{}', ?4, ?5)";
+            VALUES ('e' || ?1, 'order', ?2, ?1, ?3, 1, json_object('seq', ?1), ?4, ?5)";
         let (now, first) = (self.system_time(), self.oracle.events.len() as Seq + 1);
         let insert = |tx: &Transaction<'_>| {
             events.iter().zip(first..).try_for_each(|(event, seq)| {
@@ -67,6 +67,10 @@ impl Simulator {
             failing_since = 1 WHERE seq = ?1 AND status = 'pending' AND available_at <= ?2";
         if self.configuration.has_stream {
             self.transact(|tx, now| {
+                // No publisher runs until a leader has recorded that there is a stream.
+                if store::is_summarizing(tx)? {
+                    return Ok(0);
+                }
                 execute(tx, SQL, (seq, time::format_stored(now), time::format_stored(now + delay)))
             });
         }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::event::{Millis, PendingEvent};
+use outboxd_core::event::{Millis, PendingEvent, Seq};
 use outboxd_core::outbox::lease::Fenced;
 use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::sqlite::error::Result;
@@ -14,10 +14,11 @@ use outboxd_core::webhook::fence::Control;
 use outboxd_core::webhook::read::{Eligibility, ReadJob, ReadOutput};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{Notice, WebhookEffect, WebhookInput};
-use outboxd_core::webhook::types::{Lane, PostResult};
+use outboxd_core::webhook::types::{Lane, PostResult, Prepared};
 use outboxd_core::webhook::write::{Outcome, WriteJob, WriteOutput};
 
 use super::oracle::Invariant;
+use super::receiver::DELIVERED_STATUS;
 use super::simulator::{Simulator, Stage};
 
 /// Defines the enum together with a list of its variants and the invariants that they violate.
@@ -78,6 +79,15 @@ bugs! {
     BacksOffForRefusals => Unstalled,
     /// A webhook does not learn that an event was rescheduled or deleted.
     MissesModifications => Delivered,
+    /// One of `delivered_statuses` delivers all events of a batch.
+    DeliversBatchForOneEvent => NoLoss,
+    /// An event that was in a rejected batch gets an attempt for it when it next fails.
+    CountsBatchRejection => Attempts,
+    /// A batch that one of its events makes fail is sent again unchanged.
+    NeverSplits => Delivered,
+    IgnoresBatchLimit => Batch,
+    /// Events with different paths share a batch.
+    MixesPaths => Batch,
 }
 
 impl Simulator {
@@ -87,6 +97,9 @@ impl Simulator {
         match self.bug {
             Some(InjectedBug::IgnoresEventTypes) => Arc::make_mut(&mut settings).event_types = vec!["*".into()],
             Some(InjectedBug::IgnoresConcurrency) => Arc::make_mut(&mut settings).concurrency += 1,
+            Some(InjectedBug::IgnoresBatchLimit) => {
+                Arc::make_mut(&mut settings).batch.iter_mut().for_each(|batch| *batch += 1)
+            }
             Some(InjectedBug::IgnoresRateLimit) => Arc::make_mut(&mut settings).max_rate = MaxRate::default(),
             _ => {}
         }
@@ -123,6 +136,9 @@ impl Simulator {
             WebhookInput::Written(Ok(Fenced::Applied(output))) => corrupt_control(bug, &mut output.control),
             WebhookInput::Read(Ok(Fenced::Applied(output))) => {
                 corrupt_control(bug, &mut output.control);
+                if bug == InjectedBug::MixesPaths {
+                    mix_paths(output);
+                }
                 for event in &mut output.new {
                     if let (InjectedBug::IgnoresQueues, Eligibility::Queued)
                     | (InjectedBug::IgnoresSchedule, Eligibility::Scheduled) = (bug, event.eligibility)
@@ -137,6 +153,24 @@ impl Simulator {
             _ => {}
         }
         input
+    }
+
+    /// Applies the injected bug, if any, to the result of a request with several events.
+    pub(crate) fn corrupt_batch_result(&mut self, seqs: &[Seq], result: &mut PostResult) {
+        match (self.bug, &mut *result) {
+            (Some(InjectedBug::DeliversBatchForOneEvent), PostResult::Response { status, .. })
+                if *status == DELIVERED_STATUS =>
+            {
+                *status = 200;
+            }
+            (Some(InjectedBug::CountsBatchRejection), PostResult::Response { status: 422, .. }) => {
+                self.blamed.extend(seqs);
+            }
+            (Some(InjectedBug::NeverSplits), PostResult::Response { status: 422, .. }) => {
+                *result = PostResult::NotSent("rejected".into());
+            }
+            _ => {}
+        }
     }
 
     pub(crate) fn corrupt_effect(&self, effect: WebhookEffect) -> WebhookEffect {
@@ -188,6 +222,12 @@ impl Simulator {
         for result in &mut job.results {
             match (bug, &mut result.outcome) {
                 (InjectedBug::CountsEveryFailure, Outcome::Retry { attempts: attempts @ 0, .. }) => *attempts = 1,
+                (
+                    InjectedBug::CountsBatchRejection,
+                    Outcome::Retry { attempts, .. } | Outcome::Failed { attempts, .. },
+                ) => {
+                    *attempts += u32::from(self.blamed.contains(&result.seq));
+                }
                 (InjectedBug::RetriesAtOnce, Outcome::Retry { failed_at, due_at, .. }) => *due_at = *failed_at,
                 (InjectedBug::PublishesEarly, Outcome::Finished) if !self.configuration.has_stream => {
                     published.push(result.seq);
@@ -197,6 +237,7 @@ impl Simulator {
         }
         self.database.write(|tx| {
             let output = job.run(tx)?;
+            published.retain(|_| matches!(output, Fenced::Applied(_)));
             published.iter().try_for_each(|seq| tx.execute(PUBLISH, [seq]).map(drop))?;
             Ok(output)
         })
@@ -216,6 +257,18 @@ fn corrupt_result(bug: InjectedBug, result: &mut PostResult) {
         ) => response(503, Some(Duration::from_secs(10))),
         _ => return,
     };
+}
+
+/// Gives the items of batches the route of the first one.
+fn mix_paths(output: &mut ReadOutput) {
+    let mut first = None;
+    for event in &mut output.new {
+        if let Prepared::Send(request) = &mut event.content
+            && request.is_batch_item
+        {
+            request.route = first.get_or_insert_with(|| request.route.clone()).clone();
+        }
+    }
 }
 
 fn corrupt_control(bug: InjectedBug, control: &mut Control) {

@@ -1,6 +1,6 @@
 //! The oracle: tracks what each webhook is owed, independently of the state machine, and checks the invariants.
 //!
-//! It keeps a copy of the webhook tables, and judges every change of them and every request. W1 to W7 are the
+//! It keeps a copy of the webhook tables, and judges every change of them and every request. W1 to W8 are the
 //! invariants of [`outboxd_core::webhook`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ use rusqlite::{Connection, OptionalExtension};
 use super::super::database::SOURCE;
 use super::super::runner::Violation;
 use super::plan::{Configuration, EventType, MIN_RETRY_WAIT, PlannedEvent, WEBHOOKS};
-use super::receiver::Misbehavior;
+use super::receiver::{DELIVERED_STATUS, Misbehavior, REJECTED_STATUS};
 
 /// An invariant of delivery to webhooks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,8 @@ pub(crate) enum Invariant {
     Durable,
     /// W6: Without a stream, the status summarizes the webhooks. With one, they leave it alone.
     Summary,
+    /// W8: A batch has at most `batch` events, of different aggregates and with the same path.
+    Batch,
     /// An endpoint processes the events of an aggregate in order, and only the last one may repeat.
     InOrder,
     /// An event is sent only if it matches, under its own ID, and not after it has finished or failed.
@@ -111,6 +113,8 @@ struct Delivery {
     /// When it was last queued again after it had finished or failed.
     requeued_at: Option<Millis>,
     was_sent: bool,
+    /// It was sent in a request that no other event made fail.
+    was_tried: bool,
     /// The most attempts that its results justify.
     allowed_attempts: u32,
     /// The endpoint's number of successes when the last request was sent, and when the last failed one was.
@@ -239,7 +243,11 @@ impl Oracle {
         self.event(seq).deliveries[webhook].was_sent
     }
 
-    /// Returns whether a request for the event has failed.
+    pub(crate) fn was_tried(&self, webhook: usize, seq: Seq) -> bool {
+        self.event(seq).deliveries[webhook].was_tried
+    }
+
+    /// Returns whether a request for the event alone has failed.
     pub(crate) fn was_refused(&self, webhook: usize, seq: Seq) -> bool {
         self.event(seq).deliveries[webhook].successes_at_failure.is_some()
     }
@@ -326,8 +334,26 @@ impl Oracle {
         delivery.allowed_attempts += u32::from(settings.body.is_some() && planned.event_type == EventType::Broken);
     }
 
-    pub(crate) fn on_send(&mut self, webhook: usize, epoch: Epoch, seq: Seq, request: &WebhookRequest) {
-        let checked = self.check_sender(webhook, epoch).and(self.check_sent_event(webhook, epoch, seq, request));
+    /// Checks that the events of a request belong together, under the settings that the actor has.
+    pub(crate) fn check_request(&mut self, seqs: &[Seq], request: &WebhookRequest, settings: &WebhookSettings) {
+        let planned = || seqs.iter().map(|seq| self.event(*seq).planned);
+        let aggregates: BTreeSet<usize> = planned().map(|event| event.aggregate).collect();
+        let has_path = |event: PlannedEvent| {
+            request.route.path.as_str().get(1..) == settings.path.as_ref().map(|_| event.event_type.name())
+        };
+        let has_own_id = settings.batch.is_some() || request.id == format!("{SOURCE}:e{}", seqs[0]);
+        let checks = [
+            ensure(seqs.len() <= settings.batch.unwrap_or(1), Invariant::Batch, || format!("{seqs:?} are too many")),
+            ensure(aggregates.len() == seqs.len(), Invariant::Batch, || format!("{seqs:?} share an aggregate")),
+            ensure(planned().all(has_path), Invariant::Batch, || format!("{seqs:?} are sent to {:?}", request.route)),
+            ensure(has_own_id, Invariant::Owed, || format!("{seqs:?} has the ID {}", request.id)),
+        ];
+        self.report(checks.into_iter().collect());
+    }
+
+    /// Checks one event of a request. `is_tried` is false if another one will make it fail.
+    pub(crate) fn on_send(&mut self, webhook: usize, epoch: Epoch, seq: Seq, is_tried: bool) {
+        let checked = self.check_sender(webhook, epoch).and(self.check_sent_event(webhook, epoch, seq));
         self.report(checked.map_err(|found| Violation {
             detail: format!("{seq} is sent to {}, although {}", WEBHOOKS[webhook], found.detail),
             ..found
@@ -336,6 +362,7 @@ impl Oracle {
         let successes = self.webhooks[webhook].successes;
         let delivery = &mut self.event_mut(seq).deliveries[webhook];
         (delivery.was_sent, delivery.successes_at_send) = (true, successes);
+        delivery.was_tried |= is_tried;
     }
 
     fn check_sender(&self, webhook: usize, epoch: Epoch) -> Checked {
@@ -347,13 +374,12 @@ impl Oracle {
         ensure(!is_idle, Invariant::Paused, || "its pause has taken effect".into())
     }
 
-    fn check_sent_event(&self, webhook: usize, epoch: Epoch, seq: Seq, request: &WebhookRequest) -> Checked {
+    fn check_sent_event(&self, webhook: usize, epoch: Epoch, seq: Seq) -> Checked {
         let (event, is_recent) = (self.event(seq), |at: Millis| self.now - at <= CONFIRMATION);
         let delivery = &event.deliveries[webhook];
         ensure(self.is_durable(seq), Invariant::Durable, || "its commit is not on disk".into())?;
         ensure(!event.is_held, Invariant::Scheduled, || "it is not due or was cancelled".into())?;
         ensure(delivery.discarded_at.is_none_or(is_recent), Invariant::Discarded, || "it was discarded".into())?;
-        ensure(request.id == format!("{SOURCE}:e{seq}"), Invariant::Owed, || format!("the ID is {}", request.id))?;
         ensure(delivery.was_selected, Invariant::Owed, || "it does not match".into())?;
         // The tables may have moved on since a leader was replaced or a webhook removed.
         if epoch != self.epoch || delivery.discarded_at.is_some() || self.stored(webhook).is_none() {
@@ -376,16 +402,27 @@ impl Oracle {
         Ok(())
     }
 
-    /// Notes the result of a request, and returns whether it is the event's first failure.
-    pub(crate) fn on_result(&mut self, webhook: usize, seq: Seq, result: &PostResult) -> bool {
+    /// Notes the result of a request, and returns whether it is the failure of a batch or an event's first one.
+    pub(crate) fn on_result(&mut self, webhook: usize, seqs: &[Seq], result: &PostResult) -> bool {
+        if let [seq] = seqs {
+            return self.on_single_result(webhook, *seq, result);
+        }
+        // Any other result of a batch says nothing about one of its events.
+        let is_accepted = matches!(result, PostResult::Response { status: 200..=299, .. });
+        self.webhooks[webhook].successes += u32::from(is_accepted);
+        seqs.iter().for_each(|seq| self.event_mut(*seq).deliveries[webhook].is_accepted |= is_accepted);
+        !is_accepted
+    }
+
+    fn on_single_result(&mut self, webhook: usize, seq: Seq, result: &PostResult) -> bool {
         let successes = &mut self.webhooks[webhook].successes;
         let delivery = &mut self.events[seq as usize - 1].deliveries[webhook];
         let is_event_at_fault = match result {
-            PostResult::Response { status: 200..=299, .. } => {
+            PostResult::Response { status: 200..=299 | DELIVERED_STATUS, .. } => {
                 (delivery.is_accepted, *successes) = (true, *successes + 1);
                 return false;
             }
-            PostResult::Response { status: 400 | 413 | 422, .. } => true,
+            PostResult::Response { status: 400 | 413 | 422 | REJECTED_STATUS, .. } => true,
             PostResult::Response { status: 410 | 429 | 503, .. } | PostResult::NotSent(_) => {
                 let is_first = delivery.successes_at_failure.is_none();
                 delivery.successes_at_failure.get_or_insert(delivery.successes_at_send);
@@ -640,8 +677,9 @@ impl Oracle {
                     Some(Row { state: RowState::Failed, .. }) => true,
                     // Only a rejected event runs out of attempts while nothing else is sent.
                     Some(Row { state: RowState::Pending, has_error, .. }) => {
-                        let is_ambiguous =
-                            self.poison(webhook, seq).is_some_and(|how| how != Misbehavior::Responds(422));
+                        let is_definite =
+                            |how| matches!(how, Misbehavior::Responds(422 | REJECTED_STATUS | DELIVERED_STATUS));
+                        let is_ambiguous = self.poison(webhook, seq).is_some_and(|how| !is_definite(how));
                         blocked.contains(&event.planned.aggregate) || is_ambiguous && has_error
                     }
                 };

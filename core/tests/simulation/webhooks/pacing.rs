@@ -10,6 +10,7 @@ use outboxd_core::webhook::types::PostResult;
 
 use super::super::daemon::millis;
 use super::oracle::{Checked, Invariant, ensure};
+use super::receiver::{DELIVERED_STATUS, REJECTED_STATUS};
 
 /// The credit that an idle rate limiter accumulates.
 const BURST_WINDOW: Millis = 4;
@@ -32,7 +33,7 @@ pub(crate) struct Pacing {
     retry_after: Millis,
     /// The earliest time at which the rate limit allows a request.
     next_allowed: Millis,
-    /// The number of events that have failed for the first time since the endpoint last accepted or rejected one.
+    /// The number of batches, and of events for the first time, that have failed since the endpoint last accepted or rejected one.
     new_failures: u32,
     /// An event has failed twice.
     has_failed_retry: bool,
@@ -111,9 +112,12 @@ impl Pacing {
     pub(crate) fn on_result(&mut self, seq: Seq, result: &PostResult, is_first_failure: bool, now: Millis) {
         let Some(request) = self.in_flight.remove(&seq) else { return };
         self.is_down = false;
-        self.has_failed_retry |= request.is_retry && !matches!(result, PostResult::Response { status: 200..=299, .. });
+        self.has_failed_retry |=
+            request.is_retry && !matches!(result, PostResult::Response { status: 200..=299 | DELIVERED_STATUS, .. });
         match result {
-            PostResult::Response { status: 200..=299 | 400 | 413 | 422, .. } => {
+            PostResult::Response {
+                status: 200..=299 | 400 | 413 | 422 | DELIVERED_STATUS | REJECTED_STATUS, ..
+            } => {
                 self.end_outage();
                 self.credit = if self.has_failed_retry { SELECTIVE_CREDIT } else { 0 };
             }

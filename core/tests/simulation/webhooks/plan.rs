@@ -8,11 +8,12 @@ use std::time::Duration;
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::limits;
 use outboxd_core::rate_limiter::MaxRate;
+use outboxd_core::webhook::batch::BatchFormat;
 use outboxd_core::webhook::settings::WebhookSettings;
 
 use super::super::rng::Rng;
 use super::faults::Fault;
-use super::receiver::{Misbehavior, TIMEOUT};
+use super::receiver::{DELIVERED_STATUS, Misbehavior, REJECTED_STATUS, TIMEOUT};
 use super::refusals::Refusals;
 
 /// The names of the webhooks. Everywhere else, a webhook is an index into this list.
@@ -61,7 +62,7 @@ impl EventType {
     }
 }
 
-/// An event that the application writes. Its version is its `seq`.
+/// An event that the application writes. Its version is its `seq`, and so is the member `seq` of its payload.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlannedEvent {
     pub(crate) aggregate: usize,
@@ -85,7 +86,8 @@ impl PlannedEvent {
 
     fn random(aggregate: usize, rarity: i64, rng: &mut Rng) -> Self {
         let ambiguous = Misbehavior::Responds(rng.pick(&[500, 500, 403, 503]));
-        let poisons = [Misbehavior::Responds(422), ambiguous, Misbehavior::Hangs];
+        let definite = Misbehavior::Responds(rng.pick(&[422, 422, REJECTED_STATUS, DELIVERED_STATUS]));
+        let poisons = [definite, ambiguous, Misbehavior::Hangs];
         let event_type = rng.pick(&[EventType::Order, EventType::Order, EventType::Invoice]);
         Self {
             aggregate,
@@ -194,7 +196,12 @@ pub(crate) fn random_settings(webhook: usize, rng: &mut Rng) -> Arc<WebhookSetti
     Arc::new(WebhookSettings {
         event_types: vec![rng.pick(&["*", "*", "order.*"]).into()],
         filter: rng.one_in(6).then(|| ":aggregate_version % 4 <> 0".into()),
-        body: rng.one_in(6).then(|| "nullif(:event_type, 'order.broken')".into()),
+        path: rng.one_in(8).then(|| "json_array(:event_type)".into()),
+        body: rng.one_in(6).then(|| "iif(:event_type = 'order.broken', NULL, :event)".into()),
+        batch: rng.one_in(2).then(|| rng.pick(&[1, 2, 3, 8, 100])),
+        batch_format: rng.pick(&[BatchFormat::Array, BatchFormat::Ndjson]),
+        delivered_statuses: vec![DELIVERED_STATUS],
+        rejected_statuses: vec![REJECTED_STATUS],
         concurrency: rng.pick(&[1, 2, 4, 16]),
         timeout: Duration::from_millis(TIMEOUT.unsigned_abs()),
         retry_schedule: waits[..rng.between(0, 3) as usize].to_vec(),

@@ -2,13 +2,29 @@
 
 use std::time::Duration;
 
-use outboxd_core::event::Millis;
-use outboxd_core::webhook::types::PostResult;
+use outboxd_core::event::{Millis, Seq};
+use outboxd_core::webhook::types::{PostResult, WebhookRequest};
+use serde_json::{Deserializer, Value};
 
 use super::super::rng::Rng;
 
 /// The time after which the HTTP client gives up on a request.
 pub(crate) const TIMEOUT: Millis = 3_000;
+
+/// The `delivered_statuses` and `rejected_statuses` of the webhooks. With the first, the endpoint says that it already has
+/// an event, and processes no other event of the request.
+pub(crate) const DELIVERED_STATUS: u16 = 409;
+pub(crate) const REJECTED_STATUS: u16 = 406;
+
+/// Returns the events in the body of a request, which is one payload, an array of them, or one per line.
+pub(crate) fn events_in(request: &WebhookRequest) -> Vec<Seq> {
+    let documents = Deserializer::from_slice(&request.body).into_iter().map(|document| document.expect("JSON"));
+    let payloads = documents.flat_map(|document| match document {
+        Value::Array(items) => items,
+        single => vec![single],
+    });
+    payloads.map(|payload| payload["seq"].as_i64().expect("a payload of the simulation")).collect()
+}
 
 /// A way in which an endpoint fails a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,10 +61,12 @@ pub(crate) struct Receiver {
     pub(crate) outage: Option<(Misbehavior, Millis)>,
     /// What happens to the next requests, one each.
     pub(crate) next: Vec<Misbehavior>,
+    /// A request with more events than this takes too long for a proxy, which responds with 504.
+    pub(crate) max_events: Option<usize>,
 }
 
 impl Receiver {
-    /// Decides the result of a request that starts now. `poison` is how the endpoint fails this particular event.
+    /// Decides the result of a request that starts now. `poison` is how the endpoint fails one of its events.
     pub(crate) fn handle(&mut self, poison: Option<Misbehavior>, now: Millis, rng: &mut Rng) -> Exchange {
         let outage = self.outage.filter(|(_, until)| now < *until).map(|(misbehavior, _)| misbehavior);
         let arrival = rng.between(0, self.latency / 2);

@@ -87,8 +87,11 @@ impl Simulator {
         // A retry may follow each pair of probes.
         let probe = pace + request * 3 / 2;
         let start = (self.refusals.commits.len() / 2 + self.refusals.earlier) as Millis * (PATIENCE + 2 * probe);
+        // Each acceptable event may share a batch with refused ones, which is then halved until it is alone.
+        let splits = Millis::from(settings.batch.unwrap_or(1).next_power_of_two().ilog2());
+        let start = start + accepted.len() as Millis * (splits.min(1) * PATIENCE + splits * probe);
         let mut checks = Vec::new();
-        for (seq, at, _) in accepted.iter().filter(|(seq, at, _)| *at < elapsed && !self.oracle.was_sent(0, *seq)) {
+        for (seq, at, _) in accepted.iter().filter(|(seq, at, _)| *at < elapsed && !self.oracle.was_tried(0, *seq)) {
             let older = refused.iter().filter(|(other, ..)| other < seq).count();
             let between = (older.min(refused.len() - older) + accepted.len()) as Millis;
             let (waited, limit) = (elapsed - at, start + (2 * between + 2) * probe);

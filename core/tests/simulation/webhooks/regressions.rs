@@ -63,7 +63,7 @@ fn event_that_is_discarded_during_a_probe_is_not_sent_again() {
     world.receivers[0].outage = Some((Misbehavior::Responds(503), 10_000));
     world.receivers[0].latency = 900;
     world.commit(&[EVENT]);
-    world.run_until_traced("post 1");
+    world.run_until_traced("post [1]");
     world.discard(Some(0), &[1]);
     world.assert_invariants_hold();
 }
@@ -284,5 +284,90 @@ fn new_webhook_gets_more_old_pending_events_than_one_transaction_queues() {
     world.run_for(30_000);
     let sent: Vec<_> = world.oracle.seqs().filter(|seq| world.oracle.was_sent(1, *seq)).collect();
     assert_eq!(sent, pending);
+    world.assert_invariants_hold();
+}
+
+fn batches(batch: usize, concurrency: usize) -> WebhookSettings {
+    WebhookSettings { batch: Some(batch), concurrency, ..settings(0) }
+}
+
+#[test]
+fn lone_event_does_not_wait_for_its_batch_to_fill() {
+    let mut world = start([batches(100, 16)]);
+    world.commit(&[EVENT]);
+    let committed_at = world.now;
+    world.run_until_traced("read: new [1 Ready]");
+    assert!(world.oracle.was_sent(0, 1) && world.now - committed_at < 100);
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn rejected_batch_is_halved_until_its_guilty_event_is_alone() {
+    let mut world = start([batches(64, 4)]);
+    let mut events = aggregates(1..65, None);
+    events[40].poison = REJECTED.poison;
+    world.commit(&events);
+    world.run_for(1_000);
+    assert!(world.oracle.seqs().all(|seq| world.oracle.is_finished(0, seq) != (seq == 41)));
+    assert!(world.oracle.has_failed(0, 41));
+    assert_eq!(world.count_traced("> post"), 1 + 2 * 6);
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn halving_continues_after_a_search() {
+    let mut world = start([batches(512, 1)]);
+    world.receivers[0].latency = 1_200;
+    let mut events = aggregates(1..513, None);
+    events[100].poison = Some((0, Misbehavior::Responds(500)));
+    world.commit(&events);
+    world.run_for(40_000);
+    assert!(world.oracle.seqs().all(|seq| world.oracle.is_finished(0, seq) != (seq == 101)));
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn batches_shrink_to_what_the_endpoint_can_take() {
+    let mut world = start([batches(200, 1)]);
+    world.receivers[0].max_events = Some(25);
+    world.commit(&aggregates(1..2_001, None));
+    world.run_for(20_000);
+    assert!(world.oracle.seqs().all(|seq| world.oracle.is_finished(0, seq)));
+    // Halving each batch of 200 would take 70 failures.
+    assert!((3..30).contains(&world.count_traced("status: 504")), "{}", world.count_traced("status: 504"));
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn batch_stays_whole_when_the_endpoint_is_at_fault() {
+    let mut world = start([batches(10, 1)]);
+    world.receivers[0].next.extend([Misbehavior::Refuses, Misbehavior::AsksToWait(429, 1_000)]);
+    world.commit(&aggregates(1..11, None));
+    world.run_for(5_000);
+    assert_eq!([world.count_traced("> post"), world.count_traced("> post [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]")], [3, 3]);
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn schema_changes_repeat_no_batch() {
+    let mut world = start([batches(4, 4)]);
+    world.receivers[0].latency = 2_500;
+    (0..3).for_each(|_| world.commit(&aggregates(1..5, None)));
+    for _ in 0..30 {
+        world.run_for(400);
+        world.change_schema();
+    }
+    assert!(world.oracle.seqs().all(|seq| world.oracle.is_finished(0, seq)));
+    assert_eq!(world.count_traced("> post"), 3);
+    world.assert_invariants_hold();
+}
+
+#[test]
+fn backlog_that_fills_the_batches_needs_no_delivery_rows() {
+    let mut world = start([batches(10, 1)]);
+    (0..4).for_each(|_| world.commit(&aggregates(1..101, None)));
+    world.run_for(2_000);
+    assert!(world.oracle.seqs().all(|seq| world.oracle.is_finished(0, seq)));
+    assert_eq!(world.count_traced("> write: position"), world.count_traced(", rows [],"));
     world.assert_invariants_hold();
 }

@@ -125,6 +125,8 @@ pub(crate) struct Simulator {
     pub(crate) faults: FaultState,
     pub(crate) refusals: Refusals,
     pub(crate) bug: Option<InjectedBug>,
+    /// The events of rejected batches, which only an injected bug keeps.
+    pub(crate) blamed: Vec<Seq>,
     pub(crate) stage: Stage,
     /// The number of power failures to come. Syncing copies the database, so it is skipped if there are none.
     pub(crate) power_failures: usize,
@@ -154,6 +156,7 @@ impl Simulator {
             faults: FaultState::default(),
             refusals,
             bug,
+            blamed: Vec::new(),
             stage: Stage::Faults,
             power_failures: 0,
             queue: BTreeMap::new(),

@@ -11,6 +11,7 @@ use outboxd_core::webhook::types::Prepared;
 
 use super::actor::Actor;
 use super::plan::WEBHOOKS;
+use super::receiver::events_in;
 
 /// Names an actor by its daemon, its webhook and its number.
 pub(crate) fn label(id: usize, actor: &Actor) -> impl fmt::Display + Copy + use<> {
@@ -82,7 +83,7 @@ pub(crate) fn format_effect(effect: &WebhookEffect) -> String {
             job.pause,
             job.idle_revision
         ),
-        WebhookEffect::Post(seq, _) => format!("post {seq}"),
+        WebhookEffect::Post(_, request) => format!("post {:?}", events_in(request)),
         other => format!("{other:?}"),
     }
 }

@@ -3,6 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use serde::Deserialize;
+
 use crate::bench::{AGGREGATES, rate};
 use crate::receiver::{Receiver, Request, Response};
 use crate::{LabError, ensure, wait};
@@ -16,6 +18,7 @@ pub(super) struct Tally {
 #[derive(Default)]
 struct Counts {
     requests: usize,
+    events: usize,
     first: Option<Request>,
     last_ns: i128,
     /// The number of events received of each aggregate, or `None` if the order is not checked.
@@ -45,11 +48,15 @@ impl Tally {
         Self { counts, delay }
     }
 
-    /// Waits for `count` requests. Returns their rate from the first request to the last response, and the first one.
+    pub(super) fn requests(&self) -> usize {
+        lock(&self.counts).requests
+    }
+
+    /// Waits for `count` events. Returns their rate from the first request to the last response, and that request.
     pub(super) fn wait_for(&self, count: usize, timeout: Duration) -> Result<(f64, Request), LabError> {
-        wait::until(format!("{count} requests"), timeout, || {
+        wait::until(format!("{count} events"), timeout, || {
             let counts = lock(&self.counts);
-            ensure(counts.requests >= count || counts.violation.is_some(), || format!("{} requests", counts.requests))
+            ensure(counts.events >= count || counts.violation.is_some(), || format!("{} events", counts.events))
         })?;
         let counts = lock(&self.counts);
         if let Some(violation) = &counts.violation {
@@ -70,12 +77,28 @@ impl Counts {
         self.requests += 1;
         self.last_ns = request.received_ns;
         self.first.get_or_insert_with(|| request.clone());
-        if let Some(versions) = &mut self.versions
-            && !advance(versions, request.event_id())
-        {
-            self.violation.get_or_insert_with(|| format!("{:?} is repeated or out of order", request.event_id()));
+        if !request.body.starts_with(b"[") {
+            return self.add_event(request.event_id());
+        }
+        match serde_json::from_slice::<Vec<BatchItem<'_>>>(&request.body) {
+            Ok(items) => items.iter().for_each(|item| self.add_event(item.event_id)),
+            Err(error) => self.violation = Some(format!("a batch is not an array of events: {error}")),
         }
     }
+
+    fn add_event(&mut self, event_id: &str) {
+        self.events += 1;
+        if let Some(versions) = &mut self.versions
+            && !advance(versions, event_id)
+        {
+            self.violation.get_or_insert_with(|| format!("{event_id:?} is repeated or out of order"));
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct BatchItem<'a> {
+    event_id: &'a str,
 }
 
 /// Counts the event and returns `true` if it is the next of its aggregate. The generator numbers its events round-robin

@@ -15,6 +15,7 @@ use crate::telemetry::shared_status::{
 };
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::table::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::statistics::{CaptureCoverage, DatabaseStats, Retries, TableSets, WebhookCounts};
 use outboxd_core::tenants::inspect::SchemaWarning;
@@ -89,6 +90,15 @@ impl Scene {
             InboxWaiting => counts.waiting.reason = why(),
             DeadLetters => counts.inbox.dead = 1,
             InboxMissed => counts.inbox.missed = 1,
+            ResyncDue => stats.captures.is_resync_due = true,
+            CopyDiverged => {
+                let tables = vec![CopiedTableStatus { divergence: Some(why()), ..Default::default() }];
+                stats.copy = Some(Box::new(CopyStatus { tables, conflicts: vec![] }));
+            }
+            CopySourcesMixed => {
+                let conflicts = vec![SourceConflict::Renamed { from: "a".into(), to: "b".into() }];
+                stats.copy = Some(Box::new(CopyStatus { tables: vec![], conflicts }));
+            }
             WebhookRemoved => counts.webhooks[0].is_configured = false,
             WebhookUnavailable => {
                 database

@@ -128,8 +128,9 @@ impl Dispatcher {
                 let (outage_since, retry_after) = (endpoint.outage_since(now), endpoint.retry_after(now));
                 let clock_offset = self.clock.now() - now;
                 if let Some(result) = result {
+                    let class = endpoint.settings().classify(&result);
                     self.record_retry_after(&webhook, retry_after.map(|until| until + clock_offset));
-                    self.record(&webhook, &result, outage_since.map(|since| since + clock_offset));
+                    self.record(&webhook, &result, class, outage_since.map(|since| since + clock_offset));
                 }
             }
         }
@@ -156,7 +157,7 @@ impl Dispatcher {
     }
 
     /// Updates the status with a result, and logs the start and the end of an outage.
-    fn record(&self, webhook: &str, result: &PostResult, outage_since: Option<Millis>) {
+    fn record(&self, webhook: &str, result: &PostResult, class: ResultClass, outage_since: Option<Millis>) {
         let is_outage = outage_since.is_some();
         let (now, reason) = (self.clock.now(), sanitize_reason(&result.describe()));
         let was_outage = self.status.update(|status| {
@@ -164,7 +165,7 @@ impl Dispatcher {
             let before = live.outage.take();
             let was_outage = before.is_some();
             live.last_response = Some((now, reason.clone()));
-            if result.class() == ResultClass::Delivered {
+            if class == ResultClass::Delivered {
                 live.outage = before.filter(|_| is_outage);
             } else {
                 live.last_error = Some((now, reason.clone()));

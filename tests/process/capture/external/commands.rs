@@ -96,3 +96,39 @@ fn capture_moves_out_of_the_file_without_a_lost_event_or_a_repeated_version() {
     shop.assert_events(5, &["notes.deleted 1"]);
     shop.assert_replay_equals_table();
 }
+
+#[test]
+fn uninstall_works_after_the_last_webhook_has_left_the_configuration() {
+    let mut shop = Shop::start();
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.node.remove_webhook("all").write_config().expect("write config");
+    run(&shop.node, "db uninstall --yes");
+    assert_eq!(shop.count("SELECT count(*) FROM sqlite_master WHERE name LIKE 'outboxd%'"), 0);
+}
+
+#[test]
+fn restored_outbox_also_sends_the_rows_that_are_back_in_their_state_of_the_backup() {
+    let mut shop = Shop::start();
+    shop.execute("CREATE TABLE pairs (a BLOB, b TEXT, PRIMARY KEY (a, b)); INSERT INTO notes VALUES (2, 'second')");
+    shop.assert_events(1, &["notes.created 2"]);
+    shop.await_count("SELECT count(*) > 0 FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'pairs'", 1);
+    shop.await_idle();
+    run(&shop.node, "db backup backup.db");
+    shop.execute(
+        "INSERT INTO pairs VALUES (x'ff', 'b'); DELETE FROM notes WHERE id = 1; UPDATE notes SET body = 'new'",
+    );
+    shop.assert_events(2, &["pairs.created ff/b", "notes.deleted 1", "notes.updated 2"]);
+    run(&shop.node, "pause");
+    shop.execute(
+        "DELETE FROM pairs; INSERT INTO notes VALUES (1, 'first'); UPDATE notes SET body = 'second' WHERE id = 2",
+    );
+    shop.await_count("SELECT count(*) FROM outboxd_changes", 1);
+    shop.node.stop(TIMEOUT).expect("stop");
+
+    run(&shop.node, "db restore backup.db");
+    run(&shop.node, "resume");
+    shop.node.start().expect("start daemon");
+    shop.assert_events(5, &["pairs.deleted ff/b", "notes.updated 1", "notes.updated 2"]);
+    let deleted = shop.events().into_iter().find(|event| event["event_type"] == "pairs.deleted").expect("an event");
+    assert_eq!(deleted["data"], serde_json::json!({"a": "ff", "b": "b"}));
+}

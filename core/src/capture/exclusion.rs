@@ -1,0 +1,135 @@
+//! Records that columns are no longer published, so that they get removed from the events that have not been sent.
+//!
+//! That can take many transactions, which [`maintenance::exclusion`](crate::maintenance::exclusion) performs. The
+//! record commits together with the new options, and stays afterwards as the result.
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+
+use super::declared::Declarations;
+use super::external::store::State;
+use super::record;
+use super::spec::{CaptureOptions, CaptureSpec, contains};
+use crate::event::Seq;
+use crate::outbox::generation;
+use crate::schema;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "record which columns were excluded";
+
+/// Followed by an aggregate type, the key in `outboxd_meta` of its latest [`Exclusion`].
+const KEY: &str = "exclusion ";
+
+/// The removal of columns from the earlier events of a table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Exclusion {
+    #[serde(rename = "type")]
+    pub aggregate_type: String,
+    /// Their names in events.
+    pub columns: Vec<String>,
+    /// The events that have lost them.
+    pub removed_from: u64,
+    /// The events in the outbox that keep them, because a destination may have these.
+    pub still_in: u64,
+    /// The events after the first `seq`, up to the second, have yet to be examined.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remaining: Option<(Seq, Seq)>,
+}
+
+impl Exclusion {
+    pub fn read(conn: &Connection, aggregate_type: &str) -> Result<Option<Self>> {
+        Ok(schema::meta_get(conn, &format!("{KEY}{aggregate_type}"))?.and_then(|json| serde_json::from_str(&json).ok()))
+    }
+
+    pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
+        schema::meta_set_json(tx, &format!("{KEY}{}", self.aggregate_type), Some(self))
+    }
+
+    /// Returns one that has events to examine.
+    pub fn unfinished(conn: &Connection) -> Result<Option<Self>> {
+        const SQL: &str = "SELECT value FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || char(1114111)";
+        let all: Vec<String> = conn.fetch_all(SQL, [KEY], |row| row.get(0)).step(STEP)?;
+        Ok(all.iter().filter_map(|json| serde_json::from_str::<Self>(json).ok()).find(|one| one.remaining.is_some()))
+    }
+}
+
+/// Returns all names that events have had for the columns that `old` publishes, and that `new` has but does not.
+fn newly_hidden(old: &CaptureSpec, new: &CaptureSpec) -> Vec<String> {
+    let mut names = Vec::new();
+    for column in new.columns.iter().filter(|column| !new.publishes(column)) {
+        // Another column may have taken a former name.
+        let former = new.former_names.get(column).into_iter().flatten().filter(|name| !new.publishes(name));
+        let is_newly_excluded = contains(&new.exclude, column) && !contains(&old.exclude, column);
+        if old.publishes(column) {
+            names.push(old.labels.get(column).unwrap_or(column).clone());
+        }
+        if old.publishes(column) || is_newly_excluded {
+            names.extend(former.cloned());
+        }
+    }
+    names
+}
+
+/// Returns all names under which earlier triggers may have logged the columns that `spec` does not publish.
+pub(super) fn hidden(spec: &CaptureSpec) -> Vec<String> {
+    let candidates = if spec.only.is_some() { &spec.columns } else { &spec.exclude };
+    let columns = candidates.iter().chain(&spec.withheld).chain(&spec.retired);
+    let names = columns.flat_map(|column| spec.former_names.get(column).into_iter().flatten().chain([column]));
+    names.filter(|name| !spec.publishes(name)).cloned().collect()
+}
+
+/// Like [`newly_hidden`], for declared options that have not been applied yet. Invalid options hide nothing.
+pub(super) fn about_to_be_hidden(spec: &CaptureSpec, table: &str, declarations: &Declarations) -> Vec<String> {
+    let is_new = |options: &CaptureOptions| spec.declared.as_deref().is_some_and(|applied| applied != options);
+    let options = declarations.options_of_captured(table, spec).filter(is_new);
+    let new = options.and_then(|options| spec.clone().with_options(&options).ok());
+    new.map_or_else(Vec::new, |new| newly_hidden(spec, &new))
+}
+
+/// Begins an exclusion if the record of a capture changes from `old` to `new` and that hides columns.
+pub(super) fn begin(tx: &Transaction<'_>, old: &CaptureSpec, new: &CaptureSpec) -> Result<()> {
+    let aggregate_type = if old.key.is_empty() { &new.aggregate_type } else { &old.aggregate_type };
+    begin_for(tx, aggregate_type, newly_hidden(old, new))
+}
+
+fn begin_for(tx: &Transaction<'_>, aggregate_type: &str, mut columns: Vec<String>) -> Result<()> {
+    const HAS_HAD_EVENTS: &str = "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1";
+    if columns.is_empty() || !tx.exists(HAS_HAD_EVENTS, [aggregate_type]).step(STEP)? {
+        return Ok(());
+    }
+    if let Some(earlier) = Exclusion::read(tx, aggregate_type)?.filter(|earlier| earlier.remaining.is_some()) {
+        columns.extend(earlier.columns);
+        columns.sort();
+        columns.dedup();
+    }
+    let remaining = Some((0, generation::highest_seq(tx)?));
+    Exclusion { aggregate_type: aggregate_type.into(), columns, remaining, ..Exclusion::default() }.write(tx)
+}
+
+/// The columns that declarations will hide once they are applied, by aggregate type.
+///
+/// A daemon applies them only after its relay has started, which is too late for the pending events.
+#[derive(Clone, Debug, Default)]
+pub struct DeclaredExclusions(Vec<(String, Vec<String>)>);
+
+impl DeclaredExclusions {
+    pub fn read(conn: &Connection, declarations: &Declarations) -> Result<Self> {
+        if declarations.options.is_empty() {
+            return Ok(Self::default());
+        }
+        let external = State::read(conn, None)?.into_iter().flat_map(|state| state.records.into_values());
+        let records = record::recorded(conn)?.into_iter().chain(external.map(|record| (record.table, record.spec)));
+        let hidden = records.map(|(table, spec)| (about_to_be_hidden(&spec, &table, declarations), spec));
+        Ok(Self(hidden.filter(|(all, _)| !all.is_empty()).map(|(all, spec)| (spec.aggregate_type, all)).collect()))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn begin(&self, tx: &Transaction<'_>) -> Result<()> {
+        self.0.iter().try_for_each(|(aggregate_type, columns)| begin_for(tx, aggregate_type, columns.clone()))
+    }
+}

@@ -1,0 +1,130 @@
+//! Finds the rows of aggregates in the change log, and prunes the log past them.
+//!
+//! A row cannot be deleted or changed by itself, because the reader would take that for a gap.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use rusqlite::Connection;
+
+use super::layout;
+use super::log::{self, Continuity, FIRST_VALUE, STEP};
+use super::report::{self, Report};
+use super::row::{Row, Value};
+use super::store::{READ, State};
+use crate::event::AggregateKey;
+use crate::sqlite::connection::{self, Access, Synchronous};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::lossy;
+use crate::sqlite::writes::yielder::Yielder;
+use crate::sqlite::{descriptors, secure_delete, wal};
+
+/// The rows that one transaction prunes.
+const PRUNE_ROWS: i64 = 500;
+
+/// What a capture from another file holds about some aggregates.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LoggedRows {
+    /// The application's file.
+    pub path: PathBuf,
+    /// The number of rows in the log.
+    pub rows: u64,
+    /// How many of them have not been read, by aggregate.
+    pub unread: BTreeMap<AggregateKey, u64>,
+    /// The aggregates that have a hash, because their table had the row when it was last read.
+    pub hashed: Vec<AggregateKey>,
+    /// The end of the log, which is also the end of a transaction.
+    end: i64,
+}
+
+impl LoggedRows {
+    /// Returns `None` unless the database captures from another file.
+    pub fn read(own: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<Option<Self>> {
+        const HASHED: &str = "SELECT 1 FROM outboxd_log_captures c CROSS JOIN outboxd_log_rows r
+            WHERE c.aggregate_type = ?1 AND r.capture = c.id AND r.id = ?2";
+        let Some(state) = State::read(own, None)? else { return Ok(None) };
+        let mut found = Self { path: state.source.path.clone(), ..Self::default() };
+        for aggregate in aggregates {
+            if own.exists(HASHED, [&*aggregate.kind, &*aggregate.id]).step(READ)? {
+                found.hashed.push(aggregate.clone());
+            }
+        }
+        with_log(own, &state.source.path, Access::Read, |application| found.search(application, &state, aggregates))?;
+        Ok(Some(found))
+    }
+
+    fn search(&mut self, application: &Connection, state: &State, aggregates: &BTreeSet<AggregateKey>) -> Result<()> {
+        let snapshot = application.unchecked_transaction().step(STEP)?;
+        let position = state.cursor.position;
+        let read_up_to = match log::continuity(&snapshot, position)? {
+            Continuity::Intact { .. } => position.map_or(0, |position| position.seq),
+            Continuity::Missing | Continuity::Broken(_) | Continuity::Pruned { .. } => 0,
+        };
+        let mut statement = snapshot.prepare("SELECT * FROM outboxd_changes ORDER BY seq").step(STEP)?;
+        let mut rows = statement.query([]).step(STEP)?;
+        while let Some(row) = rows.next().step(STEP)? {
+            self.end = row.get(0).step(STEP)?;
+            let Some(layout) = state.layouts.get(&layout::split(row.get(1).unwrap_or(0)).0) else { continue };
+            let key = (FIRST_VALUE..FIRST_VALUE + layout.key_len()).map_while(|index| row.get_ref(index).ok());
+            let Some(Row { id, .. }) = Row::new(layout, key.map(Value::from).collect()) else { continue };
+            if let Some(aggregate) = aggregates.get(&AggregateKey::new(layout.aggregate_type(), &lossy(&id))) {
+                self.rows += 1;
+                if self.end > read_up_to {
+                    *self.unread.entry(aggregate.clone()).or_default() += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Prunes the log up to where it ended. Returns false, and changes nothing, if it has not been read that far.
+    pub fn prune(&self, own: &Connection) -> Result<bool> {
+        let position = State::read(own, None)?.and_then(|state| state.cursor.position);
+        let Some(position) = position.filter(|position| position.seq >= self.end) else { return Ok(false) };
+        // L3: the position must survive a power failure.
+        wal::sync(Path::new(own.path().unwrap_or_default()))?;
+        let pruned = with_log(own, &self.path, Access::Write, |application| {
+            // A sync under the write lock would make the application wait.
+            connection::set_synchronous(application, Synchronous::Normal)?;
+            let path = Path::new(application.path().unwrap_or_default());
+            let yielder = Yielder::new(path);
+            loop {
+                let tx = yielder.begin(application)?;
+                let started = Instant::now();
+                let first = match log::continuity(&tx, Some(position))? {
+                    Continuity::Intact { first, .. } if first < self.end => first,
+                    // The reader may have pruned beyond the position that was read here.
+                    Continuity::Intact { .. } | Continuity::Pruned { .. } | Continuity::Missing => break,
+                    Continuity::Broken(_) => return Ok(false),
+                };
+                secure_delete::with(&tx, || log::prune(&tx, position, self.end.min(first + PRUNE_ROWS)))?;
+                if yielder.may_commit(&tx)? {
+                    tx.commit().step("prune the change log")?;
+                    yielder.finish();
+                    std::thread::sleep(started.elapsed());
+                }
+            }
+            wal::sync(path).map(|()| true)
+        })?;
+        Ok(pruned.unwrap_or(true))
+    }
+}
+
+/// Runs `job` on the application's file, unless that is gone or has no log of this outbox.
+fn with_log<T>(
+    own: &Connection,
+    path: &Path,
+    access: Access,
+    job: impl FnOnce(&Connection) -> Result<T>,
+) -> Result<Option<T>> {
+    if path.try_exists().is_ok_and(|exists| !exists) {
+        return Ok(None);
+    }
+    // In the daemon, the reader opens and closes the same file.
+    let _descriptors = descriptors::postpone_closing();
+    let application = report::open_application(path, access)?;
+    let is_ours = Report::read(own)?.map_or(Ok(false), |report| report.owns(own, &application))?;
+    if is_ours && log::exists(&application)? { job(&application).map(Some) } else { Ok(None) }
+}

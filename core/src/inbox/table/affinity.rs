@@ -1,0 +1,60 @@
+//! Predicts how a column converts the values that are written to it (<https://sqlite.org/datatype3.html>, section 3).
+
+use rusqlite::Connection;
+
+use super::value::ColumnValue;
+use crate::sqlite::affinity::Affinity;
+use crate::sqlite::statements::CachedStatements;
+
+impl Affinity {
+    /// Returns what a column stores in place of `value`, or `None` if it stores the value itself.
+    pub(super) fn convert(
+        self,
+        conn: &Connection,
+        value: &ColumnValue<'_>,
+    ) -> rusqlite::Result<Option<ColumnValue<'static>>> {
+        // The comparison gives the text numeric affinity, so it is true only for a well-formed number.
+        const NUMBER: &str = "SELECT CAST(?1 AS NUMERIC) WHERE CAST(?1 AS NUMERIC) = ?1";
+        let query = |sql| conn.fetch_optional(sql, [value], |row| row.get_ref(0).map(ColumnValue::from));
+        Ok(match (self, value) {
+            (Self::Text, ColumnValue::Integer(_) | ColumnValue::Real(_)) => query("SELECT CAST(?1 AS TEXT)")?,
+            (Self::Real, ColumnValue::Integer(number)) => Some(ColumnValue::Real(*number as f64)),
+            (Self::Numeric, ColumnValue::Real(number)) => exact_integer(*number).map(ColumnValue::Integer),
+            (Self::Numeric | Self::Real, ColumnValue::Text(text)) if text.trim().parse::<f64>().is_ok() => {
+                let Some(number) = query(NUMBER)? else { return Ok(None) };
+                Some(self.convert(conn, &number)?.unwrap_or(number))
+            }
+            _ => None,
+        })
+    }
+}
+
+/// Returns the integer that equals a real, if there is one.
+pub(super) fn exact_integer(number: f64) -> Option<i64> {
+    (number.fract() == 0.0 && number.abs() < i64::MAX as f64).then_some(number as i64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ColumnValue::{Blob, Integer, Null, Real, Text};
+    use super::*;
+
+    #[test]
+    fn prediction_is_what_sqlite_stores() {
+        let conn = Connection::open_in_memory().unwrap();
+        let texts =
+            ["", "01067", " 7 ", "1e3", "2.50", "0x10", "inf", "NaN", "1e999", "9223372036854775808", "7 a", "."];
+        let reals = [2.0, 0.5, 1e18, 1e19, -9.223_372_036_854_776e18, f64::INFINITY].map(Real);
+        let others = [Null, Integer(7), Integer(i64::MAX), Blob(b"7".into())];
+        let values = Vec::from_iter(texts.map(|text| Text(text.into())).into_iter().chain(reals).chain(others));
+        for declared in ["", "INT", "VARCHAR(9)", "BLOB", "DOUBLE", "DATETIME", "ANY", "FLOATING POINT"] {
+            conn.execute_batch(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t (v {declared})")).unwrap();
+            for value in &values {
+                conn.execute("REPLACE INTO t (rowid, v) VALUES (1, ?1)", [value]).unwrap();
+                let stored = conn.query_row("SELECT v FROM t", [], |row| row.get_ref(0).map(ColumnValue::from));
+                let predicted = Affinity::of(declared, false).convert(&conn, value).unwrap();
+                assert_eq!(predicted.as_ref().unwrap_or(value), &stored.unwrap(), "{value:?} as {declared}");
+            }
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Follows the columns of the source's table, as far as its events show them.
+//!
+//! The events of different rows overtake each other, so only their times show which columns are the later ones.
+
+use super::arrival::Arrival;
+use super::change::{Row, RowChange};
+use super::divergence::{CopyNotice, Divergence};
+use super::plan::WritePlan;
+use super::session::Effect;
+use super::state::{CopiedTable, Shape, contains};
+use super::target::TargetTable;
+use crate::event::headers::RESYNC;
+use crate::inbox::handlers::HandlerError;
+use crate::sqlite::sql_text::quote;
+
+/// Returns the names of a row's columns in its event, which has no source column.
+fn names<'a>(arrival: &Arrival<'_>, row: &'a Row<'_>) -> impl Iterator<Item = &'a str> + Clone {
+    let count = row.columns.len() - usize::from(arrival.target.source_column.is_some());
+    row.columns[..count].iter().map(|(name, _)| &**name)
+}
+
+/// Adapts a row that does not fit its table, or the table. Returns false if the row has a key that no longer exists.
+pub(super) fn adapt(
+    arrival: &Arrival<'_>,
+    table: &TargetTable,
+    change: &mut RowChange<'_>,
+) -> Result<bool, HandlerError> {
+    let (is_complete, row) = (change.is_complete(), &mut change.row);
+    let copy = arrival.session.find(arrival.tx, arrival.origin(&table.name))?;
+    let shape = copy.as_ref().and_then(|copy| copy.shape.as_ref());
+    if let Some(later) = shape.filter(|shape| arrival.is_before(shape.at)) {
+        let has_key = row.key.len() == later.key.len() && row.key.iter().all(|name| contains(&later.key, name));
+        if !has_key && !row.key.is_empty() {
+            arrival.diverge(&*arrival.open(&table.name)?, Divergence::FormerKey)?;
+            return Ok(false);
+        }
+        drop_dead_columns(arrival, table, later, row)?;
+    }
+    if arrival.target.adds_columns && is_complete {
+        add_columns(arrival, table, copy.as_deref(), row)?;
+    }
+    Ok(true)
+}
+
+/// Removes the columns that neither the copy has, nor the source at a `later` time.
+fn drop_dead_columns(
+    arrival: &Arrival<'_>,
+    table: &TargetTable,
+    later: &Shape,
+    row: &mut Row<'_>,
+) -> Result<(), HandlerError> {
+    let is_dead = |name: &&str| table.position(name).is_none() && !contains(&later.columns, name);
+    let dead = Vec::from_iter(names(arrival, row).filter(is_dead).map(String::from));
+    let Some(first) = dead.first() else { return Ok(()) };
+    row.columns.retain(|(name, _)| !contains(&dead, name));
+    let copy = arrival.open(&table.name)?;
+    if dead.iter().any(|name| !contains(&copy.former_columns, name)) {
+        copy.set_shape(arrival.tx, later, &dead)?;
+        arrival.session.invalidate();
+    }
+    if let Some(lacking) = later.columns.iter().find(|name| row.position(name).is_none()) {
+        arrival.diverge(&copy, Divergence::RenamedColumn { from: first.clone(), to: lacking.clone() })?;
+    }
+    Ok(())
+}
+
+/// Adds the new columns of a row to its table, unless another has vanished with them. They get no type, so that they
+/// keep every value as it is.
+fn add_columns(
+    arrival: &Arrival<'_>,
+    table: &TargetTable,
+    copy: Option<&CopiedTable>,
+    row: &Row<'_>,
+) -> Result<(), HandlerError> {
+    let shape = copy.and_then(|copy| copy.shape.as_ref());
+    let new = Vec::from_iter(names(arrival, row).filter(|name| table.position(name).is_none()));
+    let was_published = |name: &str| shape.is_none_or(|shape| contains(&shape.columns, name));
+    let mut vanished = table.columns.iter().map(|column| &column.name).filter(|name| row.position(name).is_none());
+    let Some(first) = new.first().filter(|_| row.key.iter().all(|name| table.position(name).is_some())) else {
+        return Ok(());
+    };
+    if let Some(vanished) = vanished.find(|name| was_published(name)) {
+        return Err(HandlerError::Blocked(format!(
+            "table {0} has no column named {first}, and the event lacks {vanished}; if that was renamed, run ALTER TABLE \
+             {1} RENAME COLUMN {2} TO {3} on the copy, and otherwise add the column",
+            table.name,
+            quote(&table.name),
+            quote(vanished),
+            quote(first)
+        )));
+    }
+    let (name, declared) = (quote(&table.name), if table.is_strict { " ANY" } else { "" });
+    let has_rows = arrival.tx.prepare(&format!("SELECT 1 FROM main.{name}"))?.exists([])?;
+    for column in new {
+        arrival.tx.execute_batch(&format!("ALTER TABLE main.{name} ADD COLUMN {}{declared}", quote(column)))?;
+        arrival.session.invalidate();
+        arrival
+            .session
+            .push(Effect::Notice(CopyNotice::ColumnAdded { table: table.name.clone(), column: column.into() }));
+        // The source's default is unknown, but a resync that has announced the column brings its values.
+        let is_resent = copy.is_some_and(|copy| copy.active_at.is_some()) && was_published(column);
+        if has_rows && !is_resent {
+            arrival.diverge(&*arrival.open(&table.name)?, Divergence::AddedColumn { column: column.into() })?;
+        }
+    }
+    Ok(())
+}
+
+/// Looks for evidence in a complete row that the copy's columns differ from the source's.
+pub(super) fn observe(
+    arrival: &Arrival<'_>,
+    copy: &CopiedTable,
+    plan: &WritePlan,
+    row: &Row<'_>,
+) -> Result<(), HandlerError> {
+    let previous = copy.shape.as_ref();
+    // A value from before the table was last brought in line may have a former type.
+    if !previous.is_some_and(|shape| arrival.is_before(shape.typed_at())) {
+        let mut changed = plan.converted_column(arrival.tx, row)?;
+        if changed.is_none() && arrival.header(RESYNC).is_some() {
+            changed = plan.miscomputed_column(arrival.tx, row)?;
+        }
+        changed.map_or(Ok(()), |column| arrival.diverge(copy, Divergence::ChangedType { column: column.into() }))?;
+    }
+    let columns = names(arrival, row);
+    let is_known = |shape: &Shape| shape.key == row.key && columns.clone().eq(shape.columns.iter().map(String::as_str));
+    let Some(at) = arrival.at.filter(|at| previous.is_none_or(|shape| *at > shape.at && !is_known(shape))) else {
+        return Ok(());
+    };
+    let before = previous.map_or(&[][..], |shape| &shape.columns);
+    let mut new = columns.clone().filter(|name| !contains(before, name));
+    let vanished = before.iter().find(|name| row.position(name).is_none() && plan.table.position(name).is_some());
+    if let Some(column) = new.clone().find(|name| contains(&copy.former_columns, name)) {
+        arrival.diverge(copy, Divergence::ReturnedColumn { column: column.into() })?;
+    } else if let Some((from, to)) = vanished.zip(new.next()) {
+        arrival.diverge(copy, Divergence::RenamedColumn { from: from.clone(), to: to.into() })?;
+    }
+    copy.set_shape(arrival.tx, &Shape::new(row.key.clone(), columns.map(String::from).collect(), at), &[])?;
+    arrival.session.invalidate();
+    Ok(())
+}

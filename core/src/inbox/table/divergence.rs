@@ -1,0 +1,113 @@
+//! The reasons why a copied table may differ from its source, and what the log says about copies.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::status::SourceConflict;
+
+/// Evidence that a table may differ from its source. It stands until a later resync has finished.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum Divergence {
+    MissedEvents,
+    DiscardedEvents,
+    RestartedVersions,
+    ChangedType {
+        column: String,
+    },
+    RenamedColumn {
+        from: String,
+        to: String,
+    },
+    AddedColumn {
+        column: String,
+    },
+    ReturnedColumn {
+        column: String,
+    },
+    FormerKey,
+    ReplacedTable,
+    /// The source has repaired a gap in its capture with a backfill.
+    SourceGap,
+    /// `copy init`, `copy move` or `copy remove` may have left rows or values out.
+    Altered,
+    ResyncWithoutStart,
+    ResyncUnfinished,
+    ResyncOvertaken,
+    /// Deletions may have been lost, and a resync could not make up for them.
+    Unswept,
+    SweepFailed {
+        reason: String,
+    },
+}
+
+impl Divergence {
+    /// Returns whether a resync helps only after the table was brought in line.
+    pub fn needs_alter(&self) -> bool {
+        matches!(self, Self::ChangedType { .. } | Self::ReplacedTable | Self::Unswept)
+    }
+
+    /// Returns whether the table may have rows that the source has deleted.
+    pub(super) fn may_lack_deletions(&self) -> bool {
+        matches!(
+            self,
+            Self::MissedEvents | Self::DiscardedEvents | Self::RestartedVersions | Self::SourceGap | Self::Unswept
+        )
+    }
+}
+
+impl fmt::Display for Divergence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MissedEvents => f.write_str("the copy has missed events"),
+            Self::DiscardedEvents => f.write_str("events were discarded"),
+            Self::RestartedVersions => f.write_str("the source's versions have started again, as after a restore"),
+            Self::ChangedType { column } => write!(f, "the type of the column {column} changes the source's values"),
+            Self::RenamedColumn { from, to } => {
+                write!(f, "the column {from} may have been renamed to {to}, which older rows lack")
+            }
+            Self::AddedColumn { column } => write!(f, "older rows have no value for the new column {column}"),
+            Self::ReturnedColumn { column } => write!(f, "the column {column} was dropped and added again"),
+            Self::FormerKey => f.write_str("events from before a change of the key were skipped"),
+            Self::ReplacedTable => f.write_str("two tables of the source have had its name"),
+            Self::SourceGap => f.write_str("the source has missed changes, and its backfill brings no deletions"),
+            Self::Altered => f.write_str("it was recreated or altered, or a source was moved or removed"),
+            Self::ResyncWithoutStart => f.write_str(
+                "a resync arrived without its start; inbox.filter_subjects must include the aggregate type outboxd_resync",
+            ),
+            Self::ResyncUnfinished => {
+                f.write_str("a resync was interrupted, or some of its events have failed or are waiting")
+            }
+            Self::ResyncOvertaken => f.write_str(
+                "a resync was older than the copy's rows, because it was replayed or the source's clock was set back",
+            ),
+            Self::Unswept => f.write_str(
+                "it may have rows that the source has deleted, which a resync keeps while this database writes the table \
+                 too; first stop those writes, and let the source receive them",
+            ),
+            Self::SweepFailed { reason } => write!(f, "a resync could not remove the extra rows ({reason})"),
+        }
+    }
+}
+
+/// Something about a copy that the operator should know. `source` is the value of the source column, or else the source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CopyNotice {
+    Diverged {
+        table: String,
+        source: String,
+        divergence: Divergence,
+    },
+    Conflict(SourceConflict),
+    ColumnAdded {
+        table: String,
+        column: String,
+    },
+    /// A resync has finished. `removed` is `None` if the table has several sources, so that no row was removed.
+    Resynced {
+        table: String,
+        source: String,
+        removed: Option<u64>,
+    },
+}

@@ -1,0 +1,84 @@
+//! Finds the table for an event, and decides whether an event without one waits or is left out.
+
+use std::rc::Rc;
+
+use rusqlite::Connection;
+
+use super::arrival::Arrival;
+use super::state::{CopiedTable, Origin, READ};
+use super::target::TargetTable;
+use crate::event::Millis;
+use crate::inbox::handlers::HandlerError;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+/// What the copy knows about the events of a table that it does not have.
+#[derive(Debug)]
+pub(super) enum AbsentTable {
+    /// They went to this table when `copy init` ran at this time. Older ones have a former name of it.
+    Known(String, Millis),
+    /// Those before this time are not wanted: the source had dropped the table by then, or it was not selected.
+    LeftOutBefore(Millis),
+}
+
+impl AbsentTable {
+    pub(super) fn read(conn: &Connection, origin: Origin<'_>) -> Result<Self> {
+        const BEFORE: &str = "SELECT CASE
+            WHEN EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE table_name = ?1) THEN 0
+            WHEN EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE is_selected) THEN ?3
+            ELSE (SELECT coalesce(max(listed_at), 0) FROM outboxd_copy_tables WHERE source = ?2) END";
+        let known =
+            CopiedTable::select(conn, "source = ?1 AND aggregate_type = ?2", [origin.source, origin.aggregate_type]);
+        if let Some(copy) = known?.pop() {
+            return Ok(Self::Known(copy.table, copy.shape.map_or(0, |shape| shape.at)));
+        }
+        let before = conn.fetch_one(BEFORE, (origin.table, origin.source, Millis::MAX), |row| row.get(0));
+        before.map(Self::LeftOutBefore).step(READ)
+    }
+}
+
+/// Returns the name that `copy init` has found for an event's table, if another table had taken the one in the event.
+///
+/// # Errors
+/// [`HandlerError::LeftOut`] if the table of that name is the copy's own, because it was not selected.
+pub(super) fn later_name(arrival: &Arrival<'_>, name: &str) -> std::result::Result<Option<String>, HandlerError> {
+    let (origin, session) = (arrival.origin(name), arrival.session);
+    if arrival.target.table.is_some() || session.find(arrival.tx, origin)?.is_some() {
+        return Ok(None);
+    }
+    Ok(match &*session.absent_table(arrival.tx, origin)? {
+        AbsentTable::Known(table, at) if arrival.is_before(*at) && !table.eq_ignore_ascii_case(name) => {
+            Some(table.clone())
+        }
+        AbsentTable::LeftOutBefore(Millis::MAX) => return Err(HandlerError::LeftOut),
+        AbsentTable::Known(..) | AbsentTable::LeftOutBefore(_) => None,
+    })
+}
+
+/// Returns the table for the events of the source's table `name`, or `None` if they wait for it.
+///
+/// # Errors
+/// [`HandlerError::LeftOut`] if the copy does not want the event.
+pub(super) fn find_table(
+    arrival: &Arrival<'_>,
+    name: &str,
+) -> std::result::Result<Option<Rc<TargetTable>>, HandlerError> {
+    let read = |name: &str| arrival.session.table(arrival.tx, name);
+    if let Some(configured) = &arrival.target.table {
+        return read(configured);
+    }
+    let origin = arrival.origin(name);
+    if let Some(table) = read(name)? {
+        return later_name(arrival, &table.name)?.map_or(Ok(Some(table)), |later| read(&later));
+    }
+    match read(origin.aggregate_type) {
+        Ok(Some(table)) => return later_name(arrival, &table.name).map(|_| Some(table)),
+        Err(error @ HandlerError::Store(_)) => return Err(error),
+        Ok(None) | Err(_) => {}
+    }
+    match &*arrival.session.absent_table(arrival.tx, origin)? {
+        AbsentTable::Known(table, at) if arrival.is_before(*at) => read(table),
+        AbsentTable::LeftOutBefore(at) if *at == Millis::MAX || arrival.is_before(*at) => Err(HandlerError::LeftOut),
+        AbsentTable::Known(..) | AbsentTable::LeftOutBefore(_) => Ok(None),
+    }
+}

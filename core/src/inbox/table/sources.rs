@@ -1,0 +1,204 @@
+//! `copy remove` and `copy move`, which act on the rows of one source.
+
+use std::collections::BTreeMap;
+
+use rusqlite::Transaction;
+use serde::Serialize;
+
+use super::divergence::Divergence;
+use super::scan::KeyScan;
+use super::state::{self, CopiedTable, OWN_CHANGES, Origin, READ, WRITE};
+use super::target::TargetTable;
+use super::versions::RowKey;
+use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
+use crate::inbox::handlers::HandlerError;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
+use crate::suggestion::spelling::did_you_mean;
+
+/// What became of a source's rows in one table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct SourceRows {
+    pub table: String,
+    pub moved: u64,
+    pub removed: u64,
+    /// The rows that remain may differ from their source.
+    pub needs_resync: bool,
+}
+
+/// The rows of one table with one value in the source column, or all its rows if it has none.
+struct Partition {
+    scan: KeyScan,
+    /// The sources whose rows are meant, and the others that have written here.
+    chosen: Vec<CopiedTable>,
+    others: Vec<CopiedTable>,
+    is_merged: bool,
+}
+
+impl Partition {
+    /// Returns the partitions of a source, which is named by its value in the source column or by its id.
+    fn all(tx: &Transaction<'_>, name: &str) -> std::result::Result<Vec<Self>, HandlerError> {
+        // The rows of a tenant may be older than the record of its events, so every merged table is searched.
+        const FIRST: &str = "id IN (SELECT min(id) FROM outboxd_copy_tables WHERE source_column IS NOT NULL
+            GROUP BY table_name) OR source = ?1 OR label = ?1";
+        let mut found = BTreeMap::new();
+        for copy in CopiedTable::select(tx, FIRST, [name])? {
+            let label = if copy.source == name { copy.label.clone() } else { name.to_owned() };
+            found.insert((copy.table.to_ascii_lowercase(), label), copy);
+        }
+        let mut partitions = Vec::new();
+        for ((_, label), example) in found {
+            let (chosen, mut others): (Vec<_>, Vec<_>) =
+                CopiedTable::select(tx, "table_name = ?1 AND label = ?2", [&example.table, &label])?
+                    .into_iter()
+                    .partition(|copy| copy.label == name || copy.source == name);
+            others.retain(|copy| copy.has_events);
+            if TargetTable::read(tx, &example.table)?.is_none() {
+                chosen.iter().try_for_each(|copy| copy.delete(tx))?;
+                continue;
+            }
+            let key = example.shape.as_ref().map_or(&[][..], |shape| &shape.key);
+            let column = example.source_column.as_deref().map(|column| (column, label.as_str()));
+            let scan = KeyScan::new(tx, &example.table, key, column)?;
+            partitions.push(Self { scan, chosen, others, is_merged: column.is_some() });
+        }
+        Ok(partitions)
+    }
+
+    /// A row that another source has written too stays. So does one of unknown origin, unless its label shows that.
+    fn owns(&self, tx: &Transaction<'_>, key: &RowKey) -> Result<bool> {
+        Ok(self.is_merged && self.others.is_empty()
+            || is_known(tx, &self.chosen, key)? && !is_known(tx, &self.others, key)?)
+    }
+
+    /// Removes the rows, or gives them the label of `heirs` if that has no later state of them.
+    fn dissolve(
+        &self,
+        tx: &Transaction<'_>,
+        heirs: Option<(&str, &[CopiedTable])>,
+    ) -> std::result::Result<SourceRows, HandlerError> {
+        let Self { scan, .. } = self;
+        let removed = scan.remove_displaced(tx, |key| Ok(self.owns(tx, key)?))?;
+        let table = scan.plan.table.name.clone();
+        let mut result = SourceRows { table, moved: 0, removed, needs_resync: heirs.is_some() && removed > 0 };
+        let mut cursor = Vec::new();
+        loop {
+            let page = scan.page(tx, &mut cursor)?;
+            if page.is_empty() {
+                return Ok(result);
+            }
+            for (row, key) in &page {
+                if !self.owns(tx, key)? {
+                    continue;
+                }
+                if let Some((label, heirs)) = heirs
+                    && !is_known(tx, heirs, key)?
+                {
+                    if scan.plan.relabel(tx, row, label)? {
+                        result.moved += 1;
+                        continue;
+                    }
+                    result.needs_resync = true;
+                }
+                scan.plan.delete(tx, row)?;
+                result.removed += 1;
+            }
+        }
+    }
+}
+
+fn is_known(tx: &Transaction<'_>, copies: &[CopiedTable], key: &RowKey) -> Result<bool> {
+    copies.iter().try_fold(false, |is_known, copy| Ok(is_known || key.generation(tx, copy.id)?.is_some()))
+}
+
+/// Runs `change` on each partition of a source, as a table handler would write. One that it returns `None` for stays.
+fn for_each_partition(
+    tx: &Transaction<'_>,
+    name: &str,
+    change: impl Fn(&Partition) -> std::result::Result<Option<SourceRows>, HandlerError>,
+) -> Result<Vec<SourceRows>> {
+    const NAMES: &str = "SELECT DISTINCT iif(label = '', source, label) FROM outboxd_copy_tables";
+    state::create_tables(tx)?;
+    let enforcement = EnforcementGuard::new(tx);
+    enforcement.set(Enforcement { foreign_keys: false, triggers: false })?;
+    let (mut changed, mut is_known) = (Vec::new(), false);
+    for partition in Partition::all(tx, name).map_err(HandlerError::into_store_error)? {
+        is_known |= !partition.chosen.is_empty();
+        let Some(rows) = change(&partition).map_err(HandlerError::into_store_error)? else { continue };
+        partition.chosen.iter().try_for_each(|copy| copy.delete(tx))?;
+        changed.extend((!partition.chosen.is_empty() || rows.moved + rows.removed > 0).then_some(rows));
+    }
+    if changed.is_empty() && !is_known {
+        let names: Vec<String> = tx.fetch_all(NAMES, [], |row| row.get(0)).step(READ)?;
+        return Err(StoreError::NotFound(format!("the copy has no source {name}{}", did_you_mean(name, names))));
+    }
+    Ok(changed)
+}
+
+/// Removes the rows that only this source has written, and forgets the source.
+///
+/// # Errors
+/// [`StoreError::NotFound`] if the copy does not know it.
+pub fn remove(tx: &Transaction<'_>, name: &str) -> Result<Vec<SourceRows>> {
+    for_each_partition(tx, name, |partition| {
+        let mut rows = partition.dissolve(tx, None)?;
+        if partition.chosen.iter().any(|copy| copy.has_events) {
+            for other in partition.others.iter().filter(|other| other.aggregate_type != OWN_CHANGES) {
+                other.set_divergence(tx, &Divergence::Altered)?;
+                rows.needs_resync = true;
+            }
+        }
+        Ok(Some(rows))
+    })
+}
+
+/// Gives the rows of a source another value in the source column. Where that has the same row already, it is kept.
+///
+/// # Errors
+/// [`StoreError::NotFound`] if the copy does not know the source, and [`StoreError::Refused`] if `to` is another one.
+pub fn relabel(tx: &Transaction<'_>, from: &str, to: &str) -> Result<Vec<SourceRows>> {
+    const INHERIT: &str = "INSERT INTO outboxd_copy_rows SELECT ?2, key, version, at, 0 FROM outboxd_copy_rows
+        WHERE copy = ?1 ON CONFLICT DO NOTHING";
+    const INHERIT_SHAPE: &str = "UPDATE outboxd_copy_tables
+        SET shape = coalesce(shape, (SELECT shape FROM outboxd_copy_tables WHERE id = ?1)) WHERE id = ?2";
+    const IS_RENAMED: &str = "SELECT 1 FROM outboxd_copy_tables WHERE source = ?1 AND label <> ?2 AND has_events
+        AND recency > (SELECT recency FROM outboxd_copy_tables WHERE id = ?3)";
+    for_each_partition(tx, from, |partition| {
+        let table = &partition.scan.plan.table.name;
+        if !partition.is_merged {
+            return Err(HandlerError::Failed(format!("the table {table} has no source column")));
+        }
+        if partition.chosen.iter().any(|copy| copy.label == to) {
+            return Ok(None);
+        }
+        let is_stranger = |heir: &CopiedTable| partition.chosen.iter().all(|copy| copy.source != heir.source);
+        let (strangers, heirs): (Vec<_>, Vec<_>) =
+            CopiedTable::select(tx, "table_name = ?1 AND label = ?2 AND has_events", [table, to])?
+                .into_iter()
+                .partition(|heir| !partition.chosen.is_empty() && is_stranger(heir));
+        // One that has been renamed too has yet to be moved, as when two tenants swap their names.
+        for stranger in &strangers {
+            if tx.exists(IS_RENAMED, (&stranger.source, to, stranger.id))? {
+                continue;
+            }
+            return Err(HandlerError::Failed(format!(
+                "{to} has rows of another source in {table}; if they are obsolete, run `{}` first",
+                suggest!(CopyRemove, stranger.source)
+            )));
+        }
+        let mut rows = partition.dissolve(tx, Some((to, &heirs)))?;
+        rows.needs_resync |= !strangers.is_empty() || !partition.others.is_empty();
+        // `copy init` may have named the source that the file had before it first published.
+        for copy in partition.chosen.iter().filter(|copy| copy.has_events) {
+            let origin = Origin { table, label: to, source: &copy.source, aggregate_type: &copy.aggregate_type };
+            let heir = CopiedTable::activate(tx, origin, copy.source_column.as_deref())?;
+            tx.execute_cached(INHERIT, [copy.id, heir.id])
+                .and(tx.execute_cached(INHERIT_SHAPE, [copy.id, heir.id]))
+                .step(WRITE)?;
+            let divergence = copy.divergence.clone().or(rows.needs_resync.then_some(Divergence::Altered));
+            divergence.map_or(Ok(()), |divergence| heir.set_divergence(tx, &divergence))?;
+        }
+        Ok(Some(rows))
+    })
+}

@@ -1,0 +1,240 @@
+//! Erases outbox events and their deliveries, and says where their messages may be.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rusqlite::{Connection, ErrorCode, Row, Transaction};
+
+use super::places::{self, Eraser};
+use super::{Aggregates, ERASE, FIND, Inventory, Undelivered};
+use crate::event::{AggregateKey, ERASED_PAYLOAD, Seq};
+use crate::jetstream::subject::SubjectTemplate;
+use crate::limits;
+use crate::outbox::reconcile::STREAM_KEY;
+use crate::outbox::replay::is_erased;
+use crate::outbox::rows::{self, StoredText};
+use crate::outbox::submit::SubjectRule;
+use crate::outbox::{destinations, operations, origin, stream_history, subjects};
+use crate::schema::{self, webhooks};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::{optional_text, text};
+use crate::webhook::deliveries::{self, Queue};
+use crate::webhook::event_state;
+use crate::webhook::store::{self, StoredWebhook};
+
+/// The columns that [`OutboxRow::read`] expects.
+const COLUMNS: &str = concat!("seq, event_type, status, ", is_erased!());
+
+struct OutboxRow {
+    seq: Seq,
+    event_type: String,
+    status: String,
+    is_emptied: bool,
+}
+
+impl OutboxRow {
+    fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
+        let event_type = text(row, 1)?.into_owned();
+        Ok(Self { seq: row.get(0)?, event_type, status: row.get(2)?, is_emptied: row.get(3)? })
+    }
+
+    /// Returns the destinations that are not done with the event.
+    fn undelivered(&self, conn: &Connection, webhooks: &[StoredWebhook]) -> Result<Vec<Undelivered>> {
+        let mut found = Vec::new();
+        for webhook in webhooks.iter().filter(|_| !self.is_emptied) {
+            if event_state::at(conn, webhook, self.seq, &self.event_type)?.is_unfinished() {
+                found.push(Undelivered::AtWebhook(webhook.name.clone()));
+            }
+        }
+        // Without a stream, the status only repeats what the webhooks say.
+        if self.status != "published" && (found.is_empty() || !store::is_summarizing(conn)?) {
+            found.push(if self.status == "failed" { Undelivered::Failed } else { Undelivered::Pending });
+        }
+        Ok(found)
+    }
+}
+
+/// Reads some columns of an aggregate's events.
+fn read_events<T>(
+    conn: &Connection,
+    columns: &str,
+    aggregate: &AggregateKey,
+    read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+) -> Result<Vec<T>> {
+    let sql = format!("SELECT {columns} FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2");
+    let [kind, id] = StoredText::aggregate(conn, &aggregate.kind, &aggregate.id).step(FIND)?;
+    conn.fetch_all(&sql, (kind, id), read).step(FIND)
+}
+
+pub(super) fn find_events(conn: &Connection, aggregates: &Aggregates, inventory: &mut Inventory) -> Result<Vec<Seq>> {
+    let (webhooks, mut found) = (store::list(conn)?, Vec::new());
+    for aggregate in aggregates {
+        for event in read_events(conn, COLUMNS, aggregate, OutboxRow::read)? {
+            let undelivered = event.undelivered(conn, &webhooks)?;
+            inventory.events.push(event.seq);
+            found.extend((!event.is_emptied || !undelivered.is_empty()).then_some(event.seq));
+            undelivered.into_iter().for_each(|what| inventory.add_undelivered(aggregate, what));
+        }
+    }
+    // Deleting an undelivered event releases those behind it, so they go first.
+    found.sort_unstable_by(|a, b| b.cmp(a));
+    Ok(found)
+}
+
+pub(super) fn erase_event(eraser: &Eraser<'_>, seq: Seq) -> Result<bool> {
+    const EMPTY: &str =
+        "UPDATE outbox_events SET payload_json = ?2, headers_json = NULL, last_error = NULL WHERE seq = ?1";
+    const FINISH: &str = "UPDATE outbox_events SET status = 'published', published_at = datetime('now', 'subsec')
+        WHERE seq = ?1 AND status <> 'published'";
+    let Eraser { tx, force, webhooks, in_flight, .. } = eraser;
+    let sql = format!("SELECT {COLUMNS} FROM outbox_events WHERE seq = ?1");
+    let Some(event) = tx.fetch_optional(&sql, [seq], OutboxRow::read).step(ERASE)? else { return Ok(true) };
+    let is_undelivered = !event.undelivered(tx, webhooks)?.is_empty();
+    if is_undelivered && (!force || event.status == "pending" && in_flight.binary_search(&seq).is_ok()) {
+        return Ok(false);
+    }
+    if delete_deliveries(eraser, seq)? || is_undelivered {
+        webhooks::bump_revision(tx, None)?;
+        if !eraser.is_outbox_referenced {
+            return operations::delete_event(tx, seq).map(|()| true);
+        }
+        // A row that has to stay must not be published. Webhooks skip an emptied one by themselves.
+        tx.execute_cached(FINISH, [seq]).step(ERASE)?;
+        tx.execute_cached("DELETE FROM outboxd_suspects WHERE seq = ?1", [seq]).step(ERASE)?;
+    }
+    tx.execute_cached(EMPTY, (seq, ERASED_PAYLOAD)).step(ERASE)?;
+    Ok(true)
+}
+
+pub(super) fn find_deliveries(conn: &Connection, aggregates: &Aggregates, _: &mut Inventory) -> Result<Vec<Seq>> {
+    if !webhooks::exist(conn)? {
+        return Ok(Vec::new());
+    }
+    places::select(conn, "SELECT seq, aggregate_type, aggregate_id FROM outboxd_webhook_deliveries", aggregates)
+}
+
+/// [`erase_event`] takes the deliveries of an event with it. This is for those whose event the application has deleted.
+pub(super) fn erase_deliveries(eraser: &Eraser<'_>, seq: Seq) -> Result<bool> {
+    let tx = eraser.tx;
+    if tx.exists("SELECT 1 FROM outbox_events WHERE seq = ?1", [seq]).step(ERASE)? {
+        let has_row = |webhook| event_state::of_row(tx, webhook, seq).map(|state| state.is_some());
+        return Ok(!eraser.webhooks.iter().map(has_row).collect::<Result<Vec<_>>>()?.contains(&true));
+    }
+    if delete_deliveries(eraser, seq)? {
+        webhooks::bump_revision(tx, None)?;
+    }
+    Ok(true)
+}
+
+/// Returns whether the event had a delivery row.
+fn delete_deliveries(Eraser { tx, webhooks, .. }: &Eraser<'_>, seq: Seq) -> Result<bool> {
+    const SQL: &str =
+        "DELETE FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq = ?2 RETURNING aggregate_type, aggregate_id";
+    let mut had_row = false;
+    for StoredWebhook { name, .. } in webhooks {
+        if let Some(key) = tx.fetch_optional(SQL, (name, seq), |row| rows::key(row, 0)).step(ERASE)? {
+            deliveries::promote(tx, Queue { webhook: name, key: &key })?;
+            had_row = true;
+        }
+    }
+    Ok(had_row)
+}
+
+/// Deletes a row if it was emptied.
+pub(super) fn prune(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
+    const SQL: &str = concat!("DELETE FROM outbox_events WHERE seq = ?1 AND status = 'published' AND ", is_erased!());
+    match tx.execute_cached(SQL, [seq]) {
+        // A trigger of the application protects it.
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => Ok(()),
+        result => result.map(drop).step(ERASE),
+    }
+}
+
+/// Raises an aggregate's version counter to the versions of its events and to `at_least`, and returns it.
+pub(super) fn secure_version(tx: &Transaction<'_>, aggregate: &AggregateKey, at_least: i64) -> Result<i64> {
+    const HIGHEST: &str = "SELECT max(?3,
+        coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2), 0),
+        coalesce((SELECT max(aggregate_version) FROM outbox_events
+            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?4), 0))";
+    const SET: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
+        ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version";
+    let (kind, id) = (&*aggregate.kind, &*aggregate.id);
+    let values = (kind, id, at_least, limits::MAX_FOLLOWED_VERSION);
+    let version = tx.fetch_one(HIGHEST, values, |row| row.get(0)).step(ERASE)?;
+    if version > 0 {
+        tx.execute_cached(SET, (kind, id, version)).step(ERASE)?;
+    }
+    Ok(version)
+}
+
+/// What the database knows about the messages of some aggregates.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Publications {
+    /// The streams that the database has published to, each with the sequences and IDs that rows have recorded.
+    pub streams: BTreeMap<String, Vec<(u64, String)>>,
+    /// The sources that it may have published as. A file that was copied also has those of its original.
+    pub sources: BTreeSet<String>,
+    /// The subject templates that it has used.
+    templates: Vec<SubjectTemplate>,
+    /// The events that another program has published, at an unknown place.
+    pub by_others: u64,
+    /// False if no event can have left the database.
+    pub is_possible: bool,
+    /// False if a stream was at most configured.
+    pub has_used_stream: bool,
+}
+
+impl Publications {
+    pub fn read(conn: &Connection, aggregates: &Aggregates) -> Result<Self> {
+        const COLUMNS: &str = concat!("stream, stream_seq, event_id, status = 'published' AND NOT ", is_erased!());
+        let mut found = Self { is_possible: origin::may_have_published(conn)?, ..Self::default() };
+        let read = |row: &Row<'_>| {
+            Ok((optional_text(row, 0)?, rows::integer(row, 1)?, text(row, 2)?.into_owned(), row.get(3)?))
+        };
+        for aggregate in aggregates {
+            for event in read_events(conn, COLUMNS, aggregate, read)? {
+                match event {
+                    (Some(stream), Some(seq), id, _) => {
+                        found.streams.entry(stream).or_default().push((seq.unsigned_abs(), id))
+                    }
+                    (None, _, _, true) => found.by_others += 1,
+                    _ => {}
+                }
+            }
+        }
+        // The second query reads the whole outbox if no row has a stream.
+        if let Some(latest) = schema::meta_get(conn, STREAM_KEY)?
+            && let Some(oldest) = stream_history::published_stream(conn)?
+        {
+            found.streams.entry(latest).or_default();
+            found.streams.entry(oldest).or_default();
+        }
+        found.has_used_stream = !found.streams.is_empty();
+        found.sources.insert(origin::source(conn)?);
+        for destination in destinations::read(conn)? {
+            found.streams.entry(destination.stream).or_default();
+            found.sources.insert(destination.source);
+        }
+        found.templates = subjects::read(conn)?.iter().filter_map(|text| SubjectTemplate::parse(text).ok()).collect();
+        Ok(found)
+    }
+
+    /// Returns subject filters that match the messages, also those whose rows are gone. They can match others too.
+    ///
+    /// `rule` is the configured one, which the database may not have recorded yet.
+    pub fn filters(&self, aggregates: &Aggregates, rule: &SubjectRule) -> BTreeSet<String> {
+        // The oldest templates may have been forgotten.
+        if self.templates.len() >= limits::SUBJECT_TEMPLATES {
+            return BTreeSet::from([">".to_owned()]);
+        }
+        let mut filters = BTreeSet::new();
+        for template in self.templates.iter().chain([&rule.template]) {
+            for source in self.sources.iter().chain([&rule.source]) {
+                filters.extend(aggregates.iter().map(|aggregate| template.filter_for_id(source, &aggregate.id)));
+            }
+        }
+        // No message has such a subject, and the server would close the connection over a long one.
+        filters.retain(|filter| filter.len() <= limits::SUBJECT_BYTES);
+        filters
+    }
+}

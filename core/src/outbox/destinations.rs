@@ -1,0 +1,41 @@
+//! The streams that a database has published to, and the sources that it has used there.
+//!
+//! Retention removes the rows that would show them, while a stream can keep its messages for ever.
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+
+use crate::schema::{meta_get, meta_set_json};
+use crate::sqlite::error::Result;
+
+const KEY: &str = "destinations";
+
+/// The number of destinations that are remembered.
+const LIMIT: usize = 32;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Destination {
+    pub(crate) stream: String,
+    pub(crate) source: String,
+}
+
+/// Returns the recorded destinations, newest first.
+pub(crate) fn read(conn: &Connection) -> Result<Vec<Destination>> {
+    Ok(meta_get(conn, KEY)?.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
+}
+
+/// Records the current destination.
+pub(crate) fn record(tx: &Transaction<'_>, current: Destination) -> Result<()> {
+    let mut all = read(tx)?;
+    if all.contains(&current) {
+        return Ok(());
+    }
+    all.insert(0, current);
+    all.truncate(LIMIT);
+    meta_set_json(tx, KEY, Some(&all))
+}
+
+/// Forgets all of them, in a file that was copied from the database that has used them.
+pub(crate) fn forget(tx: &Transaction<'_>) -> Result<()> {
+    meta_set_json(tx, KEY, None::<&Destination>)
+}

@@ -1,0 +1,133 @@
+//! Joins the requests of several events into one, whose body is a JSON array or NDJSON.
+
+use bytes::Bytes;
+use serde::de::IgnoredAny;
+use twox_hash::XxHash64;
+
+use crate::jetstream::message::{self, BodyFormat, HeaderSink, JSON};
+use crate::webhook::settings::WebhookSettings;
+use crate::webhook::types::WebhookRequest;
+
+/// How the bodies of a batch are joined.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BatchFormat {
+    #[default]
+    Array,
+    /// One body per line.
+    Ndjson,
+}
+
+/// Returns the size of a batch's body at most, given the number of its items and their total size.
+pub(super) fn body_size(items: usize, bytes: usize) -> usize {
+    bytes + items + 1
+}
+
+/// Builds the request for `items`, which have the same route and tenant.
+///
+/// # Panics
+/// Panics if there are none.
+pub fn join(items: &[&WebhookRequest], settings: &WebhookSettings) -> WebhookRequest {
+    let mut request = WebhookRequest {
+        id: batch_id(items),
+        route: items[0].route.clone(),
+        headers: Vec::new(),
+        body: join_bodies(items, settings.batch_format),
+        is_batch_item: false,
+        event_ids: items.iter().flat_map(|item| &item.event_ids).cloned().collect(),
+        tenant: items[0].tenant.clone(),
+    };
+    let content_type = match (settings.batch_format, settings.format) {
+        (BatchFormat::Ndjson, _) => "application/x-ndjson",
+        (BatchFormat::Array, BodyFormat::CloudEvents) if settings.body.is_none() => {
+            "application/cloudevents-batch+json"
+        }
+        (BatchFormat::Array, _) => JSON,
+    };
+    request.push_plain("Content-Type", content_type);
+    message::describe_tenant(items[0].tenant.as_deref(), &mut request);
+    request
+}
+
+/// Returns an ID that two batches share only if they have the same events. An item's ID contains no space.
+fn batch_id(items: &[&WebhookRequest]) -> String {
+    let ids = Vec::from_iter(items.iter().map(|item| item.id.as_str())).join(" ");
+    let [high, low] = [0, 1].map(|seed| XxHash64::oneshot(seed, ids.as_bytes()));
+    format!("batch-{high:016x}{low:016x}")
+}
+
+fn join_bodies(items: &[&WebhookRequest], format: BatchFormat) -> Bytes {
+    let (start, separator, end): (&[u8], _, _) = match format {
+        BatchFormat::Array => (b"[", b',', b']'),
+        BatchFormat::Ndjson => (b"", b'\n', b'\n'),
+    };
+    let mut body = Vec::with_capacity(body_size(items.len(), items.iter().map(|item| item.body.len()).sum()));
+    body.extend_from_slice(start);
+    for (number, item) in (1..).zip(items) {
+        body.extend_from_slice(&item.body);
+        body.push(if number < items.len() { separator } else { end });
+    }
+    body.into()
+}
+
+/// Removes the white space between the tokens of a JSON text. Numbers, escapes and the order of members are kept.
+pub(super) fn compact(body: Bytes) -> Result<Bytes, String> {
+    let is_json = std::str::from_utf8(&body).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
+    if !is_json {
+        return Err("the body is not JSON, so it cannot be part of a batch; build it with json_object() or \
+                    json_quote(), or remove batch"
+            .into());
+    }
+    let is_space = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n');
+    if !body.iter().any(is_space) {
+        return Ok(body);
+    }
+    let mut compacted = Vec::from(body);
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    compacted.retain(|byte| {
+        is_in_string ^= *byte == b'"' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        is_in_string || !is_space(byte)
+    });
+    Ok(compacted.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn item(id: &str, body: &'static str) -> WebhookRequest {
+        WebhookRequest { id: id.into(), body: body.into(), event_ids: vec![id.into()], ..WebhookRequest::default() }
+    }
+
+    #[test]
+    fn compaction_changes_nothing_but_white_space_between_tokens() {
+        let body = " {\"b\" : 1.50,\r\n\t\"a\": [ \"x \\\" y\\\\\" , 123456789012345678901234567890 ] }\n";
+        assert_eq!(compact(body.into()).unwrap(), r#"{"b":1.50,"a":["x \" y\\",123456789012345678901234567890]}"#);
+        for bad in [&b""[..], b"text", b"1,2", b"{}\n{}", b"\"a\nb\"", b"\"\xff\""] {
+            assert!(compact(bad.into()).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn bodies_are_joined_as_an_array_or_as_lines() {
+        let (a, b) = (item("a", "{}"), item("b", "7"));
+        for (batch_format, format, content_type, one, two) in [
+            (BatchFormat::Array, BodyFormat::Envelope, JSON, "[{}]", "[{},7]"),
+            (BatchFormat::Array, BodyFormat::CloudEvents, "application/cloudevents-batch+json", "[{}]", "[{},7]"),
+            (BatchFormat::Ndjson, BodyFormat::Envelope, "application/x-ndjson", "{}\n", "{}\n7\n"),
+        ] {
+            let settings = WebhookSettings { batch_format, format, ..WebhookSettings::new("bulk") };
+            let request = join(&[&a, &b], &settings);
+            assert_eq!([join(&[&a], &settings).body, request.body], [one, two]);
+            assert_eq!(request.headers, [("Content-Type", content_type.to_owned())]);
+            assert_eq!(request.event_ids, ["a", "b"]);
+        }
+    }
+
+    #[test]
+    fn id_depends_only_on_the_events() {
+        let (a, b, ab) = (item("a", "1"), item("b", "2"), item("ab", "3"));
+        assert_eq!(batch_id(&[&a, &b]), batch_id(&[&item("a", "4"), &b]));
+        assert!([batch_id(&[&a]), batch_id(&[&ab])].iter().all(|other| *other != batch_id(&[&a, &b])));
+    }
+}

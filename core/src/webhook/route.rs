@@ -1,0 +1,138 @@
+//! The parts of a request line that an event may choose: the method, and segments at the end of the URL's path.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::jetstream::subject::escape;
+use crate::limits;
+
+/// The method and the path of a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Route {
+    pub method: Method,
+    pub path: PathSuffix,
+}
+
+/// The methods that change a resource.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Method {
+    #[default]
+    Post,
+    Put,
+    Patch,
+    Delete,
+}
+
+impl Method {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Post => "POST",
+            Self::Put => "PUT",
+            Self::Patch => "PATCH",
+            Self::Delete => "DELETE",
+        }
+    }
+}
+
+impl FromStr for Method {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        let mut methods = [Self::Post, Self::Put, Self::Patch, Self::Delete].into_iter();
+        let found = methods.find(|method| method.as_str().eq_ignore_ascii_case(name.trim()));
+        found.ok_or_else(|| "the method must be POST, PUT, PATCH or DELETE".into())
+    }
+}
+
+impl fmt::Display for Method {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// Any number of percent-encoded segments, each after a slash. None of them is empty, `.` or `..`, so a URL that ends
+/// with them stays below its own path.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct PathSuffix(String);
+
+impl PathSuffix {
+    /// Encodes the items of a JSON array. Errors do not quote them, because they are payload.
+    pub fn from_json(json: &[u8]) -> Result<Self, String> {
+        let segments: Vec<&RawValue> = serde_json::from_slice(json).map_err(|_| NOT_AN_ARRAY)?;
+        let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+        let mut path = String::new();
+        for (number, segment) in (1..).zip(segments) {
+            let text = match serde_json::from_str(segment.get()).map_err(|_| NOT_AN_ARRAY)? {
+                Value::String(text) => text,
+                // Converting it would round a long one, and so address another resource.
+                Value::Number(_) => segment.get().to_owned(),
+                Value::Null => return Err(format!("segment {number} is NULL; check the member that it is read from")),
+                _ => return Err(format!("segment {number} is neither text nor a number")),
+            };
+            if matches!(text.as_str(), "" | "." | "..") {
+                return Err(format!(
+                    "segment {number} is {text:?}, which would address another resource; give it a prefix, or leave \
+                     the event out with filter"
+                ));
+            }
+            path.push('/');
+            escape(&text, is_unreserved, &mut path);
+            if path.len() > limits::WEBHOOK_PATH_BYTES {
+                return Err(format!("the encoded path is longer than {} bytes", limits::WEBHOOK_PATH_BYTES));
+            }
+        }
+        Ok(Self(path))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+pub(super) const NOT_AN_ARRAY: &str =
+    "the result must be a JSON array of segments, such as json_array('documents', :aggregate_id)";
+
+#[cfg(test)]
+mod tests {
+    use percent_encoding::percent_decode_str;
+    use proptest::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+
+    fn path(segments: &Value) -> Result<String, String> {
+        PathSuffix::from_json(segments.to_string().as_bytes()).map(|path| path.0)
+    }
+
+    #[test]
+    fn segments_are_text_or_numbers() {
+        assert_eq!(path(&json!([])).unwrap(), "");
+        assert_eq!(path(&json!(["a/b", 7, "%2e", "é?#\\", "..."])).unwrap(), "/a%2Fb/7/%252e/%C3%A9%3F%23%5C/...");
+        assert_eq!(PathSuffix::from_json(b"[123456789012345678901, 1.10]").unwrap().0, "/123456789012345678901/1.10");
+        for (segments, expected) in [
+            (json!(["docs", ""]), r#"segment 2 is """#),
+            (json!(["."]), "another resource"),
+            (json!(["docs", ".."]), "another resource"),
+            (json!(["docs", null]), "segment 2 is NULL"),
+            (json!([["a", "b"]]), "neither text nor a number"),
+            (json!("docs/7"), "must be a JSON array"),
+            (json!(["é".repeat(700)]), "longer than 4096 bytes"),
+        ] {
+            assert!(path(&segments).is_err_and(|error| error.contains(expected)), "{segments}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_text_stays_one_segment(text in "[./\\\\?#%;@: \r\n\0a-zé]{1,12}") {
+            prop_assume!(text != "." && text != "..");
+            let path = path(&json!([text])).unwrap();
+            let segment = path.strip_prefix('/').unwrap();
+            prop_assert!(segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".%".contains(&byte)));
+            prop_assert_eq!(percent_decode_str(segment).decode_utf8().unwrap(), text);
+        }
+    }
+}

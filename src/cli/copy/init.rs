@@ -1,0 +1,122 @@
+//! `outboxd copy init` and `outboxd copy schema`.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use rusqlite::Connection;
+use serde::Serialize;
+
+use super::source::{self, Sources};
+use super::{Advice, CopySelection, require_two_files};
+use crate::cli::context::{self, Context};
+use crate::cli::render::{self, escape_control};
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, Exit};
+use crate::telemetry::humanize::count;
+use outboxd_core::maintenance::copy::{CopyOptions, CopySetup, SetupResult, TableDdl, TableDifference};
+use outboxd_core::maintenance::{self, direct};
+use outboxd_core::outbox::audit;
+
+/// The tables of the sources.
+struct SourceTables {
+    setup: CopySetup,
+    /// A line for each table or tenant that is left out.
+    skipped: BTreeSet<String>,
+    /// A table that the receiver does not have yet has rows that have had no event.
+    needs_backfill: bool,
+}
+
+fn read(sources: &Sources<'_>, receiver: Option<&Connection>, options: &CopyOptions) -> Result<SourceTables, CliError> {
+    let (mut setup, mut skipped) = (CopySetup::new(context::now()), BTreeSet::new());
+    let mut needs_backfill = false;
+    let failed = sources.visit(receiver, options, |source, plan| {
+        setup.add(source.tables(), &source.identity, &plan, options)?;
+        if let Some(receiver) = receiver.filter(|_| !needs_backfill) {
+            needs_backfill = plan.needs_backfill(source.tables(), &source.outbox, receiver)?;
+        }
+        skipped.extend(plan.skipped);
+        Ok(())
+    })?;
+    skipped.extend(failed.into_iter().map(|(name, error)| format!("tenant {name}: skipped; {}", error.message)));
+    Ok(SourceTables { setup, skipped, needs_backfill })
+}
+
+pub(super) fn print_schema(source: &Path, selection: CopySelection) -> Result<Exit, CliError> {
+    let SourceTables { setup, skipped, .. } = read(&Sources::new(source)?, None, &selection.options(None))?;
+    source::print_skipped(&skipped);
+    let script = |table: &TableDdl| {
+        let comments: String = table.notes.iter().map(|note| format!("-- {}\n", escape_control(note))).collect();
+        format!("{comments}{}\n", table.script())
+    };
+    let tables: String = setup.definitions().map(script).collect();
+    let state = setup.registration_script();
+    render::text(&format!(
+        "{tables}-- what the source has now, so that the copy can skip what only older events have\n{state}"
+    ))
+}
+
+pub(super) fn init(
+    source: &Path,
+    context: &Context,
+    selection: CopySelection,
+    alters: bool,
+) -> Result<CopyInitialized, CliError> {
+    let (path, advice) = (context.database(), Advice::new(source, context, &selection));
+    let (sources, options) = (Sources::new(source)?, selection.options(Some(context)));
+    require_two_files(source, path, &options)?;
+    let outdated = sources.await_captures();
+    // A request that the source refuses must not leave a new file behind.
+    if !path.exists() {
+        read(&sources, None, &options)?;
+    }
+    let mut notes = maintenance::init(path, &context.config().source, false)?.all_notes();
+    let SourceTables { setup, skipped, needs_backfill } = read(&sources, Some(&direct::open(path)?), &options)?;
+    source::print_skipped(&skipped);
+    let SetupResult { notes: changes, differences, needs_resync } = direct::write(path, |tx| {
+        let result = setup.apply(tx, alters)?;
+        if alters && !result.notes.is_empty() {
+            audit::write(tx, &context::actor(), "copy init", &source.to_string_lossy(), &result.notes.join("; "))?;
+        }
+        Ok(result)
+    })?;
+    notes.extend(changes);
+    notes.extend(outdated.iter().map(|table| {
+        format!("{table}: its capture has not followed the last migration; run this again once the source's daemon has")
+    }));
+    let (path, tables) = (path.display().to_string(), setup.table_count() as u64);
+    notes.extend(needs_backfill.then(|| "the source has rows from before its capture, which no event brings".into()));
+    Ok(CopyInitialized { path, tables, notes, differences, needs_resync: needs_resync || needs_backfill, advice })
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct CopyInitialized {
+    path: String,
+    /// The number of tables that it can receive.
+    tables: u64,
+    /// What was changed.
+    notes: Vec<String>,
+    /// How the tables still differ from the source's.
+    differences: Vec<TableDifference>,
+    /// Their rows may differ too.
+    needs_resync: bool,
+    #[serde(skip)]
+    advice: Advice,
+}
+
+impl Report for CopyInitialized {
+    fn text(&self, out: &mut Output) {
+        let Self { path, differences, advice: Advice { alter, resync, .. }, .. } = self;
+        out.lines(&self.notes);
+        out.lines(differences.iter().map(|TableDifference { table, difference }| format!("{table}: {difference}")));
+        if differences.iter().any(|found| found.difference.prevents_equality()) {
+            return out.line(format!("{path}: cannot become equal as it is; run `{alter}`, and then `{resync}`"));
+        }
+        if differences.iter().any(|found| found.difference.needs_rebuild()) {
+            out.line(format!("the copy can become equal despite these differences; `{alter}` removes them"));
+        }
+        out.line(format!("{path}: ready to receive {}", count(self.tables, "table")));
+        if self.needs_resync {
+            out.line(format!("its rows may differ from the source's; run `{resync}`"));
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! `outboxd copy resync`: one request per transaction, and one table after the other.
+//!
+//! Each table's first event must be in the stream before its rows are read, so this needs a running relay.
+
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use crate::cli::capture::Pacer;
+use crate::cli::context::Context;
+use crate::cli::control::Session;
+use crate::cli::progress::Progress;
+use crate::cli::render::escape_control;
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, Exit};
+use crate::control::client::RequestOutcome;
+use crate::control::operate::ResyncStep;
+use crate::control::protocol::Request;
+use crate::control::status::Status;
+use crate::telemetry::humanize::count;
+use outboxd_core::capture::external::report as external;
+use outboxd_core::capture::resync::{self, ResyncProgress};
+use outboxd_core::maintenance::copy::resync::StartState;
+use outboxd_core::maintenance::{dev, direct};
+use outboxd_core::suggest;
+
+/// How long the daemon may be away, or publish nothing, before the command gives up.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The pause between two looks at the daemon's progress doubles up to the second of these.
+const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(200)];
+
+#[derive(Serialize)]
+#[serde(transparent)]
+pub(super) struct ResyncReport(Vec<TableResult>);
+
+#[derive(Serialize)]
+struct TableResult {
+    table: String,
+    /// The rows that were sent.
+    rows: u64,
+    skipped: bool,
+    /// Why the table was skipped.
+    detail: String,
+}
+
+/// Resyncs these tables, or all that can have copies.
+pub(super) fn resync(context: &Context, tables: &[String]) -> Result<ResyncReport, CliError> {
+    if !context.uses_nats() {
+        return Err(CliError::failure("this database publishes to no stream, so it has no copies")
+            .fix(format!("to send every row to its webhooks, run `{}`", suggest!(CaptureBackfill, "--all"))));
+    }
+    let captured = direct::read(context.database(), resync::tables)?;
+    if captured.is_empty() && tables.is_empty() {
+        return Err(CliError::failure(format!("no table of {} is captured", context.database().display()))
+            .fix("run this command at the source, and not at the copy"));
+    }
+    if !dev::has_relay(context.database()) && matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
+        return Err(CliError::unavailable("no daemon is running on this database; nothing was sent")
+            .fix("start it and try again"));
+    }
+    require_publishing(context)?;
+    let mut resync = Resync::new(context)?;
+    let mut results = Vec::new();
+    for table in if tables.is_empty() { &captured } else { tables } {
+        results.push(match resync.run(table) {
+            Ok(ResyncProgress { table, rows, .. }) => {
+                TableResult { table, rows, skipped: false, detail: String::new() }
+            }
+            Err(error) if error.exit == Exit::Failure && tables.len() != 1 => {
+                TableResult { table: table.clone(), rows: 0, skipped: true, detail: error.message }
+            }
+            Err(error) => return Err(error),
+        });
+    }
+    Ok(ResyncReport(results))
+}
+
+/// A first event that is published only later would begin a resync that never ends.
+fn require_publishing(context: &Context) -> Result<(), CliError> {
+    let Ok(Some(status)) = context.ask::<Status>(&context.status_request()) else { return Ok(()) };
+    if status.paused_until.is_some() {
+        return Err(CliError::unavailable("publishing is paused; nothing was sent")
+            .fix(format!("run `{}` and try again", suggest!(Resume))));
+    }
+    if !status.nats.connected && !status.nats.connecting && !status.nats.reason.is_empty() {
+        return Err(CliError::unavailable(format!("NATS is unavailable ({}); nothing was sent", status.nats.reason))
+            .fix("try again once the daemon is connected"));
+    }
+    Ok(())
+}
+
+struct Resync<'a> {
+    context: &'a Context,
+    session: Session<'a>,
+    progress: Progress,
+    pacer: Pacer,
+    /// The daemon reads the rows from another file, and a request only asks how far it has come.
+    is_external: bool,
+}
+
+impl<'a> Resync<'a> {
+    fn new(context: &'a Context) -> Result<Self, CliError> {
+        let is_external = direct::read(context.database(), external::application_path)?.is_some();
+        let (session, progress) = (Session::new(context), Progress::spinner(context, "resync"));
+        Ok(Self { context, session, progress, pacer: Pacer::default(), is_external })
+    }
+
+    fn run(&mut self, table: &str) -> Result<ResyncProgress, CliError> {
+        let mut progress = self.step(table, None)?;
+        self.progress.set_message(format!("{}: waiting for the stream", escape_control(table)));
+        self.await_start(&progress.id)?;
+        let mut interval = POLL_INTERVALS[0];
+        loop {
+            let started = Instant::now();
+            progress = self.step(&progress.table, Some(&progress.id))?;
+            if progress.finished {
+                return Ok(progress);
+            }
+            self.progress.set_message(format!("{}: {}", escape_control(table), count(progress.rows, "row")));
+            if self.is_external {
+                self.check_reader()?;
+                wait(&mut interval);
+            } else {
+                std::thread::sleep(self.pacer.pause(started.elapsed(), Instant::now()));
+            }
+        }
+    }
+
+    /// Runs one transaction. It can be repeated, so the command outlasts a restart of the daemon.
+    fn step(&mut self, table: &str, id: Option<&str>) -> Result<ResyncProgress, CliError> {
+        let (started, mut interval) = (Instant::now(), POLL_INTERVALS[0]);
+        let request =
+            Request::CopyResync { table: table.into(), id: id.map(String::from), idle: self.pacer.is_idle(started) };
+        loop {
+            match self.session.change(&request) {
+                Ok(ResyncStep { progress, data_version, alone }) => {
+                    self.pacer.observe(Some(data_version), alone, Instant::now());
+                    return Ok(progress);
+                }
+                Err(error) if error.exit == Exit::Unavailable && started.elapsed() < STALL_TIMEOUT => {
+                    wait(&mut interval)
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Waits for as long as the relay makes progress towards the first event.
+    fn await_start(&self, id: &str) -> Result<(), CliError> {
+        let conn = direct::open(self.context.database())?;
+        let (mut fewest, mut progressed_at, mut interval) = (u64::MAX, Instant::now(), POLL_INTERVALS[0]);
+        loop {
+            match StartState::read(&conn, id)? {
+                StartState::Acknowledged => return Ok(()),
+                StartState::Failed(reason) => {
+                    let discard = suggest!(EventsDiscard, id, "--reason", "WHY");
+                    return Err(CliError::unavailable(format!("the first event of the resync has failed: {reason}"))
+                        .fix(format!("remove the cause, run `{discard}`, and try again")));
+                }
+                StartState::Pending { ahead } if ahead < fewest => (fewest, progressed_at) = (ahead, Instant::now()),
+                StartState::Pending { .. } if progressed_at.elapsed() > STALL_TIMEOUT => {
+                    return Err(CliError::unavailable("the daemon does not publish the first event of the resync")
+                        .fix(format!("see `{}` for the reason, and try again", suggest!(Status))));
+                }
+                StartState::Pending { .. } => {}
+            }
+            wait(&mut interval);
+        }
+    }
+
+    /// Fails if the log reader cannot go on. It continues the resync by itself once it can.
+    fn check_reader(&self) -> Result<(), CliError> {
+        const FIX: &str = "the daemon continues this table when it can; run the command again for the others";
+        let problem = match self.context.ask::<Status>(&Request::Status) {
+            Ok(Some(status)) => status.capture.log.map(|log| log.problem).filter(|problem| !problem.is_empty()),
+            _ => (!self.has_relay_soon()).then(|| "the daemon has stopped".to_owned()),
+        };
+        problem.map_or(Ok(()), |problem| Err(CliError::unavailable(problem).fix(FIX)))
+    }
+
+    fn has_relay_soon(&self) -> bool {
+        let (started, mut interval) = (Instant::now(), POLL_INTERVALS[0]);
+        while !dev::has_relay(self.context.database()) && started.elapsed() < STALL_TIMEOUT {
+            wait(&mut interval);
+        }
+        dev::has_relay(self.context.database())
+    }
+}
+
+fn wait(interval: &mut Duration) {
+    std::thread::sleep(*interval);
+    *interval = POLL_INTERVALS[1].min(*interval * 2);
+}
+
+impl Report for ResyncReport {
+    fn text(&self, out: &mut Output) {
+        let (skipped, done): (Vec<_>, Vec<_>) = self.0.iter().partition(|result| result.skipped);
+        out.lines(skipped.iter().map(|result| format!("{}: skipped; {}", result.table, result.detail)));
+        let (rows, tables) =
+            (count(done.iter().map(|result| result.rows).sum(), "row"), count(done.len() as u64, "table"));
+        out.line(format!("sent {rows} of {tables}; the status of each copy shows when it is equal"));
+    }
+
+    fn exit(&self) -> Exit {
+        match self.0.iter().filter(|result| result.skipped).count() {
+            0 => Exit::Ok,
+            all if all == self.0.len() => Exit::Failure,
+            _ => Exit::Partial,
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Opens the sources of `copy init`, `copy schema` and `copy compare`, which only read them.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rusqlite::Connection;
+
+use crate::cli::CliError;
+use crate::cli::render::{self, escape_control};
+use outboxd_core::capture::external::report as external;
+use outboxd_core::maintenance::copy::{self, CopyOptions, CopyPlan, SourceIdentity};
+use outboxd_core::maintenance::dev;
+use outboxd_core::maintenance::{direct, lock};
+use outboxd_core::sqlite::connection::Access;
+use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
+use outboxd_core::tenants::claim::FileClaim;
+use outboxd_core::tenants::identity;
+use outboxd_core::tenants::pattern::TenantPattern;
+
+/// Opens a database read-only. If it does not exist, `fix` replaces the usual advice to create it with `db init`.
+pub(super) fn open(path: &Path, fix: &str) -> Result<Connection, CliError> {
+    direct::open(path).map_err(|error| match error {
+        StoreError::NoFile { .. } => {
+            CliError::unavailable(format!("there is no database at {}", path.display())).fix(fix)
+        }
+        other => other.into(),
+    })
+}
+
+/// Returns the target of commands about the source. The configuration and the tenant are those of the copy.
+pub(super) fn target(source: &Path) -> Arc<Target> {
+    Arc::new(Target { database: Some(source.to_string_lossy().into_owned()), ..Target::default() })
+}
+
+/// Returns the outbox of a file that is captured from outside, and otherwise the file itself.
+pub(super) fn outbox_path(source: &Path) -> PathBuf {
+    let of_log = external::open_application(source, Access::Read).and_then(|conn| external::outbox_path(&conn));
+    of_log.ok().flatten().unwrap_or_else(|| source.into())
+}
+
+/// The captured tables and their outbox, which may be in different files.
+pub(super) struct SourceFiles {
+    pub(super) outbox: Connection,
+    application: Option<Connection>,
+    pub(super) identity: SourceIdentity,
+}
+
+impl SourceFiles {
+    /// For a capture from another file, `path` may be either of the two.
+    fn open(path: &Path, tenant: Option<&str>) -> Result<Self, CliError> {
+        lock::check(path)?;
+        let path = outbox_path(path);
+        if tenant.is_none() && matches!(direct::open(&path), Err(StoreError::NoTables { .. })) {
+            let capture = suggest!(Run, "--capture-from", path.display(), "--capture", "TABLE");
+            return Err(CliError::unavailable(format!("no table of {} is captured yet", path.display())).fix(format!(
+                "start `{}`, and try again once it runs",
+                Arc::new(Target::default()).enter(|| capture.to_string())
+            )));
+        }
+        let outbox = open(&path, "pass the file that has the captured tables, or their outbox, as SOURCE")?;
+        let application =
+            external::application_path(&outbox)?.map(|path| external::open_application(&path, Access::Read));
+        let source = identity::source(&outbox)?;
+        let name = tenant.map(String::from).or(identity::tenant(&outbox)?).unwrap_or_else(|| source.clone());
+        Ok(Self { outbox, application: application.transpose()?, identity: SourceIdentity { source, name } })
+    }
+
+    pub(super) fn tables(&self) -> &Connection {
+        self.application.as_ref().unwrap_or(&self.outbox)
+    }
+
+    pub(super) fn plan(&self, receiver: Option<&Connection>, options: &CopyOptions) -> Result<CopyPlan, StoreError> {
+        CopyPlan::read_with_outbox(self.tables(), &self.outbox, receiver, options)
+    }
+}
+
+/// The `SOURCE` of a command: one file, or the files of all tenants.
+pub(super) struct Sources<'a> {
+    path: &'a Path,
+    pub(super) pattern: Option<TenantPattern>,
+}
+
+impl<'a> Sources<'a> {
+    pub(super) fn new(path: &'a Path) -> Result<Self, CliError> {
+        let pattern =
+            TenantPattern::parse(path).map_err(|why| CliError::usage(format!("{}: {why}", path.display())))?;
+        Ok(Self { path, pattern })
+    }
+
+    /// Gives the daemon of a single source time to follow a migration. Returns the tables that it has not followed.
+    pub(super) fn await_captures(&self) -> Vec<String> {
+        const TIMEOUT: Duration = Duration::from_secs(15);
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
+        let started = Instant::now();
+        // Errors are reported when the source is read.
+        let Some(Ok(source)) = self.pattern.is_none().then(|| SourceFiles::open(self.path, None)) else {
+            return Vec::new();
+        };
+        loop {
+            let tables = copy::outdated(source.tables(), &source.outbox).unwrap_or_default();
+            if tables.is_empty() || started.elapsed() > TIMEOUT || !dev::has_relay(&outbox_path(self.path)) {
+                return tables;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Calls `visit` with each source and its plan. Returns the tenants that had to be left out, with the reasons.
+    ///
+    /// # Errors
+    /// Fails if there is no source for which `visit` succeeds.
+    pub(super) fn visit(
+        &self,
+        receiver: Option<&Connection>,
+        options: &CopyOptions,
+        mut visit: impl FnMut(&SourceFiles, CopyPlan) -> Result<(), CliError>,
+    ) -> Result<Vec<(String, CliError)>, CliError> {
+        let open = |path: &Path, tenant: Option<&str>| {
+            target(path).enter(|| {
+                let source = SourceFiles::open(path, tenant)?;
+                let plan = source.plan(receiver, options)?;
+                Ok::<_, CliError>((source, plan))
+            })
+        };
+        let Some(pattern) = &self.pattern else {
+            return open(self.path, None).and_then(|(source, plan)| visit(&source, plan)).map(|()| Vec::new());
+        };
+        let root = pattern.root().display();
+        let names = pattern.list().map_err(|error| CliError::unavailable(format!("cannot list {root}: {error}")))?;
+        let mut failed = Vec::new();
+        for name in &names {
+            let path = pattern.path(name);
+            // Its end closes the descriptors that would otherwise be kept for as long as the file exists.
+            let visited = FileClaim::acquire(&path).map_err(CliError::from).map(|claim| {
+                let result = open(&path, Some(name)).map(|(source, plan)| visit(&source, require_merged(plan)?));
+                claim.release(false);
+                result
+            });
+            match visited.and_then(|opened| opened) {
+                Ok(result) => result?,
+                Err(error) => failed.push((name.to_string(), error)),
+            }
+        }
+        if failed.len() == names.len() {
+            let none = || CliError::unavailable(format!("no file matches {}", self.path.display()));
+            return Err(failed.pop().map_or_else(none, |(_, error)| error));
+        }
+        Ok(failed)
+    }
+}
+
+fn require_merged(plan: CopyPlan) -> Result<CopyPlan, CliError> {
+    match plan.tables.iter().find(|table| table.source_column.is_none()) {
+        None => Ok(plan),
+        Some(table) => {
+            Err(CliError::usage(format!("the tenants would overwrite each other's rows in {}", table.target))
+                .fix("pass --source-column, or set source_column in the table's handler"))
+        }
+    }
+}
+
+/// Prints the captured tables that a plan leaves out.
+pub(super) fn print_skipped<'a>(lines: impl IntoIterator<Item = &'a String>) {
+    lines.into_iter().for_each(|line| render::stderr(&escape_control(line)));
+}

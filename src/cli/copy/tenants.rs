@@ -1,0 +1,120 @@
+//! `outboxd copy compare` for the files of all tenants.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rusqlite::Connection;
+use serde::Serialize;
+
+use super::Advice;
+use super::compare::{CompareReport, Comparer};
+use super::source::Sources;
+use crate::cli::context::Context;
+use crate::cli::progress::Progress;
+use crate::cli::render::escape_control;
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, Exit};
+use crate::telemetry::humanize::{abridged, count};
+use outboxd_core::maintenance::copy::{CopyOptions, Omission, TableCopy};
+use outboxd_core::suggest;
+
+/// The most tenants whose differences are printed.
+const TENANTS_SHOWN: usize = 5;
+
+#[derive(Debug, Serialize)]
+pub(super) struct TenantsReport {
+    equal: bool,
+    tenants: Vec<CompareReport>,
+    /// The files that could not be compared.
+    unreadable: Vec<UnreadableTenant>,
+    /// The tenants that have rows in the copy, and no file.
+    left_behind: Vec<LeftBehind>,
+    not_compared: BTreeSet<Omission>,
+}
+
+#[derive(Debug, Serialize)]
+struct UnreadableTenant {
+    name: String,
+    error: String,
+}
+
+#[derive(Debug, Serialize)]
+struct LeftBehind {
+    name: String,
+    /// The tenant that has its source now.
+    renamed_to: Option<String>,
+}
+
+pub(super) fn compare(
+    sources: &Sources<'_>,
+    (context, receiver): (&Context, &Connection),
+    options: &CopyOptions,
+    advice: &Advice,
+) -> Result<TenantsReport, CliError> {
+    let (comparer, progress) = (Comparer { receiver, options, advice }, Progress::spinner(context, "compare"));
+    let (mut tenants, mut not_compared) = (Vec::new(), BTreeSet::new());
+    let (mut tables, mut names) = (BTreeMap::<String, TableCopy>::new(), BTreeMap::new());
+    let failed = sources.visit(Some(receiver), options, |source, plan| {
+        let name = &source.identity.name;
+        progress.set_message(escape_control(name));
+        tables.extend(plan.tables.iter().map(|table| (table.target.clone(), table.clone())));
+        let mut report = comparer.compare(source, plan, name, |_| {})?;
+        not_compared.extend(std::mem::take(&mut report.not_compared));
+        tenants.push(report);
+        names.insert(source.identity.source.clone(), name.clone());
+        Ok(())
+    })?;
+    let mut others = BTreeMap::new();
+    for table in tables.values() {
+        others.extend(table.source_names(receiver)?);
+    }
+    for name in tenants.iter().flat_map(|report| &report.source_name).chain(failed.iter().map(|(name, _)| name)) {
+        others.remove(name);
+    }
+    // A source that is no tenant has its own id as its name.
+    let (strangers, gone): (Vec<_>, Vec<_>) = others.into_iter().partition(|(name, sources)| sources.contains(name));
+    let strangers = Vec::from_iter(strangers.into_iter().map(|(name, _)| name));
+    not_compared.extend((!strangers.is_empty()).then_some(Omission::OtherSources { names: strangers }));
+    let left_behind = Vec::from_iter(gone.into_iter().map(|(name, sources)| LeftBehind {
+        name,
+        renamed_to: sources.iter().find_map(|source| names.get(source)).cloned(),
+    }));
+    let unreadable =
+        Vec::from_iter(failed.into_iter().map(|(name, error)| UnreadableTenant { name, error: error.message }));
+    let equal = tenants.iter().all(|report| report.equal) && left_behind.is_empty() && unreadable.is_empty();
+    Ok(TenantsReport { equal, tenants, unreadable, left_behind, not_compared })
+}
+
+impl Report for TenantsReport {
+    fn text(&self, out: &mut Output) {
+        let unequal = Vec::from_iter(self.tenants.iter().filter(|report| !report.equal));
+        let (shown, others) = unequal.split_at(unequal.len().min(TENANTS_SHOWN));
+        shown.iter().for_each(|report| report.text(out));
+        if !others.is_empty() {
+            let names = Vec::from_iter(others.iter().flat_map(|report| &report.source_name));
+            out.line(format!("the copy also differs for {}; --json has the details", abridged(&names)));
+        }
+        out.lines(self.left_behind.iter().map(|LeftBehind { name, renamed_to }| match renamed_to {
+            Some(to) => format!("{name} was renamed to {to}; to move its rows, run `{}`", suggest!(CopyMove, name, to)),
+            None => format!("{name} has rows but no file; to remove them, run `{}`", suggest!(CopyRemove, name)),
+        }));
+        out.lines(
+            self.unreadable
+                .iter()
+                .map(|UnreadableTenant { name, error }| format!("not compared: tenant {name}: {error}")),
+        );
+        out.lines(self.not_compared.iter().map(|omission| format!("not compared: {omission}")));
+        let tenants = count((self.tenants.len() + self.unreadable.len()) as u64, "tenant");
+        let rows = self.tenants.iter().flat_map(|report| &report.tables).map(|table| table.rows).sum();
+        let former = self.left_behind.len() as u64;
+        let former =
+            if former == 0 { String::new() } else { format!(", and has rows of {}", count(former, "former tenant")) };
+        out.line(match self.equal {
+            true => format!("the copy is equal: {} of {tenants}", count(rows, "row")),
+            false => format!("the copy is equal for {} of {tenants}{former}", self.tenants.len() - unequal.len()),
+        });
+    }
+
+    fn exit(&self) -> Exit {
+        if self.equal { Exit::Ok } else { Exit::Partial }
+    }
+}

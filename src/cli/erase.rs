@@ -1,0 +1,149 @@
+//! `outboxd erase`.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use clap::ValueHint;
+use rusqlite::Connection;
+
+use crate::cli::args::ChangeFlags;
+use crate::cli::context::Context;
+use crate::cli::control::Session;
+use crate::cli::progress::Progress;
+use crate::cli::report::{Output, Report};
+use crate::cli::{CliError, Exit, confirm, verify};
+use crate::control::erase::{self, CHANGE_LOG, EraseFrontEnd, EraseOrder, Erasure, Publishing, STREAM};
+use crate::control::protocol::Request;
+use crate::nats::erase::Eraser;
+use crate::telemetry::humanize::{abridged, count_with};
+use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::erase::{AggregateName, PLACES, empty_wal};
+use outboxd_core::outbox::submit::SubjectRule;
+use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::wal::TruncateResult;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct EraseArgs {
+    /// Aggregate to erase, such as users/42; can be repeated
+    #[arg(long = "aggregate", value_name = "TYPE/ID", required = true, num_args = 1.., value_hint = ValueHint::Other)]
+    aggregates: Vec<AggregateName>,
+    /// Reason for the audit log, which must not repeat the data
+    #[arg(long, value_name = "TEXT", value_hint = ValueHint::Other)]
+    reason: String,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Also erase events that a destination or a durable consumer has not received; it then never gets them
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    pub(super) change: ChangeFlags,
+}
+
+/// Runs `erase`. Exits with 1 if it is refused, and with 3 if it must be repeated.
+pub(super) fn erase(context: &Context, args: &EraseArgs) -> Result<Erasure, CliError> {
+    let order = |dry_run| {
+        EraseOrder::new(args.aggregates.clone(), args.reason.clone(), args.force, dry_run).map_err(CliError::usage)
+    };
+    let (trial, order) = (order(true)?, order(args.change.dry_run)?);
+    if !args.change.dry_run && !args.yes {
+        if !confirm::is_possible() {
+            return Err(CliError::usage("an erasure needs confirmation; nothing was erased")
+                .fix("see what it would remove with --dry-run, then run again with --yes"));
+        }
+        let mut preview = Output::default();
+        unless_refused(run(context, &trial)?)?.describe_removed(&mut preview);
+        if !confirm::ask(&format!("{}this cannot be undone; erase?", preview.into_string())) {
+            return Err(CliError::failure("nothing was erased"));
+        }
+    }
+    let erasure = run(context, &order)?;
+    if erasure.dry_run {
+        return Ok(erasure);
+    }
+    let mut erasure = unless_refused(erasure)?;
+    match context.call_daemon(&Request::ForgetResponses) {
+        // A daemon of an earlier release cannot parse the request.
+        Err(error) if error.exit != Exit::Internal => {
+            erasure.failures.push(format!("recent responses and errors in the daemon's memory: {}", error.message));
+        }
+        Ok(_) | Err(_) => {}
+    }
+    Ok(erasure)
+}
+
+fn run(context: &Context, order: &EraseOrder) -> Result<Erasure, CliError> {
+    let config = context.config();
+    let source = direct::read(context.database(), |conn| context.source(conn))?;
+    let publishing = context.uses_nats().then(|| Publishing {
+        subjects: Arc::new(SubjectRule { template: config.relay.template(), source }),
+        streams: Arc::new(Eraser { nats: config.nats.clone(), stream: config.stream.clone() }),
+    });
+    let _progress = Progress::spinner(context, "erase");
+    verify::runtime()?.block_on(erase::erase(&mut Session::new(context), order, publishing.as_ref()))
+}
+
+fn unless_refused(erasure: Erasure) -> Result<Erasure, CliError> {
+    if !erasure.is_refused() {
+        return Ok(erasure);
+    }
+    Err(CliError::failure(erasure.refusal()).fix("try again once these are delivered; to give them up, add --force"))
+}
+
+impl EraseFrontEnd for Session<'_> {
+    fn read<T: Send + 'static>(
+        &mut self,
+        job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
+    ) -> impl Future<Output = Result<T, CliError>> + Send {
+        ready(direct::read(self.database(), job).map_err(CliError::from))
+    }
+
+    fn truncate_wal(&mut self) -> impl Future<Output = Result<TruncateResult, CliError>> + Send {
+        ready(empty_wal(self.database()).map_err(CliError::from))
+    }
+}
+
+impl Erasure {
+    fn describe_removed(&self, out: &mut Output) {
+        let others = [
+            (CHANGE_LOG, ("row of the change log", "rows of the change log")),
+            (STREAM, ("message in the stream", "messages in the stream")),
+        ];
+        let places = PLACES.iter().map(|place| (place.name, place.nouns)).chain(others);
+        let counts = places.map(|(name, nouns)| (self.removed[name], nouns)).filter(|(rows, _)| *rows > 0);
+        let counts = Vec::from_iter(counts.map(|(rows, (one, many))| count_with(rows, one, many)));
+        let (aggregates, counts) = (abridged(&self.aggregates), counts.join(", "));
+        out.line(match (counts.is_empty(), self.dry_run) {
+            (true, _) => format!(
+                "{aggregates}: found no data to erase; the type and the id must be spelled as in events, and a renamed \
+                 table keeps its type"
+            ),
+            (false, true) => format!("{aggregates}: would erase the data in {counts}"),
+            (false, false) => format!("{aggregates}: erased the data in {counts}"),
+        });
+    }
+}
+
+impl Report for Erasure {
+    fn text(&self, out: &mut Output) {
+        self.describe_removed(out);
+        let failed =
+            if self.dry_run { "would not be erased:" } else { "not erased; remove the causes and repeat the command:" };
+        for (heading, items) in [
+            ("would be refused without --force:", &self.obstacles),
+            (failed, &self.failures),
+            ("out of reach:", &self.remains),
+        ] {
+            out.lines((!items.is_empty()).then_some(heading));
+            out.lines(items.iter().map(|item| format!("  {item}")));
+        }
+    }
+
+    fn exit(&self) -> Exit {
+        match (self.is_refused(), self.failures.is_empty()) {
+            (true, _) => Exit::Failure,
+            (false, false) => Exit::Partial,
+            (false, true) => Exit::Ok,
+        }
+    }
+}

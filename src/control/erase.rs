@@ -1,0 +1,330 @@
+//! Drives an erasure, for the command line and HTTP alike.
+//!
+//! The order of the steps makes it safe to interrupt: the database loses the payloads first, so that nothing can be
+//! published again, and forgets where the messages are last.
+
+mod report;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rusqlite::Connection;
+
+use crate::control::operate::series::FrontEnd;
+use crate::control::protocol::Request;
+use crate::limits;
+use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
+use outboxd_core::capture::external::erase::LoggedRows;
+use outboxd_core::event::Seq;
+use outboxd_core::maintenance::erase::{
+    AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered,
+};
+use outboxd_core::outbox::generation;
+use outboxd_core::outbox::submit::SubjectRule;
+use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::wal::TruncateResult;
+pub use report::{CHANGE_LOG, Erasure, STREAM};
+use report::{Failure, Remainder};
+
+/// The items that a request carries. A transaction takes as many as it has time for.
+const ROWS_PER_REQUEST: usize = 256;
+const AGGREGATES_PER_REQUEST: usize = 16;
+
+/// How often and how long to wait for the log reader, and for a moment at which nobody needs the WAL.
+const ATTEMPTS: u32 = 40;
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// What an erasure needs besides transactions.
+pub trait EraseFrontEnd: FrontEnd {
+    /// Runs `job` on a read connection.
+    fn read<T: Send + 'static>(
+        &mut self,
+        job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
+    ) -> impl Future<Output = Result<T, Self::Error>> + Send;
+
+    /// Tries once to empty the WAL.
+    fn truncate_wal(&mut self) -> impl Future<Output = Result<TruncateResult, Self::Error>> + Send;
+}
+
+/// What an operator asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EraseOrder {
+    aggregates: Arc<Aggregates>,
+    reason: String,
+    /// Whether to erase events that have not been delivered.
+    pub force: bool,
+    pub dry_run: bool,
+}
+
+impl EraseOrder {
+    /// # Errors
+    /// Returns a message if there are no or too many aggregates, or the reason is blank or too long.
+    pub fn new(aggregates: Vec<AggregateName>, reason: String, force: bool, dry_run: bool) -> Result<Self, String> {
+        let (most, longest) = (limits::ERASE_AGGREGATES, limits::ERASE_REASON_CHARS);
+        if !(1..=most).contains(&aggregates.len()) {
+            return Err(format!("an erasure takes between 1 and {most} aggregates, not {}", aggregates.len()));
+        }
+        if reason.trim().is_empty() || reason.chars().count() > longest {
+            return Err(format!("an erasure needs a reason for the audit log, of at most {longest} characters"));
+        }
+        Ok(Self { aggregates: Arc::new(aggregates.into_iter().map(|name| name.0).collect()), reason, force, dry_run })
+    }
+
+    fn names(&self) -> Vec<AggregateName> {
+        self.aggregates.iter().cloned().map(AggregateName).collect()
+    }
+}
+
+/// How to reach the messages of a database.
+#[derive(Clone)]
+pub struct Publishing {
+    pub subjects: Arc<SubjectRule>,
+    pub streams: Arc<dyn StreamEraser>,
+}
+
+/// Erases aggregates. Nothing is changed in a dry run, or if the result has obstacles. `publishing` is `None` if NATS
+/// is not enabled.
+///
+/// # Errors
+/// Returns the first error of outboxd's own database. The erasure can be repeated.
+pub async fn erase<F: EraseFrontEnd>(
+    front: &mut F,
+    order: &EraseOrder,
+    publishing: Option<&Publishing>,
+) -> Result<Erasure, F::Error> {
+    let aggregates = order.aggregates.clone();
+    // The log comes first, so that a change which the reader takes from it meanwhile is seen in one of the two.
+    let read = move |conn: &Connection| Ok((LoggedRows::read(conn, &aggregates), Inventory::read(conn, &aggregates)?));
+    let (logged, mut inventory) = front.read(read).await?;
+    let mut run = Run { front, order, publishing, report: Erasure::new(&order.aggregates, order.dry_run) };
+    let logged = run.check_log(logged, &mut inventory);
+    inventory.stale_copies.iter().for_each(|aggregate| run.report.leave(Remainder::StaleCopy(aggregate.clone())));
+    let mut messages = run.search_streams(inventory.last_seq).await?;
+    let was_delivered = inventory.undelivered.is_empty();
+    for ((aggregate, consumer), count) in messages.found.iter().flat_map(|found| &found.unread) {
+        *inventory.undelivered.entry((aggregate.clone(), Undelivered::AtConsumer(consumer.clone()))).or_default() +=
+            count;
+    }
+    if !order.force {
+        run.report.add_obstacles(&inventory.undelivered);
+    }
+    if order.dry_run || run.report.is_refused() {
+        inventory.rows.iter().for_each(|(place, rows)| run.report.add_removed(place, rows.len() as u64));
+        run.report.add_removed(CHANGE_LOG, logged.as_ref().map_or(0, |logged| logged.rows));
+        run.report.add_removed(STREAM, messages.found.iter().map(|found| found.messages.len() as u64).sum());
+        run.note(messages.failures, messages.missing_streams);
+        return Ok(run.finish(logged.as_ref()));
+    }
+    run.erase_rows(&inventory).await?;
+    if !was_delivered {
+        // The relay may have published some of them until they were deleted.
+        let earlier = std::mem::replace(&mut messages, run.search_streams(inventory.last_seq).await?);
+        messages.include(earlier.found);
+    }
+    if run.delete_messages(messages).await {
+        run.series(&inventory.events, ROWS_PER_REQUEST, |events| EraseStep::Prune { events }).await?;
+    }
+    if let Some(logged) = logged.as_ref().filter(|logged| logged.rows > 0) {
+        run.prune_log(logged).await?;
+    }
+    run.empty_wal().await?;
+    if !run.report.failures.is_empty() {
+        run.series(&order.names(), AGGREGATES_PER_REQUEST, |aggregates| EraseStep::Unfinished { aggregates }).await?;
+    }
+    Ok(run.finish(logged.as_ref()))
+}
+
+/// The result of searching every stream that the database has published to.
+#[derive(Default)]
+struct Messages {
+    /// Those that may be deleted.
+    found: Vec<FoundMessages>,
+    failures: Vec<Failure>,
+    missing_streams: Vec<String>,
+}
+
+impl Messages {
+    /// Adds the result of an earlier search, which knew the rows that have been deleted since.
+    fn include(&mut self, earlier: Vec<FoundMessages>) {
+        for earlier in earlier {
+            let is_same = |found: &&mut FoundMessages| {
+                (&found.stream, &found.stream_created) == (&earlier.stream, &earlier.stream_created)
+            };
+            match self.found.iter_mut().find(is_same) {
+                Some(found) => found.messages.extend(earlier.messages),
+                None => self.found.push(earlier),
+            }
+        }
+    }
+}
+
+struct Run<'a, F> {
+    front: &'a mut F,
+    order: &'a EraseOrder,
+    publishing: Option<&'a Publishing>,
+    report: Erasure,
+}
+
+impl<F: EraseFrontEnd> Run<'_, F> {
+    /// Adds the unread changes of a capture from another file to the inventory.
+    fn check_log(
+        &mut self,
+        logged: Result<Option<LoggedRows>, StoreError>,
+        inventory: &mut Inventory,
+    ) -> Option<LoggedRows> {
+        let logged = logged.inspect_err(|error| self.report.fail(Failure::ChangeLog(chain(error)))).ok()??;
+        let unread = logged.unread.iter().map(|(aggregate, rows)| ((aggregate.clone(), Undelivered::Change), *rows));
+        inventory.undelivered.extend(unread);
+        Some(logged)
+    }
+
+    /// Finds the messages of the events up to `last_seq`, and of those that the database does not know.
+    async fn search_streams(&mut self, last_seq: Seq) -> Result<Messages, F::Error> {
+        let aggregates = self.order.aggregates.clone();
+        let mut known = self.front.read(move |conn| Publications::read(conn, &aggregates)).await?;
+        let (mut streams, mut messages) = (std::mem::take(&mut known.streams), Messages::default());
+        if known.by_others > 0 {
+            self.report.leave(Remainder::PublishedByOthers(known.by_others));
+        }
+        let Some(Publishing { subjects, streams: eraser }) = self.publishing else {
+            let used = streams.into_keys().filter(|_| known.has_used_stream);
+            messages.failures.extend(used.map(|stream| Failure::NatsDisabled { stream }));
+            return Ok(messages);
+        };
+        streams.entry(eraser.stream()).or_default();
+        for (stream, recorded) in streams {
+            let (source, aggregates) = (subjects.source.clone(), self.order.aggregates.clone());
+            let filters = known.filters(&aggregates, subjects);
+            let former_sources = known.sources.iter().filter(|former| **former != source).cloned().collect();
+            let search =
+                MessageSearch { stream: stream.clone(), source, former_sources, aggregates, filters, recorded };
+            match eraser.find(search).await {
+                Ok(Some(found)) => self.accept(found, &mut messages),
+                Ok(None) if !known.is_possible => {}
+                Err(why) if !known.is_possible => self.report.leave(Remainder::UnsearchedStream { stream, why }),
+                Ok(None) => messages.missing_streams.push(stream),
+                Err(why) => messages.failures.push(Failure::Stream { stream, why }),
+            }
+        }
+        let newer = last_seq + 1..=self.front.read(generation::highest_seq).await?;
+        messages.found.iter_mut().for_each(|found| found.messages.retain(|_, seq| !newer.contains(seq)));
+        Ok(messages)
+    }
+
+    fn accept(&mut self, mut found: FoundMessages, messages: &mut Messages) {
+        let sources = Vec::from_iter(found.unrelated_sources.difference(&found.other_sources).cloned());
+        if !sources.is_empty() {
+            self.report.leave(Remainder::UnrelatedSources { stream: found.stream.clone(), sources });
+        }
+        for source in std::mem::take(&mut found.other_sources) {
+            messages.failures.push(Failure::OtherSource { stream: found.stream.clone(), source });
+        }
+        match found.unknown_consumers.take() {
+            Some(why) if !self.order.force && !found.messages.is_empty() => {
+                messages.failures.push(Failure::UnknownConsumers { stream: found.stream, why });
+            }
+            Some(_) | None => messages.found.push(found),
+        }
+    }
+
+    async fn erase_rows(&mut self, inventory: &Inventory) -> Result<(), F::Error> {
+        let EraseOrder { reason, force, .. } = self.order;
+        let begin = |aggregates| EraseStep::Begin { aggregates, reason: reason.clone(), force: *force };
+        self.series(&self.order.names(), AGGREGATES_PER_REQUEST, begin).await?;
+        for (place, rows) in &inventory.rows {
+            let step = |rows| EraseStep::Rows { place: (*place).into(), rows, force: *force };
+            let kept = self.series(rows, ROWS_PER_REQUEST, step).await?;
+            self.report.add_removed(place, rows.len() as u64 - kept);
+            if kept > 0 {
+                self.report.fail(Failure::BeingDelivered { place, rows: kept });
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs transactions until all items are handled, and returns how many have kept their data.
+    async fn series<T: Clone + Sync>(
+        &mut self,
+        mut items: &[T],
+        per_request: usize,
+        step: impl Fn(Vec<T>) -> EraseStep + Send,
+    ) -> Result<u64, F::Error> {
+        let mut kept = 0;
+        while !items.is_empty() {
+            let (started, request) =
+                (Instant::now(), Request::Erase { step: step(items[..items.len().min(per_request)].to_vec()) });
+            let progress: EraseProgress = self.front.run_one(&request).await?;
+            items = &items[progress.processed.clamp(1, items.len())..];
+            kept += progress.kept as u64;
+            // Leave the write lock to the application for at least half of the time.
+            F::rest(started.elapsed().min(RETRY_DELAY)).await;
+        }
+        Ok(kept)
+    }
+
+    /// Returns whether no message is left.
+    async fn delete_messages(&mut self, Messages { found, mut failures, missing_streams }: Messages) -> bool {
+        for found in found.into_iter().filter(|found| !found.messages.is_empty()) {
+            let Some(Publishing { streams: eraser, .. }) = self.publishing else { break };
+            let stream = found.stream.clone();
+            let deleted = eraser.delete(found).await;
+            self.report.add_removed(STREAM, deleted.count);
+            failures.extend(deleted.error.map(|why| Failure::Stream { stream, why }));
+        }
+        let is_complete = failures.is_empty();
+        self.note(failures, missing_streams);
+        is_complete
+    }
+
+    fn note(&mut self, failures: Vec<Failure>, missing_streams: Vec<String>) {
+        failures.into_iter().for_each(|failure| self.report.fail(failure));
+        missing_streams.into_iter().for_each(|stream| self.report.leave(Remainder::MissingStream(stream)));
+    }
+
+    async fn prune_log(&mut self, logged: &LoggedRows) -> Result<(), F::Error> {
+        // Once they are read, they are events again.
+        let attempts = if logged.unread.is_empty() { ATTEMPTS } else { 0 };
+        let mut failure = Failure::UnreadLog(logged.path.clone());
+        for _ in 0..attempts {
+            let rows = logged.clone();
+            match self.front.read(move |conn| Ok(rows.prune(conn))).await? {
+                Ok(true) => {
+                    self.report.add_removed(CHANGE_LOG, logged.rows);
+                    return Ok(());
+                }
+                Ok(false) => F::rest(RETRY_DELAY).await,
+                Err(error) => {
+                    failure = Failure::ChangeLog(chain(&error));
+                    break;
+                }
+            }
+        }
+        self.report.fail(failure);
+        Ok(())
+    }
+
+    async fn empty_wal(&mut self) -> Result<(), F::Error> {
+        for _ in 0..ATTEMPTS {
+            match self.front.truncate_wal().await? {
+                TruncateResult::Truncated => return Ok(()),
+                TruncateResult::Disabled => {
+                    self.report.leave(Remainder::ReplicatedWal);
+                    return Ok(());
+                }
+                TruncateResult::BlockedByReader | TruncateResult::Busy => F::rest(RETRY_DELAY).await,
+            }
+        }
+        self.report.fail(Failure::Wal);
+        Ok(())
+    }
+
+    fn finish(mut self, logged: Option<&LoggedRows>) -> Erasure {
+        for aggregate in logged.iter().flat_map(|logged| &logged.hashed) {
+            self.report.leave(Remainder::LiveRow(aggregate.clone()));
+        }
+        self.report.leave(Remainder::FreeSpace { application: logged.map(|logged| logged.path.clone()) });
+        self.report.leave(Remainder::Elsewhere);
+        self.report.leave(Remainder::Identifiers);
+        self.report
+    }
+}

@@ -1,0 +1,232 @@
+//! The result of an erasure: what it has removed, and what it has not.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::telemetry::humanize::{count, count_with};
+use outboxd_core::event::AggregateKey;
+use outboxd_core::maintenance::erase::{Aggregates, PLACES, Undelivered};
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
+
+/// The keys of [`Erasure::removed`] besides the names of the [`PLACES`].
+pub const CHANGE_LOG: &str = "change_log";
+pub const STREAM: &str = "stream";
+
+/// The result of an erasure.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct Erasure {
+    /// Each as `TYPE/ID`.
+    pub aggregates: Vec<String>,
+    /// If true, nothing was changed.
+    pub dry_run: bool,
+    /// How many rows or messages have lost their data in each place, or would in a dry run.
+    pub removed: BTreeMap<&'static str, u64>,
+    /// What has not been delivered, and so prevents an erasure without `force`. Only a dry run returns any.
+    pub obstacles: Vec<String>,
+    /// What should have been erased but was not. Remove the causes and repeat the erasure.
+    pub failures: Vec<String>,
+    /// What is beyond the reach of an erasure.
+    pub remains: Vec<String>,
+}
+
+impl Erasure {
+    pub(super) fn new(aggregates: &Aggregates, dry_run: bool) -> Self {
+        let places = PLACES.iter().map(|place| place.name).chain([CHANGE_LOG, STREAM]);
+        Self {
+            aggregates: aggregates.iter().map(ToString::to_string).collect(),
+            dry_run,
+            removed: places.map(|place| (place, 0)).collect(),
+            obstacles: Vec::new(),
+            failures: Vec::new(),
+            remains: Vec::new(),
+        }
+    }
+
+    pub fn is_refused(&self) -> bool {
+        !self.obstacles.is_empty()
+    }
+
+    /// Says why nothing was erased.
+    pub fn refusal(&self) -> String {
+        const LISTED: usize = 10;
+        let listed = self.obstacles[..self.obstacles.len().min(LISTED)].join("; ");
+        let others = self.obstacles.len().saturating_sub(LISTED);
+        let others = if others > 0 { format!("; and {others} more") } else { String::new() };
+        format!("nothing was erased, because that could keep a deletion from arriving: {listed}{others}")
+    }
+
+    pub(super) fn add_removed(&mut self, place: &'static str, rows: u64) {
+        *self.removed.entry(place).or_default() += rows;
+    }
+
+    pub(super) fn add_obstacles(&mut self, undelivered: &BTreeMap<(AggregateKey, Undelivered), u64>) {
+        let describe = |((aggregate, what), number): (&(AggregateKey, Undelivered), &u64)| {
+            let what = match what {
+                Undelivered::Pending => count(*number, "pending event"),
+                Undelivered::Failed => count(*number, "failed event"),
+                Undelivered::AtWebhook(name) => {
+                    format!("{} that webhook {name} has not accepted", count(*number, "event"))
+                }
+                Undelivered::InboundDeletion => count(*number, "unprocessed inbound deletion"),
+                Undelivered::Change => format!("{} in the change log", count(*number, "unread row")),
+                Undelivered::AtConsumer(name) => {
+                    format!("{} that the durable consumer {name} has not acknowledged", count(*number, "message"))
+                }
+            };
+            format!("{aggregate} has {what}")
+        };
+        self.obstacles.extend(undelivered.iter().map(describe));
+    }
+
+    pub(super) fn fail(&mut self, failure: Failure) {
+        self.failures.push(failure.to_string());
+    }
+
+    pub(super) fn leave(&mut self, remainder: Remainder) {
+        let text = remainder.to_string();
+        if !self.remains.contains(&text) {
+            self.remains.push(text);
+        }
+    }
+}
+
+/// Data that another attempt may remove.
+pub(super) enum Failure {
+    BeingDelivered {
+        place: &'static str,
+        rows: u64,
+    },
+    Stream {
+        stream: String,
+        why: String,
+    },
+    NatsDisabled {
+        stream: String,
+    },
+    UnknownConsumers {
+        stream: String,
+        why: String,
+    },
+    /// The database may have published as this source.
+    OtherSource {
+        stream: String,
+        source: String,
+    },
+    ChangeLog(String),
+    UnreadLog(PathBuf),
+    Wal,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::BeingDelivered { place, rows } => {
+                let (one, many) = PLACES.iter().find(|known| known.name == *place).map_or(("row", "rows"), |p| p.nouns);
+                write!(
+                    f,
+                    "{} still being delivered; if that lasts, run `{}`",
+                    count_with(*rows, one, many),
+                    suggest!(Pause)
+                )
+            }
+            Self::Stream { stream, why } => write!(f, "messages in stream {stream}: {why}"),
+            Self::NatsDisabled { stream } => {
+                write!(f, "messages in stream {stream}: NATS is not enabled; set OUTBOXD_NATS_ENABLED=true")
+            }
+            Self::UnknownConsumers { stream, why } => write!(
+                f,
+                "messages in stream {stream}, which a consumer may not have read: {why}; \
+                 allow that, or force the erasure"
+            ),
+            Self::OtherSource { stream, source } => write!(
+                f,
+                "messages in stream {stream} that were published as source {source}; if that was this database, set \
+                 OUTBOXD_SOURCE to it"
+            ),
+            Self::ChangeLog(why) => write!(f, "rows in the change log: {why}"),
+            Self::UnreadLog(path) => {
+                write!(f, "rows in the change log of {}, which the daemon has to read first", path.display())
+            }
+            Self::Wal => f.write_str("old pages in the WAL, which another program keeps in use; end its transaction"),
+        }
+    }
+}
+
+/// Data that no attempt removes.
+pub(super) enum Remainder {
+    MissingStream(String),
+    /// The database has never published, but may replace one that has.
+    UnsearchedStream {
+        stream: String,
+        why: String,
+    },
+    /// The database may replace one that had such a source.
+    UnrelatedSources {
+        stream: String,
+        sources: Vec<String>,
+    },
+    PublishedByOthers(u64),
+    ReplicatedWal,
+    /// The captured table had the row when it was last read.
+    LiveRow(AggregateKey),
+    StaleCopy(AggregateKey),
+    FreeSpace {
+        /// The file of a capture from another file.
+        application: Option<PathBuf>,
+    },
+    Elsewhere,
+    Identifiers,
+}
+
+impl fmt::Display for Remainder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MissingStream(stream) => {
+                write!(f, "stream {stream}, unless it was deleted: this server does not have it")
+            }
+            Self::UnsearchedStream { stream, why } => {
+                write!(f, "what an earlier database of this source has published to stream {stream}: {why}")
+            }
+            Self::UnrelatedSources { stream, sources } => write!(
+                f,
+                "messages in stream {stream} with the same type and id from other sources ({}); if this database \
+                 replaces one of them, repeat the erasure with OUTBOXD_SOURCE set to it",
+                sources.join(", ")
+            ),
+            Self::PublishedByOthers(events) => {
+                write!(f, "the messages of {} that another program has published", count(*events, "event"))
+            }
+            Self::ReplicatedWal => {
+                f.write_str("old pages in the WAL, until its replicator restarts it (database.checkpoint is off)")
+            }
+            Self::LiveRow(aggregate) => {
+                write!(f, "the row of {aggregate} and its hash: its table still had it when the daemon last read it")
+            }
+            Self::StaleCopy(aggregate) => write!(
+                f,
+                "the copied row of {aggregate}, which loses its waiting changes; run `{}` at the source",
+                suggest!(CopyResync).render(&Target::default())
+            ),
+            Self::FreeSpace { application } => {
+                let and = application.as_ref().map(|path| format!(" and of {}", path.display())).unwrap_or_default();
+                write!(
+                    f,
+                    "older bytes in the free space of the database{and}; to remove them, run `VACUUM; PRAGMA \
+                     wal_checkpoint(TRUNCATE)`, which blocks writers while it runs"
+                )
+            }
+            Self::Elsewhere => f.write_str(
+                "the application's own tables, backups, replicas, logs, mirrors of the stream, \
+                 and what receivers have stored",
+            ),
+            Self::Identifiers => {
+                f.write_str("the aggregate's type and id, in its version counter and in the audit log")
+            }
+        }
+    }
+}

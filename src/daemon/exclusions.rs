@@ -1,0 +1,73 @@
+//! Removes excluded columns from the events that have not been sent, if no command is doing that.
+
+use std::time::Instant;
+
+use rusqlite::Connection;
+
+use crate::database::DatabaseContext;
+use crate::database::writer::JobKind;
+use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::exclusion::{DeclaredExclusions, Exclusion};
+use outboxd_core::maintenance::{direct, exclusion};
+use outboxd_core::sqlite::error::{StoreError, chain};
+
+/// Applies the exclusions of new declarations, and finishes interrupted ones. It runs before the relay starts, and so
+/// without the writer.
+pub(super) async fn finish_before_publishing(context: &DatabaseContext, declarations: Declarations) {
+    let read =
+        move |conn: &Connection| Ok((DeclaredExclusions::read(conn, &declarations)?, Exclusion::unfinished(conn)?));
+    // The check of the captures reports records that cannot be read.
+    let Ok((declared, unfinished)) = context.store.read(read).await else { return };
+    if declared.is_empty() && unfinished.is_none() {
+        return;
+    }
+    let context = context.clone();
+    let finish = move || {
+        let path = context.store.path();
+        direct::write(path, |tx| declared.begin(tx))?;
+        while let Some(Exclusion { aggregate_type, .. }) = direct::read(path, Exclusion::unfinished)? {
+            log(&context, direct::write(path, |tx| exclusion::advance(tx, &aggregate_type))?);
+            std::thread::sleep(exclusion::TIME_BUDGET);
+        }
+        Ok::<_, StoreError>(())
+    };
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(finish).await {
+        tracing::warn!(error = %chain(&error), "cannot remove excluded columns from the pending events yet");
+    }
+}
+
+/// Continues the unfinished exclusions until `deadline`.
+pub(super) async fn advance(context: &DatabaseContext, deadline: Instant) -> Result<(), StoreError> {
+    while Instant::now() < deadline
+        && let Some(Exclusion { aggregate_type, .. }) = context.store.read_for_monitoring(Exclusion::unfinished).await?
+    {
+        log(context, context.writer.write(JobKind::Operate, move |tx| exclusion::advance(tx, &aggregate_type)).await?);
+        // The application gets the write lock for at least as long.
+        tokio::time::sleep(exclusion::TIME_BUDGET).await;
+    }
+    Ok(())
+}
+
+fn log(context: &DatabaseContext, state: Option<Exclusion>) {
+    let Some(Exclusion { aggregate_type, columns, removed_from, still_in, remaining: None }) = state else { return };
+    let (tenant, columns) = (context.shared_status.tenant(), columns.join(", "));
+    if removed_from > 0 {
+        tracing::info!(
+            tenant,
+            aggregate_type,
+            columns,
+            events = removed_from,
+            "removed excluded columns from undelivered events"
+        );
+    }
+    if still_in > 0 {
+        let events = still_in;
+        tracing::warn!(
+            tenant,
+            aggregate_type,
+            columns,
+            events,
+            "events that may have been sent still contain excluded columns"
+        );
+    }
+}

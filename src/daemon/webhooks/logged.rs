@@ -1,0 +1,35 @@
+//! Records the requests to an endpoint in its request log. All tenants share both.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::future::BoxFuture;
+
+use crate::http_client::HttpClient;
+use crate::ports::WebhookEndpoint;
+use crate::telemetry::request_log::{Exchange, RequestLog};
+use outboxd_core::event::Millis;
+use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::types::{PostResult, WebhookRequest};
+
+pub(super) struct LoggedEndpoint {
+    pub(super) client: Arc<HttpClient>,
+    pub(super) settings: Arc<WebhookSettings>,
+    pub(super) log: RequestLog,
+}
+
+impl WebhookEndpoint for LoggedEndpoint {
+    fn post(&self, mut request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult> {
+        let (settings, log) = (self.settings.clone(), self.log.clone());
+        let (route, event_ids, tenant) =
+            (request.route.clone(), std::mem::take(&mut request.event_ids), request.tenant.take());
+        let response = self.client.post(request, now);
+        Box::pin(async move {
+            let started = Instant::now();
+            let result = response.await;
+            let (duration, class) = (started.elapsed(), settings.classify_batch(&result, event_ids.len()));
+            log.record(Exchange { sent_at: now, duration, route, event_ids, tenant, result: result.clone(), class });
+            result
+        })
+    }
+}

@@ -1,0 +1,31 @@
+//! Writes what the table handlers have noticed to the daemon's log.
+
+use outboxd_core::inbox::table::CopyNotice;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
+
+pub(super) fn log(durable: &str, notice: &CopyNotice) {
+    match notice {
+        CopyNotice::Diverged { table, source, divergence } => {
+            let (why, status) = (divergence.to_string(), suggest!(Status));
+            tracing::warn!(durable, table, source, why, "copy: a table may differ from its source; see `{status}`");
+        }
+        CopyNotice::Conflict(conflict) => {
+            tracing::warn!(durable, what = conflict.to_string(), "copy: sources are not kept apart");
+        }
+        CopyNotice::ColumnAdded { table, column } => tracing::info!(durable, table, column, "copy: added a column"),
+        CopyNotice::Resynced { table, source, removed: Some(removed) } => {
+            tracing::info!(durable, table, source, removed, "copy: finished a resync");
+        }
+        CopyNotice::Resynced { table, source, removed: None } => {
+            let init = suggest!(CopyInit, "SOURCE", "COPY", "--alter").render(&Target::default());
+            tracing::warn!(
+                durable,
+                table,
+                source,
+                "copy: a resync has removed no rows, because the table has several writers; `{init}` makes one of them \
+                 the only one"
+            );
+        }
+    }
+}

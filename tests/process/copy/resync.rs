@@ -1,0 +1,261 @@
+//! `copy resync` between two daemons, for both kinds of capture.
+
+use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use outboxd_lab::node::Node;
+use outboxd_lab::receiver::Receiver;
+use rusqlite::Connection;
+use serde_json::{Value, json};
+
+use super::{await_comparison, copy_node, has_problem, open, run, sql};
+use crate::support::doctor::DoctorReport;
+use crate::support::{World, await_status, s};
+
+const SOURCE: &str = "../site/app.db";
+const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v)";
+const DAMAGE: &str = "DELETE FROM t WHERE id = 1; UPDATE t SET v = 'local' WHERE id = 2; INSERT INTO t VALUES (-1, 0)";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Inline,
+    External,
+}
+
+/// Starts a source with a table of this many rows, and a copy, and waits until that is equal.
+fn start(world: &World, kind: Kind, rows: usize, webhook: Option<&Receiver>) -> (Node, Node) {
+    let mut source = world.bare_node("site");
+    if let Some(receiver) = webhook {
+        source.add_webhook("all", &receiver.url());
+    }
+    if kind == Kind::External {
+        source.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["*"]);
+    }
+    source.write_config().expect("written");
+    Connection::open(source.database()).and_then(|conn| conn.execute_batch(TABLE)).expect("created");
+    if kind == Kind::Inline {
+        source.init(&[]).expect("db init");
+        run(&source, &["capture", "add", "t"]);
+    }
+    source.start().expect("up");
+    let fill = format!("WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows}) SELECT i, i FROM n");
+    sql(&source, &format!("INSERT INTO t {fill}"));
+    let mut copy = copy_node(world, "hub", toml::Table::new());
+    run(&copy, &["copy", "init", SOURCE]);
+    copy.start().expect("up");
+    await_comparison(&copy, SOURCE, "the copy is equal");
+    (source, copy)
+}
+
+fn await_confirmation(copy: &Node) -> Value {
+    await_status(copy, "a confirmed table", s(40), |status| {
+        let table = &status["copy"]["tables"][0];
+        table["confirmed_at"].is_string() && table["resync"].is_null() && table["divergence"].is_null()
+    })
+}
+
+fn repairs_the_copy_and_spares_webhooks(kind: Kind) {
+    let (world, receiver) = (World::new(), Receiver::start().expect("a receiver"));
+    let (source, copy) = start(&world, kind, 3, Some(&receiver));
+    assert!(run(&copy, &["status"]).contains("t: not yet confirmed by a resync"));
+    sql(&copy, DAMAGE);
+    let dry_run = run(&source, &["capture", "backfill", "t", "--dry-run"]);
+    assert!(dry_run.contains("these webhooks would get every row that their filter admits: all"), "{dry_run}");
+
+    let sent: Value = serde_json::from_str(&run(&source, &["copy", "resync", "--json"])).expect("JSON");
+    assert_eq!(sent, json!([{"table": "t", "rows": 3, "skipped": false, "detail": ""}]));
+    await_confirmation(&copy);
+    assert!(run(&copy, &["copy", "compare", SOURCE]).contains("the copy is equal: 3 rows"));
+    assert!(run(&copy, &["status"]).contains("t: last confirmed equal at 20"));
+
+    sql(&source, "DELETE FROM t WHERE id = 3");
+    receiver.wait_for_accepted(4, s(30)).expect("the deletion");
+    await_status(&source, "an idle webhook", s(30), |status| status["webhooks"][0]["pending"] == 0);
+    assert_eq!(receiver.accepted().len(), 4);
+    let messages = world.client().messages("EVENTS").expect("the stream");
+    let markers = Vec::from_iter(messages.iter().filter(|message| !message.header("ce-type").starts_with("t.")));
+    assert!(markers.len() == 2 && markers.iter().all(|marker| marker.subject.contains(".outboxd_resync.")));
+}
+
+#[test]
+fn resync_of_an_inline_capture_repairs_the_copy_and_spares_webhooks() {
+    repairs_the_copy_and_spares_webhooks(Kind::Inline);
+}
+
+#[test]
+fn resync_of_another_file_repairs_the_copy_and_spares_webhooks() {
+    repairs_the_copy_and_spares_webhooks(Kind::External);
+}
+
+fn survives_writes_and_kills(kind: Kind) {
+    let world = World::new();
+    let (mut source, mut copy) = start(&world, kind, 3_000, None);
+    sql(&copy, DAMAGE);
+    let (application, is_done) = (open(&source), &AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            for id in (10..2_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                let change = format!("DELETE FROM t WHERE id = {id} * 5; INSERT INTO t VALUES ({id} + 5000, 0)");
+                application.execute_batch(&change).expect("written");
+            }
+        });
+        let mut command = source.command(&["copy", "resync"]).stdout(Stdio::null()).spawn().expect("started");
+        await_status(&copy, "the resync to begin", s(30), |status| {
+            let table = &status["copy"]["tables"][0];
+            table["resync"].is_object() || table["confirmed_at"].is_string()
+        });
+        for node in [&mut source, &mut copy] {
+            node.kill().expect("killed");
+            node.start().expect("up");
+        }
+        assert!(command.wait().expect("ended").success());
+        is_done.store(true, Ordering::Relaxed);
+    });
+    await_confirmation(&copy);
+    await_comparison(&copy, SOURCE, "the copy is equal");
+}
+
+#[test]
+fn resync_of_an_inline_capture_survives_writes_and_kills() {
+    survives_writes_and_kills(Kind::Inline);
+}
+
+#[test]
+fn resync_of_another_file_survives_writes_and_kills() {
+    survives_writes_and_kills(Kind::External);
+}
+
+#[test]
+fn copy_advises_a_resync_after_the_stream_has_dropped_its_events() {
+    let world = World::new();
+    let (source, mut copy) = start(&world, Kind::Inline, 3, None);
+    copy.stop(s(30)).expect("stopped");
+    sql(&source, "DELETE FROM t WHERE id = 1");
+    crate::support::await_published(&source, 4, s(30));
+    let client = world.client();
+    client.block_on(client.stream("EVENTS").expect("the stream").purge()).expect("purged");
+    copy.start().expect("up");
+    await_status(&copy, "the report", s(30), |status| has_problem(status, "copy_diverged"));
+    DoctorReport::run(&copy).assert_finding(
+        "copied tables",
+        "warn",
+        "t: the copy has missed events",
+        "outboxd copy resync",
+    );
+    run(&source, &["copy", "resync", "t"]);
+    assert!(!has_problem(&await_confirmation(&copy), "copy_diverged"));
+    await_comparison(&copy, SOURCE, "the copy is equal: 2 rows");
+}
+
+#[test]
+fn source_advises_a_resync_after_a_restore() {
+    let world = World::new();
+    let (mut source, copy) = start(&world, Kind::Inline, 3, None);
+    run(&source, &["db", "backup", "backup.db"]);
+    sql(&source, "INSERT INTO t VALUES (4, 'lost'); UPDATE t SET v = 'lost' WHERE id = 1");
+    await_comparison(&copy, SOURCE, "the copy is equal: 4 rows");
+    source.stop(s(30)).expect("stopped");
+    run(&source, &["db", "restore", "backup.db"]);
+    source.start().expect("up");
+    await_status(&source, "the advice", s(30), |status| has_problem(status, "resync_due"));
+    DoctorReport::run(&source).assert_finding(
+        "copies",
+        "warn",
+        "a restore has taken back changes",
+        "outboxd copy resync",
+    );
+    run(&source, &["copy", "resync"]);
+    await_confirmation(&copy);
+    await_comparison(&copy, SOURCE, "the copy is equal: 3 rows");
+    await_status(&source, "the advice to end", s(30), |status| !has_problem(status, "resync_due"));
+}
+
+#[test]
+fn source_advises_a_resync_after_a_restore_although_the_stream_was_purged() {
+    for kind in [Kind::Inline, Kind::External] {
+        let world = World::new();
+        let (mut source, copy) = start(&world, kind, 3, None);
+        run(&source, &["db", "backup", "backup.db"]);
+        sql(&source, "DELETE FROM t WHERE id = 1");
+        await_comparison(&copy, SOURCE, "the copy is equal: 2 rows");
+        source.stop(s(30)).expect("stopped");
+        let client = world.client();
+        client.block_on(client.stream("EVENTS").expect("the stream").purge()).expect("purged");
+        let restored = run(&source, &["db", "restore", "backup.db"]);
+        assert!(restored.contains("the stream no longer has the events"), "{restored}");
+        source.start().expect("up");
+        await_status(&source, "the advice", s(30), |status| has_problem(status, "resync_due"));
+    }
+}
+
+#[test]
+fn init_advises_a_resync_for_rows_from_before_the_capture() {
+    for (kind, backfill) in [Kind::Inline, Kind::External].into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
+        let world = World::new();
+        let mut source = world.bare_node("site");
+        source.init(&[]).expect("db init");
+        let file = if kind == Kind::External { "shop.db" } else { "app.db" };
+        let rows = format!("{TABLE}; INSERT INTO t VALUES (1, 1)");
+        Connection::open(source.dir().join(file)).and_then(|conn| conn.execute_batch(&rows)).expect("created");
+        if kind == Kind::External {
+            source.set("capture.database", file);
+        }
+        source.set("capture.tables", vec!["t"]).set("capture.backfill", backfill).start().expect("up");
+        let copy = copy_node(&world, "hub", toml::Table::new());
+        let output = run(&copy, &["copy", "init", SOURCE]);
+        assert_eq!(output.contains("outboxd copy resync"), !backfill, "{output}");
+    }
+}
+
+#[test]
+fn resync_is_refused_at_the_copy_and_without_a_daemon() {
+    let world = World::new();
+    let (mut source, copy) = start(&world, Kind::Inline, 1, None);
+    let refusal = |node: &Node, table: &[&str]| {
+        let output = node.cli(&[&["copy", "resync"], table].concat()).expect("it ran");
+        assert_ne!(output.code, Some(0), "{output:?}");
+        output.stderr
+    };
+    assert!(refusal(&copy, &[]).contains("run this command at the source"));
+    assert!(refusal(&source, &["absent"]).contains("absent"));
+    run(&source, &["pause"]);
+    assert!(refusal(&source, &[]).contains("publishing is paused; nothing was sent"));
+    source.stop(s(30)).expect("stopped");
+    assert!(refusal(&source, &[]).contains("no daemon is running on this database; nothing was sent"));
+}
+
+#[test]
+fn copy_advises_a_resync_if_an_erasure_takes_changes_that_it_has_not_applied() {
+    let world = World::new();
+    let (source, mut copy) = start(&world, Kind::Inline, 3, None);
+    let erase = |node: &Node, id| run(node, &["erase", "--aggregate", id, "--reason", "test", "--yes", "--force"]);
+    copy.stop(s(30)).expect("stopped");
+    sql(&source, "DELETE FROM t WHERE id = 2");
+    crate::support::await_published(&source, 4, s(30));
+    erase(&source, "t/2");
+    copy.start().expect("up");
+    await_status(&copy, "the report", s(30), |status| has_problem(status, "copy_diverged"));
+    run(&source, &["copy", "resync"]);
+    await_confirmation(&copy);
+
+    sql(&copy, "ALTER TABLE t RENAME v TO w");
+    sql(&source, "UPDATE t SET v = 'anonymous' WHERE id = 1");
+    await_comparison(&copy, SOURCE, "1 event waiting");
+    assert!(erase(&copy, "t/1").contains("the copied row of t/1, which loses its waiting changes"));
+    await_status(&copy, "the report", s(30), |status| has_problem(status, "copy_diverged"));
+}
+
+#[test]
+fn changes_that_a_restored_outbox_reads_again_block_nothing() {
+    let world = World::new();
+    let (mut source, copy) = start(&world, Kind::External, 3, None);
+    run(&source, &["db", "backup", "backup.db"]);
+    sql(&source, "UPDATE t SET v = 'first' WHERE id = 1");
+    await_comparison(&copy, SOURCE, "the copy is equal");
+    source.kill().expect("killed");
+    run(&source, &["db", "restore", "backup.db"]);
+    source.start().expect("up");
+    sql(&source, "UPDATE t SET v = 'second' WHERE id = 1");
+    await_comparison(&copy, SOURCE, "the copy is equal");
+    assert_eq!(source.status().expect("a status")["outbox"]["failed"], 0);
+}

@@ -1,0 +1,69 @@
+//! A copy that merges the files of all tenants, while these are renamed, removed and created again.
+
+use outboxd_lab::node::Node;
+use rusqlite::Connection;
+
+use super::{await_comparison, copy_node, has_problem, run};
+use crate::support::doctor::DoctorReport;
+use crate::support::{World, await_status, s};
+
+const PATTERN: &str = "../saas/tenants/{tenant}.db";
+
+fn write(source: &Node, tenant: &str, sql: &str) {
+    let conn = Connection::open(source.dir().join(format!("tenants/{tenant}.db"))).expect("open");
+    conn.busy_timeout(s(30)).and_then(|()| conn.execute_batch(sql)).expect(sql);
+}
+
+fn create(source: &Node, tenant: &str, rows: &str) {
+    run(source, &["db", "init", "--tenant", tenant]);
+    write(source, tenant, "CREATE TABLE t (id INTEGER PRIMARY KEY, v)");
+    run(source, &["capture", "add", "t", "--tenant", tenant]);
+    write(source, tenant, &format!("INSERT INTO t VALUES {rows}"));
+}
+
+#[test]
+fn rows_of_former_tenants_are_reported_and_stay_until_a_command_removes_them() {
+    let world = World::new();
+    let mut source = world.bare_node("saas");
+    std::fs::create_dir(source.dir().join("tenants")).expect("created");
+    source.unset("source").set("database.path", "tenants/{tenant}.db").write_config().expect("written");
+    ["acme", "bolt", "core"].into_iter().for_each(|tenant| create(&source, tenant, "(1, 'a'), (2, 'b')"));
+    source.start().expect("up");
+    let mut hub = copy_node(&world, "hub", toml::toml! { source_column = "tenant" });
+    run(&hub, &["copy", "init", PATTERN]);
+    hub.start().expect("up");
+    await_comparison(&hub, PATTERN, "the copy is equal: 6 rows of 3 tenants");
+
+    for tenant in ["acme", "bolt"] {
+        let output = run(&source, &["tenants", "remove", tenant, "--yes"]);
+        assert!(output.contains(&format!("until you run `outboxd copy remove {tenant}` there")), "{output}");
+    }
+    source.stop(s(30)).expect("stopped");
+    let [from, to] = ["core", "corp"].map(|tenant| source.dir().join(format!("tenants/{tenant}.db")));
+    Connection::open(&from).and_then(|conn| conn.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")).expect("emptied");
+    std::fs::rename(from, to).expect("renamed");
+    create(&source, "acme", "(1, 'new')");
+    write(&source, "corp", "UPDATE t SET v = 'renamed' WHERE id = 1");
+    source.start().expect("up");
+
+    let has_both =
+        |status: &serde_json::Value| status["copy"]["conflicts"].as_array().is_some_and(|all| all.len() == 2);
+    let status = await_status(&hub, "two conflicts", s(30), has_both);
+    assert!(has_problem(&status, "copy_sources_mixed"));
+    DoctorReport::run(&hub).assert_finding("copied tables", "warn", "not kept apart", "outboxd copy move core corp");
+    let report =
+        await_comparison(&hub, PATTERN, "bolt has rows but no file; to remove them, run `outboxd copy remove bolt");
+    assert!(report.contains("core was renamed to corp") && report.contains("id = 2 is only in the copy"), "{report}");
+
+    assert_eq!(run(&hub, &["copy", "remove", "bolt", "--dry-run"]), "t: would remove 2 rows\n");
+    assert_eq!(run(&hub, &["copy", "remove", "bolt"]), "t: removed 2 rows\n");
+    assert_eq!(run(&hub, &["copy", "move", "core", "corp"]), "t: moved 1 row, removed 1 row\n");
+    run(&hub, &["copy", "remove", status["copy"]["conflicts"][0]["earlier"].as_str().expect("a source")]);
+    await_comparison(&hub, PATTERN, "the copy is equal: 3 rows of 2 tenants");
+    assert!(hub.cli(&["copy", "remove", "acmee"]).expect("it ran").stderr.contains("did you mean"));
+
+    run(&source, &["copy", "resync"]);
+    await_status(&hub, "a confirmed table", s(30), |status| {
+        status["copy"]["tables"][0]["confirmed_at"].is_string() && status["troubles"] == serde_json::json!([])
+    });
+}

@@ -1,0 +1,217 @@
+//! `outboxd erase` and `POST /v1/erase`. The tables that they cover are tested in `outboxd-core`.
+
+mod captures;
+mod streams;
+
+use std::path::Path;
+
+use outboxd_lab::application;
+use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::receiver::{Receiver, Response};
+use serde_json::{Value, json};
+
+use super::support::webhooks::await_webhook;
+use super::support::{World, await_published, count_by_status, eventually, s};
+
+const MARK: &str = "private-note";
+
+fn sql(database: &Path, sql: &str) {
+    application::open(database).expect("open database").execute_batch(sql).expect(sql);
+}
+
+/// Writes an event of `people/ID`, which has the marker if that is `p1`.
+fn emit_in(database: &Path, id: &str) {
+    let note = if id == "p1" { MARK } else { "kept" };
+    sql(
+        database,
+        &format!(
+            "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+             VALUES ('people', '{id}', 'people.updated', json_object('note', '{note}'))"
+        ),
+    );
+}
+
+/// Publishes events of these aggregates, and leaves the daemon running.
+fn publish(node: &mut Node, ids: &[&str]) {
+    let before = count_by_status(node, "published") as usize;
+    ids.iter().for_each(|id| emit_in(&node.database(), id));
+    node.start().expect("daemon starts");
+    await_published(node, before + ids.len(), s(30));
+}
+
+fn cli(node: &Node, command: &str) -> CommandOutput {
+    node.cli(&Vec::from_iter(command.split_whitespace())).expect("command runs")
+}
+
+/// Erases `people/p1`, and returns the exit code and the report.
+fn erase(node: &Node, flags: &str) -> (i32, Value) {
+    let output = cli(node, &format!("erase --aggregate people/p1 --reason request --yes --json {flags}"));
+    let report = serde_json::from_str(&output.stdout).unwrap_or_else(|_| json!(output.stderr));
+    (output.code.expect("an exit code"), report)
+}
+
+fn assert_erases(node: &Node, flags: &str, events: u64, messages: u64) {
+    let (code, report) = erase(node, flags);
+    let removed = (&report["removed"]["outbox"], &report["removed"]["stream"]);
+    assert_eq!((code, removed), (0, (&json!(events), &json!(messages))), "{report:#}");
+}
+
+/// Returns the source, the aggregate's ID and the version of each message.
+fn stored(world: &World) -> Vec<String> {
+    let messages = world.client().messages("EVENTS").expect("read stream");
+    let headers = ["ce-source", "Outboxd-Aggregate-Id", "Outboxd-Aggregate-Version"];
+    messages.iter().map(|message| headers.map(|name| message.header(name)).join(" ")).collect()
+}
+
+/// Returns the names of the files below `dir` whose bytes contain the marker.
+fn files_with_mark(dir: &Path) -> Vec<String> {
+    let mut found = Vec::new();
+    for path in std::fs::read_dir(dir).expect("read directory").map(|entry| entry.expect("an entry").path()) {
+        if path.is_dir() {
+            found.extend(files_with_mark(&path));
+        } else if memchr::memmem::find(&std::fs::read(&path).unwrap_or_default(), MARK.as_bytes()).is_some() {
+            found.push(path.file_name().expect("a name").to_string_lossy().into_owned());
+        }
+    }
+    found.sort();
+    found
+}
+
+fn vacuum(database: &Path) {
+    sql(database, "VACUUM");
+    eventually("an empty WAL", s(30), || match application::query_i64(database, "PRAGMA wal_checkpoint(TRUNCATE)") {
+        Ok(0) => Ok(()),
+        busy => Err(format!("{busy:?}")),
+    });
+}
+
+#[test]
+fn no_byte_of_the_data_is_left_in_the_database_its_wal_or_the_servers_store() {
+    let world = World::new();
+    let (mut node, receiver) = (world.node("shop"), Receiver::start().expect("start receiver"));
+    node.add_webhook("crm", &receiver.url()).add_handler("*", "store", "").set("inbox.own_events", "apply");
+    emit_in(&node.database(), "p1");
+    cli(&node, "events discard --pending --all --reason test").ok().expect("discarded");
+    emit_in(&node.database(), "p1");
+    let id = application::query_string(&node.database(), "SELECT event_id FROM outbox_events").expect("an event");
+    cli(&node, &format!("events discard {id} --reason test")).ok().expect("discarded");
+    publish(&mut node, &["p1", "p10", "p1"]);
+    let report = eventually("every destination to be done", s(30), || match erase(&node, "--dry-run") {
+        (0, report) if report["removed"]["inbox"] == 2 => Ok(report),
+        (_, report) => Err(report),
+    });
+    assert_eq!((&report["removed"]["audit"], &report["removed"]["stream"]), (&json!(1), &json!(2)));
+    assert_eq!(cli(&node, "erase --aggregate people/p1 --reason request").code, Some(2), "it needs confirmation");
+    eventually("the marker in every file", s(30), || match files_with_mark(world.path()) {
+        files if files == ["1.blk", "app.db", "app.db-wal"] => Ok(()),
+        files => Err(format!("{files:?}")),
+    });
+
+    assert_erases(&node, "", 2, 2);
+    assert!(!files_with_mark(world.path()).contains(&"app.db-wal".into()));
+    vacuum(&node.database());
+    assert_eq!(files_with_mark(world.path()), [""; 0]);
+    assert_eq!(stored(&world), ["shop p10 1"]);
+    assert_erases(&node, "", 0, 0);
+    let audit = cli(&node, "audit").ok().expect("audit");
+    assert!(audit.contains("erase") && audit.contains("people/p1") && audit.contains("request"), "{audit}");
+    cli(&node, "verify --repair").ok().expect("nothing is missing");
+
+    // Neither the relay nor the inbox takes the stream for a restored one.
+    node.stop(s(20)).expect("stopped");
+    publish(&mut node, &["p1"]);
+    assert_eq!(stored(&world), ["shop p10 1", "shop p1 5"]);
+    assert_eq!(node.status().expect("status")["troubles"], json!([]));
+}
+
+#[test]
+fn referenced_event_is_sent_nowhere_and_a_quote_in_a_410_is_not_kept() {
+    let world = World::new();
+    let mut node = world.node("shop");
+    let receiver = Receiver::start().expect("receiver starts");
+    receiver.always(Response::status(410).body(MARK));
+    node.add_webhook("crm", &receiver.url());
+    publish(&mut node, &["p1"]);
+    await_webhook(&node, "crm", "the pause", |webhook| webhook["pause_reason"] == "HTTP 410");
+    node.stop(s(20)).expect("stopped");
+    ["p1", "p1"].iter().for_each(|id| emit_in(&node.database(), id));
+    sql(
+        &node.database(),
+        "CREATE TABLE mails (event REFERENCES outbox_events (event_id)); INSERT INTO mails SELECT event_id FROM outbox_events",
+    );
+    assert_erases(&node, "--force", 3, 1);
+    vacuum(&node.database());
+    assert_eq!(files_with_mark(node.dir()), [""; 0]);
+
+    receiver.always(Response::ok());
+    cli(&node, "resume --webhook crm").ok().expect("resumed");
+    publish(&mut node, &["p1"]);
+    let requests = receiver.wait_for_requests(2, s(30)).expect("the next event");
+    assert_eq!(requests[1].header("outboxd-aggregate-version"), "4");
+    assert_eq!(stored(&world), ["shop p1 4"]);
+}
+
+#[test]
+fn stream_that_cannot_be_searched_is_named_even_if_nothing_was_published() {
+    let mut world = World::new();
+    let node = world.node("shop");
+    world.nats.stop().expect("stop server");
+    let (code, report) = erase(&node, "");
+    assert!(code == 0 && report["remains"].to_string().contains("stream EVENTS"), "{code}: {report:#}");
+}
+
+#[test]
+fn http_erases_in_the_file_of_one_tenant() {
+    let world = World::new();
+    let mut node = world.bare_node("saas");
+    node.unset("source").set("database.path", "{tenant}.db").set("http.listen", "127.0.0.1:0");
+    node.write_config().expect("write config");
+    for tenant in ["acme", "bolt", "core"] {
+        node.init(&["--tenant", tenant]).expect("db init");
+        emit_in(&node.dir().join(format!("{tenant}.db")), "p1");
+    }
+    node.start().expect("daemon starts");
+    let mut http = node.http_with_key().expect("connect");
+    let mut post = |query: &str, body: Value| {
+        let response = http.post(&format!("/v1/erase{query}"), "application/json", &body.to_string()).expect("post");
+        (response.status, serde_json::from_str::<Value>(&response.body).expect("JSON"))
+    };
+    let order = json!({"aggregates": ["people/p1"], "reason": "request"});
+    let report = eventually("the delivery", s(30), || match post("?tenant=acme", order.clone()) {
+        (200, report) => Ok(report),
+        (409, problem) => Err(problem),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!((&report["removed"]["stream"], &report["failures"]), (&json!(1), &json!([])), "{report:#}");
+    for invalid in [
+        json!({"aggregates": ["p1"], "reason": "request"}),
+        json!({"aggregates": [], "reason": "request"}),
+        json!({"aggregates": vec!["a/b"; 1_001], "reason": "request"}),
+        json!({"aggregates": ["a/b"], "reason": " "}),
+    ] {
+        assert_eq!(post("?tenant=acme", invalid).0, 422);
+    }
+    assert_eq!((post("", order).0, erase(&node, "").0), (400, 2), "a tenant must be named");
+    eventually("the delivery", s(30), || match erase(&node, "--tenant bolt --dry-run") {
+        (0, _) => Ok(()),
+        (_, report) => Err(report),
+    });
+    assert_erases(&node, "--tenant bolt", 1, 1);
+    eventually("only the third tenant's message", s(30), || {
+        match &world.client().messages("EVENTS").expect("read")[..] {
+            [message] if message.subject.contains("core") => Ok(()),
+            messages => Err(format!("{messages:?}")),
+        }
+    });
+}
+
+#[test]
+fn benchmark_reports_the_time_and_the_lock_hold() {
+    let world = World::new();
+    let mut command = world.bare_node("bench").command(&["bench", "erase", "--published=200", "--rounds=2", "--json"]);
+    let output = command.env("TMPDIR", world.path()).output().expect("command runs");
+    let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    for field in ["median_ms", "hold_max_ms"] {
+        assert!(result["erase"][field].as_f64() > Some(0.0), "{field}: {result:#}");
+    }
+}

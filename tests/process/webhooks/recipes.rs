@@ -1,0 +1,112 @@
+//! The recipes of docs/recipes.md, against endpoints that behave as their services document. The recipe for Meilisearch
+//! is tested against the real server in `tests/system/`.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use percent_encoding::percent_decode_str;
+use rusqlite::Connection;
+use serde_json::{Value, json};
+
+use super::*;
+
+/// Starts the daemon, and waits until it captures the table.
+fn start(node: &mut Node, application: &Connection, table: &str) {
+    node.start().unwrap();
+    eventually("the triggers", TIMEOUT, || {
+        application
+            .query_row("SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND tbl_name = ?1", [table], |_| Ok(()))
+    });
+}
+
+#[test]
+fn rest_collection_follows_its_table_and_an_id_stays_in_its_segment() {
+    let (site, receiver) = (Site::new(), Receiver::start().unwrap());
+    let (mut node, application) = site.recipe("catalog", &receiver.origin());
+    write_file(&node, "catalog.headers", "Authorization: Bearer token\n");
+    let collection = Arc::new(Mutex::new(BTreeMap::new()));
+    let stored = collection.clone();
+    receiver.respond(move |request| {
+        let id = request.target.strip_prefix("/v1/products/").filter(|id| !id.contains(['/', '?', '#']));
+        let Some(id) = id.map(|id| percent_decode_str(id).decode_utf8_lossy().into_owned()) else {
+            return Response::status(500);
+        };
+        let mut stored = stored.lock().unwrap();
+        Response::status(match request.method.as_str() {
+            "PUT" => stored.insert(id, request.json()["name"].clone()).map_or(201, |_| 200),
+            "DELETE" if request.body.is_empty() => stored.remove(&id).map_or(404, |_| 204),
+            _ => 405,
+        })
+    });
+    application.execute_batch("INSERT INTO products (id, name) VALUES ('old', 'one'), ('lost', 'one')").unwrap();
+    start(&mut node, &application, "products");
+    receiver.wait_for_accepted(2, TIMEOUT).unwrap();
+    collection.lock().unwrap().remove("lost");
+    let changes = "INSERT INTO products (id, name) SELECT column1, 'one' FROM (VALUES ('..'), ('a/b'), ('../up'), ('q?x#y'), ('%2e é'));
+        UPDATE products SET name = 'two' WHERE id = 'a/b';
+        DELETE FROM products WHERE id IN ('old', 'lost')";
+    application.execute_batch(changes).unwrap();
+
+    receiver.wait_for_requests(2 + 4 + 1 + 2, TIMEOUT).unwrap();
+    await_webhook(&node, "catalog", "only .. to fail", |webhook| webhook["failed"] == 1 && webhook["pending"] == 0);
+    assert_eq!(
+        json!(*collection.lock().unwrap()),
+        json!({"a/b": "two", "../up": "one", "q?x#y": "one", "%2e é": "one"})
+    );
+    assert_eq!(
+        Vec::from_iter(receiver.requests().iter().filter(|it| !it.is_accepted()).map(|it| it.status)),
+        [Some(404)]
+    );
+}
+
+#[test]
+fn ndjson_sink_gets_one_row_per_change() {
+    let (site, receiver) = (Site::new(), Receiver::start().unwrap());
+    let (mut node, application) = site.recipe("history", &receiver.origin());
+    write_file(&node, "history.headers", "X-ClickHouse-User: outboxd\nX-ClickHouse-Key: password\n");
+    start(&mut node, &application, "orders");
+    let changes = "INSERT INTO orders VALUES (1, 'A' || char(10) || 'nn', 'new', 12.5), (2, 'Bob', 'new', 7);
+        UPDATE orders SET status = 'paid' WHERE id = 1;
+        DELETE FROM orders WHERE id = 2";
+    application.execute_batch(changes).unwrap();
+
+    let mut rows = eventually("four rows", TIMEOUT, || {
+        let text: String = receiver.requests().iter().map(Request::text).collect();
+        let rows = Vec::from_iter(text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()));
+        if rows.len() == 4 { Ok(rows) } else { Err(text) }
+    });
+    rows.sort_by_key(|row| row["id"].as_i64());
+    let columns =
+        |row: &Value| json!([row["id"], row["outboxd_version"], row["outboxd_change"], row["customer"], row["status"]]);
+    let expected = json!([
+        [1, 1, "orders.created", "A\nnn", "new"],
+        [1, 2, "orders.updated", "A\nnn", "paid"],
+        [2, 1, "orders.created", "Bob", "new"],
+        [2, 2, "orders.deleted", "Bob", "new"],
+    ]);
+    assert_eq!(Value::from_iter(rows.iter().map(columns)), expected);
+    let requests = receiver.requests();
+    assert!(requests.len() < 4 && requests[0].header("content-type") == "application/x-ndjson", "{requests:?}");
+    assert_eq!(requests[0].target, "/?query=INSERT+INTO+order_changes+FORMAT+JSONEachRow");
+}
+
+#[test]
+fn chat_message_is_sent_only_when_the_column_changes_to_the_value() {
+    let (site, receiver) = (Site::new(), Receiver::start().unwrap());
+    let (mut node, application) = site.recipe("shipped", &receiver.origin());
+    write_file(&node, "slack.url", &receiver.url());
+    receiver.always(Response::status(200).body("ok"));
+    start(&mut node, &application, "orders");
+    let changes =
+        "INSERT INTO orders VALUES (1, '<!channel> & Co', NULL, 12.5), (2, 'Bob', 'shipped', 7), (3, 'Eve', 'new', 1);
+        UPDATE orders SET total = 8 WHERE id = 2;
+        UPDATE orders SET status = 'paid' WHERE id = 3;
+        DELETE FROM orders WHERE id = 2;
+        UPDATE orders SET status = 'shipped' WHERE id = 1";
+    application.execute_batch(changes).unwrap();
+
+    receiver.wait_for_requests(1, TIMEOUT).unwrap();
+    await_webhook(&node, "shipped", "an empty backlog", |webhook| webhook["pending"] == 0 && webhook["failed"] == 0);
+    let messages = Value::from_iter(receiver.requests().iter().map(Request::json));
+    assert_eq!(messages, json!([{"text": "Order 1 of &lt;!channel> &amp; Co has shipped"}]));
+}
