@@ -36,23 +36,31 @@ pub(super) fn backfill_table(
     let mut result = direct::read(context.database(), |conn| remaining(conn, table, kind))?;
     warner.warn(context, std::slice::from_ref(&result.table))?;
     if !dry_run {
-        Backfill::new(context, kind, result.rows)
+        Backfill::new(context, kind, result.rows)?
             .run(&mut result)
             .map_err(|error| with_resume_hint(error, result.rows))?;
     }
-    let webhooks = if dry_run { receiving_webhooks(context, &result.event_type)? } else { Vec::new() };
+    let webhooks = if dry_run { Subscriptions::read(context)?.receivers(&result.event_type) } else { Vec::new() };
     Ok(TableReport { result, webhooks, dry_run })
 }
 
-/// Returns the webhooks that take events of this type, unless their filter leaves them out.
-fn receiving_webhooks(context: &Context, event_type: &str) -> Result<Vec<String>, StoreError> {
-    // A daemon that was started with `--webhook` has one that the configuration lacks.
-    let stored =
-        direct::read(context.database(), store::list)?.into_iter().map(|known| (known.name, known.event_types));
-    let configured =
-        context.config().webhooks.iter().map(|webhook| (webhook.name.clone(), webhook.event_types.clone()));
-    let all = BTreeMap::from_iter(stored.chain(configured));
-    Ok(all.into_iter().filter(|(_, types)| matches_event_type(types, event_type)).map(|(name, _)| name).collect())
+/// The event types of each webhook, by name.
+struct Subscriptions(BTreeMap<String, Vec<String>>);
+
+impl Subscriptions {
+    fn read(context: &Context) -> Result<Self, StoreError> {
+        // A daemon that was started with `--webhook` has one that the configuration lacks.
+        let stored =
+            direct::read(context.database(), store::list)?.into_iter().map(|known| (known.name, known.event_types));
+        let configured =
+            context.config().webhooks.iter().map(|webhook| (webhook.name.clone(), webhook.event_types.clone()));
+        Ok(Self(stored.chain(configured).collect()))
+    }
+
+    /// Returns the webhooks that take events of this type, unless their filter leaves them out.
+    fn receivers(&self, event_type: &str) -> Vec<String> {
+        self.0.iter().filter(|(_, types)| matches_event_type(types, event_type)).map(|(name, _)| name.clone()).collect()
+    }
 }
 
 /// Says which webhooks a backfill would reach.
@@ -187,12 +195,13 @@ fn run(context: &Context, tables: &[String], kind: BackfillKind, dry_run: bool) 
     }
     drop(conn);
     if dry_run {
+        let subscriptions = Subscriptions::read(context)?;
         for outcome in outcomes.iter_mut().filter(|outcome| !outcome.skipped) {
-            outcome.webhooks = receiving_webhooks(context, &outcome.result.event_type)?;
+            outcome.webhooks = subscriptions.receivers(&outcome.result.event_type);
         }
         return Ok(outcomes);
     }
-    let mut backfill = Backfill::new(context, kind, outcomes.iter().map(|outcome| outcome.result.rows).sum());
+    let mut backfill = Backfill::new(context, kind, outcomes.iter().map(|outcome| outcome.result.rows).sum())?;
     for outcome in outcomes.iter_mut().filter(|outcome| !outcome.skipped) {
         backfill.progress.set_message(escape_control(&outcome.result.table));
         if let Err(error) = backfill.run(&mut outcome.result) {
@@ -257,6 +266,8 @@ struct Backfill<'a> {
     context: &'a Context,
     session: Session<'a>,
     kind: BackfillKind,
+    /// Read once for all tables, because each new connection parses the triggers of every inline capture.
+    is_external: bool,
     progress: Progress,
     pacer: Pacer,
     /// Events written so far, for all tables.
@@ -264,14 +275,16 @@ struct Backfill<'a> {
 }
 
 impl<'a> Backfill<'a> {
-    fn new(context: &'a Context, kind: BackfillKind, rows: i64) -> Self {
+    fn new(context: &'a Context, kind: BackfillKind, rows: i64) -> Result<Self, StoreError> {
+        let is_external = direct::read(context.database(), external::application_path)?.is_some();
         let progress = Progress::bar(context, "backfill", rows.unsigned_abs(), "rows").or_lines("backfill", "rows");
-        Self { context, session: Session::new(context), kind, progress, pacer: Pacer::default(), events: 0 }
+        let session = Session::new(context);
+        Ok(Self { context, session, kind, is_external, progress, pacer: Pacer::default(), events: 0 })
     }
 
     /// Backfills `result.table`. Afterwards `result.rows` is the number of events written, also after an error.
     fn run(&mut self, result: &mut BackfillProgress) -> Result<(), CliError> {
-        if direct::read(self.context.database(), external::application_path)?.is_some() {
+        if self.is_external {
             super::from_log::backfill(self.context, &result.table, self.kind, &self.progress)?;
             (self.events, result.finished) = (self.events + result.rows, true);
             return Ok(());
