@@ -307,12 +307,12 @@ fn webhook_needs_no_server_and_failures_show_their_reason() {
     project.await_published(1);
     first.interrupt();
 
-    receiver.respond(|request| Response::status(if request.text().contains("bad") { 422 } else { 204 }));
+    receiver.respond(|request| Response::status(if request.text().contains("wrong") { 422 } else { 204 }));
     let mut command = project.command(&["dev", "--webhook", &format!("{}/secret-path", receiver.origin())]);
     command.env("OUTBOXD_NATS_SERVER", "missing").env("OUTBOXD_WEBHOOK_RETRY_SCHEDULE", "[]");
     let dev = project.spawn(&mut command);
     dev.await_output("waiting for events");
-    project.sql("INSERT INTO orders VALUES (2, 'bad'), (3, 'good')");
+    project.sql("INSERT INTO orders VALUES (2, 'wrong'), (3, 'good')");
     dev.await_output("published  orders.created orders/3 v1  {\"id\":3,\"state\":\"good\"}");
     let output = dev.await_output("failed     orders.created orders/2 v1");
     assert!(output.lines().any(|line| line.contains("at webhook default: ") && line.contains("422")), "{output}");
