@@ -12,7 +12,7 @@ use percent_encoding::percent_decode_str;
 use reqwest::{Method, Proxy, Url};
 
 use super::connections::Connections;
-use super::failure::{Failure, Route};
+use super::failure::{Failure, Peer};
 use super::files::Files;
 use super::redact::Redactor;
 use super::resolver::FilteringResolver;
@@ -36,7 +36,7 @@ pub(super) struct Destination {
     signer: Option<Signer>,
     connections: Connections,
     timeout: Duration,
-    route: Arc<Route>,
+    peer: Arc<Peer>,
     responses: ResponseReader,
 }
 
@@ -59,7 +59,7 @@ impl Destination {
         let proxy_error = |reason| ClientError(format!("proxy: {reason}"));
         let proxy = select_proxy(options.proxy.as_deref(), &url, &mut redactor).map_err(proxy_error)?;
         let uses_tls = url.scheme() == "https" || proxy.as_ref().is_some_and(|(url, _)| url.scheme() == "https");
-        let route = Arc::new(Route {
+        let peer = Arc::new(Peer {
             origin: endpoint_url::origin(&url),
             proxy: proxy.as_ref().map(|(url, _)| endpoint_url::origin(url)),
             // Shorter than the timeout, to tell a request that was never sent from one that got no response.
@@ -67,7 +67,7 @@ impl Destination {
         });
         let (tls, proxy) = (tls::client_config(&files, uses_tls)?, proxy.map(|(_, proxy)| proxy));
         let ClientOptions { idle_timeout, concurrency, .. } = *options;
-        let connect_timeout = route.connect_timeout;
+        let connect_timeout = peer.connect_timeout;
         let connections = Connections::new(move || {
             let builder = reqwest::Client::builder()
                 .tls_backend_preconfigured(tls.clone())
@@ -87,14 +87,14 @@ impl Destination {
         });
         let connections =
             connections.map_err(|error| ClientError(format!("cannot create the client: {}", error.without_url())))?;
-        let responses = ResponseReader::new(Arc::clone(&route), redactor, options.concurrency);
-        Ok(Self { files, url, headers, signer, connections, timeout: options.timeout, route, responses })
+        let responses = ResponseReader::new(Arc::clone(&peer), redactor, options.concurrency);
+        Ok(Self { files, url, headers, signer, connections, timeout: options.timeout, peer, responses })
     }
 
     pub(super) fn outline(&self) -> EndpointOutline {
         let signature = self.signer.as_ref().map(|_| "webhook-signature");
         EndpointOutline {
-            origin: self.route.origin.clone(),
+            origin: self.peer.origin.clone(),
             has_path: self.url.path() != "/",
             has_query: self.url.query().is_some(),
             secret_headers: signature
@@ -138,8 +138,8 @@ impl Destination {
         (*request.headers_mut(), *request.body_mut()) = (headers, Some(body.into()));
         match tokio::time::timeout(self.timeout, self.connections.execute(request, now)).await {
             Ok(Ok(response)) => self.responses.read(response, now).await,
-            Ok(Err(error)) => Err(self.route.diagnose(&error.without_url())),
-            Err(_) => Err(self.route.timed_out(self.timeout)),
+            Ok(Err(error)) => Err(self.peer.diagnose(&error.without_url())),
+            Err(_) => Err(self.peer.timed_out(self.timeout)),
         }
     }
 }

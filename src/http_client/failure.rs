@@ -21,14 +21,14 @@ pub enum Failure {
 }
 
 /// Where requests go, in the terms that messages may use.
-pub(super) struct Route {
+pub(super) struct Peer {
     pub(super) origin: String,
     /// The origin of the proxy.
     pub(super) proxy: Option<String>,
     pub(super) connect_timeout: Duration,
 }
 
-impl Route {
+impl Peer {
     pub(super) fn timed_out(&self, timeout: Duration) -> Failure {
         let (origin, timeout) = (&self.origin, humantime::format_duration(timeout));
         Failure::TimedOut(format!(

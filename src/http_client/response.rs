@@ -10,7 +10,7 @@ use hyper::header::{DATE, HeaderMap, HeaderName, LOCATION, RETRY_AFTER};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::failure::{Failure, Route};
+use super::failure::{Failure, Peer};
 use super::redact::Redactor;
 use crate::config::endpoint_url;
 use outboxd_core::event::Millis;
@@ -46,15 +46,15 @@ pub struct Response {
 }
 
 pub(super) struct ResponseReader {
-    route: Arc<Route>,
+    peer: Arc<Peer>,
     redactor: Redactor,
     /// Limits the connections that stay open for the body of a success that has already been reported.
     late_bodies: Arc<Semaphore>,
 }
 
 impl ResponseReader {
-    pub(super) fn new(route: Arc<Route>, redactor: Redactor, concurrency: usize) -> Self {
-        Self { route, redactor, late_bodies: Arc::new(Semaphore::new(concurrency)) }
+    pub(super) fn new(peer: Arc<Peer>, redactor: Redactor, concurrency: usize) -> Self {
+        Self { peer, redactor, late_bodies: Arc::new(Semaphore::new(concurrency)) }
     }
 
     /// Reads the response to a request that was sent at `now`.
@@ -71,9 +71,9 @@ impl ResponseReader {
         let body = String::from_utf8_lossy(&body);
         let detail = match status {
             400 if response.url().scheme() == "http" && EXPECTED_TLS.iter().any(|text| body.contains(text)) => {
-                return Err(self.route.expects_tls());
+                return Err(self.peer.expects_tls());
             }
-            407 if self.route.proxy.is_some() => return Err(self.route.proxy_needs_credentials()),
+            407 if self.peer.proxy.is_some() => return Err(self.peer.proxy_needs_credentials()),
             301..=303 | 307 | 308 => redirect_hint(&response),
             _ => excerpt(&body, &self.redactor),
         };

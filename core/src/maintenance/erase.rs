@@ -86,7 +86,7 @@ pub enum Undelivered {
     Failed,
     /// An event that this webhook is owed, or that has failed there.
     AtWebhook(String),
-    /// An inbound deletion that has not been processed, and whose key cannot be told from its other data.
+    /// An unprocessed inbound deletion that cannot be reduced to its key.
     InboundDeletion,
     /// A row of the change log that has no event yet.
     Change,
