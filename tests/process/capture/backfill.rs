@@ -1,10 +1,33 @@
 //! Tests of `capture backfill`: multiple tables, progress output, and the effect on other writers.
 
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::json;
 
 use super::{World, count_events, open, run, run_json, s};
+
+/// Each connection parses the triggers of all tables, so one per table would take quadratic time.
+#[test]
+fn backfill_all_opens_no_connection_per_table() {
+    if !Command::new("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
+        eprintln!("skipped: strace is not available here");
+        return;
+    }
+    let world = World::new();
+    let opens = |tables: usize| {
+        let node = world.node(&format!("shop{tables}"));
+        let create = |n| format!("CREATE TABLE t{n} (id INTEGER PRIMARY KEY); INSERT INTO t{n} VALUES (1);");
+        open(&node).execute_batch(&String::from_iter((0..tables).map(create))).expect("create tables");
+        run(&node, "capture add --all");
+        let (backfill, mut strace) = (node.command(&["capture", "backfill", "--all"]), Command::new("strace"));
+        strace.current_dir(node.dir()).args(["-f", "-o", "trace", "-e", "trace=/^open"]);
+        assert!(strace.arg(backfill.get_program()).args(backfill.get_args()).output().expect("ran").status.success());
+        std::fs::read_to_string(node.dir().join("trace")).expect("a trace").matches("/app.db\"").count()
+    };
+    let (few, many) = (opens(2), opens(8));
+    assert!(few > 0 && many == few, "{few} and {many}");
+}
 
 #[test]
 fn backfill_all_reports_skipped_tables() {
