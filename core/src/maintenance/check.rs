@@ -9,6 +9,7 @@ use rusqlite::Connection;
 use serde::Serialize;
 
 use crate::capture;
+use crate::capture::health::{self, CaptureFault};
 use crate::maintenance::direct;
 use crate::outbox::replay::is_erased;
 use crate::schema::{self, SchemaLayout, ddl, dependents, migration_tools, webhooks};
@@ -228,8 +229,11 @@ fn captures(conn: &Connection) -> Result<Finding> {
     if drifted.len() > SHOWN {
         details.push(format!("`{list}` shows {} more", drifted.len() - SHOWN, list = suggest!(CaptureList)));
     }
+    let broken = health::check(conn, false)?.broken;
+    let dropped = broken.iter().filter(|problem| matches!(problem.fault, CaptureFault::NoTable { .. })).count();
     // With names, a refresh fails as a whole if one of the tables was dropped.
     let fix = match drifted.as_slice() {
+        [first, ..] if dropped == drifted.len() => suggest!(CaptureRemove, first.table).to_string(),
         [only] if schema::columns(conn, &only.table).is_ok_and(|columns| !columns.is_empty()) => {
             suggest!(CaptureRefresh, only.table).to_string()
         }

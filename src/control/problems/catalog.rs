@@ -606,12 +606,19 @@ impl Problem<'_> {
                 let both = format!("{what}; {fix}");
                 Description::new(changes_without_event(tables), &both).in_list(both).in_doctor(what, fix)
             }
-            Self::CaptureOutdated { problems: DatabaseProblems { capture_drift, drifted_tables: tables, .. } } => {
+            Self::CaptureOutdated { problems } => {
+                let DatabaseProblems { capture_drift, drifted_tables: tables, needs_more_than_refresh, .. } = problems;
                 let headline = if tables.len() > 1 { "Captures are out of date" } else { "A capture is out of date" };
-                let refresh = suggest!(CaptureRefresh);
+                let (advice, fix) = if *needs_more_than_refresh {
+                    let list = suggest!(CaptureList);
+                    (format!("`{list}` shows what each table needs."), format!("see `{list}`"))
+                } else {
+                    let refresh = suggest!(CaptureRefresh);
+                    (format!("Run `{refresh}`."), refresh.to_string())
+                };
                 Description::new(headline, capture_drift)
-                    .with_items(tables.clone(), format!("Run `{refresh}`."))
-                    .in_doctor(capture_drift, refresh)
+                    .with_items(tables.clone(), advice)
+                    .in_doctor(capture_drift, fix)
             }
 
             Self::ResyncDue {} => {

@@ -20,6 +20,7 @@ impl DatabaseProblems {
         }
         if !drifted.is_empty() {
             (self.capture_drift, self.drifted_tables) = (describe_drift(drifted), list_drift(drifted));
+            self.needs_more_than_refresh = drifted.iter().any(|problem| !problem.fault.is_refreshable());
         }
     }
 }

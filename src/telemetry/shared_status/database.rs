@@ -199,6 +199,9 @@ pub struct DatabaseProblems {
     /// The same for `capture_drift`.
     #[serde(skip)]
     pub drifted_tables: Vec<String>,
+    /// Whether one of those is known to need another remedy than a refresh.
+    #[serde(skip)]
+    pub needs_more_than_refresh: bool,
     /// Whether `uncaptured` is known to describe only broken captures, and no missed changes.
     #[serde(skip)]
     pub omits_missed_changes: bool,

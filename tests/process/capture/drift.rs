@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::{World, application, count_events, eventually, last_row, open, run, run_json, s};
 use crate::support::await_status;
+use crate::support::doctor::DoctorReport;
 
 fn await_log(node: &Node, expected: &str) {
     eventually(expected, s(20), || Some(node.log()).filter(|log| !log.contains(expected)).map_or(Ok(()), Err));
@@ -148,6 +149,21 @@ fn drift_is_only_reported_when_restore_is_disabled() {
     assert_eq!(run_json(&node, "capture list --json")[0]["state"], "drift");
     run(&node, "capture refresh");
     await_status(&node, "no drift", s(20), |status| status["database"]["capture_drift"] == "");
+}
+
+#[test]
+fn doctor_advises_no_refresh_for_a_dropped_table() {
+    let world = World::new();
+    let node = world.node("shop");
+    open(&node).execute_batch("CREATE TABLE people (id INTEGER PRIMARY KEY)").expect("create table");
+    run(&node, "capture add people");
+    open(&node).execute_batch("DROP TABLE people").expect("drop table");
+    DoctorReport::run(&node).assert_finding(
+        "captured tables",
+        "fail",
+        "no table people",
+        "outboxd capture remove people",
+    );
 }
 
 #[test]
