@@ -24,6 +24,7 @@ pub(super) fn lines(copy: &CopyStatus) -> Vec<String> {
 fn describe(table: &CopiedTableStatus) -> String {
     let confirmed = match &table.confirmed_at {
         Some(at) => format!("last confirmed equal at {at}"),
+        None if table.displaced > 0 => format!("{} waiting for a unique value", count(table.displaced, "row")),
         None => "not yet confirmed by a resync".into(),
     };
     let resync = table.resync.map(|ResyncStatus { arrived, expected }| match expected {

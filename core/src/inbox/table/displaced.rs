@@ -4,9 +4,10 @@
 //! data. It is therefore listed, limited and retried like any waiting event. But it has a lane of its own, named after
 //! the table and the key, so it blocks nothing and the row's next event can find it.
 
+use std::collections::HashMap;
 use std::fmt::Write as _;
 
-use rusqlite::Transaction;
+use rusqlite::{Connection, Transaction};
 use serde_json::{Map, json};
 
 use super::cache::PlanCache;
@@ -55,6 +56,14 @@ const IS_OF_TABLE: &str = "lower(substr(lane, 1, length(?1))) = lower(?1)";
 
 fn lanes(table: &str) -> String {
     format!("{DISPLACED_LANE}{table}\n")
+}
+
+/// Counts the displaced rows of each table, by its name in ASCII lower case.
+pub(super) fn count(conn: &Connection) -> rusqlite::Result<HashMap<String, u64>> {
+    const SQL: &str = "SELECT lower(substr(lane, 2, instr(lane, char(10)) - 2)), count(*) FROM outboxd_inbox_waiting
+        WHERE substr(lane, 1, 1) = ?1 GROUP BY 1";
+    let read = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get::<_, i64>(1)?.unsigned_abs()));
+    conn.fetch_all(SQL, [DISPLACED_LANE], read).map(HashMap::from_iter)
 }
 
 /// Makes the displaced rows of a table due, because their values may have become free.

@@ -7,6 +7,7 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::displaced;
 use super::divergence::Divergence;
 use super::state::{self, CopiedTable, OWN_CHANGES, READ, Resync, parse};
 use crate::event::{Millis, time};
@@ -37,8 +38,11 @@ pub struct CopiedTableStatus {
     pub table: String,
     /// The number of sources that have sent events.
     pub sources: u64,
-    /// When resyncs last found it equal to all its sources (RFC 3339), or null if they never have.
+    /// When resyncs last found it equal to all its sources (RFC 3339). Null if they never have, and while rows are
+    /// displaced.
     pub confirmed_at: Option<String>,
+    /// The rows that are missing from the table because another row has one of their unique values.
+    pub displaced: u64,
     /// Why it may differ from a source. Null if nothing suggests that.
     pub divergence: Option<String>,
     /// In a merged table, the first few sources from which it may differ.
@@ -193,7 +197,11 @@ impl CopyStatus {
             sources.add(&entry);
             tables.entry(entry.table.clone()).or_default().add(entry);
         }
-        let tables = Vec::from_iter(tables.into_iter().filter_map(|(table, summary)| summary.finish(table)));
+        let displaced = displaced::count(conn).step(READ)?;
+        let tables = Vec::from_iter(tables.into_iter().filter_map(|(table, summary)| {
+            let displaced = displaced.get(&table.to_ascii_lowercase()).copied().unwrap_or(0);
+            summary.finish(table, displaced)
+        }));
         Ok((!tables.is_empty()).then(|| Self { tables, conflicts: sources.conflicts() }))
     }
 
@@ -236,9 +244,10 @@ impl TableSummary {
     }
 
     /// Returns `None` for a table that only this database writes.
-    fn finish(self, table: String) -> Option<CopiedTableStatus> {
-        let confirmed_at = self.confirmed_at?.map(time::rfc3339);
-        Some(CopiedTableStatus { table, confirmed_at, is_shared: self.unlabelled > 1, ..self.status })
+    fn finish(self, table: String, displaced: u64) -> Option<CopiedTableStatus> {
+        // A resync ends before its displaced rows return, and one that conflicts only in the copy never does.
+        let confirmed_at = self.confirmed_at?.filter(|_| displaced == 0).map(time::rfc3339);
+        Some(CopiedTableStatus { table, confirmed_at, displaced, is_shared: self.unlabelled > 1, ..self.status })
     }
 }
 

@@ -41,6 +41,19 @@ fn missing_and_different_rows_are_written_and_extra_ones_removed() {
 }
 
 #[test]
+fn table_is_not_confirmed_while_a_row_is_displaced() {
+    let mut site = Deployment::new(Kind::Inline, "CREATE TABLE Items (id INTEGER PRIMARY KEY, v)", "");
+    site.copy.site.run("CREATE UNIQUE INDEX own ON Items (v)");
+    site.change("INSERT INTO Items VALUES (1, 'a'), (2, 'a')");
+    site.resync();
+    let table = &site.copy.status().tables[0];
+    assert_eq!((&table.confirmed_at, table.displaced), (&None, 1));
+    site.copy.site.run("DROP INDEX own");
+    site.deliver();
+    site.assert_confirmed();
+}
+
+#[test]
 fn empty_table_empties_its_copy() {
     for kind in KINDS {
         let mut site = Deployment::new(kind, TABLE, "");
