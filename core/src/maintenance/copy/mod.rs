@@ -105,7 +105,7 @@ impl CopyPlan {
             .iter()
             .flat_map(|inbox| &inbox.handlers)
             .any(|(_, action)| matches!(action, HandlerAction::Table(_)));
-        let (mut tables, names) = (Vec::new(), capture::application_tables(source)?);
+        let (mut tables, names) = (Vec::new(), capture::resync::tables(outbox)?);
         for table in captured {
             let destination = options.destination(&table);
             if destination.is_none() && has_handlers && options.tables.is_empty() {
@@ -152,7 +152,7 @@ impl CopyOptions {
 }
 
 /// Returns whether the receiver has only a table named after the aggregate type, which the handler then writes. That
-/// does not count if one of the source's tables has this name.
+/// does not count if a captured table has this name.
 fn uses_type(receiver: Option<&Connection>, table: &PublishedTable, names: &[String]) -> Result<bool> {
     let exists =
         |name| receiver.map_or(Ok(false), |conn| TableDefinition::read(conn, name).map(|found| found.is_some()));

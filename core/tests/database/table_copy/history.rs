@@ -168,6 +168,17 @@ fn renamed_table_is_named_and_renamed_with_alter() {
 }
 
 #[test]
+fn renamed_table_leaves_nothing_behind_if_an_uncaptured_one_takes_its_name() {
+    let mut site = Deployment::new(Kind::Inline, TABLE, ROWS);
+    site.migrate("ALTER TABLE t RENAME TO old");
+    site.migrate(TABLE);
+    assert_eq!(site.init(true).notes, ["t: renamed to old"]);
+    site.change("UPDATE old SET zip = 3");
+    assert_eq!(site.copy.site.texts("SELECT DISTINCT CAST(zip AS TEXT) FROM old"), ["3"]);
+    assert_eq!(Vec::from_iter(site.copy.status().tables.into_iter().map(|status| status.table)), ["old"]);
+}
+
+#[test]
 fn table_that_takes_the_name_of_a_renamed_one_is_reported_and_kept_apart() {
     let mut site = Deployment::new(Kind::Inline, TABLE, ROWS);
     site.migrate("ALTER TABLE t RENAME TO old");
