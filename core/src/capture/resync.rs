@@ -199,6 +199,20 @@ pub fn tables(conn: &Connection) -> Result<Vec<String>> {
     Ok(copyable(conn)?.into_iter().map(|(table, _)| table).collect())
 }
 
+/// Returns whether one of these events is a change of a table that can have copies.
+pub fn affects_copies(conn: &Connection, event_ids: &[String]) -> Result<bool> {
+    const SQL: &str =
+        "SELECT DISTINCT aggregate_type FROM outbox_events WHERE event_id IN (SELECT value FROM json_each(?1))";
+    let ids = serde_json::json!(event_ids).to_string();
+    let types: Vec<String> = conn.fetch_all(SQL, [ids], |row| row.get(0)).step("read the types of events")?;
+    has_copyable(conn, &types)
+}
+
+fn has_copyable(conn: &Connection, aggregate_types: &[String]) -> Result<bool> {
+    Ok(!aggregate_types.is_empty()
+        && copyable(conn)?.iter().any(|(_, spec)| aggregate_types.contains(&spec.aggregate_type)))
+}
+
 fn copyable(conn: &Connection) -> Result<Vec<(String, CaptureSpec)>> {
     let mut captures = Report::read(conn)?.map_or_else(|| recorded(conn), |report| Ok(report.specs()))?;
     captures.retain(|(_, spec)| has_rows(spec));
@@ -210,5 +224,5 @@ pub(crate) fn is_due(conn: &Connection) -> Result<bool> {
     const SQL: &str = "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'";
     let types: Vec<String> =
         conn.fetch_all(SQL, [RESYNC_DUE_KEY], |r| r.get(0)).step("read what a restore has lost")?;
-    Ok(!types.is_empty() && copyable(conn)?.iter().any(|(_, spec)| types.contains(&spec.aggregate_type)))
+    has_copyable(conn, &types)
 }

@@ -176,6 +176,10 @@ impl RowsReport {
         self.states.iter().map(|(_, rows)| rows).sum()
     }
 
+    pub(in crate::cli) fn has(&self, state: RowState) -> bool {
+        self.states.iter().any(|(known, _)| *known == state)
+    }
+
     fn add(&mut self, rows: Vec<RowOutcome>) {
         for row in &rows {
             match self.states.iter_mut().find(|(known, _)| *known == row.state) {

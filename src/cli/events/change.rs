@@ -11,7 +11,9 @@ use crate::cli::args::ChangeFlags;
 use crate::cli::context::{self, Context};
 use crate::cli::control::bulk::{BulkChange, RowsReport};
 use crate::cli::progress::Progress;
+use crate::control::operate::RowState;
 use crate::control::protocol::Request;
+use outboxd_core::capture::resync;
 use outboxd_core::event::Seq;
 use outboxd_core::maintenance::browse::{self, EventFilter, EventStatus, StatusFilter};
 use outboxd_core::maintenance::direct;
@@ -65,8 +67,24 @@ pub(super) fn discard(context: &Context, options: &DiscardOptions) -> Result<Row
         [] => select_for_discard(&EventReader::open(context, &which.matching)?, &filter)?,
         ids => (ids.to_vec(), Vec::new()),
     };
+    let affects_copies = which.webhook().is_none()
+        && direct::read(context.database(), |conn| Ok(has_copied_change(conn, &ids))).unwrap_or(false);
     let change = BulkChange::for_rows(context, "discard", ids.len(), change.json.json);
-    Ok(change.run(&ids, |ids| request(ids).narrowed(which.webhook()))?.with_preface(notes))
+    let report = change.run(&ids, |ids| request(ids).narrowed(which.webhook()))?;
+    let closing = Vec::from_iter(resync_note(&report).filter(|_| affects_copies));
+    Ok(report.with_preface(notes).with_closing(closing))
+}
+
+/// Returns whether one of these events would have reached a table copy.
+fn has_copied_change(conn: &Connection, ids: &[String]) -> bool {
+    // A damaged capture must not prevent the discard.
+    matches!((store::is_summarizing(conn), resync::affects_copies(conn, ids)), (Ok(false), Ok(true)))
+}
+
+/// A copy notices a missing version only when its row has another event.
+fn resync_note(report: &RowsReport) -> Option<String> {
+    let note = format!("table copies lack a discarded change until you run `{}`", suggest!(CopyResync));
+    report.has(RowState::Discarded).then_some(note)
 }
 
 fn with_status(filter: &EventFilter, status: StatusFilter) -> EventFilter {
@@ -137,16 +155,17 @@ fn discard_backlog(
     let webhook = pending.webhook.as_deref().filter(|_| is_shared);
     let progress = Progress::spinner(context, "discard");
     let mut change = BulkChange::new(context, Some(progress.clone()), options.change.json.json);
-    let mut total = 0;
+    let (mut total, mut affects_copies) = (0, false);
     let outcome = reader.for_each_page(pending, |events| {
         total += events.len();
         let ids = Vec::from_iter(events.into_iter().map(|event| event.event_id));
+        affects_copies = affects_copies || webhook.is_none() && has_copied_change(&reader.conn, &ids);
         change.apply(&ids, |ids| request(ids).narrowed(webhook))?;
         progress.set_message(format!("{total} events"));
         Ok(())
     });
     let report = change.finish(outcome)?;
-    let mut notes = Vec::new();
+    let mut notes = Vec::from_iter(resync_note(&report).filter(|_| affects_copies));
     if total == 0 {
         notes.push("no pending events match".to_owned());
         notes.extend(reader.misspelled_types()?);
