@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::config::{Config, Inbox};
+use crate::config::Config;
 use crate::daemon::supervisor::{ActorTree, SettingsUpdate};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
@@ -41,7 +41,7 @@ impl RunningInboxes {
             // List the inbox in the status before its consumer has started.
             context.shared_status.update_inbox(&inbox.durable, ConsumerStatus::start);
             let message_source =
-                Arc::new(JetStreamSource::new(pull_settings(config, inbox, source), context.shared_status.clone()));
+                Arc::new(JetStreamSource::new(PullSettings::new(config, inbox, source), context.shared_status.clone()));
             if let Some(inbox) = inboxes.get(&inbox.durable).cloned() {
                 let (context, source, is_leader) = (context.clone(), message_source.clone(), is_leader.subscribe());
                 consumers.push((ConsumerArgs { context, source, inbox, is_leader }, ActorSlot::default()));
@@ -77,7 +77,7 @@ impl RunningInboxes {
                 actors.reconfigure(SettingsUpdate::Inbox(Arc::clone(inbox)));
             }
             if let Some(inbox) = config.inboxes().find(|inbox| inbox.durable == *durable) {
-                let settings = pull_settings(config, inbox, source);
+                let settings = PullSettings::new(config, inbox, source);
                 if reconnect {
                     message_source.force_reconfigure(settings)
                 } else {
@@ -87,11 +87,6 @@ impl RunningInboxes {
         }
         self.current.send_replace(inboxes);
     }
-}
-
-pub(super) fn pull_settings(config: &Config, inbox: &Inbox, source: &str) -> PullSettings {
-    let is_leader = config.relay.enabled;
-    PullSettings { nats: config.nats.clone(), inbox: inbox.clone(), source: source.to_owned(), is_leader }
 }
 
 /// A problem with a statement of an `sql` handler.

@@ -99,15 +99,15 @@ mod tests {
     use crate::config::keys::{KEYS, Key, ReloadClass, ValueKind};
     use crate::config::value::Value;
     use crate::config::{Apply, Handler, Webhook};
-    use crate::daemon::inboxes::pull_settings;
     use crate::http_client::ClientOptions;
+    use crate::nats::consume::PullSettings;
 
     /// Returns all settings that a reload passes to the components. The options of a client hide secrets from `Debug`.
     fn component_settings(config: &Config) -> (String, Vec<ClientOptions>) {
         let PublishSettings { nats, stream, ack_wait, lease, subject, covers_subjects: _ } = broker_settings(config);
         let connection = (nats, stream, ack_wait, lease, subject);
         let (inbox, subscription) =
-            (config.inbox.settings("plant-a"), pull_settings(config, &config.inbox, "plant-a").normalized());
+            (config.inbox.settings("plant-a"), PullSettings::new(config, &config.inbox, "plant-a").normalized());
         let (rules, durability, keep) =
             (relay_settings(config, "plant-a"), durability(config), retention_policy(config));
         let text = format!(

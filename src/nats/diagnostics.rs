@@ -195,7 +195,7 @@ impl Inspector {
         let durable = DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings);
         let Some(stream) = durable.api.find_stream().await? else { return Ok(ConsumerDiagnostics::NoStream) };
         let consumer = durable.info().await?;
-        let plan = match plan::plan_start(&settings.inbox, &settings.source, &stream, position, consumer.as_ref()) {
+        let plan = match plan::plan_start(&settings.inbox, settings.owner(), &stream, position, consumer.as_ref()) {
             Ok(plan) => plan,
             Err(reason) => return Ok(ConsumerDiagnostics::Incompatible(reason)),
         };

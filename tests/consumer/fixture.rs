@@ -132,7 +132,7 @@ impl TestDatabase {
 
 /// Returns the pull settings for a configuration.
 pub fn settings(config: &Config) -> PullSettings {
-    PullSettings { nats: config.nats.clone(), inbox: config.inbox.clone(), source: "hub".into(), is_leader: false }
+    PullSettings { is_leader: false, ..PullSettings::new(config, &config.inbox, "hub") }
 }
 
 /// A running hub.

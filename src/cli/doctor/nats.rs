@@ -149,9 +149,7 @@ async fn check_server(
         let position = diagnostics.and_then(|diagnostics| diagnostics.positions.get(index)?.as_ref());
         let source = diagnostics.map_or(config.source.as_str(), |diagnostics| effective_source(config, diagnostics));
         let stalled = daemon.and_then(|status| check_stalled(status, &inbox.durable));
-        let (nats, inbox, source) = (config.nats.clone(), inbox.clone(), source.into());
-        let settings = PullSettings { nats, inbox, source, is_leader: false };
-        let finding = check_consumer(settings, position, &inspector).await;
+        let finding = check_consumer(PullSettings::new(config, inbox, source), position, &inspector).await;
         // Some errors are only visible to the client that creates the consumer or pulls from it.
         findings.push(stalled.filter(|_| finding.level == Level::Ok).unwrap_or(finding));
     }

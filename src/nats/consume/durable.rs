@@ -52,8 +52,7 @@ impl DurableConsumer {
         start_after: u64,
         replaced: Option<&ConsumerConfig>,
     ) -> Result<(), RequestError> {
-        let PullSettings { inbox, source, .. } = &*self.settings;
-        let mut config = consumer_config(inbox, source, stream, start_after);
+        let mut config = consumer_config(&self.settings.inbox, self.settings.owner(), stream, start_after);
         if let Some(replaced) = replaced {
             replaced.carry_over(&mut config);
         }
@@ -62,8 +61,7 @@ impl DurableConsumer {
 
     /// Updates the consumer's settings. The start position is left as is, because the server rejects changes to it.
     pub(super) async fn update(&self, stream: &StreamInfo, current: &ConsumerInfo) -> Result<(), RequestError> {
-        let PullSettings { inbox, source, .. } = &*self.settings;
-        let mut config = consumer_config(inbox, source, stream, 0);
+        let mut config = consumer_config(&self.settings.inbox, self.settings.owner(), stream, 0);
         current.config.carry_over(&mut config);
         config["replay_policy"] = json!(current.config.replay_policy);
         config["deliver_policy"] = json!(current.config.deliver_policy);

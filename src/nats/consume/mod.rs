@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Inbox, Nats};
+use crate::config::{Apply, Config, Inbox, Nats};
 use crate::limits;
 use crate::nats::connect::ClientEvents;
 use crate::nats::consume::session::SessionHistory;
@@ -35,11 +35,31 @@ pub struct PullSettings {
     pub inbox: Inbox,
     /// The database's source ID, which marks the durable consumer as belonging to it.
     pub source: String,
+    /// The host and the path of the database, if the inbox only copies tables. Such an inbox can safely start anew.
+    pub copy_file: Option<String>,
     /// This daemon is the leader while it pulls, so any other client of the durable consumer is there by mistake.
     pub is_leader: bool,
 }
 
 impl PullSettings {
+    /// Returns the settings of one of the inboxes of `config`.
+    pub fn new(config: &Config, inbox: &Inbox, source: &str) -> Self {
+        let is_copy = !inbox.handler.is_empty() && inbox.handler.iter().all(|handler| handler.apply == Apply::Table);
+        let system = rustix::system::uname();
+        let file = format!("{}:{}", system.nodename().to_string_lossy(), config.database.path.display());
+        Self {
+            nats: config.nats.clone(),
+            inbox: inbox.clone(),
+            source: source.into(),
+            copy_file: is_copy.then_some(file),
+            is_leader: config.relay.enabled,
+        }
+    }
+
+    pub(in crate::nats) fn owner(&self) -> plan::Owner<'_> {
+        plan::Owner { source: &self.source, copy_file: self.copy_file.as_deref() }
+    }
+
     /// Resets the fields that only the consumer actor uses, so that changing them does not restart the session.
     pub(crate) fn normalized(self) -> Self {
         let Inbox { enabled, stream, domain, durable, filter_subjects, deliver, batch, ack_wait, .. } = self.inbox;
@@ -207,8 +227,8 @@ mod tests {
 
     #[test]
     fn actor_only_settings_do_not_restart_the_session() {
-        let Config { nats, inbox, .. } = Config::default();
-        let settings = |inbox| PullSettings { nats: nats.clone(), inbox, source: "hub".into(), is_leader: true };
+        let config = Config::default();
+        let (inbox, settings) = (config.inbox.clone(), |inbox| PullSettings::new(&config, &inbox, "hub"));
         let source = JetStreamSource::new(settings(inbox.clone()), SharedDatabaseStatus::default());
         let mut receiver = source.settings.subscribe();
         source.reconfigure(settings(Inbox { max_deliver: 3, ..inbox.clone() }));

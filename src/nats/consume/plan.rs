@@ -4,6 +4,7 @@
 //!   it, so that messages that were in flight are redelivered immediately and in order.
 //! - A re-created stream is consumed from its beginning regardless of `inbox.deliver`, because it may have received
 //!   messages in the meantime.
+//! - A consumer belongs to one database. A copy that was deleted and made again replaces that of its predecessor.
 //! - Settings that the server can update are updated. Other changes are rejected with the field and both values.
 //! - Limits and pauses belong to the consumer's administrator, and survive updates and re-creation.
 
@@ -27,6 +28,26 @@ const DELIVER_KEY: &str = "outboxd.deliver";
 
 /// The consumer metadata key that records the source ID of the owning database.
 const SOURCE_KEY: &str = "outboxd.source";
+
+/// The consumer metadata key that records [`Owner::copy_file`].
+const COPY_KEY: &str = "outboxd.copy";
+
+/// The database that a consumer belongs to.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::nats) struct Owner<'a> {
+    pub(super) source: &'a str,
+    /// Its host and path, if the inbox only copies tables.
+    pub(super) copy_file: Option<&'a str>,
+}
+
+impl Owner<'_> {
+    /// Returns whether the consumer is idle, and is that of an earlier copy with the same file or source.
+    fn has_replaced(self, consumer: &ConsumerInfo) -> bool {
+        let recorded = |key| consumer.config.metadata.get(key).map(String::as_str);
+        let is_same = |file| recorded(COPY_KEY) == Some(file) || recorded(SOURCE_KEY) == Some(self.source);
+        consumer.num_waiting == 0 && self.copy_file.is_some_and(is_same)
+    }
+}
 
 impl StreamInfo {
     fn is_work_queue(&self) -> bool {
@@ -156,7 +177,7 @@ pub(super) fn max_ack_pending(batch: usize) -> i64 {
 
 /// Returns the consumer configuration for the API. On a work queue the server only allows starting at the first
 /// remaining message.
-pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, ack_floor: u64) -> Value {
+pub(super) fn consumer_config(inbox: &Inbox, owner: Owner<'_>, stream: &StreamInfo, ack_floor: u64) -> Value {
     let ack_pending = max_ack_pending(inbox.batch);
     let mut config = json!({
         "durable_name": inbox.durable,
@@ -167,8 +188,11 @@ pub(super) fn consumer_config(inbox: &Inbox, source: &str, stream: &StreamInfo, 
         "max_deliver": -1,
         "replay_policy": "instant",
         "max_ack_pending": ack_pending,
-        "metadata": { DELIVER_KEY: deliver_name(inbox.deliver), SOURCE_KEY: source, ACK_PENDING_KEY: ack_pending.to_string() },
+        "metadata": { DELIVER_KEY: deliver_name(inbox.deliver), SOURCE_KEY: owner.source, ACK_PENDING_KEY: ack_pending.to_string() },
     });
+    if let Some(file) = owner.copy_file {
+        config["metadata"][COPY_KEY] = json!(file);
+    }
     if stream.is_work_queue() {
         config["deliver_policy"] = json!("all");
     } else {
@@ -192,7 +216,7 @@ fn deliver_name(deliver: Deliver) -> &'static str {
 /// Decides how to start. On error, returns a message for the operator, and nothing must be changed.
 pub(in crate::nats) fn plan_start(
     inbox: &Inbox,
-    source: &str,
+    owner: Owner<'_>,
     stream: &StreamInfo,
     position: Option<&InboxPosition>,
     consumer: Option<&ConsumerInfo>,
@@ -204,16 +228,25 @@ pub(in crate::nats) fn plan_start(
             inbox.stream
         ));
     }
+    // A stream that drops what was acked no longer has the events that a new copy needs.
+    let is_new = position.is_none() && !stream.retains_until_acked();
+    if is_new && consumer.is_some_and(|consumer| owner.has_replaced(consumer)) {
+        let warning =
+            format!("durable {} was that of an earlier copy in this place; reading the stream again", inbox.durable);
+        let plan = plan_start(inbox, owner, stream, None, None)?;
+        return Ok(StartPlan { recreate: true, warning: Some(warning), ..plan });
+    }
     let mut update = consumer.map_or(Ok(Vec::new()), |consumer| fields_to_update(inbox, &consumer.config))?;
     // Servers before 2.10 do not store metadata.
     if let Some(consumer) = consumer.filter(|c| !c.config.metadata.is_empty()) {
         match consumer.config.metadata.get(SOURCE_KEY) {
-            Some(owner) if owner == source => {}
-            Some(owner) if consumer.num_waiting > 0 || position.is_none() => {
+            Some(source) if source == owner.source => {}
+            Some(source) if consumer.num_waiting > 0 || position.is_none() => {
+                let Inbox { durable, stream, .. } = inbox;
                 return Err(format!(
-                    "durable {} on stream {} belongs to another database ({owner}), and each would receive only some \
-                     of the events; set a different inbox.durable for this database",
-                    inbox.durable, inbox.stream
+                    "durable {durable} on stream {stream} belongs to another database ({source}), and each would \
+                     receive only some of the events; set a different inbox.durable for this database, or run `nats \
+                     consumer rm {stream} {durable}` if the other one is gone"
                 ));
             }
             Some(_) | None => update.push("metadata"),
@@ -319,6 +352,9 @@ mod tests {
     use crate::config::Config;
     use crate::nats::api::{Cluster, StreamConfig, StreamState};
 
+    const HUB: Owner<'_> = Owner { source: "hub", copy_file: None };
+    const OTHER: Owner<'_> = Owner { source: "other", copy_file: None };
+
     fn inbox() -> Inbox {
         Config::default().inbox
     }
@@ -341,7 +377,7 @@ mod tests {
     }
 
     fn consumer(delivered: u64, acked: u64, pending: u64, waiting: u64) -> ConsumerInfo {
-        let config = serde_json::from_value(consumer_config(&inbox(), "hub", &stream(0), 0)).unwrap();
+        let config = serde_json::from_value(consumer_config(&inbox(), HUB, &stream(0), 0)).unwrap();
         ConsumerInfo {
             created: "t2".into(),
             config,
@@ -355,10 +391,10 @@ mod tests {
 
     #[test]
     fn new_consumer_starts_at_deliver_policy_and_records_it() {
-        let all = plan_start(&inbox(), "hub", &stream(100), None, None).unwrap();
+        let all = plan_start(&inbox(), HUB, &stream(100), None, None).unwrap();
         assert_eq!((all.start_after, all.new_position), (4, Some(at(4))));
         let new = Inbox { deliver: Deliver::New, ..inbox() };
-        let new = plan_start(&new, "hub", &stream(100), None, None).unwrap();
+        let new = plan_start(&new, HUB, &stream(100), None, None).unwrap();
         assert_eq!((new.start_after, new.new_position), (100, Some(at(100))));
     }
 
@@ -366,7 +402,7 @@ mod tests {
     fn lost_consumer_is_recreated_at_the_database_position() {
         for deliver in [Deliver::All, Deliver::New] {
             let inbox = Inbox { deliver, ..inbox() };
-            let p = plan_start(&inbox, "hub", &stream(100), Some(&at(42)), None).unwrap();
+            let p = plan_start(&inbox, HUB, &stream(100), Some(&at(42)), None).unwrap();
             assert_eq!((p.start_after, p.new_position, p.warning), (42, None, None));
         }
     }
@@ -374,7 +410,7 @@ mod tests {
     #[test]
     fn consumer_is_resumed_only_at_the_database_position() {
         let start = |c: ConsumerInfo| {
-            let p = plan_start(&inbox(), "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap();
+            let p = plan_start(&inbox(), HUB, &stream(100), Some(&at(42)), Some(&c)).unwrap();
             (p.start_after, p.recreate)
         };
         assert_eq!(start(consumer(42, 42, 0, 0)), (42, false));
@@ -389,21 +425,21 @@ mod tests {
         recreated.created = "t2".into();
         for deliver in [Deliver::All, Deliver::New] {
             let inbox = Inbox { deliver, ..inbox() };
-            let p = plan_start(&inbox, "hub", &recreated, Some(&at(42)), None).unwrap();
+            let p = plan_start(&inbox, HUB, &recreated, Some(&at(42)), None).unwrap();
             assert_eq!(p.start_after, 0);
             assert_eq!(p.new_position.map(|e| (e.stream_created, e.acked_seq)), Some(("t2".into(), 0)));
             assert!(p.warning.is_some_and(|n| n.contains("re-created")));
         }
-        let rolled_back = plan_start(&inbox(), "hub", &stream(30), Some(&at(42)), None).unwrap();
+        let rolled_back = plan_start(&inbox(), HUB, &stream(30), Some(&at(42)), None).unwrap();
         assert_eq!((rolled_back.start_after, rolled_back.new_position), (30, Some(at(30))));
     }
 
     #[test]
     fn consumer_unknown_to_the_database_keeps_its_position() {
-        let p = plan_start(&inbox(), "hub", &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
+        let p = plan_start(&inbox(), HUB, &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
         assert_eq!((p.start_after, p.recreate, p.new_position), (60, false, Some(at(60))));
         let moved = InboxPosition { stream: "OTHER".into(), ..at(7) };
-        assert_eq!(plan_start(&inbox(), "hub", &stream(100), Some(&moved), None).unwrap().start_after, 4);
+        assert_eq!(plan_start(&inbox(), HUB, &stream(100), Some(&moved), None).unwrap().start_after, 4);
     }
 
     #[test]
@@ -411,15 +447,15 @@ mod tests {
         let mut interest = stream(100);
         interest.config.retention = "interest".into();
         let c = consumer(60, 50, 10, 0);
-        let p = plan_start(&inbox(), "hub", &interest, Some(&at(42)), Some(&c)).unwrap();
+        let p = plan_start(&inbox(), HUB, &interest, Some(&at(42)), Some(&c)).unwrap();
         assert_eq!((p.start_after, p.recreate, c.unacked()), (42, false, Some(51..=60)));
 
         let mut queue = stream(100);
         queue.config.retention = "workqueue".into();
-        let config = consumer_config(&inbox(), "hub", &queue, 42);
+        let config = consumer_config(&inbox(), HUB, &queue, 42);
         assert_eq!((&config["deliver_policy"], config.get("opt_start_seq")), (&json!("all"), None));
         let new = Inbox { deliver: Deliver::New, ..inbox() };
-        assert!(plan_start(&new, "hub", &queue, None, None).unwrap_err().contains("work queue"));
+        assert!(plan_start(&new, HUB, &queue, None, None).unwrap_err().contains("work queue"));
     }
 
     #[test]
@@ -446,13 +482,12 @@ mod tests {
     fn max_ack_pending_follows_the_batch_only_while_outboxd_has_set_it() {
         let after = |asked_for_batch, max_ack_pending, batch| {
             let mut current = consumer(42, 42, 0, 0);
-            let config = consumer_config(&Inbox { batch: asked_for_batch, ..inbox() }, "hub", &stream(0), 0);
+            let config = consumer_config(&Inbox { batch: asked_for_batch, ..inbox() }, HUB, &stream(0), 0);
             current.config = ConsumerConfig { max_ack_pending, ..serde_json::from_value(config).unwrap() };
             let inbox = Inbox { batch, ..inbox() };
-            let mut config = consumer_config(&inbox, "hub", &stream(0), 0);
+            let mut config = consumer_config(&inbox, HUB, &stream(0), 0);
             current.config.carry_over(&mut config);
-            let update =
-                plan_start(&inbox, "hub", &stream(100), Some(&at(42)), Some(&current)).unwrap().fields_to_update;
+            let update = plan_start(&inbox, HUB, &stream(100), Some(&at(42)), Some(&current)).unwrap().fields_to_update;
             (config["max_ack_pending"].as_i64().unwrap(), !update.is_empty())
         };
         assert_eq!(after(2_000, 16_000, 4_000), (32_000, true));
@@ -464,37 +499,62 @@ mod tests {
     fn mutable_settings_are_updated_and_others_rejected() {
         let c = consumer(42, 42, 0, 0);
         let slow = Inbox { ack_wait: Duration::from_secs(9), batch: 4_000, ..inbox() };
-        let p = plan_start(&slow, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap();
+        let p = plan_start(&slow, HUB, &stream(100), Some(&at(42)), Some(&c)).unwrap();
         assert_eq!(p.fields_to_update, ["ack_wait", "max_ack_pending"]);
 
         let new = Inbox { deliver: Deliver::New, ..inbox() };
-        let error = plan_start(&new, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
+        let error = plan_start(&new, HUB, &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
         assert!(error.contains("inbox.deliver is \"all\" and cannot be changed to \"new\""), "{error}");
 
         let other = Inbox { filter_subjects: vec!["events.a.>".into(), "events.b.>".into()], ..inbox() };
-        let error = plan_start(&other, "hub", &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
+        let error = plan_start(&other, HUB, &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
         assert!(
             error.contains("inbox.filter_subjects is [\"events.>\"] and cannot be changed to [\"events.a.>\""),
             "{error}"
         );
 
-        let theirs = plan_start(&inbox(), "other", &stream(100), None, Some(&consumer(42, 42, 0, 1))).unwrap_err();
+        let theirs = plan_start(&inbox(), OTHER, &stream(100), None, Some(&consumer(42, 42, 0, 1))).unwrap_err();
         assert!(theirs.contains("belongs to another database (hub)"), "{theirs}");
         assert!(
-            plan_start(&inbox(), "other", &stream(100), None, Some(&c)).is_err(),
+            plan_start(&inbox(), OTHER, &stream(100), None, Some(&c)).is_err(),
             "it would skip the other's messages"
         );
-        let successor = plan_start(&inbox(), "other", &stream(100), Some(&at(42)), Some(&c)).unwrap();
+        let successor = plan_start(&inbox(), OTHER, &stream(100), Some(&at(42)), Some(&c)).unwrap();
         assert_eq!(successor.fields_to_update, ["metadata"], "an idle consumer is taken over");
 
         let mut push = consumer(42, 42, 0, 0);
         push.config.deliver_subject = "x".into();
-        assert!(plan_start(&inbox(), "hub", &stream(100), None, Some(&push)).is_err());
+        assert!(plan_start(&inbox(), HUB, &stream(100), None, Some(&push)).is_err());
         let mut limited = consumer(42, 42, 0, 0);
         limited.config.max_deliver = 5;
         assert_eq!(
-            plan_start(&inbox(), "hub", &stream(100), Some(&at(42)), Some(&limited)).unwrap().fields_to_update,
+            plan_start(&inbox(), HUB, &stream(100), Some(&at(42)), Some(&limited)).unwrap().fields_to_update,
             ["max_deliver"]
         );
+    }
+
+    #[test]
+    fn only_a_new_copy_with_the_same_file_or_source_replaces_an_idle_consumer() {
+        let copy = |source, file| Owner { source, copy_file: Some(file) };
+        let config = consumer_config(&inbox(), copy("old", "edge:/copy.db"), &stream(0), 0);
+        let idle = ConsumerInfo { config: serde_json::from_value(config).unwrap(), ..consumer(42, 42, 0, 0) };
+        let new = copy("new", "edge:/copy.db");
+        for successor in [new, copy("old", "hub:/copy.db")] {
+            let plan = plan_start(&inbox(), successor, &stream(100), None, Some(&idle)).unwrap();
+            assert_eq!((plan.recreate, plan.start_after), (true, 4));
+        }
+
+        let busy = ConsumerInfo { num_waiting: 1, ..idle.clone() };
+        let mut interest = stream(100);
+        interest.config.retention = "interest".into();
+        for (owner, stream, consumer) in [
+            (copy("new", "hub:/copy.db"), stream(100), &idle),
+            (OTHER, stream(100), &idle),
+            (new, stream(100), &busy),
+            (new, interest, &idle),
+        ] {
+            let error = plan_start(&inbox(), owner, &stream, None, Some(consumer)).unwrap_err();
+            assert!(error.contains("`nats consumer rm EVENTS outboxd`"), "{error}");
+        }
     }
 }

@@ -205,9 +205,10 @@ impl SessionSetup<'_> {
                 None => None,
             };
             let consumer = self.durable.info().await?;
-            let PullSettings { inbox, source, is_leader, .. } = self.settings;
-            let mut plan = plan::plan_start(inbox, source, &stream, position.as_ref(), consumer.as_ref())
-                .map_err(|reason| SessionEnd::Failed { rejected: true, reason })?;
+            let PullSettings { inbox, is_leader, .. } = self.settings;
+            let mut plan =
+                plan::plan_start(inbox, self.settings.owner(), &stream, position.as_ref(), consumer.as_ref())
+                    .map_err(|reason| SessionEnd::Failed { rejected: true, reason })?;
             if *is_leader || consumer.as_ref().is_none_or(|consumer| consumer.num_waiting == 0) {
                 // A position that was moved back must be recorded too.
                 plan.new_position =

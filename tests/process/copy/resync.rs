@@ -148,6 +148,36 @@ fn copy_advises_a_resync_after_the_stream_has_dropped_its_events() {
 }
 
 #[test]
+fn copy_that_is_deleted_and_made_again_fills_itself() {
+    let world = World::new();
+    let (source, mut copy) = start(&world, Kind::Inline, 3, None);
+    copy.stop(s(30)).expect("stopped");
+    std::fs::remove_file(copy.database()).expect("removed");
+    sql(&source, "DELETE FROM t WHERE id = 1");
+    run(&copy, &["copy", "init", SOURCE]);
+    copy.start().expect("up");
+    await_comparison(&copy, SOURCE, "the copy is equal: 2 rows");
+}
+
+#[test]
+fn discard_of_a_captured_change_names_the_resync() {
+    let world = World::new();
+    let (mut source, _copy) = start(&world, Kind::Inline, 3, None);
+    source.stop(s(30)).expect("stopped");
+    let discard = |change: &str| {
+        sql(&source, change);
+        let output = source.cli(&["events", "discard", "--pending", "--all", "--reason", "test"]).expect("it ran");
+        format!("{}{}", output.stdout, output.stderr)
+    };
+    let output = discard("DELETE FROM t WHERE id = 1");
+    assert!(output.contains("1 discarded") && output.contains("`outboxd copy resync"), "{output}");
+    let output = discard(
+        "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('a', 1, 'a.b', '{}')",
+    );
+    assert!(output.contains("1 discarded") && !output.contains("resync"), "{output}");
+}
+
+#[test]
 fn source_advises_a_resync_after_a_restore() {
     let world = World::new();
     let (mut source, copy) = start(&world, Kind::Inline, 3, None);
