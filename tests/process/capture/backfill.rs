@@ -23,7 +23,8 @@ fn backfill_all_opens_no_connection_per_table() {
         let (backfill, mut strace) = (node.command(&["capture", "backfill", "--all"]), Command::new("strace"));
         strace.current_dir(node.dir()).args(["-f", "-o", "trace", "-e", "trace=/^open"]);
         assert!(strace.arg(backfill.get_program()).args(backfill.get_args()).output().expect("ran").status.success());
-        std::fs::read_to_string(node.dir().join("trace")).expect("a trace").matches("/app.db\"").count()
+        // SQLite reuses descriptors of the database itself, but each connection opens the WAL.
+        std::fs::read_to_string(node.dir().join("trace")).expect("a trace").matches("/app.db-wal\"").count()
     };
     let (few, many) = (opens(2), opens(8));
     assert!(few > 0 && many == few, "{few} and {many}");
