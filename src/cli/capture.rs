@@ -11,18 +11,17 @@ mod warner;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
 use crate::cli::context::Context;
-use crate::cli::control::Session;
+use crate::cli::control::PacedSession;
 use crate::cli::progress::Progress;
 use crate::cli::report::Report;
 use crate::cli::tenants::{FileUse, Scope};
 use crate::cli::{CliError, Exit, control, db};
 use crate::control::protocol::Request;
 pub(super) use args::CaptureCommand;
-pub(super) use backfill::Pacer;
 use backfill::TableSelection;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::{self, CaptureOptions};
-use outboxd_core::maintenance::{direct, exclusion};
+use outboxd_core::maintenance::direct;
 pub(super) use report::CaptureReport;
 use report::{BackfilledCaptures, CaptureList};
 use warner::Warner;
@@ -74,13 +73,12 @@ pub(super) fn dispatch(scope: &Scope, command: CaptureCommand) -> Result<Exit, C
 
 /// Captures one table. A dry run reports the triggers as an SQL script.
 pub(super) fn add(context: &Context, definition: CaptureOptions, dry_run: bool) -> Result<CaptureReport, CliError> {
-    let mut report = change(context, &Request::CaptureAdd { definition, dry_run, skip_refused: false }, dry_run)?;
-    let mut session = Session::new(context);
+    let mut session = PacedSession::new(context);
+    let tables = session.change(&Request::CaptureAdd { definition, dry_run, skip_refused: false })?;
+    let mut report = CaptureReport { tables, dry_run, ..CaptureReport::default() };
     for excluded in report.tables.iter_mut().filter_map(|table| table.excluded.as_mut()) {
         let _progress = excluded.remaining.map(|_| Progress::spinner(context, "exclude"));
         while excluded.remaining.is_some() {
-            // The application gets the write lock for at least as long.
-            std::thread::sleep(exclusion::TIME_BUDGET);
             *excluded = session.change(&Request::CaptureExclude { aggregate_type: excluded.aggregate_type.clone() })?;
         }
     }

@@ -14,7 +14,7 @@ use rusqlite::Connection;
 
 use crate::cli::context::{self, Context};
 use crate::cli::error::CliError;
-use crate::control::operate::series::FrontEnd;
+use crate::control::operate::series::{FrontEnd, Series};
 use crate::control::operate::{self, Outcome, OutcomeKind};
 use crate::control::protocol::{Fault, Request, WebhookAction};
 use crate::limits;
@@ -112,6 +112,23 @@ impl FrontEnd for Session<'_> {
     fn rest(duration: Duration) -> impl Future<Output = ()> + Send {
         std::thread::sleep(duration);
         ready(())
+    }
+}
+
+/// A [`Session`] whose changes form one paced [`Series`].
+pub(super) struct PacedSession<'a> {
+    session: Session<'a>,
+    series: Series,
+}
+
+impl<'a> PacedSession<'a> {
+    pub(super) fn new(context: &'a Context) -> Self {
+        Self { session: Session::new(context), series: Series::default() }
+    }
+
+    /// Like [`change`], after the pause that the previous change calls for.
+    pub(super) fn change<T: OutcomeKind>(&mut self, request: &Request) -> Result<T, CliError> {
+        drive(self.series.run_next(&mut self.session, request))
     }
 }
 

@@ -6,11 +6,11 @@
 mod report;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rusqlite::Connection;
 
-use crate::control::operate::series::FrontEnd;
+use crate::control::operate::series::{FrontEnd, Series};
 use crate::control::protocol::Request;
 use crate::limits;
 use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
@@ -96,7 +96,8 @@ pub async fn erase<F: EraseFrontEnd>(
     // The log comes first, so that a change which the reader takes from it meanwhile is seen in one of the two.
     let read = move |conn: &Connection| Ok((LoggedRows::read(conn, &aggregates), Inventory::read(conn, &aggregates)?));
     let (logged, mut inventory) = front.read(read).await?;
-    let mut run = Run { front, order, publishing, report: Erasure::new(&order.aggregates, order.dry_run) };
+    let report = Erasure::new(&order.aggregates, order.dry_run);
+    let mut run = Run { front, transactions: Series::default(), order, publishing, report };
     let logged = run.check_log(logged, &mut inventory);
     inventory.stale_copies.iter().for_each(|aggregate| run.report.leave(Remainder::StaleCopy(aggregate.clone())));
     let mut messages = run.search_streams(inventory.last_seq).await?;
@@ -160,6 +161,7 @@ impl Messages {
 
 struct Run<'a, F> {
     front: &'a mut F,
+    transactions: Series,
     order: &'a EraseOrder,
     publishing: Option<&'a Publishing>,
     report: Erasure,
@@ -251,13 +253,10 @@ impl<F: EraseFrontEnd> Run<'_, F> {
     ) -> Result<u64, F::Error> {
         let mut kept = 0;
         while !items.is_empty() {
-            let (started, request) =
-                (Instant::now(), Request::Erase { step: step(items[..items.len().min(per_request)].to_vec()) });
-            let progress: EraseProgress = self.front.run_one(&request).await?;
+            let request = Request::Erase { step: step(items[..items.len().min(per_request)].to_vec()) };
+            let progress: EraseProgress = self.transactions.run_next(self.front, &request).await?;
             items = &items[progress.processed.clamp(1, items.len())..];
             kept += progress.kept as u64;
-            // Leave the write lock to the application for at least half of the time.
-            F::rest(started.elapsed().min(RETRY_DELAY)).await;
         }
         Ok(kept)
     }

@@ -159,7 +159,7 @@ pub enum Request {
     CaptureBackfill {
         table: String,
         kind: capture::backfill::BackfillKind,
-        /// No other process has written lately, so the transaction may be longer.
+        /// Ignored. It asks the daemon of an earlier release for a longer transaction.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         idle: bool,
     },

@@ -8,10 +8,10 @@ use rusqlite::{Connection, Transaction};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::routine;
-use outboxd_core::capture::backfill;
 use outboxd_core::capture::declared::inline::{self, Differences};
 use outboxd_core::capture::declared::{Declarations, SkippedTable, Survey};
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 
 /// The name in the audit log.
 const ACTOR: &str = "outboxd";
@@ -46,12 +46,13 @@ pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarat
 
 /// Writes events for the rows that new captures have found, until `deadline`.
 pub(super) async fn backfill(context: &DatabaseContext, deadline: Instant) -> Result<(), StoreError> {
+    let mut pacer = Pacer::default();
     while let Some(table) = context.store.read_for_monitoring(inline::owed_backfill).await? {
-        let job = move |tx: &Transaction<'_>| inline::continue_backfill(tx, ACTOR, &table, backfill::TIME_BUDGET);
+        let job = move |tx: &Transaction<'_>| inline::continue_backfill(tx, ACTOR, &table, TIME_BUDGET);
+        let started = Instant::now();
         context.writer.write(JobKind::Operate, job).await?;
         context.shared_status.record_progress();
-        // The application gets the write lock for at least as long.
-        tokio::time::sleep(backfill::TIME_BUDGET).await;
+        tokio::time::sleep(pacer.pause_after(started.elapsed())).await;
         if Instant::now() >= deadline {
             break;
         }

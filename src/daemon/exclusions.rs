@@ -10,6 +10,7 @@ use outboxd_core::capture::declared::Declarations;
 use outboxd_core::capture::exclusion::{DeclaredExclusions, Exclusion};
 use outboxd_core::maintenance::{direct, exclusion};
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::writes::pacer::Pacer;
 
 /// Applies the exclusions of new declarations, and finishes interrupted ones. It runs before the relay starts, and so
 /// without the writer.
@@ -25,9 +26,11 @@ pub(super) async fn finish_before_publishing(context: &DatabaseContext, declarat
     let finish = move || {
         let path = context.store.path();
         direct::write(path, |tx| declared.begin(tx))?;
+        let mut pacer = Pacer::default();
         while let Some(Exclusion { aggregate_type, .. }) = direct::read(path, Exclusion::unfinished)? {
+            let started = Instant::now();
             log(&context, direct::write(path, |tx| exclusion::advance(tx, &aggregate_type))?);
-            std::thread::sleep(exclusion::TIME_BUDGET);
+            std::thread::sleep(pacer.pause_after(started.elapsed()));
         }
         Ok::<_, StoreError>(())
     };
@@ -38,12 +41,13 @@ pub(super) async fn finish_before_publishing(context: &DatabaseContext, declarat
 
 /// Continues the unfinished exclusions until `deadline`.
 pub(super) async fn advance(context: &DatabaseContext, deadline: Instant) -> Result<(), StoreError> {
+    let mut pacer = Pacer::default();
     while Instant::now() < deadline
         && let Some(Exclusion { aggregate_type, .. }) = context.store.read_for_monitoring(Exclusion::unfinished).await?
     {
+        let started = Instant::now();
         log(context, context.writer.write(JobKind::Operate, move |tx| exclusion::advance(tx, &aggregate_type)).await?);
-        // The application gets the write lock for at least as long.
-        tokio::time::sleep(exclusion::TIME_BUDGET).await;
+        tokio::time::sleep(pacer.pause_after(started.elapsed())).await;
     }
     Ok(())
 }

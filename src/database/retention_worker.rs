@@ -1,8 +1,8 @@
 //! The retention worker, an actor that deletes expired rows without holding the write lock for long.
 //!
-//! Each step scans one chunk of one table and deletes its expired rows through the writer. After every scan and every
-//! transaction the worker pauses for as long as that took, within limits, and it waits [`ROUND_INTERVAL`] between
-//! rounds. It does not delay shutdown: a drain stops it after the current step.
+//! Each step scans one chunk of one table and deletes its expired rows through the writer. After a scan the worker
+//! pauses for as long as that took, within limits, and after a transaction for as long as the [`Pacer`] says. It waits
+//! [`ROUND_INTERVAL`] between rounds. It does not delay shutdown: a drain stops it after the current step.
 //!
 //! Rows deleted while the system clock is wrongly set ahead cannot be recovered, so expiry uses [`RetentionClock`].
 //!
@@ -20,6 +20,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::maintenance::retention::clock::{ProcessTime, RetentionClock};
 use outboxd_core::maintenance::retention::{self, DeleteResult, RetentionClass, schedule};
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::writes::pacer::Pacer;
 
 /// The retention period of each class of rows, in the order in which they are scanned. Zero keeps rows forever.
 pub type RetentionPeriods = [(RetentionClass, Duration); 4];
@@ -50,6 +51,7 @@ pub struct RetentionWorkerState {
     class_index: usize,
     cursor: i64,
     backlog: UndeliveredBacklog,
+    pacer: Pacer,
     error_logged: bool,
 }
 
@@ -64,10 +66,9 @@ const TENANT_INITIAL_DELAY: Duration = Duration::from_millis(50);
 const TENANT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows scanned in one step.
 const SCAN_ROWS: usize = 1_000;
-/// The bounds of the pause after a scan or transaction. One that took longer than the upper bound was waiting for
-/// another process's lock.
-const MIN_PAUSE: Duration = Duration::from_millis(5);
-const MAX_PAUSE: Duration = Duration::from_millis(100);
+/// The bounds of the pause after a scan, which limits the worker's share of the CPU and the disk.
+const MIN_SCAN_PAUSE: Duration = Duration::from_millis(5);
+const MAX_SCAN_PAUSE: Duration = Duration::from_millis(100);
 
 /// Lets rounds skip a long backlog of old events that are queued or have failed at a webhook.
 ///
@@ -125,6 +126,7 @@ impl Actor for RetentionWorker {
             class_index: 0,
             cursor: 0,
             backlog: UndeliveredBacklog::new(Instant::now()),
+            pacer: Pacer::default(),
             error_logged: false,
         })
     }
@@ -182,7 +184,7 @@ impl RetentionWorkerState {
         if !self.prune(class, Millis::try_from(period.as_millis()).unwrap_or(Millis::MAX / 2)).await? {
             self.next_class();
         }
-        Ok(MIN_PAUSE)
+        Ok(MIN_SCAN_PAUSE)
     }
 
     /// Returns whether the schedule of a tenant calls for a round. If the file cannot be read, its inspection says why.
@@ -241,7 +243,7 @@ impl RetentionWorkerState {
         let expired = store
             .read_for_monitoring(move |conn| retention::find_expired(conn, class, before, after, SCAN_ROWS))
             .await?;
-        tokio::time::sleep(started.elapsed().clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        tokio::time::sleep(started.elapsed().clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE)).await;
         let ids = Arc::new(expired.ids);
         let (mut done, mut ready, mut limit) = (0, 0, usize::MAX);
         while done < ids.len() {
@@ -265,8 +267,7 @@ impl RetentionWorkerState {
             if removed.deleted > 0 {
                 shared_status.record_progress();
             }
-            // Pause for as long as the transaction took, so that the application is not starved of the lock.
-            tokio::time::sleep(started.elapsed().clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            tokio::time::sleep(self.pacer.pause_after(started.elapsed())).await;
         }
         self.backlog.record(&expired.undelivered);
         self.cursor = expired.cursor;

@@ -48,6 +48,7 @@ use outboxd_core::inbox::types::{Disposition, InboxPosition, RECHECK_INTERVAL};
 use outboxd_core::inbox::version_tracker::VersionTracker;
 use outboxd_core::inbox::waiting::WaitingSummary;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
+use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::suggest;
 
 /// The delay before a failed batch is retried. It doubles up to [`MAX_BACKOFF`].
@@ -157,6 +158,23 @@ struct RetrySchedule {
     /// The last retry failed, so completed deliveries also wait until `next_at`.
     has_failed: bool,
     mode: RetryMode,
+    /// When the last retry was submitted.
+    submitted_at: Option<Instant>,
+    /// Paces the retries that continue a sweep.
+    sweep_pacer: Pacer,
+}
+
+impl RetrySchedule {
+    /// Returns the minimum time between a retry with this result and the next one.
+    fn pause_after(&mut self, applied: &ApplyResult) -> Duration {
+        if applied.is_sweeping {
+            let held = self.submitted_at.map_or(Duration::ZERO, |at| at.elapsed());
+            return self.sweep_pacer.pause_after(held).max(RETRY_INTERVAL);
+        }
+        let made_progress =
+            applied.dispositions.iter().any(|disposition| !matches!(disposition, Disposition::Waiting(_)));
+        if made_progress { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL }
+    }
 }
 
 /// The state of a [`Consumer`].
@@ -360,6 +378,7 @@ impl ConsumerState {
     /// Asks the writer to record completed HTTP deliveries and to retry the waiting events that are due.
     fn retry_waiting(&mut self) {
         self.retries.is_in_progress = true;
+        self.retries.submitted_at = Some(Instant::now());
         let (limit, max_completed, blame) = match &self.retries.mode {
             RetryMode::Batch => (RETRY_BATCH, RETRY_BATCH, None),
             RetryMode::Single => (1, 1, None),
@@ -425,9 +444,7 @@ impl ConsumerState {
                 if matches!(tries, RetryMode::Single) && !applied.dispositions.is_empty() {
                     self.retries.mode = tries;
                 }
-                let made_progress = applied.is_sweeping
-                    || applied.dispositions.iter().any(|disposition| !matches!(disposition, Disposition::Waiting(_)));
-                let pause = if made_progress { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL };
+                let pause = self.retries.pause_after(&applied);
                 self.retries.not_before = Some(Instant::now() + pause);
                 self.schedule_retry(&applied);
             }

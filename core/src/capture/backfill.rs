@@ -25,18 +25,10 @@ use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::writes::pacer::TIME_BUDGET;
 use crate::suggest;
 
 const STEP: &str = "backfill a captured table";
-
-/// How long one transaction should spend writing events, not counting the seek and the commit.
-pub const TIME_BUDGET: Duration = Duration::from_millis(3);
-
-/// The time budget while other processes have the database open but are not writing.
-pub const IDLE_TIME_BUDGET: Duration = Duration::from_millis(20);
-
-/// The time budget while no other process has the database open.
-pub const EXCLUSIVE_TIME_BUDGET: Duration = Duration::from_millis(50);
 
 /// The maximum number of rows per statement, and per [`TIME_BUDGET`] of a transaction's duration.
 const BATCH: i64 = 256;

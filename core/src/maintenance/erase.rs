@@ -25,7 +25,6 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use crate::event::{AggregateKey, Seq};
-use crate::maintenance::retention;
 use crate::outbox::generation;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -33,6 +32,7 @@ use crate::sqlite::locks::LockInspector;
 use crate::sqlite::secure_delete;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::wal::{self, TruncateResult};
+use crate::sqlite::writes::pacer::TIME_BUDGET;
 pub use outbound::Publications;
 use places::Eraser;
 pub use places::{PLACES, Place};
@@ -149,7 +149,7 @@ pub struct EraseProgress {
 }
 
 impl EraseStep {
-    /// Handles the first items, for as long as retention would hold the write lock.
+    /// Handles the first items, until the [`TIME_BUDGET`] is used up.
     pub fn run(&self, tx: &Transaction<'_>, actor: &str) -> Result<EraseProgress> {
         secure_delete::with(tx, || match self {
             Self::Begin { aggregates, reason, force } => each(aggregates, |AggregateName(aggregate)| {
@@ -180,7 +180,7 @@ fn each<T>(items: &[T], erase: impl Fn(&T) -> Result<bool>) -> Result<EraseProgr
     for item in items {
         progress.kept += usize::from(!erase(item)?);
         progress.processed += 1;
-        if started.elapsed() >= retention::MAX_HOLD {
+        if started.elapsed() >= TIME_BUDGET {
             break;
         }
     }

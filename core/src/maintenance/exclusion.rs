@@ -21,8 +21,8 @@ use crate::webhook::store::{self, StoredWebhook};
 const STEP: &str = "remove excluded columns from events";
 
 /// How long one transaction works. It changes the schema, which every connection then parses again, so it is longer
-/// than other transactions.
-pub const TIME_BUDGET: Duration = Duration::from_millis(40);
+/// than the [budget of other series](crate::sqlite::writes::pacer::TIME_BUDGET).
+const TIME_BUDGET: Duration = Duration::from_millis(40);
 
 /// The rows that are read between two looks at the clock.
 const PAGE_ROWS: u32 = 64;

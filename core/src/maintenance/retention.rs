@@ -25,12 +25,9 @@ use crate::outbox::rows::timestamp;
 use crate::schema::{meta_get, meta_set, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 
-/// How long one transaction spends deleting. With the commit and an occasional sync at a WAL restart, the lock is held
-/// for less than 5 ms.
-pub(super) const MAX_HOLD: Duration = Duration::from_millis(1);
-
-/// The time and row limits of one prefetch. A transaction deletes about a hundred rows.
+/// The time and row limits of one prefetch. A transaction deletes only prefetched rows.
 const PREFETCH_TIME: Duration = Duration::from_millis(20);
 const PREFETCH_ROWS: usize = 256;
 
@@ -279,13 +276,13 @@ impl DeleteResult {
     }
 }
 
-/// Deletes the first of these rows if they are still eligible. Stops after [`MAX_HOLD`], because a row can be megabytes
-/// in size.
+/// Deletes the first of these rows if they are still eligible. Stops after [`TIME_BUDGET`], because a row can be
+/// megabytes in size.
 pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Result<DeleteResult> {
     let mut statement = tx.prepare_cached(class.queries_for(tx)?.delete).step("delete expired rows")?;
     let (started, mut removed) = (Instant::now(), DeleteResult::default());
     for id in ids {
-        if removed.processed > 0 && started.elapsed() >= MAX_HOLD {
+        if removed.processed > 0 && started.elapsed() >= TIME_BUDGET {
             break;
         }
         removed.processed += 1;
@@ -301,7 +298,7 @@ pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Resul
 
 /// Deletes all expired rows in chunks, for `db prune`. The daemon does the same through its writer.
 ///
-/// After each transaction it calls `pause`, which must sleep for as long as the transaction took.
+/// After each transaction it calls `pause`, which must sleep for the time that the [`Pacer`] has chosen.
 ///
 /// # Errors
 /// Returns [`StoreError::Busy`] if another process keeps the lock. Chunks that were already deleted stay deleted.
@@ -311,16 +308,16 @@ pub fn prune(
     actor: &str,
     pause: impl Fn(Duration),
 ) -> Result<Vec<(&'static str, u64)>> {
-    const CHUNK: usize = 100;
     let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.
     connection::set_synchronous(&conn, Synchronous::Normal)?;
+    let mut pacer = Pacer::default();
     let mut removed = Vec::new();
     for &(class, before) in before {
         let (mut cursor, mut deleted) = (0, 0u64);
         loop {
-            let found = find_expired(&conn, class, before, cursor, CHUNK)?;
+            let found = find_expired(&conn, class, before, cursor, PREFETCH_ROWS)?;
             cursor = found.cursor;
             let (mut ids, mut limit) = (&found.ids[..], usize::MAX);
             while !ids.is_empty() {
@@ -338,7 +335,7 @@ pub fn prune(
                 };
                 ids = &ids[removed.processed..];
                 deleted += removed.deleted as u64;
-                pause(started.elapsed());
+                pause(pacer.pause_after(started.elapsed()));
             }
             if !found.more {
                 break;

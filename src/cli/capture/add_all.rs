@@ -1,12 +1,9 @@
 //! `capture add --all`: one transaction per table, so that the application can write in between.
 
-use std::time::Instant;
-
-use super::backfill::MAX_PAUSE;
 use super::report::CaptureReport;
 use crate::cli::CliError;
 use crate::cli::context::Context;
-use crate::cli::control::Session;
+use crate::cli::control::PacedSession;
 use crate::cli::progress::Progress;
 use crate::control::protocol::Request;
 use outboxd_core::capture::{self, CaptureOptions, CaptureResult};
@@ -18,9 +15,9 @@ pub(super) fn run(context: &Context, options: &CaptureOptions, dry_run: bool) ->
     let mut names = direct::read(context.database(), capture::application_tables)?;
     names.retain(|name| !capture::belongs_to_tool(name));
     let progress = Progress::bar(context, "capture", names.len() as u64, "tables");
-    let (mut session, mut tables) = (Session::new(context), Vec::new());
+    let mut session = PacedSession::new(context);
+    let mut tables = Vec::new();
     for table in names {
-        let started = Instant::now();
         let definition = CaptureOptions { table: table.clone(), ..options.clone() };
         let request = Request::CaptureAdd { definition, dry_run, skip_refused: true };
         let with_hint = |error: CliError| CliError {
@@ -29,7 +26,6 @@ pub(super) fn run(context: &Context, options: &CaptureOptions, dry_run: bool) ->
         };
         tables.extend(session.change::<Vec<CaptureResult>>(&request).map_err(with_hint)?);
         progress.advance(1);
-        std::thread::sleep(started.elapsed().min(MAX_PAUSE));
     }
     Ok(CaptureReport { tables, dry_run, covers_all: true, advice: Vec::new() })
 }

@@ -1,7 +1,7 @@
 //! `capture backfill`: one request per transaction, until no row is left. The cursor is stored in the database.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rusqlite::Connection;
 use serde::Serialize;
@@ -22,6 +22,7 @@ use outboxd_core::capture::external::report as external;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::webhook::settings::matches_event_type;
 use outboxd_core::webhook::store;
 
@@ -292,80 +293,13 @@ impl<'a> Backfill<'a> {
         result.rows = 0;
         while !result.finished {
             let started = Instant::now();
-            let idle = self.pacer.is_idle(started);
-            let request = Request::CaptureBackfill { table: result.table.clone(), kind: self.kind, idle };
-            let BackfillStep { progress: slice, data_version, alone } = self.session.change(&request)?;
-            self.pacer.observe(data_version, alone, Instant::now());
+            let request = Request::CaptureBackfill { table: result.table.clone(), kind: self.kind, idle: false };
+            let BackfillStep { progress: slice, alone, .. } = self.session.change(&request)?;
             self.progress.advance(slice.rows.unsigned_abs());
             self.events += slice.rows;
             *result = BackfillProgress { rows: result.rows + slice.rows, ..slice };
-            std::thread::sleep(self.pacer.pause(started.elapsed(), Instant::now()));
+            std::thread::sleep(self.pacer.pause_unless_alone(started.elapsed(), alone));
         }
         Ok(())
-    }
-}
-
-/// The longest pause between two transactions. A request that took longer was waiting for another program's lock.
-pub(super) const MAX_PAUSE: Duration = Duration::from_millis(100);
-
-/// How long the database counts as busy after another process has committed.
-const BUSY_FOR: Duration = Duration::from_secs(2);
-
-/// Decides how much of the time a backfill leaves the write lock to others.
-#[derive(Debug, Default)]
-pub(in crate::cli) struct Pacer {
-    data_version: Option<i64>,
-    foreign_commit_at: Option<Instant>,
-    /// No other process has the database open.
-    is_alone: bool,
-}
-
-impl Pacer {
-    /// Records the `data_version` of the writing connection, which changes only when another connection commits.
-    pub(in crate::cli) fn observe(&mut self, data_version: Option<i64>, is_alone: bool, now: Instant) {
-        if self.data_version.is_some() && self.data_version != data_version {
-            self.foreign_commit_at = Some(now);
-        }
-        (self.data_version, self.is_alone) = (data_version, is_alone);
-    }
-
-    pub(in crate::cli) fn is_idle(&self, now: Instant) -> bool {
-        self.data_version.is_some() && self.foreign_commit_at.is_none_or(|at| now - at >= BUSY_FOR)
-    }
-
-    /// Returns the pause after a transaction. An idle database gets one too if another process has it open, because a
-    /// process that waits for the lock is invisible until it has committed.
-    pub(in crate::cli) fn pause(&self, transaction: Duration, now: Instant) -> Duration {
-        let pause = match self.is_idle(now) {
-            false => transaction,
-            true if self.is_alone => Duration::ZERO,
-            true => transaction / 3,
-        };
-        pause.min(MAX_PAUSE)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn foreign_commit_slows_the_backfill_down_for_a_while() {
-        let (mut pacer, start, ms) = (Pacer::default(), Instant::now(), Duration::from_millis);
-        assert!(!pacer.is_idle(start), "nothing is known yet");
-        let mut pause = |data_version, at| {
-            pacer.observe(data_version, false, start + ms(at));
-            pacer.pause(ms(30), start + ms(at)).as_millis()
-        };
-        assert_eq!([pause(Some(1), 0), pause(Some(1), 25)], [10, 10]);
-        assert_eq!([pause(Some(2), 50), pause(Some(2), 2_049), pause(Some(2), 2_050)], [30, 30, 10]);
-        // The daemon of an earlier release reports no version.
-        assert_eq!([pause(None, 3_000), pause(None, 9_000)], [30, 30]);
-        let mut alone = Pacer::default();
-        alone.observe(Some(1), true, start);
-        assert_eq!(alone.pause(ms(30), start), Duration::ZERO);
-        // An application that connects per request does not have the database open between its commits.
-        alone.observe(Some(2), true, start);
-        assert_eq!(alone.pause(ms(30), start), ms(30));
     }
 }

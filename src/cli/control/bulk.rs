@@ -1,10 +1,8 @@
 //! Applies a change to many rows, in many short transactions, and reports the result for each row.
 
-use std::time::{Duration, Instant};
-
 use serde::Serialize;
 
-use super::Session;
+use super::PacedSession;
 use crate::cli::context::Context;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::progress::Progress;
@@ -20,9 +18,6 @@ const ROWS_PER_REQUEST: usize = 250;
 /// The number of rows printed as text. JSON output has all rows.
 const MAX_PRINTED_ROWS: usize = 50;
 
-/// The longest pause between two requests. SQLite's busy handler tries again at least this often.
-const MAX_PAUSE: Duration = Duration::from_millis(100);
-
 /// Returns a progress bar, if the rows are many.
 pub(in crate::cli) fn progress_bar(context: &Context, action: &str, rows: usize) -> Option<Progress> {
     (rows > ROWS_PER_REQUEST).then(|| Progress::bar(context, action, rows as u64, "rows"))
@@ -31,11 +26,9 @@ pub(in crate::cli) fn progress_bar(context: &Context, action: &str, rows: usize)
 /// A change whose memory does not grow with the number of rows, unless their JSON is merged with that of other files.
 pub(in crate::cli) struct BulkChange<'a> {
     context: &'a Context,
-    session: Session<'a>,
+    session: PacedSession<'a>,
     progress: Option<Progress>,
     report: RowsReport,
-    /// How long the last request took.
-    busy_for: Duration,
     omits_unchanged: bool,
 }
 
@@ -47,8 +40,8 @@ impl<'a> BulkChange<'a> {
             (true, true) => Keep::All,
         };
         let report = RowsReport { keep, ..RowsReport::default() };
-        let session = Session::new(context);
-        Self { context, session, progress, report, busy_for: Duration::ZERO, omits_unchanged: false }
+        let session = PacedSession::new(context);
+        Self { context, session, progress, report, omits_unchanged: false }
     }
 
     /// Creates a change of a known number of rows.
@@ -80,11 +73,7 @@ impl<'a> BulkChange<'a> {
         // A dead letter's handler can take seconds, so each retry gets its own request to stay within the timeout.
         let size = if matches!(request(Vec::new()), Request::InboxRetry { .. }) { 1 } else { ROWS_PER_REQUEST };
         for chunk in ids.chunks(size) {
-            // Leave the write lock to the application for at least half of the time.
-            std::thread::sleep(self.busy_for);
-            let started = Instant::now();
             let mut rows: Vec<RowOutcome> = self.session.change(&request(chunk.to_vec()))?;
-            self.busy_for = started.elapsed().min(MAX_PAUSE);
             rows.retain(|row| !(self.omits_unchanged && row.state.is_unchanged()));
             if self.report.keep == Keep::None {
                 // A closed pipe does not stop the change.

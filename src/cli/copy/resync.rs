@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::cli::capture::Pacer;
 use crate::cli::context::Context;
 use crate::cli::control::Session;
 use crate::cli::progress::Progress;
@@ -22,6 +21,7 @@ use outboxd_core::capture::external::report as external;
 use outboxd_core::capture::resync::{self, ResyncProgress};
 use outboxd_core::maintenance::copy::resync::StartState;
 use outboxd_core::maintenance::{dev, direct};
+use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::suggest;
 
 /// How long the daemon may be away, or publish nothing, before the command gives up.
@@ -107,13 +107,14 @@ impl<'a> Resync<'a> {
     }
 
     fn run(&mut self, table: &str) -> Result<ResyncProgress, CliError> {
-        let mut progress = self.step(table, None)?;
+        let mut progress = self.step(table, None)?.progress;
         self.progress.set_message(format!("{}: waiting for the stream", escape_control(table)));
         self.await_start(&progress.id)?;
         let mut interval = POLL_INTERVALS[0];
         loop {
             let started = Instant::now();
-            progress = self.step(&progress.table, Some(&progress.id))?;
+            let step = self.step(&progress.table, Some(&progress.id))?;
+            progress = step.progress;
             if progress.finished {
                 return Ok(progress);
             }
@@ -122,26 +123,21 @@ impl<'a> Resync<'a> {
                 self.check_reader()?;
                 wait(&mut interval);
             } else {
-                std::thread::sleep(self.pacer.pause(started.elapsed(), Instant::now()));
+                std::thread::sleep(self.pacer.pause_unless_alone(started.elapsed(), step.alone));
             }
         }
     }
 
     /// Runs one transaction. It can be repeated, so the command outlasts a restart of the daemon.
-    fn step(&mut self, table: &str, id: Option<&str>) -> Result<ResyncProgress, CliError> {
+    fn step(&mut self, table: &str, id: Option<&str>) -> Result<ResyncStep, CliError> {
         let (started, mut interval) = (Instant::now(), POLL_INTERVALS[0]);
-        let request =
-            Request::CopyResync { table: table.into(), id: id.map(String::from), idle: self.pacer.is_idle(started) };
+        let request = Request::CopyResync { table: table.into(), id: id.map(String::from), idle: false };
         loop {
             match self.session.change(&request) {
-                Ok(ResyncStep { progress, data_version, alone }) => {
-                    self.pacer.observe(Some(data_version), alone, Instant::now());
-                    return Ok(progress);
-                }
                 Err(error) if error.exit == Exit::Unavailable && started.elapsed() < STALL_TIMEOUT => {
                     wait(&mut interval)
                 }
-                Err(error) => return Err(error),
+                result => return result,
             }
         }
     }

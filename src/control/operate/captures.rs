@@ -1,7 +1,6 @@
 //! The transactions behind `outboxd capture` and `outboxd copy resync`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use rusqlite::Transaction;
 
@@ -13,6 +12,7 @@ use outboxd_core::maintenance::copy::resync;
 use outboxd_core::maintenance::exclusion;
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::locks;
+use outboxd_core::sqlite::writes::pacer::TIME_BUDGET;
 
 pub(super) fn add(
     tx: &Transaction<'_>,
@@ -55,15 +55,8 @@ fn record_missed(tx: &Transaction<'_>, result: CaptureResult) -> Result<CaptureR
 }
 
 /// Runs one transaction of a backfill.
-pub(super) fn backfill(
-    tx: &Transaction<'_>,
-    actor: &str,
-    table: &str,
-    kind: BackfillKind,
-    idle: bool,
-) -> Result<BackfillStep> {
-    let progress = backfill::write_chunk(tx, actor, table, kind, time_budget(tx, idle))?;
-    // Checked again, because a process that opened the database meanwhile may be waiting for the lock.
+pub(super) fn backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: BackfillKind) -> Result<BackfillStep> {
+    let progress = backfill::write_chunk(tx, actor, table, kind, TIME_BUDGET)?;
     Ok(BackfillStep { progress, data_version: Some(backfill::data_version(tx)?), alone: is_alone(tx) })
 }
 
@@ -73,24 +66,20 @@ pub(super) fn resync(
     actor: &str,
     table: &str,
     id: Option<&str>,
-    idle: bool,
     now: Millis,
 ) -> Result<ResyncStep> {
     let progress = match id {
         None => resync::start(tx, actor, table)?,
-        Some(id) => resync::scan(tx, table, id, time_budget(tx, idle), now)?,
+        Some(id) => resync::scan(tx, table, id, TIME_BUDGET, now)?,
     };
     Ok(ResyncStep { progress, data_version: backfill::data_version(tx)?, alone: is_alone(tx) })
 }
 
-fn time_budget(tx: &Transaction<'_>, idle: bool) -> Duration {
-    match idle {
-        false => backfill::TIME_BUDGET,
-        true if is_alone(tx) => backfill::EXCLUSIVE_TIME_BUDGET,
-        true => backfill::IDLE_TIME_BUDGET,
-    }
-}
-
+/// Returns whether it is certain that no other process has the database open. Call it at the end of the transaction,
+/// because a process that has opened the database meanwhile may be waiting for the lock.
 fn is_alone(tx: &Transaction<'_>) -> bool {
-    tx.path().is_some_and(|path| !locks::is_open_elsewhere(Path::new(path)))
+    // With a rollback journal, a connection holds no lock between its attempts.
+    let journal_mode = tx.pragma_query_value(None, "journal_mode", |row| row.get::<_, String>(0));
+    let is_wal = journal_mode.is_ok_and(|mode| mode == "wal");
+    is_wal && tx.path().is_some_and(|path| !locks::is_open_elsewhere(Path::new(path)))
 }

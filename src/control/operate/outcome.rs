@@ -226,7 +226,7 @@ impl fmt::Display for RowState {
 pub struct BackfillStep {
     #[serde(flatten)]
     pub progress: BackfillProgress,
-    /// Changes when another process commits. The daemon of an earlier release does not report it.
+    /// Changes when another process commits. Only the commands of earlier releases read it.
     pub data_version: Option<i64>,
     /// Whether no other process has the database open.
     #[serde(default)]

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::outcome::{OutcomeKind, RemovalProgress, RowOutcome};
 use crate::control::protocol::{Fault, Request, WebhookAction};
 use outboxd_core::inbox::waiting::browse::WaitingId;
+use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::webhook::removal::RemovalStep;
 
 /// The number of waiting events that one transaction retries at most.
@@ -26,20 +27,47 @@ pub trait FrontEnd: Send {
     }
 }
 
+/// Runs transactions one after the other, with the pauses of a [`Pacer`] between them.
+#[derive(Debug, Default)]
+pub struct Series {
+    pacer: Pacer,
+    /// When the pause after the previous transaction ends.
+    resume_at: Option<Instant>,
+}
+
+impl Series {
+    /// Waits for the end of the pause, and runs a request as one transaction.
+    ///
+    /// # Errors
+    /// Returns the error of the transaction.
+    pub async fn run_next<F: FrontEnd, T: OutcomeKind>(
+        &mut self,
+        front: &mut F,
+        request: &Request,
+    ) -> Result<T, F::Error> {
+        if let Some(resume_at) = self.resume_at {
+            F::rest(resume_at.saturating_duration_since(Instant::now())).await;
+        }
+        let started = Instant::now();
+        let result = front.run_one(request).await;
+        let pause = self.pacer.pause_after(started.elapsed());
+        self.resume_at = Some(Instant::now() + pause);
+        result
+    }
+}
+
 /// Removes a webhook, starting with `step`.
 ///
 /// # Errors
 /// Returns the first error. The removal can be repeated.
 pub async fn remove_webhook<F: FrontEnd>(front: &mut F, name: &str, mut step: RemovalStep) -> Result<(), F::Error> {
+    let mut series = Series::default();
     loop {
-        let started = Instant::now();
-        let progress: RemovalProgress = front.run_one(&WebhookAction::Remove(step).at(name)).await?;
+        let progress: RemovalProgress = series.run_next(front, &WebhookAction::Remove(step).at(name)).await?;
         if progress.removed {
             return Ok(());
         }
         step.given_up = None;
-        // Leave the write lock to the application for at least half of the time.
-        F::rest(started.elapsed()).await;
     }
 }
 
@@ -50,8 +78,9 @@ pub async fn remove_webhook<F: FrontEnd>(front: &mut F, name: &str, mut step: Re
 /// report what is committed.
 pub async fn retry_dead_letters<F: FrontEnd>(front: &mut F, ids: &[i64]) -> Result<Vec<RowOutcome>, F::Error> {
     let mut rows = Vec::new();
+    let mut series = Series::default();
     for &id in ids {
-        match front.run_one::<Vec<RowOutcome>>(&Request::InboxRetry { ids: vec![id] }).await {
+        match series.run_next::<F, Vec<RowOutcome>>(front, &Request::InboxRetry { ids: vec![id] }).await {
             Ok(row) => rows.extend(row),
             Err(error) if rows.is_empty() => return Err(error),
             Err(error) => rows.push(RowOutcome::left(id, F::fault(&error).what)),
@@ -76,12 +105,14 @@ pub async fn retry_waiting<F: FrontEnd>(
     ids.sort_unstable();
     ids.dedup();
     let mut rows = Vec::new();
+    let mut series = Series::default();
     // The events before this index get a transaction each.
     let mut single_until = 0;
     while rows.len() < ids.len() {
         let start = rows.len();
         let chunk = &ids[start..ids.len().min(start + if start < single_until { 1 } else { RETRY_CHUNK })];
-        let result = match front.run_one::<Vec<RowOutcome>>(&Request::WaitingRetry { ids: chunk.to_vec() }).await {
+        let request = Request::WaitingRetry { ids: chunk.to_vec() };
+        let result = match series.run_next::<F, Vec<RowOutcome>>(front, &request).await {
             Ok(reached) => Ok(reached),
             Err(error) if F::fault(&error).is_rejection() => Err(F::fault(&error).what),
             Err(error) => return Err(error),

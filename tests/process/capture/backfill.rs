@@ -107,7 +107,7 @@ fn large_backfill_shows_progress_and_does_not_starve_writers() {
         assert!(output.stderr.starts_with(&format!("backfill: 0 of {ROWS} rows\n")), "{output:?}");
         assert!(output.stderr.lines().count() < 10, "{output:?}");
         assert_eq!(count_events(&node, "items.snapshot"), ROWS);
-        // With a concurrent writer, each transaction covers at most 256 rows, which leaves about 80 gaps or more.
+        // Each transaction covers at most 256 rows, which leaves about 80 gaps or more.
         let gaps: i64 =
             application.query_row("SELECT count(DISTINCT events) FROM samples", [], |r| r.get(0)).expect("query");
         assert!(gaps >= 20, "the application wrote in {gaps} gaps");

@@ -11,8 +11,9 @@
 pub(crate) mod baseline;
 mod rows;
 
+use std::cell::RefCell;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Row, params_from_iter};
@@ -28,14 +29,12 @@ use crate::schema;
 use crate::sqlite::connection::{self, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 use crate::sqlite::writes::yielder::Yielder;
 use baseline::{BaselineClaim, BaselineHeader, SavedCapture};
 use rows::Members;
 
 const STEP: &str = "write events for the rows that changed";
-
-/// How long one transaction writes events. An equal pause follows, in which the application can write.
-const TIME_BUDGET: Duration = Duration::from_millis(5);
 
 /// The event types of a capture, after the aggregate type and a dot. The application may write others.
 const EVENT_SUFFIXES: [&str; 4] = ["created", "updated", "deleted", "snapshot"];
@@ -52,6 +51,7 @@ pub(crate) fn run(conn: &Connection, database: &Path, claim: &BaselineClaim, obs
         last_seq: generation::highest_seq(&snapshot)?,
         schema_changes: schema::cookie(&snapshot)?,
         yielder: Yielder::new(database),
+        pacer: RefCell::default(),
         baseline,
         header,
         observer,
@@ -98,6 +98,7 @@ struct Comparison<'a> {
     baseline: Connection,
     header: BaselineHeader,
     yielder: Yielder,
+    pacer: RefCell<Pacer>,
     observer: &'a dyn Observer,
     /// If false, the events in the outbox may be older than what readers know.
     is_same_outbox: bool,
@@ -224,6 +225,7 @@ impl Comparison<'_> {
         while next.is_some() {
             self.observer.check()?;
             let tx = self.yielder.begin(conn)?;
+            let locked_at = Instant::now();
             if schema::cookie(&tx)? != self.schema_changes
                 && current_plan(&tx, &plan.aggregate_type)?.as_ref() != Some(plan)
             {
@@ -241,7 +243,7 @@ impl Comparison<'_> {
             }
             tx.commit().step(STEP)?;
             self.yielder.finish();
-            std::thread::sleep(start.elapsed().min(TIME_BUDGET));
+            std::thread::sleep(self.pacer.borrow_mut().pause_after(locked_at.elapsed()));
         }
         Ok(written)
     }

@@ -3,7 +3,7 @@
 //! A sweep takes many short transactions, between which events are applied as usual. Its cursor is a row of
 //! `outboxd_meta`, so it continues after a crash.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
@@ -24,10 +24,8 @@ use crate::inbox::types::{InboxSettings, TableTarget};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::writes::pacer::TIME_BUDGET;
 use crate::text;
-
-/// How long one transaction sweeps.
-const TIME_BUDGET: Duration = Duration::from_millis(25);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Progress {

@@ -75,3 +75,111 @@ fn longest_busy_sleep(waited: Duration) -> Duration {
     }
     sleep
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    /// Returns when the lock is held by a series of transactions, each with its duration and whether it ran alone.
+    fn schedule(transactions: impl IntoIterator<Item = (Duration, bool)>) -> Vec<Range<Duration>> {
+        let mut pacer = Pacer::default();
+        let mut now = Duration::ZERO;
+        let mut holds = Vec::new();
+        for (held, is_alone) in transactions {
+            holds.push(now..now + held);
+            now += held + pacer.pause_unless_alone(held, is_alone);
+        }
+        holds
+    }
+
+    /// Returns when a writer gets the lock if it first tries at `now`, and sleeps for `sleep(n)` after failure `n`.
+    fn acquired_at(holds: &[Range<Duration>], mut now: Duration, sleep: impl Fn(usize) -> Duration) -> Duration {
+        let mut failures = 0;
+        while holds.iter().any(|hold| hold.contains(&now)) {
+            now += sleep(failures);
+            failures += 1;
+        }
+        now
+    }
+
+    /// Models `sqliteDefaultBusyCallback` in a process that always wakes up `late`.
+    fn default_handler(late: Duration) -> impl Fn(usize) -> Duration {
+        let delays = [1, 2, 5, 10, 15, 20, 25, 25, 25, 50, 50];
+        move |failures| ms(delays.get(failures).copied().unwrap_or(100)) + late
+    }
+
+    fn micros(range: Range<u64>) -> impl Strategy<Value = Duration> {
+        range.prop_map(Duration::from_micros)
+    }
+
+    fn any_hold() -> impl Strategy<Value = Duration> {
+        prop_oneof![micros(1..10_000), micros(1..60_000), micros(1..400_000)]
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            cases: 1_000,
+            rng_seed: RngSeed::Fixed(1),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn default_busy_handler_gets_the_lock_in_the_first_pause(
+            durations in prop::collection::vec(any_hold(), 2..12),
+            offset in 0.0..1.0,
+            late in micros(0..2_000),
+        ) {
+            let holds = schedule(durations.iter().map(|held| (*held, false)));
+            for (pair, held) in holds.windows(2).zip(durations) {
+                let arrival = pair[0].start + held.mul_f64(offset);
+                prop_assert!(acquired_at(&holds, arrival, default_handler(late)) < pair[1].start);
+            }
+        }
+
+        #[test]
+        fn writer_that_polls_slowly_gets_the_lock_by_the_next_long_pause(
+            held in micros(500..20_000),
+            arrival in micros(0..1_000_000),
+            interval in micros(1_000..120_000),
+        ) {
+            let holds = schedule([(held, false); 600]);
+            let waited = acquired_at(&holds, arrival, |_| interval) - arrival;
+            prop_assert!(waited <= LONG_PAUSE_INTERVAL + held * 3 + LONG_PAUSE, "{waited:?}");
+        }
+
+        #[test]
+        fn writer_that_connects_after_the_check_waits_for_two_transactions(
+            first in any_hold(),
+            second in any_hold(),
+            offset in 0.0..1.0,
+        ) {
+            let holds = schedule([(first, true), (second, false), (second, false)]);
+            prop_assert_eq!(holds[0].end, holds[1].start);
+            prop_assert!(acquired_at(&holds, first.mul_f64(offset), default_handler(ms(2))) < holds[2].start);
+        }
+    }
+
+    #[test]
+    fn series_holds_the_lock_between_a_quarter_and_half_of_the_time() {
+        for held in [TIME_BUDGET + ms(1), ms(10), ms(40)] {
+            let holds = schedule([(held, false); 1_001]);
+            let share = (held * 1_000).div_duration_f64(holds[1_000].start);
+            assert!((0.25..=0.5).contains(&share), "{held:?}: {share}");
+        }
+    }
+
+    #[test]
+    fn long_wait_for_the_lock_does_not_cause_a_longer_pause() {
+        assert_eq!(Pacer::default().pause_after(Duration::from_secs(30)), LONG_PAUSE);
+    }
+}

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use outboxd_core::capture::backfill::{self, BackfillKind, BackfillProgress, TIME_BUDGET, missed};
+use outboxd_core::capture::backfill::{self, BackfillKind, BackfillProgress, missed};
 use outboxd_core::capture::{self, CaptureOptions, Image};
 use outboxd_core::maintenance::browse;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::writes::pacer::TIME_BUDGET;
 use proptest::prelude::*;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
