@@ -35,9 +35,6 @@ const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
 const TIMED_RUNS: &[(&str, &str)] = &[
     // It runs for a configured time.
     ("tests/process/chaos.rs", "random_faults_and_operator_actions_preserve_guarantees"),
-    // A lock is reported only after the busy timeout, so that cannot be made long enough to outlast the test.
-    ("tests/process/lifecycle.rs", "shutdown_does_not_wait_for_a_foreign_write_lock"),
-    ("tests/process/storage.rs", "shutdown_is_quick_while_another_program_holds_the_write_lock"),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
@@ -138,10 +138,31 @@ fn shutdown_does_not_wait_for_a_foreign_write_lock() {
     await_status(&node, "leader election blocked on the write lock", s(20), |status| {
         status["database"]["locked_seconds"].as_f64() > Some(0.0)
     });
-    let started = Instant::now();
-    let exit = node.stop(s(20)).expect("daemon exits");
-    assert!(started.elapsed() < s(4), "{:?}: {}", started.elapsed(), node.log());
+    let exit = node.stop(s(60)).expect("daemon exits");
     assert_eq!(exit.code(), Some(1), "{}", node.log());
+    assert!(node.log().contains("the database is still locked"), "{}", node.log());
+}
+
+#[test]
+fn shutdown_does_not_wait_for_the_busy_timeout() {
+    let mut world = World::new();
+    let mut node = world.node("plant-a");
+    // The timeouts outlast the test.
+    node.set("database.busy_timeout", "10m").set("nats.ping_interval", "10m");
+    node.set("relay.ack_wait", "5m").set("relay.lease", "20m");
+    node.start().expect("daemon starts");
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("asset", 5);
+    application.commit(&events.take(1)).expect("committed");
+    await_published(&node, 1, s(30));
+
+    // The shutdown has to write, because the result of a leased event is not recorded yet.
+    world.nats.freeze().expect("frozen");
+    application.commit(&events.take(1)).expect("committed");
+    eventually("a lease", s(30), || if leases(&node) > 0 { Ok(()) } else { Err("none") });
+    application.connection().execute_batch("BEGIN IMMEDIATE").expect("locked");
+    world.nats.thaw().expect("thawed");
+    assert_eq!(node.stop(s(60)).expect("daemon exits").code(), Some(1), "{}", node.log());
     assert!(node.log().contains("the database is still locked"), "{}", node.log());
 }
 

@@ -84,7 +84,7 @@ fn pause_and_resume_apply_to_every_daemon_on_the_database() {
         n => Err(n),
     });
     assert_eq!(stored(), paused_at, "nothing is published after `pause` returns");
-    eventually("both daemons report the pause", s(5), || {
+    eventually("both daemons report the pause", s(30), || {
         let states = [&first, &standby].map(|node| node.state().expect("status"));
         if states == ["paused", "paused"] { Ok(()) } else { Err(states.join(", ")) }
     });

@@ -2,7 +2,7 @@
 
 use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
@@ -107,7 +107,8 @@ fn reader_that_pins_the_wal_is_reported_and_the_wal_shrinks_afterwards() {
 fn shutdown_is_quick_while_another_program_holds_the_write_lock() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.set("database.busy_timeout", "500ms");
+    // A shutdown that waited for the lock would outlast the test.
+    node.set("database.busy_timeout", "10m");
     node.start().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("asset", 5).take(20)).expect("committed");
     await_published(&node, 20, s(20));
@@ -115,22 +116,21 @@ fn shutdown_is_quick_while_another_program_holds_the_write_lock() {
 
     // An idle daemon has nothing to write, so it does not wait for the lock.
     locker.execute_batch("BEGIN IMMEDIATE").expect("locked");
-    let started = Instant::now();
     assert_eq!(node.stop(s(20)).expect("daemon exits").code(), Some(0), "{}", node.log());
-    assert!(started.elapsed() < s(5), "{:?}", started.elapsed());
     locker.execute_batch("ROLLBACK").expect("released");
 
     world.application(&node).commit(&EventGenerator::new("more", 5).take(20)).expect("committed");
     locker.execute_batch("BEGIN IMMEDIATE").expect("locked");
+    // The lock is reported only after the busy timeout.
+    node.set("database.busy_timeout", "500ms").write_config().expect("written");
     node.spawn().expect("started");
     let this_process = format!("process {}", std::process::id());
     await_status(&node, "the lock holder in the status", s(20), |status| {
         status["database"]["locked_by"].as_str().is_some_and(|text| text.contains(&this_process))
     });
-    let started = Instant::now();
     let exit = node.stop(s(20)).expect("daemon exits");
     assert!(exit.code() == Some(0) || exit.code() == Some(1), "{exit:?}: {}", node.log());
-    assert!(started.elapsed() < s(8), "{:?}", started.elapsed());
+    assert!(!node.log().contains("the grace period ended"), "{}", node.log());
     locker.execute_batch("ROLLBACK").expect("released");
     assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
     node.start().expect("daemon starts");

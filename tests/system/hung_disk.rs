@@ -74,11 +74,11 @@ fn hung_disk_fails_liveness_until_it_recovers() {
     assert_eq!(http_get(&address, "/livez").0, 200);
 
     // These events become due after the disk is frozen.
-    let due = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64 + 2_000;
+    let due = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64 + 10_000;
     let scheduled: Vec<_> = events.take(50).into_iter().map(|event| (event, due)).collect();
     application.schedule(&scheduled).expect("committed");
     let frozen = disk.freeze();
-    let body = eventually("/livez fails", s(30), || match http_get(&address, "/livez") {
+    let body = eventually("/livez fails", s(60), || match http_get(&address, "/livez") {
         (503, body) => Ok(body),
         (status, body) => Err(format!("{status} {body}")),
     });

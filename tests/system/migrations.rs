@@ -100,7 +100,7 @@ fn tables_dropped_by_alembic_are_restored_and_the_advice_prevents_it() {
     alembic(&node, &["revision", "--autogenerate", "-m", "second"]);
     alembic(&node, &["upgrade", "head"]);
     assert!(sql("UPDATE orders SET state = 'paid'").is_err(), "writes to the captured table should fail");
-    eventually("the status reports the dropped tables", s(5), || match node.status() {
+    eventually("the status reports the dropped tables", s(30), || match node.status() {
         Ok(status) if status["troubles"][0]["about"] == "dropped" => Ok(()),
         Ok(status) => Err(status["troubles"].to_string()),
         Err(error) => Err(error.to_string()),

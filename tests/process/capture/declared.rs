@@ -44,8 +44,13 @@ fn daemon_applies_declarations_and_leaves_other_captures_alone() {
     }
     run(&node, "capture add manual");
     node.set("capture.tables", vec!["*"]).set("capture.skip_tables", vec!["sess*"]).start().expect("start daemon");
-    execute(&file, "INSERT INTO orders VALUES (2); CREATE TABLE later (id INTEGER PRIMARY KEY, api_token TEXT)");
-    execute(&file, "INSERT INTO later VALUES (1, 'secret')");
+    execute(&file, "INSERT INTO orders VALUES (2)");
+    // In one transaction, the row is certain to be older than the capture.
+    execute(
+        &file,
+        "BEGIN IMMEDIATE; CREATE TABLE later (id INTEGER PRIMARY KEY, api_token TEXT);
+        INSERT INTO later VALUES (1, 'secret'); COMMIT",
+    );
     await_subjects(&world, &node, &["events.later.1.snapshot", "events.orders.2.created"]);
     assert_eq!(last_row(&node), json!({"id": 1}));
     await_captured(&node, &["later", "manual", "orders"]);
@@ -124,7 +129,10 @@ fn new_tenant_file_is_initialized_only_if_it_has_a_declared_table() {
     node.set("capture.tables", vec!["orders"]).start().expect("start daemon");
     execute(&tenants.path("other"), "CREATE TABLE cache (id INTEGER PRIMARY KEY)");
     let untouched = std::fs::read(tenants.path("other")).expect("read file");
-    execute(&tenants.path("acme"), "CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)");
+    execute(
+        &tenants.path("acme"),
+        "BEGIN IMMEDIATE; CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1); COMMIT",
+    );
     await_subjects(&world, &node, &["events.acme.orders.1.snapshot"]);
     execute(&tenants.path("acme"), "DELETE FROM orders");
     await_subjects(&world, &node, &["events.acme.orders.1.deleted", "events.acme.orders.1.snapshot"]);

@@ -118,10 +118,11 @@ fn endpoint_that_is_down_is_probed_and_costs_no_attempts() {
     scenario.start_with(30, 2);
     await_webhook(&scenario.node, WEBHOOK, "an outage", |webhook| webhook["state"] == "outage");
     let before = scenario.receiver.requests().len();
-    let requests = scenario.receiver.wait_for_requests(before + 4, TIMEOUT).expect("probes");
-    // One may have been in flight. The others are probes of two kinds, each with delays that double from 200 ms.
-    let elapsed = seconds_between(&requests[before], &requests[before + 3]);
-    assert!(elapsed >= 0.3, "4 requests in {elapsed:.2} s");
+    let requests = scenario.receiver.wait_for_requests(before + 24, TIMEOUT).expect("probes");
+    // The outage can be reported while the delays of both kinds of probe still double from 4 ms. One second then has
+    // room for 10 probes of untried events, 8 retries, and 2 requests that were in flight.
+    let elapsed = seconds_between(&requests[before], &requests[before + 23]);
+    assert!(elapsed >= 1.0, "24 requests in {elapsed:.2} s");
     scenario.receiver.always(Response::ok());
     scenario.node.cli(&["reload", "--wait"]).expect("command runs").ok().expect("reload accepted");
     scenario.assert_received();

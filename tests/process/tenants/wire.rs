@@ -65,10 +65,12 @@ fn rate_limit_holds_for_all_tenants_together() {
         let mut application = tenants.application(&name, &world.expected).expect("open");
         application.commit(&EventGenerator::new(&name, 3).take(3)).expect("commit");
     }
+    // The first message is no reference, because a busy server can store it late.
+    let start_ns = outboxd_lab::application::now_ns();
     node.start().expect("daemon starts");
     let messages = await_messages(&world, 60);
-    let elapsed = (messages[59].stored_ns - messages[0].stored_ns) as f64 / 1e9;
-    assert!(elapsed >= 2.5, "60 events at 20 per second took {elapsed:.2} s");
+    let elapsed = (messages[59].stored_ns - start_ns) as f64 / 1e9;
+    assert!(elapsed >= 2.7, "60 events at 20 per second took {elapsed:.2} s");
     assert_delivered(&world);
 }
 
