@@ -2,10 +2,11 @@
 //! exists.
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
-//! [`deliveries`] and [`tenants`] have scenarios of their own, for the releases that have those features.
+//! [`deliveries`], [`tenants`] and [`external`] have scenarios of their own, for the releases that have those features.
 
 mod captures;
 mod deliveries;
+mod external;
 mod interface;
 mod scenario;
 mod tenants;
@@ -22,11 +23,14 @@ use self::scenario::{json, publish, run, sql};
 use super::support::{World, eventually, executable, s};
 
 /// Each release with its schema version.
-const RELEASES: [(&str, i64); 3] = [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6)];
+const RELEASES: [(&str, i64); 4] = [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6), ("0cc00bf", 6)];
 
 /// The releases without webhooks and tenants, and those with them.
 const EARLY_RELEASES: &[(&str, i64)] = RELEASES.split_at(2).0;
 const LATER_RELEASES: &[(&str, i64)] = RELEASES.split_at(2).1;
+
+/// The releases with external captures, and with row versions in a copy.
+const EXTERNAL_RELEASES: &[(&str, i64)] = RELEASES.split_at(3).1;
 
 /// The path of a release's fixture, without an extension.
 fn fixture(release: &str) -> PathBuf {
@@ -40,7 +44,8 @@ fn older_schemas() -> impl Iterator<Item = (&'static str, i64)> {
 
 /// Returns the fixtures of a scenario that only the later releases can run.
 fn recordings(part: &str) -> impl Iterator<Item = PathBuf> {
-    LATER_RELEASES.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))
+    let releases = if part == external::PART { EXTERNAL_RELEASES } else { LATER_RELEASES };
+    releases.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))
 }
 
 /// Records a part of the scenario, and asserts that the recording can be continued and has every name that a release
