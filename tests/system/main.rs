@@ -25,6 +25,7 @@ mod monitoring;
 mod nats_disk;
 mod nats_versions;
 mod network_namespace;
+mod oldest_sqlite;
 mod package;
 mod privileges;
 mod storage;

@@ -1,6 +1,7 @@
 //! SQL that finds the rows which conflict with `NEW` under a unique constraint, and which OR REPLACE would remove.
 
 use super::row_json::with_placeholders;
+use super::sqlite_limits::chain;
 use super::triggers::{TriggerPlan, column};
 use crate::sqlite::sql_text::quote;
 
@@ -36,7 +37,7 @@ impl UniqueConstraint {
                 let equal = |(name, collation): &(String, String)| {
                     format!("{} = {} COLLATE {}", stored(name), new(name), quote(collation))
                 };
-                columns.iter().map(equal).collect::<Vec<_>>().join(" AND ")
+                chain(&Vec::from_iter(columns.iter().map(equal)), "AND")
             }
             Self::Rowid(name) => format!("x.{name} = NEW.{name}"),
             Self::Expression { terms, filter, columns } => {
@@ -45,15 +46,16 @@ impl UniqueConstraint {
                 let from = if row.is_empty() { String::new() } else { format!(" FROM (SELECT {})", row.join(", ")) };
                 let terms = terms.iter().map(|term| format!("({term}) = (SELECT {term}{from})"));
                 let filter = filter.iter().map(|filter| format!("({filter}) AND (SELECT {filter}{from})"));
-                terms.chain(filter).collect::<Vec<_>>().join(" AND ")
+                chain(&Vec::from_iter(terms.chain(filter)), "AND")
             }
         }
     }
 }
 
 impl TriggerPlan {
-    /// Returns a query for the keys of the conflicting rows, as `k1`, `k2` and so on. It may also yield a row of NULLs.
-    pub(super) fn conflicting_keys(&self) -> String {
+    /// Returns a query for the keys of the rows that conflict under `uniques`, as `k1`, `k2` and so on. It may also
+    /// yield a row of NULLs.
+    pub(super) fn conflicting_keys(&self, uniques: &[UniqueConstraint]) -> String {
         let table = quote(&self.table);
         let query = |unique: &UniqueConstraint| {
             let source = format!("FROM {table} AS x WHERE {}", unique.conflict());
@@ -68,7 +70,7 @@ impl TriggerPlan {
             let key = (1..).zip(self.key_of("x")).map(select).collect::<Vec<_>>().join(", ");
             if droppable.is_empty() { format!("SELECT {key} {source}") } else { format!("SELECT {key}") }
         };
-        self.uniques.iter().map(query).collect::<Vec<_>>().join(" UNION ")
+        uniques.iter().map(query).collect::<Vec<_>>().join(" UNION ")
     }
 
     /// Returns a condition that is true if an UPDATE changes the key or a column of a unique constraint.
@@ -84,7 +86,7 @@ impl TriggerPlan {
             UniqueConstraint::Rowid(name) => Some(format!("OLD.{name} IS NOT NEW.{name}")),
             _ => None,
         });
-        let condition = changed.chain(rowid).collect::<Vec<_>>().join(" OR ");
+        let condition = chain(&Vec::from_iter(changed.chain(rowid)), "OR");
         let droppable = self.droppable(columns);
         let condition = with_placeholders(format!("(SELECT {condition})"), "OLD", &droppable, "NULL");
         with_placeholders(condition, "NEW", &droppable, "NULL")

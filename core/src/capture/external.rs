@@ -13,6 +13,7 @@
 //! | `erase` | Find and prune the log rows of aggregates that are erased |
 //! | `restored` | Make a restored outbox send the rows that have had later events |
 //! | `report` | What commands show, and what they request |
+//! | `inspection` | The journal mode and the integrity of the application's file, for `doctor` |
 //!
 //! [`log_reader`](crate::log_reader) decides when each of these runs.
 //!
@@ -29,6 +30,7 @@ pub(crate) mod changes;
 pub(crate) mod compare;
 pub mod erase;
 mod event;
+pub mod inspection;
 pub(crate) mod install;
 pub mod job;
 mod layout;
@@ -44,3 +46,4 @@ pub use compare::Findings;
 pub use log::TABLE as LOG_TABLE;
 pub use plan::Notice;
 pub(crate) use triggers::PREFIX as LOG_TRIGGER_PREFIX;
+pub(super) use triggers::sample_triggers;

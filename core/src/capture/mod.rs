@@ -5,6 +5,7 @@
 //! | `spec`, `record`, `sidecar` | The options of a capture, their row in `outboxd_captures`, and its copy in a file |
 //! | `table`, `index_sql` | Turn a table's definition into a trigger plan, or reject the table |
 //! | `triggers`, `emit`, `conflicts`, `row_json`, `metadata` | Generate SQL from a plan |
+//! | `sqlite_limits` | Keep that SQL within the limits of older SQLite versions |
 //! | `installed`, `drift`, `columns`, `redefined`, `secrets`, `settings` | Detect schema changes and decide what to publish afterwards |
 //! | `fault`, `health` | Say what is wrong with a capture, and find those that need attention |
 //! | `install`, `recover` | Create the triggers, and recover a record that was lost |
@@ -17,7 +18,8 @@
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
 //! | `overview` | Describe each capture for the dashboard |
 //! | `published` | Describe the rows of its events for `outboxd copy` |
-//! | `warnings` | Warn the operator about the published columns |
+//! | `warnings` | Warn the operator about the published columns and omitted indexes |
+//! | `connection_cost` | Measure what the triggers add to each new connection |
 //!
 //! A rejected request changes nothing, and every change to a capture commits together with its audit row. Version
 //! counters outlive a capture. Changes made by the inbox are not captured by default, so that two nodes do not echo
@@ -26,6 +28,7 @@
 pub mod backfill;
 mod columns;
 mod conflicts;
+pub mod connection_cost;
 pub mod declared;
 mod drift;
 mod emit;
@@ -50,6 +53,7 @@ mod secrets;
 mod settings;
 pub mod sidecar;
 mod spec;
+mod sqlite_limits;
 pub mod table;
 pub mod triggers;
 mod warnings;
@@ -412,7 +416,7 @@ pub fn warnings_about(conn: &Connection, is_wanted: impl Fn(&str) -> bool) -> Re
     let mut all = Vec::new();
     if let Some(report) = external::report::Report::read(conn)? {
         // Other checks report an application's file that cannot be read.
-        all = report.secret_warnings(&is_wanted).unwrap_or_default();
+        all = report.warnings(&is_wanted).unwrap_or_default();
     }
     for (name, recorded) in recorded(conn)?.into_iter().filter(|(name, _)| is_wanted(name)) {
         let Ok((spec, plan)) = Drift::detect(conn, name, recorded, Initiator::Daemon)?.try_plan(conn)? else {

@@ -4,6 +4,7 @@ use rusqlite::Connection;
 
 use super::index_sql;
 use super::spec::{CaptureSpec, contains};
+use super::sqlite_limits;
 use super::triggers::{KeyColumn, TriggerPlan, UniqueConstraint};
 use crate::schema::{self, ddl, dependents};
 use crate::sqlite::affinity::Affinity;
@@ -41,8 +42,9 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
     let columns = columns(conn, table)?;
     let names: Vec<String> = columns.iter().map(|column| column.name.clone()).collect();
     let rowid = rowid_name(&columns).filter(|_| !kind.without_rowid);
-    let uniques: Vec<UniqueConstraint> =
-        rowid.map(UniqueConstraint::Rowid).into_iter().chain(indexes(conn, table, &names)?).collect();
+    let indexes = indexes(conn, table, &names)?;
+    let mut uniques = Vec::from_iter(rowid.map(UniqueConstraint::Rowid));
+    uniques.extend(indexes.iter().map(|(_, unique)| unique.clone()));
     let key = key(table, &spec.key, &columns, &uniques)?;
     let spec = CaptureSpec {
         key: key.iter().map(|column| column.name.clone()).collect(),
@@ -68,7 +70,7 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
     let uses_generated = uniques.iter().flat_map(UniqueConstraint::columns).any(is_generated);
     let is_real =
         |column: &&Column| column.is_generated && Affinity::of(&column.declared, kind.strict) == Affinity::Real;
-    let plan = TriggerPlan {
+    let mut plan = TriggerPlan {
         table: table.to_owned(),
         aggregate_type: spec.aggregate_type.clone(),
         key,
@@ -78,6 +80,7 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         generated_reals: columns.iter().filter(is_real).map(|column| column.name.clone()).collect(),
         all_columns: names,
         uniques,
+        omitted_indexes: Vec::new(),
         updates_itself: updates_itself(conn, table)?,
         image: spec.image,
         inbound: spec.inbound,
@@ -86,6 +89,7 @@ pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         has_metadata: true,
         record: spec.to_json(),
     };
+    sqlite_limits::omit_deep_indexes(&mut plan, &indexes, spec.is_logged)?;
     Ok((spec, plan))
 }
 
@@ -220,8 +224,8 @@ fn columns(conn: &Connection, table: &str) -> Result<Vec<Column>> {
     conn.fetch_all(SQL, [table], read).step(STEP)
 }
 
-/// Returns the constraints that have a unique index.
-fn indexes(conn: &Connection, table: &str, names: &[String]) -> Result<Vec<UniqueConstraint>> {
+/// Returns the name and the constraint of each unique index.
+fn indexes(conn: &Connection, table: &str, names: &[String]) -> Result<Vec<(String, UniqueConstraint)>> {
     type Index = (String, bool, Option<String>);
     const LIST: &str = "SELECT name, partial,
             (SELECT sql FROM sqlite_master m WHERE m.type = 'index' AND m.name = l.name)
@@ -234,8 +238,8 @@ fn indexes(conn: &Connection, table: &str, names: &[String]) -> Result<Vec<Uniqu
         let columns: Option<Vec<(String, String)>> =
             conn.fetch_all(TERMS, [&name], read).step(STEP)?.into_iter().collect();
         match (columns, sql.and_then(|sql| index_sql::parse(&sql, names))) {
-            (Some(columns), _) if !is_partial => Ok(UniqueConstraint::Columns(columns)),
-            (_, Some(written)) => Ok(written),
+            (Some(columns), _) if !is_partial => Ok((name, UniqueConstraint::Columns(columns))),
+            (_, Some(written)) => Ok((name, written)),
             _ => refused(format!(
                 "cannot parse the unique index {name} of {table}, so rows that OR REPLACE removes because of it \
                  would be missed"
@@ -311,7 +315,8 @@ pub(super) fn default_key(conn: &Connection, table: &str) -> Result<Vec<String>>
     let mut key = Vec::from_iter(columns.iter().filter(|column| column.pk > 0));
     if key.is_empty() {
         let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
-        key = unique_key(&columns, &indexes(conn, table, &names)?);
+        let uniques = Vec::from_iter(indexes(conn, table, &names)?.into_iter().map(|(_, unique)| unique));
+        key = unique_key(&columns, &uniques);
     }
     Ok(key.into_iter().map(|column| column.name.clone()).collect())
 }

@@ -18,6 +18,7 @@ pub(crate) use super::conflicts::UniqueConstraint;
 use super::emit::EventQuery;
 use super::metadata::row_types;
 use super::row_json::OBJECT_END;
+use super::sqlite_limits::COMPOUND_TERMS;
 use crate::sqlite::sql_text::quote;
 
 /// A column of the key.
@@ -56,6 +57,8 @@ pub(crate) struct TriggerPlan {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) all_columns: Vec<String>,
     pub(crate) uniques: Vec<UniqueConstraint>,
+    /// The unique indexes that are not in `uniques`, because they are [too deep](super::sqlite_limits) for a trigger.
+    pub(crate) omitted_indexes: Vec<String>,
     /// The ordinary columns, if a unique constraint uses a generated one. In a BEFORE UPDATE trigger SQLite computes
     /// generated columns of `NEW` only from the columns that the statement assigns or the trigger mentions.
     pub(crate) generator_inputs: Vec<String>,
@@ -110,7 +113,7 @@ impl TriggerPlan {
     pub(crate) fn triggers(&self) -> Vec<(String, String)> {
         let saves_every_update = self.by_name && (self.image == Image::Both || self.skip_unchanged);
         let parts = [
-            ("BEFORE INSERT", None, vec![self.delete_oldest_saved(&self.ty()), self.save_conflicts("")]),
+            ("BEFORE INSERT", None, self.before_insert()),
             ("AFTER INSERT", None, self.after_insert()),
             ("BEFORE UPDATE", (!saves_every_update).then(|| self.changes_a_unique_column()), self.before_update()),
             ("AFTER UPDATE", self.skip_unchanged.then(|| self.changes_anything()), self.after_update()),
@@ -138,6 +141,12 @@ impl TriggerPlan {
         (name, sql)
     }
 
+    fn before_insert(&self) -> Vec<String> {
+        let mut body = vec![self.delete_oldest_saved(&self.ty())];
+        body.extend(self.save_conflicts(""));
+        body
+    }
+
     fn after_insert(&self) -> Vec<String> {
         let new = self.id("NEW");
         let replaced = self.saved(&self.ty(), &new);
@@ -153,8 +162,8 @@ impl TriggerPlan {
         let mut body = vec![
             self.delete_oldest_saved(&self.ty()),
             self.delete_saved(&format!("aggregate_id = {old}{}", self.unless_refreshed())),
-            self.save_conflicts(&format!(" AND r.id IS NOT {old} COLLATE BINARY")),
         ];
+        body.extend(self.save_conflicts(&format!(" AND r.id IS NOT {old} COLLATE BINARY")));
         if self.by_name {
             body.extend([self.delete_oldest_saved(&self.old_ty()), self.save_old()]);
         }
@@ -286,7 +295,11 @@ impl TriggerPlan {
         format!("({} || char(1))", self.ty())
     }
 
-    fn save_conflicts(&self, condition: &str) -> String {
+    fn save_conflicts(&self, condition: &str) -> Vec<String> {
+        self.uniques.chunks(COMPOUND_TERMS).map(|uniques| self.save_conflicts_under(uniques, condition)).collect()
+    }
+
+    fn save_conflicts_under(&self, uniques: &[UniqueConstraint], condition: &str) -> String {
         let key = self.numbered_key("r");
         format!(
             "INSERT INTO outboxd_capture_rows (aggregate_type, aggregate_id, data, {}) SELECT {ty}, r.id, {}, {} \
@@ -296,7 +309,7 @@ impl TriggerPlan {
             self.stored_json(&self.image_columns(), &key, OBJECT_END),
             key.join(", "),
             self.id_of(&key),
-            self.conflicting_keys(),
+            self.conflicting_keys(uniques),
             ty = self.ty(),
         )
     }

@@ -1,4 +1,4 @@
-//! What an operator should know about the columns that a capture publishes.
+//! What an operator should know about the columns that a capture publishes, and the changes that it misses.
 
 use std::fmt;
 
@@ -38,7 +38,7 @@ pub(super) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan)
 }
 
 pub(super) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
-    let mut warnings = Vec::new();
+    let mut warnings = about_indexes(plan);
     for key in plan.key.iter().filter(|key| !key.is_rowid && may_be_secret(&plan.table, &key.name)) {
         warnings.push(ColumnWarning {
             what: format!("the key {} may be a secret, and a key shows in subjects and in the event list", key.name),
@@ -68,6 +68,22 @@ pub(super) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
         }
     }
     warnings
+}
+
+/// Names the unique indexes whose conflicts the triggers do not look for.
+pub(super) fn about_indexes(plan: &TriggerPlan) -> Vec<ColumnWarning> {
+    let warn = |index: &String| ColumnWarning {
+        what: format!(
+            "a row that OR REPLACE removes because of the unique index {index} gets no event, because the index's \
+             expression is nested too deeply for a trigger"
+        ),
+        remedy: Some(
+            "move the expression to a generated column and index that, or set PRAGMA recursive_triggers = ON in the \
+             application"
+                .into(),
+        ),
+    };
+    plan.omitted_indexes.iter().map(warn).collect()
 }
 
 /// Returns the command that excludes more columns.

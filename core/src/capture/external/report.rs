@@ -277,15 +277,17 @@ impl Report {
         Ok((published, skipped))
     }
 
-    /// Returns the table and text of a warning for each table that publishes what may be a secret. A column is withheld
-    /// only if it looks like one when it is first captured.
-    pub(crate) fn secret_warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, String)>> {
+    /// Returns the table and text of a warning for each table that publishes what may be a secret, and for each
+    /// omitted index. A column is withheld only if it looks like a secret when it is first captured.
+    pub(crate) fn warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, String)>> {
         let application = open_application(self.application_path(), Access::Read)?;
         let warn = |Record { table, spec, .. }: &Record| {
             let plan = table::trigger_plan(&application, table, spec).ok()?;
-            Some((table.clone(), warnings::about_secrets(&application, spec, &plan)?.to_string()))
+            let mut found = warnings::about_indexes(&plan);
+            found.extend(warnings::about_secrets(&application, spec, &plan));
+            Some(Vec::from_iter(found.iter().map(|warning| (table.clone(), warning.to_string()))))
         };
-        Ok(self.records().filter(|record| is_wanted(&record.table)).filter_map(warn).collect())
+        Ok(self.records().filter(|record| is_wanted(&record.table)).filter_map(warn).flatten().collect())
     }
 
     /// Returns the number of rows of the log that have not been read, or `None` if it has a gap.

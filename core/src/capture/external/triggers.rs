@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 use super::layout::{Entry, Layout, logged_columns};
 use super::log::TABLE;
 use crate::capture::row_json::{DROPPED, with_placeholders};
+use crate::capture::sqlite_limits::COMPOUND_TERMS;
 use crate::capture::triggers::{Image, TriggerPlan, UniqueConstraint, column, literal};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::{quote, tokens, unquoted};
@@ -99,6 +100,11 @@ pub(super) fn generate(plan: &TriggerPlan, layout: &Layout, has_triggers: bool) 
     Generator { plan, layout, uniques, is_reentrant: has_triggers || plan.updates_itself }.triggers()
 }
 
+/// Returns the triggers of a plan in their longer form, for a check of their syntax.
+pub(in crate::capture) fn sample_triggers(plan: &TriggerPlan) -> Vec<(String, String)> {
+    generate(plan, &Layout::of(plan), true)
+}
+
 struct Generator<'a> {
     plan: &'a TriggerPlan,
     layout: &'a Layout,
@@ -114,8 +120,8 @@ impl Generator<'_> {
         let old = self.plan.key_of("OLD");
         let mut all = Vec::new();
         if has_conflicts {
-            let conflicting = self.log_found(&self.op(Entry::Conflicting), self.conflicts());
-            all.push(self.trigger("preinsert", "BEFORE INSERT", None, &[conflicting]));
+            let conflicting = self.log_found(&self.op(Entry::Conflicting), &self.conflicts());
+            all.push(self.trigger("preinsert", "BEFORE INSERT", None, &conflicting));
             all.push(self.before_update());
         } else {
             all.push(self.before_key_change());
@@ -153,11 +159,11 @@ impl Generator<'_> {
         let op = format!("{} + ({})", self.op(Entry::Conflicting), same_key(&self.found_key(), &old));
         let is_itself = same_key(&self.plan.key_of("x"), &old);
         let others = self.conflicts().into_iter().map(|conflict| format!("{conflict} AND NOT ({is_itself})"));
-        let rows = [self.plan.key_condition(&old)].into_iter().chain(others);
+        let rows = Vec::from_iter([self.plan.key_condition(&old)].into_iter().chain(others));
         // The condition also makes SQLite compute the generated columns of NEW, so it cannot be left out.
         let always = if self.plan.image == Image::Both { " OR 1" } else { "" };
         let condition = format!("{}{always}", self.plan.changes_a_unique_column());
-        self.trigger("preupdate", "BEFORE UPDATE", Some(condition), &[self.log_found(&op, rows)])
+        self.trigger("preupdate", "BEFORE UPDATE", Some(condition), &self.log_found(&op, &rows))
     }
 
     /// Logs a row before it gets another key, for the event that ends its id.
@@ -205,11 +211,16 @@ impl Generator<'_> {
         self.log(op, replaced, key, &format!("{} {}", self.select_clause("*"), self.plan.row(key)))
     }
 
-    /// Returns the statement that logs the rows `x` for which one of the `conditions` holds.
+    /// Returns the statements that log the rows `x` for which one of the `conditions` holds.
+    fn log_found(&self, op: &str, conditions: &[String]) -> Vec<String> {
+        conditions.chunks(COMPOUND_TERMS).map(|conditions| self.log_union(op, conditions)).collect()
+    }
+
+    /// Like [`Self::log_found`], for as many conditions as fit in one statement.
     ///
     /// Each has its own query, because SQLite may scan the table for an OR with a COLLATE in it. The LIMIT keeps it from
     /// compiling the rest of the statement once per query.
-    fn log_found(&self, op: &str, conditions: impl IntoIterator<Item = String>) -> String {
+    fn log_union(&self, op: &str, conditions: &[String]) -> String {
         let (table, found) = (quote(&self.plan.table), self.found_key());
         let key = self.plan.key_of("x").into_iter().zip(&found).map(|(value, name)| format!("{value} {name}"));
         // A condition falls back on these if a column is dropped. An expression may fail on any other value than NULL.
@@ -217,7 +228,7 @@ impl Generator<'_> {
             BTreeSet::from_iter(self.plan.droppable(self.uniques.iter().flat_map(|unique| unique.columns())));
         let columns = Vec::from_iter(key.chain(operands.iter().map(|name| format!("NULL {}", quote(name))))).join(", ");
         let queries =
-            conditions.into_iter().map(|condition| format!("SELECT {columns} FROM {table} AS x WHERE {condition}"));
+            conditions.iter().map(|condition| format!("SELECT {columns} FROM {table} AS x WHERE {condition}"));
         let source = format!(
             "{} FROM ({} LIMIT -1) CROSS JOIN {table} AS x WHERE {}",
             self.select_clause(&format!("{}, x.*", found.join(", "))),

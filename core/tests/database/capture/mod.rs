@@ -9,6 +9,7 @@ pub(crate) mod kinds;
 mod lifecycle;
 mod log_reader;
 mod migrations;
+mod old_sqlite;
 mod parity;
 mod random_migrations;
 mod rejections;

@@ -1,0 +1,98 @@
+//! Checks the application's file for `doctor`, without keeping the application from committing for long.
+
+use std::time::{Duration, Instant};
+
+use rusqlite::Connection;
+
+use crate::sqlite::connection::with_time_limit;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::integrity::{self, CheckDepth};
+
+/// How a database makes its commits atomic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Journal {
+    Wal,
+    /// Any other journal mode, in which a reader blocks a commit.
+    Rollback,
+}
+
+impl Journal {
+    pub fn read(conn: &Connection) -> Result<Self> {
+        let mode: String = conn.query_row("PRAGMA journal_mode", [], |row| row.get(0)).step("read the journal mode")?;
+        Ok(if mode.eq_ignore_ascii_case("wal") { Self::Wal } else { Self::Rollback })
+    }
+
+    /// Returns how long a check may read the file.
+    pub fn time_limit(self) -> Duration {
+        match self {
+            Self::Wal => Duration::from_secs(5),
+            Self::Rollback => Duration::from_millis(200),
+        }
+    }
+}
+
+/// The result of an integrity check with a time limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Integrity {
+    /// No damage was found. The listed parts need a collation, function or module of the application.
+    Intact {
+        unchecked: Vec<String>,
+    },
+    Damaged(Vec<String>),
+    /// The pages are intact, but indexes differ from their tables. That is also how a file looks if the application
+    /// redefines a built-in collation or function.
+    IndexesDiffer(Vec<String>),
+    /// The time ran out after the pages were found intact.
+    IndexesUnchecked,
+    /// The time ran out before that.
+    Unchecked,
+}
+
+impl Integrity {
+    /// Checks the pages, and then the indexes in the time that is left.
+    pub fn check(conn: &Connection, time_limit: Duration) -> Result<Self> {
+        let started = Instant::now();
+        let run = |depth| {
+            let left = time_limit.saturating_sub(started.elapsed());
+            with_time_limit(conn, Some(left), || integrity::check(conn, depth))
+        };
+        let Some(pages) = run(CheckDepth::Quick)? else { return Ok(Self::Unchecked) };
+        if !pages.corruption.is_empty() {
+            return Ok(Self::Damaged(pages.corruption));
+        }
+        Ok(match run(CheckDepth::Full)? {
+            None => Self::IndexesUnchecked,
+            Some(report) if report.corruption.is_empty() => Self::Intact { unchecked: report.unchecked },
+            Some(report) => Self::IndexesDiffer(report.corruption),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_that_is_cut_short_says_so_and_releases_its_lock() {
+        let conn = Connection::open_in_memory().unwrap();
+        conn.execute_batch(
+            "CREATE TABLE t (a UNIQUE);
+             WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) INSERT INTO t SELECT i FROM n",
+        )
+        .unwrap();
+        assert_eq!(Integrity::check(&conn, Duration::ZERO).unwrap(), Integrity::Unchecked);
+        assert!(conn.is_autocommit());
+        assert_eq!(Integrity::check(&conn, Duration::MAX).unwrap(), Integrity::Intact { unchecked: Vec::new() });
+    }
+
+    #[test]
+    fn index_that_differs_from_its_table_is_found() {
+        let conn = Connection::open_in_memory().unwrap();
+        conn.execute_batch(
+            "CREATE TABLE t (a, b); CREATE INDEX i ON t (a); INSERT INTO t VALUES (1, 2); PRAGMA writable_schema = ON;
+             UPDATE sqlite_master SET sql = 'CREATE INDEX i ON t (b)' WHERE name = 'i'; PRAGMA writable_schema = RESET",
+        )
+        .unwrap();
+        assert!(matches!(Integrity::check(&conn, Duration::MAX).unwrap(), Integrity::IndexesDiffer(_)));
+    }
+}

@@ -1,0 +1,76 @@
+//! Keeps triggers within the limits of the oldest SQLite that an application may use, version 3.35.
+//!
+//! Before 3.46 the parser's stack has 100 entries. A trigger that overflows it makes the whole schema unreadable, although
+//! the bundled SQLite accepts it. Only the expressions of unique indexes can nest that deeply, and such an index is left
+//! out of the search for conflicting rows. Long lists are split instead, which loses nothing.
+
+use rusqlite::Connection;
+use rusqlite::limits::Limit;
+
+use super::external;
+use super::triggers::{TriggerPlan, UniqueConstraint};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+
+const STEP: &str = "check the triggers against the limits of older SQLite versions";
+
+/// Less than 100, because some rules of the older grammars are longer.
+const PARSER_DEPTH: i32 = 97;
+
+/// SQLite allows 1,000. When it compiles a trigger, it counts an expression again for each subquery around it, which is
+/// up to five times here.
+const EXPRESSION_DEPTH: i32 = 180;
+
+/// Each operand of a chain adds one to the depth of the expression.
+const CHAIN_OPERANDS: usize = 100;
+
+/// The number of queries in a compound SELECT.
+pub(super) const COMPOUND_TERMS: usize = 500;
+
+/// Joins conditions with AND or OR. A long chain is split into groups in parentheses.
+pub(super) fn chain(operands: &[String], operator: &str) -> String {
+    let separator = format!(" {operator} ");
+    if operands.len() <= CHAIN_OPERANDS {
+        return operands.join(&separator);
+    }
+    let groups = operands.chunks(CHAIN_OPERANDS).map(|group| format!("({})", group.join(&separator)));
+    chain(&Vec::from_iter(groups), operator)
+}
+
+/// Moves the `indexes` that are too deep for a trigger from the plan's constraints to its omitted indexes. `is_logged`
+/// selects the triggers of an external capture.
+pub(super) fn omit_deep_indexes(
+    plan: &mut TriggerPlan,
+    indexes: &[(String, UniqueConstraint)],
+    is_logged: bool,
+) -> Result<()> {
+    let is_expression = |unique: &UniqueConstraint| matches!(unique, UniqueConstraint::Expression { .. });
+    if !plan.uniques.iter().any(is_expression) || fits(plan, is_logged)? {
+        return Ok(());
+    }
+    for (name, unique) in indexes.iter().filter(|(_, unique)| is_expression(unique)) {
+        let alone = TriggerPlan { uniques: vec![unique.clone()], ..plan.clone() };
+        if !fits(&alone, is_logged)? {
+            plan.uniques.retain(|other| other != unique);
+            plan.omitted_indexes.push(name.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Parses the triggers under the limits. SQLite resolves no name in a trigger until it fires, so any table will do.
+fn fits(plan: &TriggerPlan, is_logged: bool) -> Result<bool> {
+    let conn = Connection::open_in_memory().step(STEP)?;
+    conn.execute_batch(&format!("CREATE TABLE {} (x)", quote(&plan.table))).step(STEP)?;
+    conn.set_limit(Limit::SQLITE_LIMIT_PARSER_DEPTH, PARSER_DEPTH).step(STEP)?;
+    conn.set_limit(Limit::SQLITE_LIMIT_EXPR_DEPTH, EXPRESSION_DEPTH).step(STEP)?;
+    let triggers = if is_logged { external::sample_triggers(plan) } else { plan.triggers() };
+    // Any other error is reported when the triggers are created.
+    let mut errors = triggers.iter().filter_map(|(_, sql)| conn.prepare(sql).err());
+    Ok(!errors.any(|error| exceeds_a_limit(&error)))
+}
+
+fn exceeds_a_limit(error: &rusqlite::Error) -> bool {
+    let message = error.to_string();
+    ["Recursion limit", "Expression tree is too large"].iter().any(|limit| message.starts_with(limit))
+}
