@@ -75,7 +75,10 @@ groups:
 
       - alert: OutboxdDiskLow
         # The relative threshold keeps the alert from firing permanently on a small partition.
-        expr: outboxd_disk_free_bytes < 1073741824 and outboxd_disk_free_bytes < outboxd_disk_bytes / 10
+        expr: >-
+          outboxd_disk_free_bytes < 1073741824 and outboxd_disk_free_bytes < outboxd_disk_bytes / 10
+          or outboxd_application_disk_free_bytes < 1073741824
+          and outboxd_application_disk_free_bytes < outboxd_application_disk_bytes / 10
         for: 5m
         labels: { severity: page }
         annotations:
@@ -86,7 +89,9 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxddisklow
 
       - alert: OutboxdDiskFillsUp
-        expr: predict_linear(outboxd_disk_free_bytes[6h], 86400) < 0
+        expr: >-
+          predict_linear(outboxd_disk_free_bytes[6h], 86400) < 0
+          or predict_linear(outboxd_application_disk_free_bytes[6h], 86400) < 0
         for: 1h
         labels: { severity: ticket }
         annotations:

@@ -280,3 +280,15 @@ tests:
                 A full disk stops both the application and outboxd. Free some space, and both continue automatically. A
                 shorter retention.published keeps the database smaller.
               runbook_url: docs/troubleshooting.md#outboxddisklow
+  - name: the disk of an externally captured file is watched too
+    interval: 1m
+    input_series:
+      - { series: 'outboxd_application_disk_free_bytes{job="outboxd", instance="full"}', values: 500000000x180 }
+      - { series: 'outboxd_application_disk_bytes{job="outboxd", instance="full"}', values: 100000000000x180 }
+      - { series: 'outboxd_application_disk_free_bytes{job="outboxd", instance="filling"}', values: 20000000000-40000000x180 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertname=~"OutboxdDisk.*", alertstate="firing"})
+        eval_time: 170m
+        exp_samples:
+          - { value: 1, labels: '{alertname="OutboxdDiskLow", instance="full"}' }
+          - { value: 1, labels: '{alertname="OutboxdDiskFillsUp", instance="filling"}' }

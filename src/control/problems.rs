@@ -6,6 +6,7 @@
 mod catalog;
 mod description;
 mod diagnosis;
+mod disks;
 mod facts;
 mod kind;
 #[cfg(test)]

@@ -25,7 +25,7 @@ use outboxd_core::event::time;
 use outboxd_core::inbox::table::status::CopyStatus;
 use outboxd_core::inbox::waiting::browse::WaitingTotals;
 use outboxd_core::maintenance::statistics::{
-    DatabaseStats, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
+    ApplicationFile, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };
 use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::suggestion::{Target, Tenants};
@@ -227,6 +227,27 @@ pub struct DatabaseStatus {
     pub is_maintenance_unfinished: bool,
     /// The estimated time until the disk is full, or null if it is not filling up.
     pub disk_full_in_seconds: Option<f64>,
+    /// Present if the tables of another file are captured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub application: Option<Box<ApplicationFile>>,
+    /// The estimated time until the application's disk is full. Present if that is another disk, and is filling up.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub application_disk_full_in_seconds: Option<f64>,
+}
+
+impl DatabaseStatus {
+    /// Returns the disk of the database, and then the application's if that is another one.
+    pub fn disks(&self) -> Vec<Disk<'_>> {
+        Disk::all(&self.path, self.sizes, self.application.as_deref())
+    }
+
+    /// Returns the estimated seconds until one of the [`disks`](Self::disks) is full.
+    pub fn full_in(&self, disk: Disk<'_>) -> Option<f64> {
+        match disk {
+            Disk::Outbox { .. } => self.disk_full_in_seconds,
+            Disk::Application(_) => self.application_disk_full_in_seconds,
+        }
+    }
 }
 
 impl Status {
@@ -280,6 +301,7 @@ impl Status {
             locked_seconds: database.locked_since.map_or(0.0, age),
             problems: database.described_problems(),
             disk_full_in_seconds: database.disk_full_in(now),
+            application_disk_full_in_seconds: database.application_disk_full_in(now),
             ..status.database
         };
         status.troubles = problems::list(&status);
@@ -348,6 +370,7 @@ impl Status {
             database: DatabaseStatus {
                 path: path.clone(),
                 sizes: *sizes,
+                application: stats.application.clone(),
                 missing: missing.join(", "),
                 missing_objects: missing.clone(),
                 ..DatabaseStatus::default()

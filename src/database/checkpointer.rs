@@ -15,13 +15,12 @@ use std::time::{Duration, Instant};
 use ractor::{Actor, ActorRef};
 use tokio::task::JoinSet;
 
+use crate::database::disk_monitor::DiskMonitor;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
 use crate::telemetry::log_repeats;
-use outboxd_core::event::Millis;
 use outboxd_core::maintenance::statistics;
-use outboxd_core::sqlite::disk_forecast::DiskForecast;
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::sqlite::wal::TruncateResult;
 use outboxd_core::sqlite::wal::idle::{Commits, IdleDetector};
@@ -48,17 +47,12 @@ pub struct CheckpointerState {
     timer: JoinSet<()>,
     /// The WAL size in the last warning, or 0 if there is no active warning.
     logged_wal_bytes: u64,
-    forecast: DiskForecast,
-    disk_sampled_at: Option<Instant>,
-    /// The time until the disk is full, as of the last warning.
-    logged_full_in: Option<Millis>,
+    disks: DiskMonitor,
 }
 
 /// A database without a commit between two ticks is idle.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 const TENANT_TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the free disk space is sampled.
-const DISK_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a probe write waits for another process's lock. The probe is retried on the next tick.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -79,9 +73,7 @@ impl Actor for Checkpointer {
             idle: IdleDetector::default(),
             timer: JoinSet::new(),
             logged_wal_bytes: 0,
-            forecast: DiskForecast::default(),
-            disk_sampled_at: None,
-            logged_full_in: None,
+            disks: DiskMonitor::default(),
         };
         state.schedule(myself);
         Ok(state)
@@ -159,7 +151,7 @@ impl CheckpointerState {
             self.monitored_at = Instant::now();
             self.probe_writability().await;
             self.truncate_large_wal().await;
-            self.forecast_disk_usage().await;
+            self.disks.tick(&self.context).await;
         }
     }
 
@@ -211,32 +203,6 @@ impl CheckpointerState {
             self.logged_wal_bytes = bytes;
             let tenant = self.context.shared_status.tenant();
             tracing::warn!(tenant, by, bytes, "the WAL keeps growing until a reader releases its old snapshot");
-        }
-    }
-
-    async fn forecast_disk_usage(&mut self) {
-        if self.disk_sampled_at.is_some_and(|at| at.elapsed() < DISK_SAMPLE_INTERVAL) {
-            return;
-        }
-        self.disk_sampled_at = Some(Instant::now());
-        let path = self.context.store.path().to_owned();
-        let Ok(Some(left)) = self.context.store.read(move |conn| statistics::available_bytes(conn, &path)).await else {
-            return;
-        };
-        let now = self.context.clock.now();
-        self.forecast.record(now, left);
-        let full_in = self.forecast.time_until_full();
-        self.context.shared_status.update(|status| status.disk_full_at = full_in.map(|left| now.saturating_add(left)));
-        let Some(full_in) = full_in.filter(|_| self.forecast.is_alarming()) else { return };
-        if self.logged_full_in.is_none_or(|logged| full_in <= logged / 2) {
-            self.logged_full_in = Some(full_in);
-            let hours = full_in as f64 / 3_600_000.0;
-            tracing::warn!(
-                tenant = self.context.shared_status.tenant(),
-                bytes_left = left,
-                hours = (hours * 10.0).round() / 10.0,
-                "the database's disk will fill up at the current rate"
-            );
         }
     }
 }

@@ -7,6 +7,7 @@ pub mod checkpointer;
 pub mod commit_watcher;
 pub mod current_store;
 pub mod directory_watcher;
+mod disk_monitor;
 mod pinned_snapshot;
 pub mod pool;
 pub mod retention_worker;

@@ -14,6 +14,11 @@ pub fn bytes(count: u64) -> String {
     if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
+/// Formats files with their sizes, for example `app.db (1.5 MiB), app.db-wal (8.0 KiB)`.
+pub fn file_sizes(files: &[(String, u64)]) -> String {
+    Vec::from_iter(files.iter().map(|(path, size)| format!("{path} ({})", bytes(*size)))).join(", ")
+}
+
 /// Formats a duration with at most two units, for example `250ms`, `12s`, `3m 20s`, `2h 5m` or `4d 1h`.
 pub fn duration(seconds: f64) -> String {
     if !seconds.is_finite() || seconds < 0.0 {

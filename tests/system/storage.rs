@@ -1,5 +1,6 @@
 //! Storage problems that take root to set up: a full disk, read-only and bind mounts, and files owned by another user.
 
+mod application_disk;
 mod litestream;
 
 use std::fs::File;

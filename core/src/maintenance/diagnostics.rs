@@ -4,11 +4,12 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
+use crate::capture::external::report;
 use crate::event::time;
 use crate::event::{Millis, Seq};
 use crate::inbox::position;
 use crate::inbox::types::InboxPosition;
-use crate::maintenance::statistics::{self, Counts, FileSizes};
+use crate::maintenance::statistics::{self, ApplicationFile, Counts, FileSizes};
 use crate::outbox::replay::{self, OutboxRecord};
 use crate::schema::dependents;
 use crate::sqlite::error::{Result, Step};
@@ -20,6 +21,8 @@ use crate::sqlite::values::text;
 pub struct DatabaseDiagnostics {
     pub counts: Counts,
     pub sizes: FileSizes,
+    /// Present for an external capture.
+    pub application: Option<ApplicationFile>,
     pub wal: Option<WalUsage>,
     /// The growth of the outbox in bytes per day, ignoring retention. `None` if there are too few events to estimate
     /// it.
@@ -49,6 +52,7 @@ pub fn collect(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -
     Ok(DatabaseDiagnostics {
         counts: statistics::counts(conn, now)?,
         sizes: statistics::sizes(path),
+        application: report::application_path(conn)?.map(|file| ApplicationFile::read(&file, path)),
         wal: wal_usage(conn)?,
         growth: daily_growth(conn, now)?,
         newest: replay::newest(conn)?,

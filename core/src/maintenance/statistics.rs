@@ -3,7 +3,9 @@
 //! The cost of the status queries is bounded by the backlog, not by the number of published events. The exception is
 //! [`count_published`], which scans the whole table.
 
+mod application_file;
 mod captures;
+mod disks;
 mod retries;
 mod tables;
 mod webhook_search;
@@ -33,7 +35,9 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
 use crate::suggest;
 use crate::webhook;
+pub use application_file::ApplicationFile;
 pub use captures::{CaptureStats, WithheldTable};
+pub use disks::Disk;
 pub use retries::Retries;
 pub use tables::{CaptureCoverage, TableSets};
 pub use webhooks::{WebhookBacklog, WebhookCounts};
@@ -46,6 +50,8 @@ pub struct DatabaseStats {
     /// The number of published rows. May be up to a minute old.
     pub published: u64,
     pub sizes: FileSizes,
+    /// Present for an external capture.
+    pub application: Option<Box<ApplicationFile>>,
     pub captures: CaptureStats,
     pub coverage: Option<Box<CaptureCoverage>>,
     /// Present if a table handler writes to the database.
@@ -142,12 +148,14 @@ impl DatabaseStats {
         let (published, counts) = (published().map_err(explain)?, counts(conn, now).map_err(explain)?);
         // The other statistics are still useful if a migration tool has dropped the table of captures.
         let captures = CaptureStats::read(conn).unwrap_or_default();
+        let application = captures.external.as_ref().map(|external| Path::new(&external.database));
         let coverage = CaptureCoverage::read(conn).ok().map(Box::new);
         Ok(Self {
             path: path.display().to_string(),
             counts,
             published,
             sizes: sizes(path),
+            application: application.map(|file| Box::new(ApplicationFile::read(file, path))),
             captures,
             coverage,
             copy: CopyStatus::read(conn, now)?.map(Box::new),

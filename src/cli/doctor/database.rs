@@ -11,12 +11,14 @@ use crate::cli::render::{bytes, duration};
 use crate::config::{Apply, Checkpoint, Config};
 use crate::control::problems;
 use crate::limits::WAL_WARN_BYTES;
+use crate::telemetry::humanize::file_sizes;
 use outboxd_core::capture::external::report as external;
 use outboxd_core::event::time;
 use outboxd_core::inbox::sql;
 use outboxd_core::maintenance::check::{self, Finding, Level};
 use outboxd_core::maintenance::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::statistics::{Disk, FileSizes};
 use outboxd_core::maintenance::{lock, session};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::connection;
@@ -183,12 +185,27 @@ pub(super) fn check_disk(path: &Path, diagnostics: &DatabaseDiagnostics) -> Find
         ));
     }
     let fix = format!("free up space on the disk of {}, or shorten retention.published", directory.display());
-    if free < diagnostics.sizes.disk_bytes.map_or(MIN_FREE_BYTES, |total| MIN_FREE_BYTES.min(total / 20)) {
-        Finding::fail(NAME, detail, fix)
-    } else if diagnostics.sizes.is_disk_low() || days.is_some_and(|days| days < OUTAGE_DAYS) {
-        Finding::warn(NAME, detail, fix)
+    let level = match disk_level(diagnostics.sizes) {
+        Level::Ok if days.is_some_and(|days| days < OUTAGE_DAYS) => Level::Warn,
+        Level::Ok => return Finding::ok(NAME, detail),
+        level => level,
+    };
+    let path = path.display().to_string();
+    let application = diagnostics.application.as_ref().filter(|file| file.shares_disk);
+    let disk = Disk::Outbox { path: &path, sizes: diagnostics.sizes, application };
+    detail += &format!("; the disk holds {}", file_sizes(&disk.files()));
+    Finding { check: NAME, level, detail, fix }
+}
+
+/// Judges the free space of a disk.
+pub(super) fn disk_level(sizes: FileSizes) -> Level {
+    let minimum = sizes.disk_bytes.map_or(MIN_FREE_BYTES, |total| MIN_FREE_BYTES.min(total / 20));
+    if sizes.disk_free_bytes.is_some_and(|free| free < minimum) {
+        Level::Fail
+    } else if sizes.is_disk_low() {
+        Level::Warn
     } else {
-        Finding::ok(NAME, detail)
+        Level::Ok
     }
 }
 
@@ -243,7 +260,7 @@ fn check_clock(diagnostics: &DatabaseDiagnostics) -> Finding {
 mod tests {
     use super::*;
     use outboxd_core::maintenance::diagnostics::WalUsage;
-    use outboxd_core::maintenance::statistics::{Counts, FileSizes};
+    use outboxd_core::maintenance::statistics::Counts;
     use outboxd_core::outbox::replay::OutboxRecord;
 
     fn diagnostics(free: u64, growth: Option<f64>, log: WalUsage) -> DatabaseDiagnostics {
@@ -252,6 +269,7 @@ mod tests {
         DatabaseDiagnostics {
             counts: Counts::default(),
             sizes,
+            application: None,
             wal: Some(log),
             growth,
             newest: None,

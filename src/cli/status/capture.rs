@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::join;
 use crate::control::problems::ProblemKind;
-use crate::control::status::{CaptureStatus, Status, WithheldColumns};
-use crate::telemetry::humanize::{abridged, count};
+use crate::control::status::{CaptureStatus, DatabaseStatus, Status, WithheldColumns};
+use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::report::ComparisonProgress;
 use outboxd_core::suggest;
@@ -24,6 +24,7 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         let log = log.as_ref().filter(|log| log.problem.is_empty());
         let unread = log.map(|log| format!("{} in the change log", count(log.unread, "unread row")));
         lines.push(("capture", join(&[&tables, &unread.unwrap_or_default()])));
+        lines.extend(application_file(&status.database));
         lines.extend(comparing(&external.comparing));
     }
     lines.extend(skipped_tables(skipped));
@@ -39,6 +40,22 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         lines.push(("withheld", format!("columns of {others}; see `{}`", suggest!(CaptureList))));
     }
     lines
+}
+
+/// Continues the line that names the application's file.
+fn application_file(database: &DatabaseStatus) -> Option<Line> {
+    let file = database.application.as_deref()?;
+    let mut parts = vec![bytes(file.sizes.bytes)];
+    for (name, size) in [("write-ahead log", file.sizes.wal_bytes), ("journal", file.journal_bytes)] {
+        if size > 0 {
+            parts.push(format!("{name} {}", bytes(size)));
+        }
+    }
+    if !file.shares_disk {
+        parts.extend(file.sizes.disk_free_bytes.map(|free| format!("{} free on its disk", bytes(free))));
+    }
+    parts.extend(database.application_disk_full_in_seconds.map(|left| format!("full in {}", duration(left))));
+    Some(("", parts.join(", ")))
 }
 
 fn comparing(tables: &[ComparisonProgress]) -> Option<Line> {

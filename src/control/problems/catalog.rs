@@ -4,6 +4,7 @@
 //! shows it.
 
 use super::description::Description;
+use super::disks;
 use super::facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
 use super::kind::{Check, Policy, catalog};
 use super::{ProblemLevel, ProblemTopic};
@@ -16,7 +17,7 @@ use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::table::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::maintenance::check::Level::{Fail, Warn};
-use outboxd_core::maintenance::statistics::{FileSizes, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
+use outboxd_core::maintenance::statistics::{Disk, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::inspect::SchemaWarning;
@@ -65,9 +66,9 @@ catalog! {
         "nats_unavailable", Nats, FAIL, Check::probed("nats", Warn), None;
     StreamLostEvents { why: &'a str } =>
         "stream_lost_events", Nats, FAIL, Check::new("published events", Warn), Some(Warning);
-    DiskLow { free: u64 } =>
+    DiskLow { disk: Disk<'a>, free: u64 } =>
         "disk_low", Disk, FAIL, Check::probed("disk", Warn), None;
-    DiskFilling { seconds: f64 } =>
+    DiskFilling { disk: Disk<'a>, seconds: f64 } =>
         "disk_filling", Disk, WARN, Check::new("disk", Warn), None;
     WalKept { why: &'a str } =>
         "wal_kept", Wal, WARN, Check::probed("write-ahead log", Warn), Some(Warning);
@@ -257,8 +258,9 @@ fn find_in_daemon<'a>(status: &'a Status, found: &mut Vec<Problem<'a>>) {
     let Status { nats, relay, database, .. } = status;
     let is_needed = nats.enabled && relay.role != RelayRole::Off && status.state != DaemonState::Halted;
     found.extend((is_needed && !nats.can_publish() && !nats.connecting).then_some(Problem::NatsUnavailable { nats }));
-    let sizes: FileSizes = database.sizes;
-    found.extend(sizes.disk_free_bytes.filter(|_| sizes.is_disk_low()).map(|free| Problem::DiskLow { free }));
+    for disk in database.disks().into_iter().filter(|disk| disk.sizes().is_disk_low()) {
+        found.extend(disk.sizes().disk_free_bytes.map(|free| Problem::DiskLow { disk, free }));
+    }
     let Some(tenants) = &status.tenants else { return };
     let counts = tenants.counts;
     if counts.failed > counts.locked {
@@ -297,8 +299,12 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     let state = facts.status.map(|status| status.state);
     found.extend((state == Some(DaemonState::Maintenance)).then_some(Problem::Maintenance {}));
     found.extend(facts.paused_until.map(|until| Problem::Paused { until }));
-    let full_in = facts.status.and_then(|status| status.database.disk_full_in_seconds);
-    found.extend(full_in.filter(|left| *left < DISK_WARNING_SECONDS).map(|seconds| Problem::DiskFilling { seconds }));
+    if let Some(Status { database, .. }) = facts.status {
+        for disk in database.disks() {
+            let full_in = database.full_in(disk).filter(|left| *left < DISK_WARNING_SECONDS);
+            found.extend(full_in.map(|seconds| Problem::DiskFilling { disk, seconds }));
+        }
+    }
     found.extend(present(&problems.stream_lost).map(|why| Problem::StreamLostEvents { why }));
     found.extend(present(&problems.wal_kept).map(|why| Problem::WalKept { why }));
     let (described, others) = if problems.uncaptured.is_empty() || problems.omits_missed_changes {
@@ -469,19 +475,8 @@ impl Problem<'_> {
                     .in_list(format!("{headline}: {}", reasons[0]))
                     .in_doctor(shortlist(reasons.iter()).join(". "), "change the table or its declaration")
             }
-            Self::DiskLow { free } => Description::new(
-                "The disk is nearly full",
-                format!("Only {} is free. A full disk also stops the application.", bytes(free)),
-            )
-            .in_doctor(format!("only {} is free", bytes(free)), "free up space, or shorten retention.published"),
-            Self::DiskFilling { seconds } => Description::new(
-                format!("The disk will be full in {}", duration(seconds)),
-                "This estimate assumes the current rate of growth.",
-            )
-            .in_doctor(
-                format!("it will be full in {} at the current rate of growth", duration(seconds)),
-                "free up space, and find out what is writing to the disk with `du -x --max-depth=2 /`",
-            ),
+            Self::DiskLow { disk, free } => disks::describe_low(disk, free),
+            Self::DiskFilling { disk, seconds } => disks::describe_filling(disk, seconds),
             Self::WalKept { why } => Description::new("The write-ahead log cannot be truncated", why)
                 .in_list(why)
                 .in_doctor(why, "end the long-running transaction"),

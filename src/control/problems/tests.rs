@@ -5,7 +5,7 @@ mod webhooks;
 
 use super::*;
 use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
-use outboxd_core::maintenance::statistics::{DatabaseStats, FileSizes};
+use outboxd_core::maintenance::statistics::{ApplicationFile, DatabaseStats, FileSizes};
 
 const GIB: u64 = 1 << 30;
 
@@ -62,6 +62,45 @@ fn a_small_partition_is_low_only_when_it_is_nearly_full() {
         [0, 1, 1]
     );
     assert_eq!(problem_count(2 * GIB, 500 * GIB), 0);
+}
+
+/// Returns a healthy leader that captures a file whose disk has a mebibyte left.
+fn with_application(shares_disk: bool) -> (LiveStatus, DatabaseStats) {
+    let low = FileSizes { disk_free_bytes: Some(1 << 20), disk_bytes: Some(GIB), ..FileSizes::default() };
+    let own_disk = if shares_disk { low } else { FileSizes::default() };
+    let application = ApplicationFile {
+        path: "app.db".into(),
+        sizes: FileSizes { bytes: 900, ..low },
+        journal_bytes: 20,
+        shares_disk,
+    };
+    let stats = DatabaseStats {
+        path: "outboxd.db".into(),
+        sizes: FileSizes { bytes: 100, wal_bytes: 300, ..own_disk },
+        application: Some(Box::new(application)),
+        ..DatabaseStats::default()
+    };
+    (LiveStatus::healthy_leader(), stats)
+}
+
+#[test]
+fn disk_of_the_application_has_problems_of_its_own() {
+    let (mut live, stats) = with_application(false);
+    live.database.application_disk_full_at = Some(180_000);
+    let troubles = Status::running(&live, &stats, Vec::new(), 0).troubles;
+    let headlines = Vec::from_iter(troubles.iter().map(|trouble| trouble.text.as_str()));
+    assert_eq!(headlines, ["The application's disk is nearly full", "The application's disk will be full in 3m"]);
+    for trouble in &troubles {
+        assert!(trouble.detail.ends_with("It holds app.db (900 B), app.db-journal (20 B)."), "{trouble:?}");
+    }
+}
+
+#[test]
+fn shared_disk_is_one_problem_that_names_all_files() {
+    let (live, stats) = with_application(true);
+    let troubles = Status::running(&live, &stats, Vec::new(), 0).troubles;
+    let files = "app.db (900 B), outboxd.db-wal (300 B), outboxd.db (100 B), app.db-journal (20 B)";
+    assert!(matches!(&troubles[..], [only] if only.detail.contains(files)), "{troubles:?}");
 }
 
 #[test]

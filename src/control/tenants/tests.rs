@@ -106,7 +106,7 @@ fn status_stays_small_however_many_tenants_fail() {
     assert!(serde_json::to_string(&status).unwrap().len() < 10_000);
     let problem = &status.troubles[0];
     assert_eq!((problem.level, problem.items.last().unwrap().as_str()), (ProblemLevel::Warn, "and 9995 more"));
-    assert!(size_of::<Entry>() + size_of::<Reading>() + size_of::<WebhookCounts>() < 800);
+    assert!(size_of::<Entry>() + size_of::<Reading>() + size_of::<WebhookCounts>() < 808);
 }
 
 #[test]

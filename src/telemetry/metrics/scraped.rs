@@ -12,7 +12,7 @@ use crate::telemetry::logging;
 use crate::telemetry::metrics::{FloatGauge, LabelFamily, register_metric};
 use crate::telemetry::shared_status::{DaemonState, LastReload, LiveStatus, RelayRole, TenantCounts};
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::maintenance::statistics::{ApplicationFile, DatabaseStats};
 
 /// Rows of metric name, help text and a function that reads the value.
 type MetricTable<F> = &'static [(&'static str, &'static str, F)];
@@ -66,6 +66,11 @@ const DAEMON_GAUGES: MetricTable<fn(&LiveStatus, Millis) -> f64> = &[
         |live, now| live.database.disk_full_in(now).unwrap_or(f64::INFINITY),
     ),
     (
+        "application_disk_full_in_seconds",
+        "Estimated time until the disk of an externally captured file is full, +Inf unless it is another disk and fills up",
+        |live, now| live.database.application_disk_full_in(now).unwrap_or(f64::INFINITY),
+    ),
+    (
         "database_locked_since_timestamp_seconds",
         "When another process acquired the write lock, 0 if none holds it",
         |live, _| live.database.locked_since.map_or(0.0, seconds),
@@ -112,6 +117,18 @@ const DATABASE_GAUGES: MetricTable<fn(&DatabaseStats) -> f64> = &[
         bytes_or_nan(stats.sizes.disk_free_bytes)
     }),
     ("disk_bytes", "Size of the file system that holds the database", |stats| bytes_or_nan(stats.sizes.disk_bytes)),
+    ("application_db_bytes", "Size of an externally captured file, 0 without one", |stats| {
+        stats.application.as_ref().map_or(0.0, |file| file.sizes.bytes as f64)
+    }),
+    ("application_journal_bytes", "Size of that file's write-ahead log or rollback journal", |stats| {
+        stats.application.as_ref().map_or(0.0, |file| (file.sizes.wal_bytes + file.journal_bytes) as f64)
+    }),
+    ("application_disk_free_bytes", "Free space on that file's file system, NaN unless it is another one", |stats| {
+        bytes_or_nan(on_other_disk(stats).and_then(|file| file.sizes.disk_free_bytes))
+    }),
+    ("application_disk_bytes", "Size of that file's file system, NaN unless it is another one", |stats| {
+        bytes_or_nan(on_other_disk(stats).and_then(|file| file.sizes.disk_bytes))
+    }),
 ];
 
 /// Counters that mirror totals kept elsewhere since the daemon started.
@@ -121,6 +138,11 @@ const TOTALS: MetricTable<fn(&LiveStatus) -> u64> = &[
         logging::dropped_lines()
     }),
 ];
+
+/// Returns the application's file unless the gauges of the database's disk cover it, so that an alert fires only once.
+fn on_other_disk(stats: &DatabaseStats) -> Option<&ApplicationFile> {
+    stats.application.as_deref().filter(|file| !file.shares_disk)
+}
 
 fn tenants(live: &LiveStatus) -> TenantCounts {
     live.database.tenants.as_ref().map(|tenants| tenants.counts).unwrap_or_default()

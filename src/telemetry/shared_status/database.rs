@@ -253,6 +253,8 @@ pub struct LiveDatabaseStatus {
     pub locked_since: Option<Millis>,
     /// When the disk will be full at the growth rate of the last hour, if it is filling up.
     pub disk_full_at: Option<Millis>,
+    /// The same for the application's file of an external capture, if that is on another disk.
+    pub application_disk_full_at: Option<Millis>,
     pub last_error: Option<String>,
     /// Present if this status covers the files of all tenants.
     pub tenants: Option<LiveTenants>,
@@ -296,8 +298,17 @@ impl LiveDatabaseStatus {
 
     /// Returns the estimated seconds until the disk is full, or `None` if it is not filling up.
     pub fn disk_full_in(&self, now: Millis) -> Option<f64> {
-        self.disk_full_at.map(|at| (at - now).max(0) as f64 / 1000.0)
+        self.disk_full_at.map(|at| seconds_until(at, now))
     }
+
+    /// Like [`Self::disk_full_in`], for the application's disk if that is another one.
+    pub fn application_disk_full_in(&self, now: Millis) -> Option<f64> {
+        self.application_disk_full_at.map(|at| seconds_until(at, now))
+    }
+}
+
+fn seconds_until(at: Millis, now: Millis) -> f64 {
+    (at - now).max(0) as f64 / 1000.0
 }
 
 /// A handle to the live status and the heartbeats of one database. Cheap to clone.

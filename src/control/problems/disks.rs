@@ -1,0 +1,41 @@
+//! The text of the problems of a disk, which names the database files on it.
+
+use super::description::Description;
+use crate::telemetry::humanize::{bytes, duration, file_sizes};
+use outboxd_core::maintenance::statistics::Disk;
+
+pub(super) fn describe_low(disk: Disk<'_>, free: u64) -> Description {
+    let free = bytes(free);
+    let (found, fix) = match disk {
+        Disk::Outbox { .. } => (format!("only {free} is free"), "free up space, or shorten retention.published"),
+        Disk::Application(_) => (format!("only {free} is free on the application's disk"), "free up space"),
+    };
+    let detail = format!("Only {free} is free. A full disk also stops the application.");
+    describe(disk, "is nearly full", detail, found, fix)
+}
+
+pub(super) fn describe_filling(disk: Disk<'_>, seconds: f64) -> Description {
+    let state = format!("will be full in {}", duration(seconds));
+    let subject = match disk {
+        Disk::Outbox { .. } => "it",
+        Disk::Application(_) => "the application's disk",
+    };
+    let detail = "This estimate assumes the current rate of growth.".into();
+    let found = format!("{subject} {state} at the current rate of growth");
+    let fix = "free up space, and find out what is writing to the disk with `du -x --max-depth=2 /`";
+    describe(disk, &state, detail, found, fix)
+}
+
+/// Adds the files to the `detail` for `status` and to what `doctor` has `found`.
+fn describe(disk: Disk<'_>, state: &str, mut detail: String, mut found: String, fix: &str) -> Description {
+    let files = file_sizes(&disk.files());
+    if !files.is_empty() {
+        detail += &format!(" It holds {files}.");
+        found += &format!("; it holds {files}");
+    }
+    let headline = match disk {
+        Disk::Outbox { .. } => format!("The disk {state}"),
+        Disk::Application(_) => format!("The application's disk {state}"),
+    };
+    Description::new(headline, detail).in_doctor(found, fix)
+}
