@@ -1,5 +1,6 @@
 //! Tests of `outboxd doctor`. Each test causes a problem and asserts on the finding that reports it.
 
+mod application_file;
 mod problems;
 mod streams;
 

@@ -21,6 +21,8 @@ pub struct Framework {
     /// Pairs of table and column, all of which exist in this framework's databases.
     signature: &'static [(&'static str, &'static str)],
     pub settings: &'static str,
+    /// How to keep connections open between requests.
+    pub keep_open: &'static str,
 }
 
 impl Framework {
@@ -38,16 +40,20 @@ impl fmt::Display for Framework {
 
 const LARAVEL: &str = "Laravel";
 
+const KEEP_OPEN: &str = "use a connection pool, or in PHP set PDO::ATTR_PERSISTENT => true";
+
 const KNOWN: &[Framework] = &[
     Framework {
         name: "Django",
         signature: &[("django_migrations", "app")],
         settings: r#"in settings.py (Django 5.1 or later): DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 30}; under WSGI also DATABASES["default"]["CONN_MAX_AGE"] = None, because capture triggers make new connections slower"#,
+        keep_open: r#"in settings.py, set DATABASES["default"]["CONN_MAX_AGE"] = None (under WSGI)"#,
     },
     Framework {
         name: "Rails",
         signature: &[("ar_internal_metadata", "key")],
         settings: "in config/database.yml: `timeout: 30000`, and before Rails 8 also `default_transaction_mode: immediate`",
+        keep_open: "in config/database.yml, set `idle_timeout: 0`",
     },
     Framework {
         name: LARAVEL,
@@ -57,6 +63,7 @@ const KNOWN: &[Framework] = &[
             [PDO::ATTR_PERSISTENT => true], because their triggers make new connections slower; warning: before \
             Laravel 12, `migrate:fresh` and `db:wipe` empty the file, which corrupts a WAL database that another process \
             has open, so stop the daemon first and run `outboxd db init` afterwards",
+        keep_open: "in config/database.php, set 'options' => [PDO::ATTR_PERSISTENT => true]",
     },
     Framework {
         name: "Prisma",
@@ -64,18 +71,21 @@ const KNOWN: &[Framework] = &[
         settings: "new PrismaBetterSqlite3({ url, timeout: 30000 }); the driver adapters cannot use BEGIN IMMEDIATE, so \
             start each $transaction with a write, or retry it; migrations lock the whole file, so run them as \
             `outboxd maintenance -- npx prisma migrate deploy`",
+        keep_open: "share one PrismaClient between requests",
     },
     Framework {
         name: "Drizzle",
         signature: &[("__drizzle_migrations", "hash")],
         settings: "db.transaction(work, { behavior: \"immediate\" }) for each transaction that writes, and \
             db.run(\"PRAGMA busy_timeout = 30000\") after connecting",
+        keep_open: "share one drizzle() client between requests",
     },
     Framework {
         name: "SQLAlchemy",
         signature: &[("alembic_version", "version_num")],
         settings: "create_engine(url, connect_args={\"timeout\": 30}); if a \"begin\" event listener executes BEGIN, make \
             it BEGIN IMMEDIATE; do not set the driver's autocommit to False, which implies a plain BEGIN",
+        keep_open: "share one engine with poolclass=QueuePool; before version 2.0 the default is NullPool",
     },
     Framework {
         name: "Gitea",
@@ -83,12 +93,14 @@ const KNOWN: &[Framework] = &[
         settings: "under [database] in app.ini: SQLITE_TIMEOUT = 30000 and SQLITE_JOURNAL_MODE = WAL; Gitea already uses \
             BEGIN IMMEDIATE, but also SQLite's shared cache, so concurrent requests can still fail with \"database is \
             locked\" and must be retried",
+        keep_open: "under [database] in app.ini, raise MAX_IDLE_CONNS",
     },
     Framework {
         name: "PocketBase",
         signature: &[("_collections", "listRule"), ("_params", "value")],
         settings: "it already uses WAL mode and a busy timeout of 10 s; the stock executable has no setting for BEGIN \
             IMMEDIATE; in a Go build, add _txlock=immediate to the connection string in Config.DBConnect",
+        keep_open: KEEP_OPEN,
     },
 ];
 
@@ -97,6 +109,7 @@ const GENERAL: Framework = Framework {
     signature: &[],
     settings: "begin each transaction that writes with BEGIN IMMEDIATE, set PRAGMA busy_timeout = 30000 on each connection, \
         and set no journal_mode other than WAL",
+    keep_open: KEEP_OPEN,
 };
 
 /// Returns the frameworks that have left tables in the database or whose project contains it, or general advice if none is recognized.

@@ -7,7 +7,9 @@
 //! descriptor of them would drop SQLite's POSIX locks.
 
 mod application;
+mod application_file;
 mod captures;
+mod connection_cost;
 mod daemon;
 mod database;
 mod nats;
@@ -104,6 +106,8 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     let (database_findings, diagnostics) = database::check(context, &neighbours);
     found.extend(database_findings);
     found.extend(captures::check(context.database()));
+    found.extend(diagnostics.iter().flat_map(|diagnostics| &diagnostics.application).flat_map(application_file::check));
+    found.extend(connection_cost::check(context.database()));
     let alone = diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables);
     found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));
     let running = daemon::status(&daemon);

@@ -1,0 +1,89 @@
+//! Checks the application's file of an external capture: its journal mode, its integrity and its disk.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::database::{DISK, disk_level};
+use crate::telemetry::humanize::{abridged, bytes, duration, file_sizes};
+use outboxd_core::capture::external::inspection::{Integrity, Journal};
+use outboxd_core::capture::external::report;
+use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_core::maintenance::statistics::{ApplicationFile, Disk};
+use outboxd_core::sqlite::connection::{self, Access};
+use outboxd_core::sqlite::error::StoreError;
+
+const INTEGRITY: &str = "application integrity";
+
+pub(super) fn check(file: &ApplicationFile) -> Vec<Finding> {
+    // The check of the change log reports a file that cannot be read.
+    let mut found = check_contents(Path::new(&file.path)).unwrap_or_default();
+    if !file.shares_disk {
+        found.extend(check_disk(file));
+    }
+    found
+}
+
+fn check_contents(path: &Path) -> Result<Vec<Finding>, StoreError> {
+    let conn = report::open_application(path, Access::Read)?;
+    let journal = Journal::read(&conn)?;
+    let integrity = match Integrity::check(&conn, journal.time_limit()) {
+        Ok(integrity) => describe_integrity(path, integrity, journal.time_limit()),
+        Err(error) => Finding::warn(INTEGRITY, report::describe_failure(&error, path), "run doctor again"),
+    };
+    Ok(vec![describe_journal(journal), integrity])
+}
+
+fn describe_journal(journal: Journal) -> Finding {
+    let detail = match journal {
+        Journal::Wal => "wal",
+        Journal::Rollback => {
+            "rollback journal: a reader blocks a commit, so the application needs a busy timeout; its owner can switch \
+             to WAL for lower latency"
+        }
+    };
+    Finding::ok("application journal", detail)
+}
+
+fn describe_integrity(path: &Path, integrity: Integrity, time_limit: Duration) -> Finding {
+    let path = path.display();
+    let cut_short = |what: &str| {
+        let limit = duration(time_limit.as_secs_f64());
+        format!("{what} within {limit}; to check all of {path}, run PRAGMA integrity_check on a backup")
+    };
+    match integrity {
+        Integrity::Intact { unchecked } if unchecked.is_empty() => Finding::ok(INTEGRITY, ""),
+        Integrity::Intact { unchecked } => Finding::ok(INTEGRITY, format!("not checked: {}", unchecked.join("; "))),
+        Integrity::Unchecked => Finding::ok(INTEGRITY, cut_short("not finished")),
+        Integrity::IndexesUnchecked => {
+            Finding::ok(INTEGRITY, cut_short("the pages are intact, but the check of the indexes was not finished"))
+        }
+        Integrity::Damaged(problems) => Finding::fail(
+            INTEGRITY,
+            format!("{path} is damaged: {}", summary(&problems)),
+            "stop the application and the daemon, move the file away with its -wal, -shm or -journal, and restore a backup",
+        ),
+        Integrity::IndexesDiffer(problems) => Finding::warn(
+            INTEGRITY,
+            format!("indexes of {path} differ from their tables: {}", summary(&problems)),
+            "run PRAGMA integrity_check in the application, with its collations and functions; if it agrees, run \
+             REINDEX there or restore a backup",
+        ),
+    }
+}
+
+/// SQLite reports all damaged pages as one problem with many lines, under a heading.
+fn summary(problems: &[String]) -> String {
+    let lines = problems.iter().flat_map(|problem| problem.lines());
+    abridged(&Vec::from_iter(lines.filter(|line| !line.starts_with("***"))))
+}
+
+fn check_disk(file: &ApplicationFile) -> Option<Finding> {
+    let free = bytes(file.sizes.disk_free_bytes?);
+    let files = file_sizes(&Disk::Application(file).files());
+    let detail = format!("{free} free on the application's disk, which holds {files}");
+    let fix = format!("free up space on the disk of {}", connection::parent_dir(Path::new(&file.path)).display());
+    Some(match disk_level(file.sizes) {
+        Level::Ok => Finding::ok(DISK, detail),
+        level => Finding { check: DISK, level, detail, fix },
+    })
+}
