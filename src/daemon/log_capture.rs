@@ -13,16 +13,17 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::config::{Config, Watch};
+use crate::config::{Checkpoint, Config, Watch};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::limits;
-use crate::platform::FileNotifier;
+use crate::platform::{FileNotifier, OpenWatcher};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::report;
 use outboxd_core::log_reader::{LogReader, Next, ReaderSettings};
+use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
@@ -76,6 +77,9 @@ impl LogCapture {
             }
             return Ok(None);
         };
+        if config.database.checkpoint == Checkpoint::Off {
+            connection::disable_checkpoints(&settings.application);
+        }
         let notifier = match config.database.watch {
             Watch::Poll => None,
             Watch::Auto => FileNotifier::new(&settings.application)
@@ -84,6 +88,8 @@ impl LogCapture {
                 )
                 .unwrap_or_default(),
         };
+        // Without it, a prune is merely less considerate.
+        let opens = notifier.as_ref().and_then(|_| OpenWatcher::new(&settings.application).ok());
         let (settings, (started, mut is_started), stop) =
             (watch::Sender::new(settings), watch::channel(false), CancellationToken::new());
         let mut worker = Worker {
@@ -95,6 +101,7 @@ impl LogCapture {
             started,
             stop: stop.clone(),
             notifier,
+            opens,
             reader: None,
             failing_since: None,
             problem: String::new(),
@@ -127,6 +134,7 @@ struct Worker {
     is_leader: watch::Receiver<bool>,
     stop: CancellationToken,
     notifier: Option<FileNotifier>,
+    opens: Option<OpenWatcher>,
     reader: Option<LogReader>,
     heartbeat: Heartbeat,
     failing_since: Option<Instant>,
@@ -184,7 +192,7 @@ impl Worker {
     }
 
     fn step(&mut self, is_written: bool) -> Result<Next, StoreError> {
-        let Self { context, runtime, settings, stop, reader, heartbeat, .. } = self;
+        let Self { context, runtime, settings, stop, reader, heartbeat, opens, .. } = self;
         let reader = match reader {
             Some(reader) => reader,
             None => reader.insert(LogReader::open(settings.borrow_and_update().clone())?),
@@ -200,7 +208,12 @@ impl Worker {
             heartbeat.expect_within(STEP_TIMEOUT);
             written.unwrap_or_else(|| Err(StoreError::Crashed("the daemon is stopping".into())))
         };
+        if let Some(is_held_open) = opens.as_ref().and_then(OpenWatcher::take_state) {
+            reader.set_held_open(is_held_open);
+        }
         let next = reader.step(&mut write, is_written, Instant::now(), context.clock.now());
+        // The reader's own use of the file does not count.
+        opens.iter().for_each(OpenWatcher::reset);
         let path = settings.borrow().application.clone();
         notices::log(reader.take_notices(), &path);
         next

@@ -124,6 +124,24 @@ impl FileNotifier {
 
 /// Has no values, for the same reason as [`WalNotifier`].
 #[derive(Debug)]
+pub(crate) enum OpenWatcher {}
+
+impl OpenWatcher {
+    pub(crate) fn new(_: &Path) -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub(crate) fn reset(&self) {
+        match *self {}
+    }
+
+    pub(crate) fn take_state(&self) -> Option<bool> {
+        match *self {}
+    }
+}
+
+/// Has no values, for the same reason as [`WalNotifier`].
+#[derive(Debug)]
 pub(crate) enum DirectoryNotifier {}
 
 impl DirectoryNotifier {

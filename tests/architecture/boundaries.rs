@@ -17,6 +17,7 @@ const PURE: &[&str] = &[
     "core/src/inbox/raw_headers.rs",
     "core/src/jetstream",
     "core/src/leader",
+    "core/src/log_reader/activity.rs",
     "core/src/log_reader/schedule.rs",
     "core/src/publisher",
     "core/src/rate_limiter.rs",

@@ -10,10 +10,10 @@
 //! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
 //! | `compare` | Find the rows that differ from their hashes |
 //! | `job` | The transactions on outboxd's file |
-//! | `erase` | Find and prune the log rows of aggregates that are erased |
+//! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
 //! | `restored` | Make a restored outbox send the rows that have had later events |
 //! | `report` | What commands show, and what they request |
-//! | `inspection` | The journal mode and the integrity of the application's file, for `doctor` |
+//! | `inspection` | The integrity of the application's file, for `doctor` |
 //!
 //! [`log_reader`](crate::log_reader) decides when each of these runs.
 //!
@@ -21,10 +21,12 @@
 //!
 //! - L1: Events, hashes and the position commit together, and only on the revision that they were derived from.
 //! - L2: What a batch has read is on disk in the application's file before the batch commits.
-//! - L3: The log is pruned only up to a position that is on disk, and only at the end of a transaction.
+//! - L3: The log is pruned only up to a position that is on disk, and never inside a statement that is partly
+//!   unread.
 //! - L4: Before triggers or the log are replaced, the comparison that makes up for the gap is on disk.
 //! - L5: A comparison sees the table in the same snapshot as the end of the log.
 //! - L6: A column that is not published is not logged.
+//! - L7: The application's file keeps its journal mode.
 
 pub(crate) mod changes;
 pub(crate) mod compare;
@@ -36,6 +38,7 @@ pub mod job;
 mod layout;
 pub(crate) mod log;
 pub(crate) mod plan;
+pub mod prune;
 pub mod report;
 pub(crate) mod restored;
 mod row;

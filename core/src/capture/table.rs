@@ -113,11 +113,13 @@ pub fn application_tables(conn: &Connection) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// Returns whether a table is one that a replication tool or a variant of SQLite keeps for itself.
+/// Returns whether a table is one that a tool or a variant of SQLite keeps for itself.
 pub fn belongs_to_tool(table: &str) -> bool {
     const PREFIXES: [&str; 7] = ["_litestream_", "_litefs_", "_cf_", "libsql_", "crsql_", "__crsql_", "__marmot__"];
     let table = table.to_ascii_lowercase();
-    PREFIXES.iter().any(|prefix| table.starts_with(prefix)) || table.contains("__crsql_")
+    // sqlite-utils writes it from triggers on every table, ours included, so capturing it would recurse.
+    const ROW_COUNTS: &str = "_counts";
+    PREFIXES.iter().any(|prefix| table.starts_with(prefix)) || table.contains("__crsql_") || table == ROW_COUNTS
 }
 
 pub(crate) fn is_outboxd_table(lowercase_name: &str) -> bool {

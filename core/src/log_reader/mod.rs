@@ -4,9 +4,13 @@
 //! the SQL of [`capture::external`](crate::capture::external). The caller waits between steps, and runs the
 //! transactions on outboxd's file. The reader has no state that it cannot lose.
 
+mod act;
+mod activity;
 mod file;
+mod observe;
 mod owner;
 mod repair;
+mod rest;
 mod schedule;
 mod stability;
 
@@ -17,28 +21,34 @@ use std::time::{Duration, Instant, SystemTime};
 use rusqlite::Connection;
 
 use crate::capture::declared::Declarations;
-use crate::capture::external::changes::{BATCH_ROWS, Changes};
-use crate::capture::external::compare::{CHUNK_ROWS, Chunk, Scanner};
+use crate::capture::external::changes::BATCH_ROWS;
+use crate::capture::external::compare::{CHUNK_ROWS, Scanner};
 use crate::capture::external::install::Schema;
 use crate::capture::external::job::{Job, Work};
-use crate::capture::external::log::{self, Continuity};
-use crate::capture::external::store::{Cursor, Record, Source, State};
+use crate::capture::external::store::{Cursor, Source, State};
 use crate::capture::external::{Notice, report};
 use crate::event::Millis;
 use crate::maintenance::direct;
-use crate::schema;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::connection::sidecar;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::journal::{self, Journal};
 use crate::tenants::stamp::FileStamp;
-use file::ApplicationFile;
-use schedule::{Action, LogRange, Observation, PlanState, Schedule};
+use activity::Activity;
+use file::{ApplicationFile, Placement, Probe};
+use observe::ReadBytes;
+use rest::Rest;
+use schedule::{Action, Schedule};
 use stability::Stability;
-
-/// The longest time between two steps. Each notices a write that was not reported, and a requested backfill.
-const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// How soon a file is read again if a write could have left its timestamps unchanged.
 const RECHECK: Duration = Duration::from_millis(50);
+
+/// The interval at which a file in rollback mode is checked for a pause in its writes.
+const QUIET_POLL: Duration = Duration::from_millis(20);
+
+/// How long a file and its hot journal must be unchanged before it is rolled back. Until then, somebody may be restoring
+/// the two.
+const HOT_JOURNAL_QUIET: Duration = Duration::from_secs(5);
 
 /// Runs a job in a transaction on outboxd's file.
 pub type WriteFn<'a> = &'a mut dyn FnMut(Job) -> Result<Vec<Notice>>;
@@ -77,14 +87,6 @@ pub enum Next {
     Change(Duration),
 }
 
-/// The application's file is closed, and nothing is due.
-#[derive(Clone, Copy, Debug)]
-struct Rest {
-    until: Option<Instant>,
-    /// The state for which that was decided.
-    cursor: Cursor,
-}
-
 /// Reads one application's file.
 #[derive(Debug)]
 pub struct LogReader {
@@ -94,9 +96,17 @@ pub struct LogReader {
     state: Option<State>,
     file: Option<ApplicationFile>,
     schedule: Schedule,
-    /// The file's stamp before it was last opened, and whether every later write changes it.
-    stamp: Option<(FileStamp, bool)>,
+    /// The file's stamp at the last step.
+    stamp: Option<FileStamp>,
+    /// Its journal mode at the last snapshot.
+    journal: Option<Journal>,
+    /// The stamp of its hot journal, while it has one.
+    hot_journal: Option<FileStamp>,
+    activity: Activity,
+    /// See [`Self::set_held_open`].
+    is_held_open: bool,
     rest: Option<Rest>,
+    read_bytes: Option<ReadBytes>,
     /// The schema in the open file.
     schema: Option<Schema>,
     stability: Stability,
@@ -128,7 +138,12 @@ impl LogReader {
             file: None,
             schedule: Schedule::default(),
             stamp: None,
+            journal: None,
+            hot_journal: None,
+            activity: Activity::default(),
+            is_held_open: false,
             rest: None,
+            read_bytes: None,
             schema: None,
             stability: Stability::default(),
             scanner: None,
@@ -143,6 +158,12 @@ impl LogReader {
     pub fn reconfigure(&mut self, settings: ReaderSettings) {
         self.settings = settings;
         self.rest = None;
+    }
+
+    /// Records whether another program has opened the file since it was last written, and has not closed it. That may be
+    /// a backup which takes no lock, so a write that can wait does.
+    pub fn set_held_open(&mut self, is_held_open: bool) {
+        self.is_held_open = is_held_open;
     }
 
     /// Returns the number of rows of the log that were unread at the last step.
@@ -180,6 +201,8 @@ impl LogReader {
             Ok(next) => Ok(next),
             // Another transaction came first, so the next step starts from its result.
             Err(StoreError::Conflict(_)) => Ok(Next::After(Duration::from_millis(1))),
+            // Another connection would have to parse the schema under its lock.
+            Err(error @ StoreError::Busy(_)) if self.journal == Some(Journal::Rollback) => Err(error),
             Err(error) => {
                 self.close(error.is_corruption());
                 self.rest = None;
@@ -211,58 +234,138 @@ impl LogReader {
         now: Instant,
         clock: Millis,
     ) -> Result<Next> {
-        if !is_written && let Some(wait) = self.remaining_rest(state, now) {
+        let read_at = SystemTime::now();
+        let is_written = self.read_stamp() || is_written;
+        if is_written {
+            self.activity.record_change(now);
+            self.rest = None;
+        }
+        if let Some(wait) = self.rest.as_mut().and_then(|rest| rest.remaining(state.cursor, now)) {
             return Ok(Next::Change(wait));
         }
         self.rest = None;
-        if self.file.as_ref().is_some_and(|file| !file.is_in_place()) {
-            self.close(false);
+        if let Some(delay) = self.delay_for_commits(now) {
+            return Ok(Next::After(delay.min(QUIET_POLL)));
+        }
+        match self.file.as_mut().map(|file| file.check_placement(self.stamp)) {
+            None | Some(Placement::Unchanged) => {}
+            Some(Placement::Replaced) => self.close(false),
+            Some(Placement::LostSidecar) => return Ok(self.close_and_rest(Some(now), state.cursor)),
         }
         // Errors of outboxd's own file must not be taken for those of the application's.
         let mut own_error = None;
         let mut write = |job| write(job).inspect_err(|error| own_error = Some(error.clone()));
-        let result = self.take_file().and_then(|mut file| {
-            let result = self.act(&mut file, state, &mut write, now, clock);
+        let result = self.take_file().and_then(|file| {
+            let result = self.act(&file, state, &mut write, now, clock);
             self.file = Some(file);
             result
         });
         let action = match (result, own_error) {
             (Ok(action), None) => action,
             (_, Some(error)) => return Err(error),
+            (Err(error), None) if journal::is_hot_journal(&error) => return self.recover(now),
             (Err(error), None) => {
-                self.close(error.is_corruption());
+                if error.is_corruption() {
+                    self.close(true);
+                }
                 return Err(report::explain(error, &self.settings.application));
             }
         };
-        Ok(match action {
-            Action::Repair { .. } | Action::Read { .. } | Action::Prune(_) => Next::Now,
-            Action::Poll(pause) => Next::After(pause),
-            Action::Wait(timeout) => Next::Change(timeout),
-            Action::Close(due) => {
-                self.close(false);
-                let recheck = self.stamp.is_none_or(|(_, is_settled)| !is_settled).then_some(now + RECHECK);
-                self.rest = Some(Rest { until: due.into_iter().chain(recheck).min(), cursor: state.cursor });
-                Next::Now
-            }
-        })
+        self.hot_journal = None;
+        let is_settled = self.stamp.is_some_and(|stamp| stamp.is_settled(read_at));
+        let recheck_at = if is_settled { None } else { Some(now + RECHECK) };
+        Ok(self.next_after(action, recheck_at, state.cursor, now))
     }
 
-    /// Returns how long the file can stay closed, if neither file has changed and nothing is due.
-    fn remaining_rest(&self, state: &State, now: Instant) -> Option<Duration> {
-        let Rest { until, cursor } = self.rest?;
-        let is_unchanged =
-            cursor == state.cursor && FileStamp::read(&self.settings.application) == self.stamp.map(|(stamp, _)| stamp);
-        let remaining = until.map_or(MAX_WAIT, |until| MAX_WAIT.min(until.saturating_duration_since(now)));
-        (is_unchanged && !remaining.is_zero()).then_some(remaining)
+    /// Reads the file's stamp, and returns whether it shows a write since the last step.
+    fn read_stamp(&mut self) -> bool {
+        let current = FileStamp::read(&self.settings.application);
+        let previous = std::mem::replace(&mut self.stamp, current);
+        match (current, previous) {
+            (Some(current), Some(previous)) => current.has_writes_since(&previous),
+            (None, Some(_)) => true,
+            // No rest has begun without a stamp, and a file that is new to the reader is captured at once.
+            (_, None) => false,
+        }
+    }
+
+    /// Returns how long the next snapshot has to wait, because it would be likely to block a commit.
+    fn delay_for_commits(&mut self, now: Instant) -> Option<Duration> {
+        let probe = match &self.file {
+            Some(file) if file.journal() == Journal::Wal => return None,
+            Some(file) => file.probe(),
+            None => Probe::read(&self.settings.application)?,
+        };
+        if probe.journal == Journal::Wal {
+            return None;
+        }
+        if probe.is_reserved {
+            self.activity.record_change(now);
+        }
+        self.activity.delay(now)
+    }
+
+    /// Returns when the step after `action` is due. `recheck_at` is set if the stamp may miss the next write.
+    fn next_after(&mut self, action: Action, recheck_at: Option<Instant>, cursor: Cursor, now: Instant) -> Next {
+        let earliest = |due: Option<Instant>| due.into_iter().chain(recheck_at).min();
+        let is_rollback = self.journal == Some(Journal::Rollback);
+        match action {
+            Action::Repair { .. } | Action::Read { .. } | Action::Prune { .. } | Action::Checkpoint => Next::Now,
+            // Each snapshot can block a commit, so none is taken without a reason.
+            Action::Poll(_) if is_rollback => {
+                self.activity.record_change(now);
+                Next::After(QUIET_POLL)
+            }
+            Action::Wait(timeout) if is_rollback => {
+                self.rest = Some(Rest::new(self.settings.application.clone(), earliest(Some(now + timeout)), cursor));
+                Next::Now
+            }
+            Action::Poll(pause) => Next::After(pause),
+            Action::Wait(timeout) => Next::Change(timeout),
+            Action::Close(due) => self.close_and_rest(earliest(due), cursor),
+        }
+    }
+
+    fn close_and_rest(&mut self, until: Option<Instant>, cursor: Cursor) -> Next {
+        self.rest = self.file.as_ref().map(|file| {
+            let rest = Rest::new(file.path().into(), until, cursor);
+            match file.journal() {
+                Journal::Wal => rest.with_wal(file.probe().is_shared && file.needs_checkpoint()),
+                Journal::Rollback => rest,
+            }
+        });
+        self.close(false);
+        Next::Now
+    }
+
+    /// Rolls back a hot journal once it has been left alone. The application may not start again for a long time.
+    fn recover(&mut self, now: Instant) -> Result<Next> {
+        self.close(false);
+        let path = &self.settings.application;
+        let canonical = path.canonicalize().unwrap_or_else(|_| path.clone());
+        let stamp = FileStamp::read(&sidecar(&canonical, "-journal")).map(FileStamp::without_ctime);
+        if std::mem::replace(&mut self.hot_journal, stamp) != stamp {
+            self.activity.record_change(now);
+        }
+        let due_at = self.activity.changed_at(now) + HOT_JOURNAL_QUIET;
+        if now < due_at {
+            return Ok(Next::Change(due_at - now));
+        }
+        ApplicationFile::roll_back_hot_journal(path).map_err(|error| report::explain(error, path))?;
+        self.notices.push(Notice::RolledBack);
+        Ok(Next::Now)
     }
 
     fn take_file(&mut self) -> Result<ApplicationFile> {
-        if let Some(file) = self.file.take() {
-            return Ok(file);
+        let file = match self.file.take() {
+            Some(file) => file,
+            None => ApplicationFile::open(&self.settings.application)?,
+        };
+        let previous = self.journal.replace(file.journal());
+        if self.journal == Some(Journal::Rollback) && previous != self.journal {
+            self.notices.push(Notice::RollbackJournal);
         }
-        let read_at = SystemTime::now();
-        self.stamp = FileStamp::read(&self.settings.application).map(|stamp| (stamp, stamp.is_settled(read_at)));
-        ApplicationFile::open(&self.settings.application)
+        Ok(file)
     }
 
     /// Closes the application's file, which the next step opens again if it has to.
@@ -271,128 +374,6 @@ impl LogReader {
         self.scanner = None;
         if let Some(file) = self.file.take() {
             file.close(is_damaged);
-        }
-    }
-
-    fn act(
-        &mut self,
-        file: &mut ApplicationFile,
-        state: &State,
-        write: WriteFn<'_>,
-        now: Instant,
-        clock: Millis,
-    ) -> Result<Action> {
-        let is_writing = file.is_writing();
-        let snapshot = file.snapshot()?;
-        let (seen, compared) = self.observe(&snapshot, state, now)?;
-        let action = self.schedule.decide(&Observation { is_writing, is_shared: file.is_shared(), ..seen }, now);
-        let position = state.cursor.position.unwrap_or_default();
-        if let Action::Read { compare } = action {
-            let mut changes = Changes::read(&snapshot, &state.layouts, position, self.settings.batch_rows)?;
-            changes.hidden = state.hidden_by(&self.settings.declarations);
-            let compared = compared.filter(|_| compare && changes.is_complete);
-            let chunk = compared.map(|id| self.read_chunk(&snapshot, state, id, &changes, now)).transpose()?;
-            drop(snapshot);
-            // Even without an event, a position that a power failure takes back would be a gap.
-            let depends_on_snapshot =
-                changes.position != position || chunk.as_ref().is_some_and(|chunk| !chunk.is_empty());
-            if self.settings.barrier && depends_on_snapshot {
-                file.sync()?;
-            }
-            self.notices.extend(write(Job::new(state.cursor, Work::Batch(changes, chunk, clock)))?);
-            return Ok(action);
-        }
-        drop(snapshot);
-        let written = match action {
-            Action::Repair { is_settled } => self.repair(file, state, seen.plan, is_settled, write, now),
-            Action::Prune(seq) => write(Job::new(state.cursor, Work::Sync))
-                .and_then(|_| file.write(false, |tx| log::prune(tx, position, seq))),
-            _ => return Ok(action),
-        };
-        self.after_write(action, written, now)
-    }
-
-    /// Reads the next chunk of the comparison of a capture. `changes` are the rest of the log in the same snapshot.
-    fn read_chunk(
-        &mut self,
-        snapshot: &Connection,
-        state: &State,
-        capture: i64,
-        changes: &Changes,
-        now: Instant,
-    ) -> Result<Chunk> {
-        let record = &state.records[&capture];
-        let scanner = match self.scanner.take() {
-            Some((definition, scanner)) if definition == record.definition => scanner,
-            _ => Scanner::of(snapshot, record)?,
-        };
-        let chunk = scanner.read(snapshot, &self.own, state, capture, changes, self.settings.chunk_rows)?;
-        self.scanner = Some((record.definition, scanner));
-        self.schedule.record_chunk(chunk.examined, now);
-        Ok(chunk)
-    }
-
-    /// Records how an action that writes to the application's file has ended. Reading goes on if it has failed.
-    fn after_write(&mut self, action: Action, written: Result<()>, now: Instant) -> Result<Action> {
-        match written {
-            Ok(()) => self.write_error = None,
-            Err(error) if error.is_fatal() || matches!(error, StoreError::Conflict(_)) => return Err(error),
-            // A long transaction of the application only delays the pruning.
-            Err(StoreError::Busy(_)) if matches!(action, Action::Prune(_)) => self.schedule.postpone_writes(now),
-            Err(error) => {
-                self.schedule.postpone_writes(now);
-                self.write_error = Some(report::explain(error, &self.settings.application));
-                // A connection that was opened read-only stays so.
-                return Ok(Action::Close(Some(now)));
-            }
-        }
-        Ok(action)
-    }
-
-    /// Returns what the snapshot shows, and the capture whose comparison can go on.
-    fn observe(&mut self, conn: &Connection, state: &State, now: Instant) -> Result<(Observation, Option<i64>)> {
-        let version = schema::cookie(conn)?;
-        let continuity = log::continuity(conn, state.cursor.position)?;
-        continuity.marker().map_or(Ok(()), |marker| self.check_owner(marker, &state.source))?;
-        let log = match (&continuity, state.cursor.position) {
-            (&Continuity::Intact { first, last, .. }, Some(position)) => {
-                Some(LogRange { first, position: position.seq, last })
-            }
-            _ => None,
-        };
-        let schema = match self.schema.take() {
-            Some(known) if known.version == version => known,
-            _ => Schema::read(conn)?,
-        };
-        self.stability.observe(&schema, now);
-        let plan = self.plan_state(state, &schema, &continuity);
-        let has_triggers =
-            |record: &Record| record.definition.is_some() && record.definition == schema.definition(&record.table);
-        let compared = state.comparisons.iter().find(|(id, _)| state.records.get(id).is_some_and(has_triggers));
-        let comparison = compared.map(|(_, comparison)| comparison.is_urgent);
-        self.schema = Some(schema);
-        self.unread = log.map_or(0, |log| log.last.abs_diff(log.position));
-        self.is_planned = plan == PlanState::Current;
-        self.has_owned_log |= log.is_some();
-        let commits =
-            conn.fetch_one("PRAGMA data_version", [], |row| row.get(0)).step("read the application's file")?;
-        let seen = Observation { schema: version, commits, plan, log, comparison, is_writing: false, is_shared: false };
-        Ok((seen, compared.map(|(id, _)| *id)))
-    }
-
-    fn plan_state(&self, state: &State, schema: &Schema, continuity: &Continuity) -> PlanState {
-        let is_intact = matches!(continuity, Continuity::Intact { .. });
-        if is_intact && state.cursor.schema == Some(schema.fingerprint) {
-            let is_applied = state.source.declarations == self.settings.declarations
-                && continuity.marker().is_some_and(|marker| !self.has_moved(marker));
-            if is_applied { PlanState::Current } else { PlanState::Redeclared }
-        } else if state.survey.is_none() {
-            // The first capture of an existing file begins at once, so that no early change is taken for an old row.
-            PlanState::Redeclared
-        } else if *continuity == Continuity::Missing && !schema.log_triggers().is_empty() {
-            PlanState::Blocking
-        } else {
-            PlanState::Outdated
         }
     }
 }

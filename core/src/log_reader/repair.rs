@@ -1,9 +1,8 @@
 //! Brings the log and the triggers up to date, in an order that a crash at any point leaves recoverable.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::file::ApplicationFile;
-use super::schedule::PlanState;
 use super::{LogReader, WriteFn, random};
 use crate::capture::external::Notice;
 use crate::capture::external::install::{self, Installation, Schema};
@@ -12,30 +11,22 @@ use crate::capture::external::log::{self, Continuity, Marker, Position};
 use crate::capture::external::plan::{Circumstances, Plan};
 use crate::capture::external::store::{Cursor, State};
 use crate::schema::{self, migration_tools};
-use crate::sqlite::error::{Result, StoreError};
-
-/// The pause between two transactions of an installation. SQLite's busy handler tries again within this time.
-const PAUSE: Duration = Duration::from_millis(25);
+use crate::sqlite::error::Result;
+use crate::sqlite::writes::guest::Urgency;
 
 impl LogReader {
     pub(super) fn repair(
         &mut self,
-        file: &mut ApplicationFile,
+        file: &ApplicationFile,
         state: &State,
-        reason: PlanState,
+        urgency: Urgency,
         is_settled: bool,
         write: WriteFn<'_>,
         now: Instant,
     ) -> Result<()> {
-        let mut plan = self.plan(file, state, is_settled, now)?;
-        match file.convert() {
-            Ok(is_converted) => plan.notices.extend(is_converted.then_some(Notice::Converted)),
-            // An application that insists on another journal mode is still captured.
-            Err(StoreError::Unsuitable { .. }) if state.cursor.position.is_some() => {}
-            Err(error) => return Err(error),
-        }
+        let plan = self.plan(file, state, is_settled, now)?;
         let restarts_log = plan.installation.marker.is_some();
-        self.execute(file, state.cursor, plan, reason == PlanState::Outdated, write)?;
+        self.execute(file, state.cursor, plan, urgency, write)?;
         if restarts_log {
             self.schedule.restart_log();
         }
@@ -82,7 +73,7 @@ impl LogReader {
         file: &ApplicationFile,
         mut cursor: Cursor,
         plan: Plan,
-        may_be_migrating: bool,
+        urgency: Urgency,
         write: WriteFn<'_>,
     ) -> Result<()> {
         let own = &self.own;
@@ -100,7 +91,7 @@ impl LogReader {
         let mut installed = Installed { version: plan.installation.schema, refused: Vec::new() };
         if !plan.installation.is_empty() {
             commit(Work::Revise(Box::new(plan.revision.clone())))?;
-            installed.run(file, &plan.installation, may_be_migrating)?;
+            installed.run(file, &plan.installation, urgency)?;
         }
         let snapshot = file.snapshot()?;
         install::check_version(&snapshot, installed.version)?;
@@ -124,18 +115,19 @@ struct Installed {
 }
 
 impl Installed {
-    fn run(&mut self, file: &ApplicationFile, installation: &Installation, may_be_migrating: bool) -> Result<()> {
-        for part in 0..installation.parts() {
-            if part > 0 {
-                std::thread::sleep(PAUSE);
+    fn run(&mut self, file: &ApplicationFile, installation: &Installation, urgency: Urgency) -> Result<()> {
+        file.with_writer(urgency, |writer| {
+            for part in 0..installation.parts() {
+                let (refused, version) = writer.write(|tx| {
+                    install::check_version(tx, self.version)?;
+                    let refused = installation.run(tx, part)?;
+                    file.ensure_in_place()?;
+                    Ok((refused, schema::cookie(tx)?))
+                })?;
+                self.refused.extend(refused);
+                self.version = version;
             }
-            let (refused, version) = file.write(may_be_migrating, |tx| {
-                install::check_version(tx, self.version)?;
-                Ok((installation.run(tx, part)?, schema::cookie(tx)?))
-            })?;
-            self.refused.extend(refused);
-            self.version = version;
-        }
-        Ok(())
+            Ok(())
+        })
     }
 }

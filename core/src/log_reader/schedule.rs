@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::capture::external::log::PRUNE_BYTES;
+
 /// How long a schema must be unchanged, or a log broken, before it is repaired. The steps of a migration are closer
 /// together than this.
 pub(super) const SETTLE: Duration = Duration::from_secs(2);
@@ -24,7 +26,19 @@ const LINGER: Duration = Duration::from_secs(1);
 /// How long the application must be idle before the log is pruned.
 const IDLE: Duration = Duration::from_secs(3);
 
-/// The most rows that one transaction prunes. A log of twice as many is pruned although the application is busy.
+/// The same in rollback mode, where a prune also blocks readers. It is no round number, so that it does not coincide with
+/// a script that stops the application, sleeps and copies its file.
+const ROLLBACK_IDLE: Duration = Duration::from_secs(13);
+
+/// For how long a program that may be copying an idle file can postpone its pruning.
+const MAX_COPY_TIME: Duration = Duration::from_secs(600);
+
+/// How long the application must be idle before its WAL is emptied, and the longest interval between attempts.
+const CHECKPOINT_IDLE: Duration = Duration::from_secs(1);
+const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The most rows that one transaction prunes. A log of twice as many, or of [`PRUNE_BYTES`], is pruned although the
+/// application is busy.
 const PRUNE_ROWS: i64 = 10_000;
 
 /// The delay after a write to the application's file has failed.
@@ -50,8 +64,21 @@ pub(super) struct Observation {
     pub(super) comparison: Option<bool>,
     /// Another process held the write lock just before the snapshot.
     pub(super) is_writing: bool,
-    /// Another process has the file open.
-    pub(super) is_shared: bool,
+    pub(super) file: FileState,
+    /// When the file was last written, whether or not a captured table was.
+    pub(super) changed_at: Instant,
+    /// A program has opened the file since then, still has it open, and is not known to respect locks.
+    pub(super) may_be_copied: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FileState {
+    /// It is in WAL mode, and no other process has it open.
+    Unused,
+    /// It is in WAL mode, and another process has it open.
+    Shared { needs_checkpoint: bool },
+    /// It is in rollback mode. An idle connection holds no lock there, so it neither shows nor is in the way.
+    Rollback,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,16 +89,18 @@ pub(super) enum PlanState {
     Outdated,
     /// Only the declarations or the paths have changed, so there is no migration to wait for.
     Redeclared,
-    /// The log table is missing, so the application cannot write to captured tables.
+    /// The log table is missing or has another program's triggers, so the application's writes may fail.
     Blocking,
 }
 
-/// Values of `seq`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogRange {
+    /// Values of `seq`.
     pub(super) first: i64,
     pub(super) position: i64,
     pub(super) last: i64,
+    /// The size of the rows up to `position`. Beyond [`PRUNE_BYTES`] it is a lower bound.
+    pub(super) read_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,8 +112,13 @@ pub(super) enum Action {
     Read {
         compare: bool,
     },
-    /// Prunes the log up to this `seq`.
-    Prune(i64),
+    /// Prunes the log up to `seq`. Unless the log `is_long`, that can wait.
+    Prune {
+        seq: i64,
+        is_long: bool,
+    },
+    /// Empties the WAL.
+    Checkpoint,
     /// Looks again after this time, whether or not the file is written.
     Poll(Duration),
     /// Keeps the file open until it is written or closed, or this time has passed.
@@ -165,6 +199,10 @@ pub(super) struct Schedule {
     /// The end of the log, and since when it has been there.
     activity: Option<(i64, Instant)>,
     boundaries: Boundaries,
+    /// The approximate size of the rows up to the boundary that has been read.
+    prunable_bytes: usize,
+    /// When a checkpoint was last attempted.
+    checkpointed_at: Option<Instant>,
     writing_since: Option<Instant>,
     transaction: Option<OpenTransaction>,
     write_at: Option<Instant>,
@@ -177,6 +215,7 @@ impl Schedule {
         let mut timers = Timers { now, earliest: None };
         self.repair(seen, &mut timers)
             .or_else(|| self.read_or_prune(seen, &mut timers))
+            .or_else(|| self.checkpoint(seen, &mut timers))
             .unwrap_or_else(|| self.wait(seen, &timers))
     }
 
@@ -198,10 +237,11 @@ impl Schedule {
     }
 
     fn read_or_prune(&self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
-        let LogRange { first, position, last } = seen.log?;
+        let LogRange { first, position, last, .. } = seen.log?;
         let prunable = self.boundaries.read - first;
-        let prune = Action::Prune(first + prunable.min(PRUNE_ROWS));
-        if prunable >= 2 * PRUNE_ROWS && timers.is_due(self.write_at) {
+        let is_long = prunable >= 2 * PRUNE_ROWS || prunable > 0 && self.prunable_bytes >= PRUNE_BYTES;
+        let prune = Action::Prune { seq: first + prunable.min(PRUNE_ROWS), is_long };
+        if is_long && timers.is_due(self.write_at) {
             return Some(prune);
         }
         let compare = seen.comparison.is_some_and(|is_urgent| is_urgent || timers.is_due(self.compare_at));
@@ -210,8 +250,42 @@ impl Schedule {
         }
         // The application may be between two steps of a migration.
         let may_prune = prunable > 0 && self.unsettled.is_none() && !seen.is_writing;
-        let idle_at = self.activity.map(|(_, since)| since + IDLE);
-        (may_prune && timers.is_due(idle_at.max(self.write_at))).then_some(prune)
+        if may_prune && timers.is_due(Some(self.idle_prune_at(seen, timers.now)).max(self.write_at)) {
+            return Some(prune);
+        }
+        None
+    }
+
+    /// Returns when a short log is pruned, or when that is decided again.
+    fn idle_prune_at(&self, seen: &Observation, now: Instant) -> Instant {
+        let idle_since = self.idle_since(seen, now);
+        let idle = if seen.file == FileState::Rollback { ROLLBACK_IDLE } else { IDLE };
+        let idle_at = idle_since + idle;
+        // A write in the middle of a copy would make that copy corrupt.
+        let waits_for_copy = seen.may_be_copied && now < idle_since + MAX_COPY_TIME;
+        if waits_for_copy { idle_at.max(now + IDLE) } else { idle_at }
+    }
+
+    fn idle_since(&self, seen: &Observation, now: Instant) -> Instant {
+        let logged_at = self.activity.map_or(now, |(_, since)| since);
+        if seen.file == FileState::Rollback { logged_at.max(seen.changed_at) } else { logged_at }
+    }
+
+    /// A file that no other process has open is checkpointed when it is closed.
+    fn checkpoint(&mut self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
+        if seen.file != (FileState::Shared { needs_checkpoint: true }) || seen.is_writing {
+            return None;
+        }
+        let due_at = match self.checkpointed_at {
+            // A reader was in the way. The interval doubles for as long as the file is not written.
+            Some(at) if at > seen.changed_at => at + MAX_CHECKPOINT_INTERVAL.min(at - seen.changed_at),
+            _ => seen.changed_at + CHECKPOINT_IDLE,
+        };
+        if !timers.is_due(Some(due_at)) {
+            return None;
+        }
+        self.checkpointed_at = Some(timers.now);
+        Some(Action::Checkpoint)
     }
 
     fn wait(&self, seen: &Observation, &Timers { now, earliest }: &Timers) -> Action {
@@ -219,12 +293,13 @@ impl Schedule {
             let lasted = now - since;
             return Action::Poll(if lasted < LINGER { (lasted / 2).clamp(POLL[0], POLL[1]) } else { POLL[2] });
         }
+        let may_stay_open = seen.file != FileState::Unused;
         // A transaction writes nothing to the file until it commits or its cache is full.
-        if let Some(unsettled) = self.unsettled.filter(|unsettled| seen.is_shared && now < unsettled.settles_at) {
+        if let Some(unsettled) = self.unsettled.filter(|unsettled| may_stay_open && now < unsettled.settles_at) {
             return Action::Wait((earliest.unwrap_or(unsettled.settles_at) - now).min(LONG_TRANSACTION));
         }
-        let closes_at = self.activity.map_or(now, |(_, since)| since) + LINGER;
-        if seen.is_shared && now < closes_at {
+        let closes_at = self.idle_since(seen, now) + LINGER;
+        if may_stay_open && now < closes_at {
             return Action::Wait(earliest.map_or(closes_at, |earliest| earliest.min(closes_at)) - now);
         }
         Action::Close(earliest)
@@ -240,7 +315,12 @@ impl Schedule {
             Some(open) if open.commits == seen.commits => open,
             previous => OpenTransaction { commits: seen.commits, since: now, follows_another: previous.is_some() },
         });
-        self.boundaries = seen.log.map(|log| self.boundaries.advance(log)).unwrap_or_default();
+        let boundaries = seen.log.map(|log| self.boundaries.advance(log)).unwrap_or_default();
+        let read_bytes = seen.log.map_or(0, |log| log.read_bytes);
+        if boundaries.read != self.boundaries.read || read_bytes < self.prunable_bytes {
+            self.prunable_bytes = read_bytes;
+        }
+        self.boundaries = boundaries;
         let is_current = seen.plan == PlanState::Current && seen.log.is_some();
         self.unsettled = (!is_current).then(|| self.next_unsettled(seen, last, now));
     }
@@ -280,101 +360,4 @@ impl Schedule {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn idle(position: i64, last: i64) -> Observation {
-        let log = Some(LogRange { first: 1, position, last });
-        Observation {
-            schema: 1,
-            commits: 0,
-            plan: PlanState::Current,
-            log,
-            comparison: None,
-            is_writing: false,
-            is_shared: true,
-        }
-    }
-
-    #[test]
-    fn idle_file_is_closed_and_later_pruned() {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
-        assert_eq!(schedule.decide(&idle(1, 9), start), Action::Read { compare: false });
-        assert_eq!(schedule.decide(&idle(9, 9), start), Action::Wait(LINGER));
-        assert_eq!(
-            schedule.decide(&Observation { is_shared: false, ..idle(9, 9) }, start),
-            Action::Close(Some(start + IDLE))
-        );
-        assert_eq!(schedule.decide(&idle(9, 9), start + LINGER), Action::Close(Some(start + IDLE)));
-        assert_eq!(schedule.decide(&idle(9, 9), start + IDLE), Action::Prune(9));
-    }
-
-    #[test]
-    fn long_log_is_pruned_only_up_to_the_end_of_a_transaction_that_was_read() {
-        let (mut schedule, now) = (Schedule::default(), Instant::now());
-        for position in [1, 30_000, 49_999] {
-            assert_eq!(schedule.decide(&idle(position, 50_000 + position), now), Action::Read { compare: false });
-        }
-        assert_eq!(schedule.decide(&idle(50_001, 200_000), now), Action::Prune(1 + PRUNE_ROWS));
-    }
-
-    #[test]
-    fn what_was_known_about_a_longer_log_does_not_apply_after_a_restore() {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
-        assert!(matches!(schedule.decide(&idle(50_000, 50_000), start), Action::Prune(_)));
-        assert_eq!(schedule.decide(&idle(10, 60_000), start), Action::Read { compare: false });
-
-        let outdated = |position, last| Observation { plan: PlanState::Outdated, ..idle(position, last) };
-        assert_eq!(schedule.decide(&outdated(10, 60_000), start), Action::Read { compare: false });
-        assert_eq!(schedule.decide(&outdated(15, 15), start + SETTLE), Action::Repair { is_settled: true });
-    }
-
-    #[test]
-    fn repair_waits_for_the_end_of_a_migration_but_not_forever() {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
-        let mut repairs = Vec::new();
-        for second in 0..12 {
-            let seen = Observation { schema: second.min(7), plan: PlanState::Outdated, ..idle(1, 1) };
-            if let Action::Repair { is_settled } = schedule.decide(&seen, start + Duration::from_secs(second as u64)) {
-                repairs.push((second, is_settled));
-            }
-        }
-        assert_eq!(repairs[..2], [(5, false), (9, true)]);
-    }
-
-    /// Returns the first repair after a schema change, with its time in tenths of a second.
-    fn first_repair(transaction_at: impl Fn(u32) -> Option<i64>) -> Option<(u32, bool)> {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
-        (0..700).find_map(|tenth| {
-            let (is_writing, commits) = (transaction_at(tenth).is_some(), transaction_at(tenth).unwrap_or(-1));
-            let seen = Observation { plan: PlanState::Outdated, is_writing, commits, ..idle(1, 1) };
-            match schedule.decide(&seen, start + tenth * Duration::from_millis(100)) {
-                Action::Repair { is_settled } => Some((tenth, is_settled)),
-                _ => None,
-            }
-        })
-    }
-
-    #[test]
-    fn long_transaction_is_a_step_of_the_migration_and_short_ones_are_not() {
-        assert_eq!(first_repair(|tenth| (tenth < 25).then_some(1)), Some((44, true)));
-        assert_eq!(first_repair(|tenth| (tenth < 120).then_some(1)), Some((139, true)));
-        assert_eq!(first_repair(|tenth| (tenth == 20).then_some(1)), Some((21, true)));
-        assert_eq!(first_repair(|tenth| Some(tenth.into())), Some((20, true)));
-        assert_eq!(first_repair(|tenth| Some((tenth / 7).into())), Some((602, false)));
-    }
-
-    #[test]
-    fn missing_log_and_new_declarations_do_not_wait() {
-        let decide = |seen| Schedule::default().decide(&seen, Instant::now());
-        assert_eq!(
-            decide(Observation { plan: PlanState::Blocking, log: None, ..idle(1, 1) }),
-            Action::Repair { is_settled: false }
-        );
-        assert_eq!(
-            decide(Observation { plan: PlanState::Redeclared, ..idle(1, 1) }),
-            Action::Repair { is_settled: true }
-        );
-        assert_eq!(decide(Observation { plan: PlanState::Redeclared, ..idle(1, 5) }), Action::Read { compare: false });
-    }
-}
+mod tests;

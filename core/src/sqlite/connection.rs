@@ -7,7 +7,7 @@
 //! - Only [`Access::Create`] creates a file.
 //! - Every connection starts with this module's busy handler, mmap disabled and, if it may commit,
 //!   `synchronous=FULL`.
-//! - A connection that [`open`] returns for writing is in WAL mode.
+//! - A connection that [`open`] returns for writing is in WAL mode, unless the file is only captured from outside.
 //! - The application's foreign keys are enforced.
 
 use std::cell::{Cell, RefCell};
@@ -24,6 +24,7 @@ use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 use crate::platform::{self, FileSystem};
 use crate::sqlite::descriptors;
 use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
+use crate::sqlite::journal::Journal;
 use crate::sqlite::permissions;
 use crate::sqlite::values;
 use crate::sqlite::wal;
@@ -137,7 +138,8 @@ const WAL_CAVEATS: &str = "WAL mode is stored in the file. While the daemon runs
     journal_mode fails with \"database is locked\": remove that setting. A transaction over ATTACHed databases is atomic \
     only within each file, so keep the outbox and the application's tables in one file.";
 
-/// Opens the database at `path`, and converts it to WAL mode unless `access` is read-only.
+/// Opens the database at `path`, and converts it to WAL mode unless `access` is read-only or the file is only captured
+/// from outside.
 ///
 /// # Errors
 /// Returns [`StoreError::Unsuitable`] for a file on a network file system, with several hard links, mounted without its
@@ -169,11 +171,21 @@ pub fn wal_conversion_notice(path: &Path) -> Result<Option<String>> {
     }
     let conn = open_without_conversion(path, Access::Read, &ConnectionSettings::default())?;
     let notice = || format!("{} will be converted to WAL mode, which outboxd requires. {WAL_CAVEATS}", path.display());
-    Ok((!is_wal(&conn)?).then(notice))
+    Ok(needs_conversion(&conn)?.then(notice))
 }
 
 /// Like [`open`], but leaves the journal mode unchanged.
 pub fn open_without_conversion(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
+    open_suitable(path, access, || connect(path, access, settings))
+}
+
+/// Opens a database that belongs to another program. Unlike [`open_without_conversion`], this never writes for the sake
+/// of a read-only connection, which therefore fails if the file has a hot journal.
+pub(crate) fn open_as_guest(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
+    open_suitable(path, access, || connect_once(path, access, settings).map_err(|error| error.with_path(path)))
+}
+
+fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<Connection>) -> Result<Connection> {
     let existed = FileIdentity::from_path(path);
     match existed {
         Some(_) => check_suitable(path)?,
@@ -190,7 +202,7 @@ pub fn open_without_conversion(path: &Path, access: Access, settings: &Connectio
             let _ = permissions::create_database_file(path);
         }
     }
-    let conn = connect(path, access, settings)?;
+    let conn = connect()?;
     check_suitable(path)?;
     if existed.is_some() && existed != FileIdentity::from_path(path) {
         return Err(StoreError::Replaced { path: path.into() });
@@ -200,11 +212,7 @@ pub fn open_without_conversion(path: &Path, access: Access, settings: &Connectio
 
 /// Opens and configures a connection, without checking that the file is suitable as a shared database.
 pub(crate) fn connect(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
-    let settings = ConnectionSettings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
-    let connect = |access| {
-        let conn = Connection::open(uri(path, access)).step("open the database")?;
-        configure(&conn, access, &settings).map(|()| conn)
-    };
+    let connect = |access| connect_once(path, access, settings);
     match connect(access) {
         // Another process crashed during a transaction. Recovery needs a writable connection.
         Err(StoreError::ReadOnly(fault)) if access == Access::Read && needs_recovery(&fault) => {
@@ -213,6 +221,13 @@ pub(crate) fn connect(path: &Path, access: Access, settings: &ConnectionSettings
         other => other,
     }
     .map_err(|e| e.with_path(path))
+}
+
+fn connect_once(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
+    let settings = ConnectionSettings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
+    let conn = Connection::open(uri(path, access)).step("open the database")?;
+    configure(&conn, access, &settings)?;
+    Ok(conn)
 }
 
 /// Opens a database for reading without taking a lock or creating a sidecar file.
@@ -326,14 +341,23 @@ pub fn set_synchronous(conn: &Connection, level: Synchronous) -> Result<()> {
     conn.execute_batch(sql).step("set PRAGMA synchronous")
 }
 
-fn is_wal(conn: &Connection) -> Result<bool> {
-    let mode: String = conn.query_row("PRAGMA journal_mode", [], |r| r.get(0)).step("read the journal mode")?;
-    Ok(mode.eq_ignore_ascii_case("wal"))
+/// Returns whether the database is in rollback mode, and is or may become an outbox.
+///
+/// A file that has a change log and no outbox keeps its mode. A command that opens it either removes the log, or was
+/// given the wrong file and is about to say so.
+fn needs_conversion(conn: &Connection) -> Result<bool> {
+    const IS_ONLY_CAPTURED: &str = "SELECT group_concat(name) IS 'outboxd_changes' FROM sqlite_master
+        WHERE type = 'table' AND name IN ('outboxd_changes', 'outboxd_meta')";
+    if Journal::of(conn)? == Journal::Wal {
+        return Ok(false);
+    }
+    let is_only_captured: bool = conn.query_row(IS_ONLY_CAPTURED, [], |row| row.get(0)).step("read the schema")?;
+    Ok(!is_only_captured)
 }
 
 /// Converts the database to WAL mode if necessary. Returns whether it was converted.
-pub(crate) fn ensure_wal_mode(conn: &Connection, path: &Path) -> Result<bool> {
-    if is_wal(conn)? {
+fn ensure_wal_mode(conn: &Connection, path: &Path) -> Result<bool> {
+    if !needs_conversion(conn)? {
         return Ok(false);
     }
     let unsuitable = |why: &str| StoreError::Unsuitable { path: path.into(), why: why.into() };

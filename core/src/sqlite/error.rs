@@ -145,6 +145,12 @@ impl StoreError {
         class(SqliteError { step, cause: Arc::new(cause) })
     }
 
+    /// Returns the error for a lock that was found taken without asking SQLite.
+    pub(crate) fn busy(step: &'static str, why: &str) -> Self {
+        let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY);
+        Self::classify(step, rusqlite::Error::SqliteFailure(code, Some(why.into())))
+    }
+
     /// Converts the payload of a job's panic.
     pub fn panicked(panic: &(dyn Any + Send)) -> Self {
         Self::Crashed(panic_text(panic).unwrap_or("panic without a message").to_owned())
@@ -165,6 +171,7 @@ impl StoreError {
             Self::Corrupt(fault) if fault.cause.sqlite_error_code() == Some(ErrorCode::NotADatabase) => {
                 Self::NotADatabase { path: path.into() }
             }
+            Self::ReadOnly(_) if super::journal::is_hot_journal(&self) => self,
             Self::Denied(_) | Self::ReadOnly(_) => match permissions::diagnose_permissions(path) {
                 // If the file is missing, this explains why it cannot be created.
                 Some(why) => Self::NoAccess { why },

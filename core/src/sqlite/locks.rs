@@ -2,7 +2,7 @@
 //! growing.
 //!
 //! In WAL mode, SQLite's locks are POSIX locks on bytes of the -shm file, so `F_GETLK` reports their holders without
-//! taking a lock.
+//! taking a lock. In rollback mode they are on bytes of the database itself.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -12,6 +12,7 @@ use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 use crate::platform;
 use crate::sqlite::descriptors::{KeptFile, keep_open};
+use crate::sqlite::journal::DatabaseHeader;
 use crate::sqlite::wal::index::{READ_MARKS, WalIndexHeader};
 use crate::sqlite::writes::policy::LockState;
 
@@ -27,6 +28,9 @@ const MAPPED_LOCK: u64 = 128;
 /// The range of the database file that a WAL-mode connection keeps locked until it closes (sqlite.org/lockingv3.html).
 const SHARED_FIRST: u64 = 0x4000_0002;
 const SHARED_SIZE: u64 = 510;
+/// In rollback mode, a writer locks these two bytes before that range: the PENDING and the RESERVED lock.
+const PENDING_BYTE: u64 = 0x4000_0000;
+const WRITER_SIZE: u64 = 2;
 
 /// Returns whether another process has this WAL-mode database open. Takes no lock and is cheap enough to call before
 /// each transaction.
@@ -45,7 +49,7 @@ fn holder_pid(lock: &Flock) -> Option<u32> {
 }
 
 /// Queries the locks that other processes hold on one file.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct LockInspector(Option<Arc<KeptFile>>);
 
 impl From<Arc<KeptFile>> for LockInspector {
@@ -86,6 +90,22 @@ impl LockInspector {
         self.conflicting_lock(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE).is_some()
     }
 
+    /// Returns whether another process has a write transaction open. The inspected file must be a database in rollback
+    /// mode.
+    pub(crate) fn is_reserved(&self) -> bool {
+        self.conflicting_lock(FlockType::ReadLock, PENDING_BYTE, WRITER_SIZE).is_some()
+    }
+
+    /// Like [`Self::is_reserved`], for any transaction.
+    pub(crate) fn has_transaction(&self) -> bool {
+        self.conflicting_lock(FlockType::WriteLock, PENDING_BYTE, WRITER_SIZE + SHARED_SIZE).is_some()
+    }
+
+    /// Returns the header of the inspected database, or the default if it has none.
+    pub(crate) fn database_header(&self) -> DatabaseHeader {
+        self.first_bytes().map(|bytes| DatabaseHeader::parse(&bytes)).unwrap_or_default()
+    }
+
     /// Returns whether another process uses this WAL index.
     pub(crate) fn is_mapped(&self) -> bool {
         self.conflicting_lock(FlockType::WriteLock, MAPPED_LOCK, 1).is_some()
@@ -103,10 +123,13 @@ impl LockInspector {
 
     /// Returns the header of the WAL index, or that of an empty WAL if it cannot be read.
     pub fn header(&self) -> WalIndexHeader {
-        let mut bytes = [0; WalIndexHeader::SIZE];
-        let is_read =
-            self.0.as_ref().and_then(|kept| kept.with(|file| file.read_exact_at(&mut bytes, 0).ok())?).is_some();
-        if is_read { WalIndexHeader::parse(&bytes) } else { WalIndexHeader::default() }
+        self.first_bytes().map(|bytes| WalIndexHeader::parse(&bytes)).unwrap_or_default()
+    }
+
+    fn first_bytes<const N: usize>(&self) -> Option<[u8; N]> {
+        let mut bytes = [0; N];
+        self.0.as_ref()?.with(|file| file.read_exact_at(&mut bytes, 0))?.ok()?;
+        Some(bytes)
     }
 
     /// Returns which snapshots other processes are reading, and whether one of them is writing.

@@ -11,6 +11,7 @@ pub(crate) mod descriptors;
 pub mod disk_forecast;
 pub mod error;
 pub(crate) mod integrity;
+pub mod journal;
 pub mod lock_file;
 pub mod locks;
 pub mod math;

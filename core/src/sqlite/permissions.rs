@@ -86,7 +86,7 @@ pub fn diagnose_permissions(database: &Path) -> Option<String> {
     )
     .or_else(|| explain_denial(database, read_write, "read and write it", None))
     .or_else(|| {
-        let sidecars = ["-wal", "-shm"].map(|suffix| sidecar(database, suffix));
+        let sidecars = ["-wal", "-shm", "-journal"].map(|suffix| sidecar(database, suffix));
         sidecars.iter().find_map(|file| explain_denial(file, read_write, "read and write it", Some(database)))
     })
 }

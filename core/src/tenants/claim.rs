@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rusqlite::{Connection, ffi};
+use rusqlite::Connection;
 
 use crate::platform;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
@@ -53,8 +53,7 @@ impl FileClaim {
         }
         let Some(reservation) = Reservation::acquire(canonical, FileIdentity::of(&metadata)) else {
             let why = "outboxd is still closing it, or has it open under another name";
-            let cause = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_BUSY), Some(why.into()));
-            return Err(StoreError::classify("open the database", cause));
+            return Err(StoreError::busy("open the database", why));
         };
         Ok(Self { file: descriptors::keep_open(&reservation.path), reservation })
     }
@@ -71,7 +70,12 @@ impl FileClaim {
 
     /// Returns whether another process has the file open.
     pub fn is_shared(&self) -> bool {
-        self.file.clone().is_some_and(|file| LockInspector::from(file).is_connected())
+        self.locks().is_connected()
+    }
+
+    /// Returns an inspector of the database file.
+    pub(crate) fn locks(&self) -> LockInspector {
+        self.file.clone().map(LockInspector::from).unwrap_or_default()
     }
 
     /// Returns the identity of the WAL. An open connection keeps it from being reused.
@@ -196,7 +200,7 @@ impl FileClaim {
 }
 
 /// Returns whether the WAL of a database is not empty.
-pub(super) fn has_frames(database: &Path) -> bool {
+pub(crate) fn has_frames(database: &Path) -> bool {
     sidecar(database, "-wal").metadata().is_ok_and(|wal| wal.len() > 0)
 }
 

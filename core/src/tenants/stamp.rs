@@ -85,6 +85,17 @@ impl FileStamp {
         self.database.identity
     }
 
+    /// Returns it without the ctime. As root, SQLite sets the owner of each journal that it opens, which changes that.
+    pub(crate) fn without_ctime(self) -> Self {
+        Self { changed: Timestamp(0), ..self }
+    }
+
+    /// Returns whether there may have been a commit since the `earlier` stamp. A WAL that is merely gone shows none.
+    pub(crate) fn has_writes_since(&self, earlier: &Self) -> bool {
+        let has_wal_writes = self.wal.is_some() && self.wal != earlier.wal;
+        has_wal_writes || self.database != earlier.database || self.changed != earlier.changed
+    }
+
     /// Returns whether every later write changes the stamp. `read_at` is the time just before the stamp was read.
     ///
     /// Two writes within one tick of the file system's clock get the same timestamp, and need not change the size.

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use super::database::{DISK, disk_level};
 use crate::telemetry::humanize::{abridged, bytes, duration, file_sizes};
-use outboxd_core::capture::external::inspection::{Integrity, Journal};
+use outboxd_core::capture::external::inspection::{self, Integrity};
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::statistics::{ApplicationFile, Disk};
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::journal::Journal;
 
 const INTEGRITY: &str = "application integrity";
 
@@ -25,9 +26,10 @@ pub(super) fn check(file: &ApplicationFile) -> Vec<Finding> {
 
 fn check_contents(path: &Path) -> Result<Vec<Finding>, StoreError> {
     let conn = report::open_application(path, Access::Read)?;
-    let journal = Journal::read(&conn)?;
-    let integrity = match Integrity::check(&conn, journal.time_limit()) {
-        Ok(integrity) => describe_integrity(path, integrity, journal.time_limit()),
+    let journal = Journal::of(&conn)?;
+    let time_limit = inspection::time_limit(journal);
+    let integrity = match Integrity::check(&conn, time_limit) {
+        Ok(integrity) => describe_integrity(path, integrity, time_limit),
         Err(error) => Finding::warn(INTEGRITY, report::describe_failure(&error, path), "run doctor again"),
     };
     Ok(vec![describe_journal(journal), integrity])

@@ -23,7 +23,19 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
                 withheld.extend(columns.iter().map(|column| format!("{table}.{column}")))
             }
             Notice::Compared { table, findings } => log_comparison(&table, findings),
-            Notice::Converted => tracing::info!(%database, "converted the application's file to WAL mode"),
+            Notice::RollbackJournal => tracing::info!(
+                %database,
+                "the application's file has a rollback journal, so a read can block a commit; the application needs a \
+                 busy timeout, and its owner can switch to WAL mode for lower latency"
+            ),
+            Notice::RolledBack => {
+                tracing::warn!(%database, "rolled back a transaction that a crash of the application had interrupted")
+            }
+            Notice::DroppedFromLog { triggers } => tracing::warn!(
+                triggers = triggers.join(", "),
+                "dropped another program's triggers on outboxd_changes, because they can make the application's \
+                 writes fail; tell that program to skip this table"
+            ),
             Notice::Gap => {
                 tracing::warn!(%database, "the change log has a gap, as after a reset or a restore; comparing all tables")
             }

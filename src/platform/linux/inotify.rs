@@ -118,9 +118,53 @@ impl FileNotifier {
     }
 }
 
+/// Finds out whether a program has opened a file and still has it open, even if it takes no lock. It wakes nobody.
+#[derive(Debug)]
+pub(crate) struct OpenWatcher {
+    inotify: OwnedFd,
+    path: PathBuf,
+}
+
+impl OpenWatcher {
+    pub(crate) fn new(path: &Path) -> io::Result<Self> {
+        let watcher = Self { inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?, path: path.into() };
+        watcher.reset();
+        Ok(watcher)
+    }
+
+    /// Discards what has happened so far, and watches the file that has the name now.
+    pub(crate) fn reset(&self) {
+        let _ = inotify::add_watch(&self.inotify, &self.path, WatchFlags::OPEN | WatchFlags::CLOSE | WRITES);
+        self.take_state();
+    }
+
+    /// Returns true if the file was last opened, false if it was last closed or written, and `None` if nothing has
+    /// happened since the last call. The kernel merges equal events, so they cannot be counted.
+    pub(crate) fn take_state(&self) -> Option<bool> {
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
+        let mut is_open = None;
+        while let Ok(event) = reader.next() {
+            is_open = Some(event.events().contains(inotify::ReadFlags::OPEN));
+        }
+        is_open
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_is_held_open_until_it_is_written() {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        let watcher = OpenWatcher::new(file.path()).unwrap();
+        let _reader = std::fs::File::open(file.path()).unwrap();
+        assert_eq!(watcher.take_state(), Some(true));
+        assert_eq!(watcher.take_state(), None);
+        io::Write::write_all(&mut file, b"1").unwrap();
+        assert_eq!(watcher.take_state(), Some(false));
+    }
 
     #[test]
     fn checkpoints_and_unrelated_files_cause_no_wakeup() {

@@ -50,6 +50,8 @@ pub(crate) struct Changes {
     pub(super) changes: Vec<Change>,
     /// The last of those rows.
     pub(crate) position: Position,
+    /// Their [size](log::size).
+    pub(crate) bytes: usize,
     /// They reach the end of the log.
     pub(crate) is_complete: bool,
     /// One of them is missing, or is from triggers that the outbox does not know.
@@ -111,6 +113,7 @@ impl Changes {
                 return Ok(batch);
             }
             count += 1;
+            batch.bytes += log::size(row);
             let seq = row.get(0).step(STEP)?;
             batch.has_gap |= seq != batch.position.seq + 1;
             batch.position = Position { seq, fingerprint: log::fingerprint(row), ..after };

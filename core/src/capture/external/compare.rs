@@ -22,6 +22,7 @@ use crate::capture::resync::Scan;
 use crate::capture::table;
 use crate::capture::triggers::{TriggerPlan, column};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::journal::Journal;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
 
@@ -29,6 +30,9 @@ const STEP: &str = "compare a captured table";
 
 /// The most rows that one chunk examines.
 pub(crate) const CHUNK_ROWS: usize = 5_000;
+
+/// The most rows that are counted in rollback mode. SQLite counts in one step, for which the application's commits wait.
+const MAX_COUNTED_ROWS: u64 = 100_000;
 
 /// An unfinished comparison.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,9 +153,9 @@ pub(crate) struct Chunk {
 pub(super) enum ChunkEnd {
     /// The comparison goes on here.
     Next(Pass),
-    /// The table has been read. It has this many rows with a key, and this many without one.
+    /// The table has been read. It has this many rows with a key, if they were counted, and this many without one.
     Table {
-        rows: i64,
+        rows: Option<i64>,
         without_key: i64,
     },
     Finished,
@@ -270,7 +274,11 @@ impl Scanner {
                 let changed = of_table.map(|change| &change.row.id[..]).collect();
                 match self.read_table(application, own, (comparison, after), &changed, limit, &mut chunk).step(STEP)? {
                     Some(last) => ChunkEnd::Next(Pass::Table(last)),
-                    None => self.count(application).step(STEP)?,
+                    None => {
+                        let is_large = comparison.findings.rows > MAX_COUNTED_ROWS;
+                        let would_block = is_large && Journal::of(application)? == Journal::Rollback;
+                        self.count(application, !would_block).step(STEP)?
+                    }
                 }
             }
             Pass::FormerKeys(after) => {
@@ -327,7 +335,7 @@ impl Scanner {
         Ok(None)
     }
 
-    fn count(&self, conn: &Connection) -> rusqlite::Result<ChunkEnd> {
+    fn count(&self, conn: &Connection, counts_all: bool) -> rusqlite::Result<ChunkEnd> {
         let count = |condition: &str| {
             conn.fetch_one(&format!("SELECT count(*) FROM {} AS x{condition}", quote(&self.plan.table)), [], |row| {
                 row.get::<_, i64>(0)
@@ -336,7 +344,8 @@ impl Scanner {
         let nullable = self.plan.key.iter().filter(|key| key.is_nullable);
         let is_null = Vec::from_iter(nullable.map(|key| format!("{} IS NULL", column("x", &key.name))));
         let without_key = if is_null.is_empty() { 0 } else { count(&format!(" WHERE {}", is_null.join(" OR ")))? };
-        Ok(ChunkEnd::Table { rows: count("")? - without_key, without_key })
+        let rows = if counts_all { Some(count("")? - without_key) } else { None };
+        Ok(ChunkEnd::Table { rows, without_key })
     }
 
     /// Returns the last id of the chunk, or `None` after the last hash.

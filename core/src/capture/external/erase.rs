@@ -3,26 +3,20 @@
 //! A row cannot be deleted or changed by itself, because the reader would take that for a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::path::PathBuf;
 
 use rusqlite::Connection;
 
 use super::layout;
 use super::log::{self, Continuity, FIRST_VALUE, STEP};
-use super::report::{self, Report};
+use super::prune::{self, Remains, with_log};
 use super::row::{Row, Value};
 use super::store::{READ, State};
 use crate::event::AggregateKey;
-use crate::sqlite::connection::{self, Access, Synchronous};
+use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::lossy;
-use crate::sqlite::writes::yielder::Yielder;
-use crate::sqlite::{descriptors, secure_delete, wal};
-
-/// The rows that one transaction prunes.
-const PRUNE_ROWS: i64 = 500;
 
 /// What a capture from another file holds about some aggregates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,48 +77,7 @@ impl LoggedRows {
     pub fn prune(&self, own: &Connection) -> Result<bool> {
         let position = State::read(own, None)?.and_then(|state| state.cursor.position);
         let Some(position) = position.filter(|position| position.seq >= self.end) else { return Ok(false) };
-        // L3: the position must survive a power failure.
-        wal::sync(Path::new(own.path().unwrap_or_default()))?;
-        let pruned = with_log(own, &self.path, Access::Write, |application| {
-            // A sync under the write lock would make the application wait.
-            connection::set_synchronous(application, Synchronous::Normal)?;
-            let path = Path::new(application.path().unwrap_or_default());
-            let yielder = Yielder::new(path);
-            loop {
-                let tx = yielder.begin(application)?;
-                let started = Instant::now();
-                let first = match log::continuity(&tx, Some(position))? {
-                    Continuity::Intact { first, .. } if first < self.end => first,
-                    // The reader may have pruned beyond the position that was read here.
-                    Continuity::Intact { .. } | Continuity::Pruned { .. } | Continuity::Missing => break,
-                    Continuity::Broken(_) => return Ok(false),
-                };
-                secure_delete::with(&tx, || log::prune(&tx, position, self.end.min(first + PRUNE_ROWS)))?;
-                if yielder.may_commit(&tx)? {
-                    tx.commit().step("prune the change log")?;
-                    yielder.finish();
-                    std::thread::sleep(started.elapsed());
-                }
-            }
-            wal::sync(path).map(|()| true)
-        })?;
-        Ok(pruned.unwrap_or(true))
+        let pruned = prune::up_to(own, &self.path, position, self.end, Remains::Overwritten)?;
+        Ok(pruned.is_some())
     }
-}
-
-/// Runs `job` on the application's file, unless that is gone or has no log of this outbox.
-fn with_log<T>(
-    own: &Connection,
-    path: &Path,
-    access: Access,
-    job: impl FnOnce(&Connection) -> Result<T>,
-) -> Result<Option<T>> {
-    if path.try_exists().is_ok_and(|exists| !exists) {
-        return Ok(None);
-    }
-    // In the daemon, the reader opens and closes the same file.
-    let _descriptors = descriptors::postpone_closing();
-    let application = report::open_application(path, access)?;
-    let is_ours = Report::read(own)?.map_or(Ok(false), |report| report.owns(own, &application))?;
-    if is_ours && log::exists(&application)? { job(&application).map(Some) } else { Ok(None) }
 }

@@ -5,29 +5,15 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use crate::sqlite::connection::with_time_limit;
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::Result;
 use crate::sqlite::integrity::{self, CheckDepth};
+use crate::sqlite::journal::Journal;
 
-/// How a database makes its commits atomic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Journal {
-    Wal,
-    /// Any other journal mode, in which a reader blocks a commit.
-    Rollback,
-}
-
-impl Journal {
-    pub fn read(conn: &Connection) -> Result<Self> {
-        let mode: String = conn.query_row("PRAGMA journal_mode", [], |row| row.get(0)).step("read the journal mode")?;
-        Ok(if mode.eq_ignore_ascii_case("wal") { Self::Wal } else { Self::Rollback })
-    }
-
-    /// Returns how long a check may read the file.
-    pub fn time_limit(self) -> Duration {
-        match self {
-            Self::Wal => Duration::from_secs(5),
-            Self::Rollback => Duration::from_millis(200),
-        }
+/// Returns how long a check may read the file. In rollback mode, the application cannot commit meanwhile.
+pub fn time_limit(journal: Journal) -> Duration {
+    match journal {
+        Journal::Wal => Duration::from_secs(5),
+        Journal::Rollback => Duration::from_millis(200),
     }
 }
 

@@ -78,6 +78,13 @@ impl Schema {
         names.sort();
         names
     }
+
+    /// Returns the names of the triggers on the log, which some tool has put on every table.
+    ///
+    /// One that writes to a captured table fires itself again through our triggers, so the application's statements fail.
+    pub(crate) fn triggers_on_log(&self) -> Vec<String> {
+        self.of(log::TABLE).triggers.iter().map(|(name, _)| name.clone()).collect()
+    }
 }
 
 impl TableObjects {
@@ -122,7 +129,7 @@ pub(crate) struct Installation {
     pub(crate) marker: Option<Marker>,
     /// The number of values that a row of the log needs.
     pub(super) width: usize,
-    /// The triggers of the tables that are not captured.
+    /// The triggers of the tables that are not captured, and those on the log.
     dropped: Vec<String>,
     /// Each table with the name and the statement of its new triggers.
     created: Vec<(String, Vec<(String, String)>)>,
@@ -144,6 +151,7 @@ impl Installation {
     pub(super) fn drop_others(&mut self, schema: &Schema, is_kept: impl Fn(&str) -> bool) {
         let others = schema.tables.iter().filter(|(table, _)| !is_kept(table));
         self.dropped.extend(others.flat_map(|(_, objects)| objects.ours()).map(|(name, _)| name.clone()));
+        self.dropped.extend(schema.triggers_on_log());
     }
 
     /// Returns the number of transactions that it takes.

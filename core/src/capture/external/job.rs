@@ -294,7 +294,8 @@ impl<'a> Batch<'a> {
             ChunkEnd::Table { rows, without_key } => {
                 comparison.findings.without_key = without_key.unsigned_abs();
                 self.save_counts()?;
-                (store::known_rows(self.tx, chunk.capture)? != rows).then_some(Pass::Hashes(Vec::new()))
+                let has_no_deletion = rows == Some(store::known_rows(self.tx, chunk.capture)?);
+                if has_no_deletion { None } else { Some(Pass::Hashes(Vec::new())) }
             }
             ChunkEnd::Finished => None,
         })

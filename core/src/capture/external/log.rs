@@ -21,6 +21,9 @@ const WRITE: &str = "write to the change log";
 /// The columns before the values: `seq`, `op`, `at` and `replaced`.
 pub(super) const FIRST_VALUE: usize = 4;
 
+/// How much one transaction prunes. The reader prunes as soon as it has read this much.
+pub(crate) const PRUNE_BYTES: usize = 4 << 20;
+
 /// The `op` of the marker, whose values are its [`Marker`] and its fingerprint.
 const MARKER_OP: i64 = 0;
 
@@ -166,13 +169,56 @@ fn write_marker(tx: &Transaction<'_>, marker: &Marker, at: Position) -> Result<(
     tx.execute(SQL, (at.seq, MARKER_OP, json, at.fingerprint)).step(WRITE).map(drop)
 }
 
-/// Deletes the rows up to `seq`, but none after `position`, provided that the log still continues there.
-pub(crate) fn prune(tx: &Transaction<'_>, position: Position, seq: i64) -> Result<()> {
-    let Continuity::Intact { first, marker, .. } = continuity(tx, Some(position))? else { return Ok(()) };
+/// Returns the approximate size of a row of `SELECT *`.
+pub(super) fn size(row: &rusqlite::Row<'_>) -> usize {
+    let values = (0..row.as_ref().column_count()).map(|index| row.get_ref_unwrap(index));
+    values.map(|value| value.as_bytes().map_or(1, <[u8]>::len)).sum()
+}
+
+/// Consecutive rows of the log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Extent {
+    /// The `seq` of the last one.
+    end: i64,
+    pub(crate) bytes: usize,
+}
+
+/// Measures the rows after `after` and up to `last`, and stops once they have [`PRUNE_BYTES`].
+pub(crate) fn measure(conn: &Connection, after: i64, last: i64) -> Result<Extent> {
+    const SQL: &str = "SELECT * FROM outboxd_changes WHERE seq > ?1 AND seq <= ?2 ORDER BY seq";
+    let mut statement = conn.prepare_cached(SQL).step(STEP)?;
+    let mut rows = statement.query([after, last]).step(STEP)?;
+    let mut extent = Extent { end: after, bytes: 0 };
+    while extent.bytes < PRUNE_BYTES
+        && let Some(row) = rows.next().step(STEP)?
+    {
+        extent.end = row.get(0).step(STEP)?;
+        extent.bytes += size(row);
+    }
+    Ok(extent)
+}
+
+/// Returns the last `seq` up to `position` that no unread row refers to. Rows refer only to those of their own statement,
+/// which have the same time.
+pub(super) fn last_finished_statement(conn: &Connection, position: Position) -> Result<i64> {
+    const SQL: &str = "SELECT seq FROM outboxd_changes WHERE seq <= ?1
+        AND coalesce(at <> (SELECT at FROM outboxd_changes WHERE seq > ?1 ORDER BY seq LIMIT 1), 1)
+        ORDER BY seq DESC LIMIT 1";
+    let found = conn.fetch_optional(SQL, [position.seq], |row| row.get(0)).step(STEP)?;
+    Ok(found.unwrap_or(0))
+}
+
+/// Deletes the rows up to `seq`, but none after `position` and little more than [`PRUNE_BYTES`], provided that the log
+/// still continues at `position`. Returns their number.
+pub(crate) fn prune(tx: &Transaction<'_>, position: Position, seq: i64) -> Result<u64> {
+    let Continuity::Intact { first, marker, .. } = continuity(tx, Some(position))? else { return Ok(0) };
     // An application may have deleted rows of the log.
     const NEXT: &str = "SELECT min(seq) FROM outboxd_changes WHERE seq >= ?1";
-    let seq = tx.fetch_one(NEXT, [seq.min(position.seq)], |row| row.get(0)).step(STEP)?;
-    let Some(fingerprint) = fingerprint_at(tx, seq)?.filter(|_| seq > first) else { return Ok(()) };
-    tx.execute("DELETE FROM outboxd_changes WHERE seq <= ?1", [seq]).step(WRITE)?;
-    write_marker(tx, &marker, Position { seq, fingerprint, ..position })
+    let last = tx.fetch_one(NEXT, [seq.min(position.seq)], |row| row.get(0)).step(STEP)?;
+    let seq = measure(tx, first, last)?.end;
+    let Some(fingerprint) = fingerprint_at(tx, seq)?.filter(|_| seq > first) else { return Ok(0) };
+    let deleted = tx.execute("DELETE FROM outboxd_changes WHERE seq <= ?1", [seq]).step(WRITE)?;
+    write_marker(tx, &marker, Position { seq, fingerprint, ..position })?;
+    // The former marker was no change.
+    Ok(deleted.saturating_sub(1) as u64)
 }

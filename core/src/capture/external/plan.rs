@@ -23,8 +23,14 @@ use crate::suggest;
 /// Something that the operator may want to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The application's file was converted to WAL mode.
-    Converted,
+    /// The application's file is in rollback mode, so its commits can meet the reader's lock.
+    RollbackJournal,
+    /// The transaction that a crash of the application had interrupted was rolled back.
+    RolledBack,
+    /// Another program had created these triggers on the log.
+    DroppedFromLog {
+        triggers: Vec<String>,
+    },
     /// The log has a gap, so all tables are compared.
     Gap,
     /// The log had another outbox, whose undelivered changes are lost.
@@ -418,6 +424,10 @@ impl<'a> Planner<'a> {
             contains(&deferred, table) || captures.iter().any(is_captured)
         };
         installation.drop_others(self.schema, is_kept);
+        let triggers = self.schema.triggers_on_log();
+        if !triggers.is_empty() {
+            notices.push(Notice::DroppedFromLog { triggers });
+        }
         let layouts = state.layouts.values().chain(captures.iter().flat_map(|capture| &capture.layout));
         installation.width = layouts.map(|layout| layout.width()).max().unwrap_or(0);
         let survey = Survey::next(state.survey.as_ref(), self.tables, self.skipped, |table| contains(&deferred, table));

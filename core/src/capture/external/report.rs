@@ -23,8 +23,8 @@ use crate::capture::{CaptureInfo, split_rejection, table, warnings};
 use crate::outbox::audit;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
-use crate::sqlite::permissions;
 use crate::sqlite::sql_text::quote;
+use crate::sqlite::{journal, permissions};
 use crate::suggest;
 use crate::suggestion::spelling::did_you_mean;
 
@@ -72,13 +72,12 @@ fn file_of(conn: &Connection) -> Option<FileIdentity> {
     FileIdentity::from_path(Path::new(conn.path()?))
 }
 
-/// Opens the application's file without changing its journal mode.
+/// Opens the application's file without changing its journal mode. A read-only connection leaves a hot journal alone.
 pub fn open_application(path: &Path, access: Access) -> Result<Connection> {
     if let Some(why) = permissions::diagnose_foreign_sidecars(path) {
         return Err(StoreError::NoAccess { why });
     }
-    connection::open_without_conversion(path, access, &ConnectionSettings::default())
-        .map_err(|error| explain(error, path))
+    connection::open_as_guest(path, access, &ConnectionSettings::default()).map_err(|error| explain(error, path))
 }
 
 /// Rewords an error whose usual advice is about outboxd's own file.
@@ -91,6 +90,10 @@ pub(crate) fn explain(error: StoreError, path: &Path) -> StoreError {
         StoreError::Corrupt(_) => {
             unsuitable("it is damaged; check it with PRAGMA integrity_check, or restore a backup")
         }
+        error if journal::is_hot_journal(&error) => unsuitable(
+            "a crash has interrupted a transaction, which its -journal file must undo; start the application or the \
+             daemon, and do not delete that file",
+        ),
         other => other,
     }
 }

@@ -1,0 +1,162 @@
+//! Performs the action that the schedule has chosen for a snapshot.
+
+use std::time::Instant;
+
+use rusqlite::{Connection, Transaction};
+
+use super::file::ApplicationFile;
+use super::schedule::{Action, PlanState};
+use super::{LogReader, WriteFn};
+use crate::capture::external::changes::Changes;
+use crate::capture::external::compare::{Chunk, Scanner};
+use crate::capture::external::job::{Job, Work};
+use crate::capture::external::store::State;
+use crate::capture::external::{log, report};
+use crate::event::Millis;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::writes::guest::Urgency;
+
+/// What a snapshot has yielded.
+struct Batch {
+    changes: Changes,
+    chunk: Option<Chunk>,
+}
+
+impl LogReader {
+    pub(super) fn act(
+        &mut self,
+        file: &ApplicationFile,
+        state: &State,
+        write: WriteFn<'_>,
+        now: Instant,
+        clock: Millis,
+    ) -> Result<Action> {
+        let is_writing = file.is_writing();
+        let snapshot = file.snapshot()?;
+        let (seen, compared) = self.observe(file, &snapshot, state, is_writing, now)?;
+        let action = self.schedule.decide(&seen, now);
+        if let Action::Read { compare } = action {
+            let compared = compared.filter(|_| compare);
+            let batch = file.read_undisturbed(|| self.read_batch(&snapshot, state, compared, now))?;
+            drop(snapshot);
+            let has_urgent_comparison = seen.comparison == Some(true);
+            self.activity.record_snapshot(!batch.changes.is_complete || has_urgent_comparison);
+            self.write_batch(file, state, batch, write, clock)?;
+            return Ok(action);
+        }
+        drop(snapshot);
+        let required = if seen.plan == PlanState::Outdated { Urgency::DuringMigration } else { Urgency::Required };
+        let written = match action {
+            Action::Repair { is_settled } => self.repair(file, state, required, is_settled, write, now),
+            Action::Prune { seq, is_long: true } => prune(file, state, seq, required, write),
+            Action::Prune { seq, is_long: false } => prune(file, state, seq, Urgency::Optional, write),
+            Action::Checkpoint => {
+                file.checkpoint();
+                return Ok(action);
+            }
+            Action::Read { .. } | Action::Poll(_) | Action::Wait(_) | Action::Close(_) => {
+                self.activity.record_snapshot(false);
+                return Ok(action);
+            }
+        };
+        // The log has not been read in this step.
+        self.activity.record_snapshot(true);
+        self.after_write(action, written, now)
+    }
+
+    /// Reads the next rows of the log and, if those are all, the next chunk of the capture that is `compared`.
+    fn read_batch(
+        &mut self,
+        snapshot: &Connection,
+        state: &State,
+        compared: Option<i64>,
+        now: Instant,
+    ) -> Result<Batch> {
+        let position = state.cursor.position.unwrap_or_default();
+        let mut changes = Changes::read(snapshot, &state.layouts, position, self.settings.batch_rows)?;
+        changes.hidden = state.hidden_by(&self.settings.declarations);
+        let chunk = match compared {
+            Some(capture) if changes.is_complete => Some(self.read_chunk(snapshot, state, capture, &changes, now)?),
+            _ => None,
+        };
+        Ok(Batch { changes, chunk })
+    }
+
+    /// Reads the next chunk of the comparison of a capture. `changes` are the rest of the log in the same snapshot.
+    fn read_chunk(
+        &mut self,
+        snapshot: &Connection,
+        state: &State,
+        capture: i64,
+        changes: &Changes,
+        now: Instant,
+    ) -> Result<Chunk> {
+        let record = &state.records[&capture];
+        let scanner = match self.scanner.take() {
+            Some((definition, scanner)) if definition == record.definition => scanner,
+            _ => Scanner::of(snapshot, record)?,
+        };
+        let chunk = scanner.read(snapshot, &self.own, state, capture, changes, self.settings.chunk_rows)?;
+        self.scanner = Some((record.definition, scanner));
+        self.schedule.record_chunk(chunk.examined, now);
+        Ok(chunk)
+    }
+
+    fn write_batch(
+        &mut self,
+        file: &ApplicationFile,
+        state: &State,
+        Batch { changes, chunk }: Batch,
+        write: WriteFn<'_>,
+        clock: Millis,
+    ) -> Result<()> {
+        // Even without an event, a position that a power failure takes back would be a gap.
+        let has_moved = changes.position != state.cursor.position.unwrap_or_default();
+        let depends_on_snapshot = has_moved || chunk.as_ref().is_some_and(|chunk| !chunk.is_empty());
+        if self.settings.barrier && depends_on_snapshot {
+            file.sync()?;
+        }
+        let read_bytes = self.read_bytes.map(|known| known.including(&changes));
+        self.notices.extend(write(Job::new(state.cursor, Work::Batch(changes, chunk, clock)))?);
+        self.read_bytes = read_bytes;
+        Ok(())
+    }
+
+    /// Records how an action that writes to the application's file has ended. Reading goes on if it has failed.
+    fn after_write(&mut self, action: Action, written: Result<()>, now: Instant) -> Result<Action> {
+        match written {
+            Ok(()) => {
+                self.activity.record_change(now);
+                self.write_error = None;
+            }
+            Err(error) if error.is_fatal() || matches!(error, StoreError::Conflict(_)) => return Err(error),
+            // A long transaction of the application only delays the pruning.
+            Err(StoreError::Busy(_)) if matches!(action, Action::Prune { .. }) => self.schedule.postpone_writes(now),
+            Err(error) => {
+                self.schedule.postpone_writes(now);
+                self.write_error = Some(report::explain(error, &self.settings.application));
+                // A connection that was opened read-only stays so.
+                return Ok(Action::Close(Some(now)));
+            }
+        }
+        Ok(action)
+    }
+}
+
+fn prune(file: &ApplicationFile, state: &State, seq: i64, urgency: Urgency, write: WriteFn<'_>) -> Result<()> {
+    // L3: the position must survive a power failure.
+    write(Job::new(state.cursor, Work::Sync))?;
+    let position = state.cursor.position.unwrap_or_default();
+    let delete_rows = |tx: &Transaction<'_>| {
+        log::prune(tx, position, seq)?;
+        file.ensure_in_place()
+    };
+    file.with_writer(urgency, |writer| {
+        writer.write(delete_rows)?;
+        // The next step may prune again.
+        if urgency != Urgency::Optional {
+            writer.pause();
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,122 @@
+//! Compares a snapshot of the application's file with outboxd's, for the schedule.
+
+use std::time::Instant;
+
+use rusqlite::Connection;
+
+use super::LogReader;
+use super::file::ApplicationFile;
+use super::schedule::{FileState, LogRange, Observation, PlanState};
+use crate::capture::external::changes::Changes;
+use crate::capture::external::install::Schema;
+use crate::capture::external::log::{self, Continuity, Position};
+use crate::capture::external::store::{Record, State};
+use crate::schema;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::journal::Journal;
+use crate::sqlite::statements::CachedStatements;
+
+/// The size of the log's rows after `first` and up to `position`. Each batch adds to it, so the log is measured only
+/// after a start or a prune.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReadBytes {
+    first: i64,
+    position: Position,
+    bytes: usize,
+}
+
+impl ReadBytes {
+    pub(super) fn including(self, changes: &Changes) -> Self {
+        Self { position: changes.position, bytes: self.bytes + changes.bytes, ..self }
+    }
+}
+
+impl LogReader {
+    /// Returns what the snapshot shows, and the capture whose comparison can go on.
+    pub(super) fn observe(
+        &mut self,
+        file: &ApplicationFile,
+        snapshot: &Connection,
+        state: &State,
+        is_writing: bool,
+        now: Instant,
+    ) -> Result<(Observation, Option<i64>)> {
+        let version = schema::cookie(snapshot)?;
+        let continuity = log::continuity(snapshot, state.cursor.position)?;
+        continuity.marker().map_or(Ok(()), |marker| self.check_owner(marker, &state.source))?;
+        let log = match (&continuity, state.cursor.position) {
+            (&Continuity::Intact { first, last, .. }, Some(position)) => {
+                let read_bytes = self.measure_log(snapshot, first, position)?;
+                Some(LogRange { first, position: position.seq, last, read_bytes })
+            }
+            _ => None,
+        };
+        let schema = match self.schema.take() {
+            Some(known) if known.version == version => known,
+            _ => Schema::read(snapshot)?,
+        };
+        self.stability.observe(&schema, now);
+        let plan = self.plan_state(state, &schema, &continuity);
+        let has_triggers =
+            |record: &Record| record.definition.is_some() && record.definition == schema.definition(&record.table);
+        let compared = state.comparisons.iter().find(|(id, _)| state.records.get(id).is_some_and(has_triggers));
+        let comparison = compared.map(|(_, comparison)| comparison.is_urgent);
+        self.schema = Some(schema);
+        self.unread = log.map_or(0, |log| log.last.abs_diff(log.position));
+        self.is_planned = plan == PlanState::Current;
+        self.has_owned_log |= log.is_some();
+        let commits =
+            snapshot.fetch_one("PRAGMA data_version", [], |row| row.get(0)).step("read the application's file")?;
+        let file = file_state(file);
+        // In WAL mode, a connection that has the file open shows by its lock.
+        let may_be_copied = self.is_held_open && !matches!(file, FileState::Shared { .. });
+        let changed_at = self.activity.changed_at(now);
+        let seen = Observation {
+            schema: version,
+            commits,
+            plan,
+            log,
+            comparison,
+            is_writing,
+            file,
+            changed_at,
+            may_be_copied,
+        };
+        Ok((seen, compared.map(|(id, _)| *id)))
+    }
+
+    fn measure_log(&mut self, snapshot: &Connection, first: i64, position: Position) -> Result<usize> {
+        let bytes = match self.read_bytes {
+            Some(known) if known.first == first && known.position == position => known.bytes,
+            _ => log::measure(snapshot, first, position.seq)?.bytes,
+        };
+        self.read_bytes = Some(ReadBytes { first, position, bytes });
+        Ok(bytes)
+    }
+
+    fn plan_state(&self, state: &State, schema: &Schema, continuity: &Continuity) -> PlanState {
+        let is_intact = matches!(continuity, Continuity::Intact { .. });
+        if !schema.triggers_on_log().is_empty() {
+            PlanState::Blocking
+        } else if is_intact && state.cursor.schema == Some(schema.fingerprint) {
+            let is_applied = state.source.declarations == self.settings.declarations
+                && continuity.marker().is_some_and(|marker| !self.has_moved(marker));
+            if is_applied { PlanState::Current } else { PlanState::Redeclared }
+        } else if state.survey.is_none() {
+            // The first capture of an existing file begins at once, so that no early change is taken for an old row.
+            PlanState::Redeclared
+        } else if *continuity == Continuity::Missing && !schema.log_triggers().is_empty() {
+            PlanState::Blocking
+        } else {
+            PlanState::Outdated
+        }
+    }
+}
+
+fn file_state(file: &ApplicationFile) -> FileState {
+    match file.journal() {
+        Journal::Rollback => FileState::Rollback,
+        Journal::Wal if file.probe().is_shared => FileState::Shared { needs_checkpoint: file.needs_checkpoint() },
+        Journal::Wal => FileState::Unused,
+    }
+}

@@ -1,0 +1,145 @@
+use super::*;
+
+fn idle(position: i64, last: i64) -> Observation {
+    let log = Some(LogRange { first: 1, position, last, read_bytes: 0 });
+    Observation {
+        schema: 1,
+        commits: 0,
+        plan: PlanState::Current,
+        log,
+        comparison: None,
+        is_writing: false,
+        file: FileState::Shared { needs_checkpoint: false },
+        changed_at: Instant::now(),
+        may_be_copied: false,
+    }
+}
+
+#[test]
+fn idle_file_is_closed_and_later_pruned() {
+    let (mut schedule, start) = (Schedule::default(), Instant::now());
+    assert_eq!(schedule.decide(&idle(1, 9), start), Action::Read { compare: false });
+    assert_eq!(schedule.decide(&idle(9, 9), start), Action::Wait(LINGER));
+    assert_eq!(
+        schedule.decide(&Observation { file: FileState::Unused, ..idle(9, 9) }, start),
+        Action::Close(Some(start + IDLE))
+    );
+    assert_eq!(schedule.decide(&idle(9, 9), start + LINGER), Action::Close(Some(start + IDLE)));
+    assert_eq!(schedule.decide(&idle(9, 9), start + IDLE), Action::Prune { seq: 9, is_long: false });
+}
+
+#[test]
+fn long_log_is_pruned_only_up_to_the_end_of_a_transaction_that_was_read() {
+    let (mut schedule, now) = (Schedule::default(), Instant::now());
+    for position in [1, 30_000, 49_999] {
+        assert_eq!(schedule.decide(&idle(position, 50_000 + position), now), Action::Read { compare: false });
+    }
+    assert_eq!(schedule.decide(&idle(50_001, 200_000), now), Action::Prune { seq: 1 + PRUNE_ROWS, is_long: true });
+}
+
+#[test]
+fn what_was_known_about_a_longer_log_does_not_apply_after_a_restore() {
+    let (mut schedule, start) = (Schedule::default(), Instant::now());
+    assert!(matches!(schedule.decide(&idle(50_000, 50_000), start), Action::Prune { .. }));
+    assert_eq!(schedule.decide(&idle(10, 60_000), start), Action::Read { compare: false });
+
+    let outdated = |position, last| Observation { plan: PlanState::Outdated, ..idle(position, last) };
+    assert_eq!(schedule.decide(&outdated(10, 60_000), start), Action::Read { compare: false });
+    assert_eq!(schedule.decide(&outdated(15, 15), start + SETTLE), Action::Repair { is_settled: true });
+}
+
+#[test]
+fn repair_waits_for_the_end_of_a_migration_but_not_forever() {
+    let (mut schedule, start) = (Schedule::default(), Instant::now());
+    let mut repairs = Vec::new();
+    for second in 0..12 {
+        let seen = Observation { schema: second.min(7), plan: PlanState::Outdated, ..idle(1, 1) };
+        if let Action::Repair { is_settled } = schedule.decide(&seen, start + Duration::from_secs(second as u64)) {
+            repairs.push((second, is_settled));
+        }
+    }
+    assert_eq!(repairs[..2], [(5, false), (9, true)]);
+}
+
+/// Returns the first repair after a schema change, with its time in tenths of a second.
+fn first_repair(transaction_at: impl Fn(u32) -> Option<i64>) -> Option<(u32, bool)> {
+    let (mut schedule, start) = (Schedule::default(), Instant::now());
+    (0..700).find_map(|tenth| {
+        let (is_writing, commits) = (transaction_at(tenth).is_some(), transaction_at(tenth).unwrap_or(-1));
+        let seen = Observation { plan: PlanState::Outdated, is_writing, commits, ..idle(1, 1) };
+        match schedule.decide(&seen, start + tenth * Duration::from_millis(100)) {
+            Action::Repair { is_settled } => Some((tenth, is_settled)),
+            _ => None,
+        }
+    })
+}
+
+#[test]
+fn long_transaction_is_a_step_of_the_migration_and_short_ones_are_not() {
+    assert_eq!(first_repair(|tenth| (tenth < 25).then_some(1)), Some((44, true)));
+    assert_eq!(first_repair(|tenth| (tenth < 120).then_some(1)), Some((139, true)));
+    assert_eq!(first_repair(|tenth| (tenth == 20).then_some(1)), Some((21, true)));
+    assert_eq!(first_repair(|tenth| Some(tenth.into())), Some((20, true)));
+    assert_eq!(first_repair(|tenth| Some((tenth / 7).into())), Some((602, false)));
+}
+
+#[test]
+fn missing_log_and_new_declarations_do_not_wait() {
+    let decide = |seen| Schedule::default().decide(&seen, Instant::now());
+    assert_eq!(
+        decide(Observation { plan: PlanState::Blocking, log: None, ..idle(1, 1) }),
+        Action::Repair { is_settled: false }
+    );
+    assert_eq!(decide(Observation { plan: PlanState::Redeclared, ..idle(1, 1) }), Action::Repair { is_settled: true });
+    assert_eq!(decide(Observation { plan: PlanState::Redeclared, ..idle(1, 5) }), Action::Read { compare: false });
+}
+
+#[test]
+fn large_rows_are_pruned_beside_a_steady_writer_once_their_transaction_is_read() {
+    let mut schedule = Schedule::default();
+    let now = Instant::now();
+    let mut decide = |position, last, read_bytes| {
+        let log = Some(LogRange { first: 1, position, last, read_bytes });
+        schedule.decide(&Observation { log, ..idle(position, last) }, now)
+    };
+    assert_eq!(decide(2, 2, 10), Action::Wait(LINGER));
+    assert_eq!(decide(2, 9, 10), Action::Read { compare: false });
+    assert_eq!(decide(5, 10, PRUNE_BYTES), Action::Read { compare: false });
+    assert_eq!(decide(9, 11, 2 * PRUNE_BYTES), Action::Prune { seq: 9, is_long: true });
+}
+
+#[test]
+fn any_write_postpones_the_pruning_of_a_file_in_rollback_mode() {
+    let mut schedule = Schedule::default();
+    let start = Instant::now();
+    let written_at = |changed_at| Observation { file: FileState::Rollback, changed_at, ..idle(9, 9) };
+    assert_eq!(schedule.decide(&written_at(start), start), Action::Wait(LINGER));
+    let later = start + ROLLBACK_IDLE - LINGER;
+    assert_eq!(schedule.decide(&written_at(later), later + LINGER), Action::Close(Some(later + ROLLBACK_IDLE)));
+    assert_eq!(schedule.decide(&written_at(later), later + ROLLBACK_IDLE), Action::Prune { seq: 9, is_long: false });
+}
+
+#[test]
+fn short_log_is_not_pruned_while_the_file_may_be_copied_but_not_forever() {
+    let mut schedule = Schedule::default();
+    let start = Instant::now();
+    let seen = Observation { file: FileState::Unused, may_be_copied: true, ..idle(9, 9) };
+    assert_eq!(schedule.decide(&seen, start), Action::Close(Some(start + IDLE)));
+    assert_eq!(schedule.decide(&seen, start + IDLE), Action::Close(Some(start + 2 * IDLE)));
+    assert_eq!(schedule.decide(&seen, start + MAX_COPY_TIME), Action::Prune { seq: 9, is_long: false });
+}
+
+#[test]
+fn checkpoint_follows_the_last_write_and_backs_off_while_it_is_blocked() {
+    let mut schedule = Schedule::default();
+    let start = Instant::now();
+    let mut attempts = Vec::new();
+    for second in 0..210 {
+        let changed_at = start + Duration::from_secs(if second < 200 { 0 } else { 200 });
+        let seen = Observation { file: FileState::Shared { needs_checkpoint: true }, changed_at, ..idle(1, 1) };
+        if schedule.decide(&seen, start + Duration::from_secs(second)) == Action::Checkpoint {
+            attempts.push(second);
+        }
+    }
+    assert_eq!(attempts, [1, 2, 4, 8, 16, 32, 64, 124, 184, 201, 202, 204, 208]);
+}

@@ -1,0 +1,105 @@
+//! The journal mode of a database that belongs to another program, and that outboxd therefore does not convert.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use rusqlite::Connection;
+use rusqlite::ffi::SQLITE_READONLY_ROLLBACK;
+
+use crate::sqlite::connection::{parent_dir, sidecar};
+use crate::sqlite::descriptors::keep_open;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::wal;
+
+/// How a database commits. The file records only this much; the exact rollback mode is a setting of each connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Journal {
+    Wal,
+    /// DELETE, TRUNCATE, PERSIST, MEMORY or OFF. A reader blocks a commit, and a commit blocks readers.
+    Rollback,
+}
+
+impl Journal {
+    /// Returns the mode that the connection has found at its last read.
+    pub fn of(conn: &Connection) -> Result<Self> {
+        let mode: String = conn.query_row("PRAGMA journal_mode", [], |row| row.get(0)).step("read the journal mode")?;
+        Ok(if mode.eq_ignore_ascii_case("wal") { Self::Wal } else { Self::Rollback })
+    }
+
+    /// Brings every commit to disk, whatever the `synchronous` setting of its writer. `database` must be canonical.
+    pub(crate) fn sync(self, database: &Path) -> Result<()> {
+        match self {
+            Self::Wal => wal::sync(database),
+            Self::Rollback => sync_with_rollback_journal(database)
+                .map_err(|error| StoreError::SyncFailed { path: database.into(), why: error.to_string() }),
+        }
+    }
+}
+
+/// A transaction commits when its journal is deleted, truncated or overwritten. If that is not on disk too, the journal
+/// is back after a power failure and undoes the commit.
+fn sync_with_rollback_journal(database: &Path) -> io::Result<()> {
+    if let Some(kept) = keep_open(database) {
+        kept.with(File::sync_data).transpose()?;
+    }
+    // SQLite holds no lock on the journal, so closing this descriptor is harmless.
+    match File::open(sidecar(database, "-journal")) {
+        Ok(journal) => journal.sync_data()?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    // Like SQLite, accept a directory that cannot be opened or synced. Some file systems do not support it.
+    if let Ok(directory) = File::open(parent_dir(database)) {
+        let _ = directory.sync_data();
+    }
+    Ok(())
+}
+
+/// The fields of a database's header that can be read without a lock (sqlite.org/fileformat.html, section 1.3).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DatabaseHeader {
+    pub(crate) is_wal: bool,
+    /// Counts the commits in rollback mode.
+    pub(crate) commits: u32,
+}
+
+impl DatabaseHeader {
+    pub(crate) const SIZE: usize = 28;
+
+    pub(crate) fn parse(bytes: &[u8; Self::SIZE]) -> Self {
+        const READ_VERSION: usize = 19;
+        const WAL_VERSION: u8 = 2;
+        let [.., a, b, c, d] = *bytes;
+        Self { is_wal: bytes[READ_VERSION] == WAL_VERSION, commits: u32::from_be_bytes([a, b, c, d]) }
+    }
+}
+
+/// Returns whether a read-only connection has found the journal of an interrupted transaction.
+pub(crate) fn is_hot_journal(error: &StoreError) -> bool {
+    let code = error.sqlite_error().and_then(|fault| fault.cause.sqlite_extended_error_code());
+    code == Some(SQLITE_READONLY_ROLLBACK)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sqlite::locks::LockInspector;
+
+    #[test]
+    fn header_agrees_with_sqlite() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        let conn = Connection::open(&path).unwrap();
+        let file = LockInspector::new(&path);
+        assert_eq!(file.database_header(), DatabaseHeader::default(), "the file is empty");
+
+        conn.execute_batch("CREATE TABLE t (a); INSERT INTO t VALUES (1)").unwrap();
+        assert_eq!(file.database_header(), DatabaseHeader { is_wal: false, commits: 2 });
+        assert_eq!(Journal::of(&conn).unwrap(), Journal::Rollback);
+
+        conn.execute_batch("PRAGMA journal_mode = WAL").unwrap();
+        assert!(file.database_header().is_wal);
+        assert_eq!(Journal::of(&conn).unwrap(), Journal::Wal);
+    }
+}
