@@ -7,7 +7,7 @@ use super::drift::{Drift, Initiator};
 use super::external::report::Report;
 use super::resync::Start;
 use super::triggers::{KeyColumn, TriggerPlan};
-use super::{capture_of, not_captured, recorded, split_rejection};
+use super::{backfill, capture_of, not_captured, recorded, split_rejection};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 
@@ -19,6 +19,8 @@ pub(crate) struct PublishedTable {
     pub(crate) key: Vec<KeyColumn>,
     /// The name in the table and the name in events of each published column.
     pub(crate) columns: Vec<(String, String)>,
+    /// The columns of the table `x` by which it can be read in parts, each with its COLLATE clause.
+    pub(crate) cursor: Vec<(String, String)>,
 }
 
 impl PublishedTable {
@@ -84,6 +86,7 @@ impl From<TriggerPlan> for PublishedTable {
     fn from(plan: TriggerPlan) -> Self {
         let labelled = |name: &String| (name.clone(), plan.labels.get(name).unwrap_or(name).clone());
         let columns = plan.image_columns().into_iter().map(labelled).collect();
-        Self { name: plan.table, aggregate_type: plan.aggregate_type, key: plan.key, columns }
+        let cursor = backfill::cursor_columns(&plan);
+        Self { name: plan.table, aggregate_type: plan.aggregate_type, key: plan.key, columns, cursor }
     }
 }

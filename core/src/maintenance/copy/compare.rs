@@ -1,7 +1,8 @@
 //! Compares the copy of a table with its source, in value and storage type.
 //!
 //! Each row of one side is looked up by its key in the other, so only two rows are in memory at a time. Each side is
-//! read in one snapshot per table.
+//! read in one snapshot per table, except for a source in rollback mode. A reader blocks its commits, so it is read in
+//! short transactions.
 
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Row, Rows, Statement, params_from_iter};
@@ -9,12 +10,17 @@ use serde::Serialize;
 
 use super::TableCopy;
 use super::definition::TableDefinition;
+use crate::capture::backfill::CursorValue;
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::journal::Journal;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::values::lossy;
 use crate::suggest;
 
 const STEP: &str = "compare a table with its copy";
+
+/// The rows that one transaction reads from a source in rollback mode.
+const PAGE_ROWS: usize = 1_000;
 
 /// The number of examples of each kind of difference in a table.
 const EXAMPLES: u64 = 3;
@@ -67,7 +73,9 @@ pub struct ValueDifference {
 impl TableComparison {
     /// Compares a table. In a merged table, only the rows whose source column is `source_name` count.
     pub fn run(source: &Connection, receiver: &Connection, copy: &TableCopy, source_name: &str) -> Result<Self> {
-        let _snapshots = (source.unchecked_transaction().step(STEP)?, receiver.unchecked_transaction().step(STEP)?);
+        let has_snapshot = Journal::of(source)? == Journal::Wal;
+        let _source_snapshot = has_snapshot.then(|| source.unchecked_transaction()).transpose().step(STEP)?;
+        let _copy_snapshot = receiver.unchecked_transaction().step(STEP)?;
         let mut result = Self { table: copy.source.name.clone(), copy_table: copy.target.clone(), ..Self::default() };
         let compared = Side::of_copy(receiver, copy, source_name)
             .and_then(|theirs| result.compare(&Side::of_source(source, copy), &theirs).step(STEP));
@@ -142,6 +150,8 @@ struct Side<'a> {
     key: Vec<(usize, String)>,
     /// The source column of a merged table, and its value.
     filter: Option<(&'a str, &'a str)>,
+    /// The order in which it is read in pages, with a COLLATE clause for each column. Empty if it is read at once.
+    cursor: &'a [(String, String)],
 }
 
 impl<'a> Side<'a> {
@@ -149,7 +159,8 @@ impl<'a> Side<'a> {
         let columns: Vec<&str> = copy.source.columns.iter().map(|(name, _)| name.as_str()).collect();
         let position = |name: &str| columns.iter().position(|column| *column == name);
         let key = copy.source.key.iter().filter_map(|key| Some((position(&key.name)?, key.collation.clone())));
-        Self { conn, table: &copy.source.name, key: key.collect(), columns, filter: None }
+        let cursor = if conn.is_autocommit() { &copy.source.cursor[..] } else { &[] };
+        Self { conn, table: &copy.source.name, key: key.collect(), columns, filter: None, cursor }
     }
 
     /// Returns [`StoreError::Refused`] if the receiver's table cannot hold the copy.
@@ -176,7 +187,7 @@ impl<'a> Side<'a> {
             let term = index.iter().find(|(name, _)| name.eq_ignore_ascii_case(columns[*at]));
             *collation = term.map_or("BINARY", |(_, collation)| collation).into();
         }
-        Ok(Self { conn, table, columns, key, filter: source_column.map(|column| (column, source_name)) })
+        Ok(Self { conn, table, columns, key, filter: source_column.map(|column| (column, source_name)), cursor: &[] })
     }
 
     /// Prepares a query whose parameters are the filter's value, if any, and then those of `conditions`.
@@ -215,13 +226,56 @@ impl<'a> Side<'a> {
             format!("{} = ? COLLATE {}", quote(other.columns[*at]), quote(collation))
         };
         let mut lookup = other.select(&other.output(), other.key.iter().map(is_equal))?;
+        let mut look_up = |row: &Row<'_>| {
+            let key = self.key.iter().map(|(at, _)| row.get_ref_unwrap(*at));
+            visit(row, other.query(&mut lookup, key)?.next()?);
+            Ok(())
+        };
+        if self.cursor.is_empty() { self.scan(&mut look_up) } else { self.scan_in_pages(&mut look_up) }
+    }
+
+    fn scan(&self, visit: &mut dyn FnMut(&Row<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
         let mut scan = self.select(&self.output(), std::iter::empty())?;
         let mut rows = self.query(&mut scan, std::iter::empty())?;
         while let Some(row) = rows.next()? {
-            let key = self.key.iter().map(|(at, _)| row.get_ref_unwrap(*at));
-            visit(row, other.query(&mut lookup, key)?.next()?);
+            visit(row)?;
         }
         Ok(())
+    }
+
+    /// Like [`Self::scan`], but releases the lock after each page.
+    fn scan_in_pages(&self, visit: &mut dyn FnMut(&Row<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+        let mut after = Vec::new();
+        'pages: loop {
+            let mut page = self.conn.prepare_cached(&self.page_query(!after.is_empty()))?;
+            let mut rows = page.query(params_from_iter(&after))?;
+            let mut count = 0;
+            while let Some(row) = rows.next()? {
+                visit(row)?;
+                count += 1;
+                let cursor = self.columns.len()..self.columns.len() + self.cursor.len();
+                // No row compares as greater than NULL.
+                if count >= PAGE_ROWS && cursor.clone().all(|at| row.get_ref_unwrap(at) != ValueRef::Null) {
+                    after = cursor.map(|at| row.get(at)).collect::<rusqlite::Result<Vec<CursorValue>>>()?;
+                    continue 'pages;
+                }
+            }
+            return Ok(());
+        }
+    }
+
+    /// Returns a query for the compared columns and those of the cursor. If it `continues`, a cursor is its parameters.
+    fn page_query(&self, continues: bool) -> String {
+        let list = |term: fn(&(String, String)) -> String| Vec::from_iter(self.cursor.iter().map(term)).join(", ");
+        let columns = list(|(column, _)| column.clone());
+        let parameters = list(|(_, collate)| format!("?{collate}"));
+        let order = list(|(column, collate)| format!("{column}{collate}"));
+        let condition = if continues { format!("({columns}) > ({parameters})") } else { "1".into() };
+        format!(
+            "SELECT {}, {columns} FROM {} AS x WHERE {condition} ORDER BY {order}",
+            self.output(),
+            quote(self.table)
+        )
     }
 }
 
