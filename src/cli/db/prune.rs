@@ -1,4 +1,4 @@
-//! `outboxd db prune`, which applies retention once.
+//! `outboxd db prune`, which applies retention once and prunes the change log of an external capture.
 
 use serde::Serialize;
 
@@ -7,8 +7,9 @@ use crate::cli::context::{self, Context};
 use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
 use crate::daemon;
+use outboxd_core::capture::external;
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::retention;
+use outboxd_core::maintenance::{direct, retention};
 
 #[derive(Default, Serialize)]
 pub(in crate::cli) struct PruneReport(Vec<PrunedTable>);
@@ -29,7 +30,11 @@ pub(in crate::cli) fn prune(context: &Context) -> Result<PruneReport, CliError> 
         }
     }
     let removed = retention::prune(context.database(), &before, &context::actor(), std::thread::sleep)?;
-    Ok(PruneReport(removed.into_iter().map(|(table, removed)| PrunedTable { table, removed }).collect()))
+    let mut tables = Vec::from_iter(removed.into_iter().map(|(table, removed)| PrunedTable { table, removed }));
+    if let Some(removed) = direct::read(context.database(), external::prune::read_rows)? {
+        tables.push(PrunedTable { table: external::LOG_TABLE, removed });
+    }
+    Ok(PruneReport(tables))
 }
 
 impl PruneReport {
