@@ -27,27 +27,34 @@ pub(super) type Rows = BTreeMap<RowId, Value>;
 
 pub(super) struct Application {
     pub(super) path: PathBuf,
+    pub(super) journal_mode: &'static str,
     conn: Connection,
     stamp: i64,
 }
 
-fn connect(path: &Path) -> Connection {
+fn connect(path: &Path, journal_mode: &str) -> Connection {
     let conn = database::open_file(path);
     // It syncs nothing, so its commits are on disk only if the reader has seen to that.
-    conn.execute_batch("PRAGMA synchronous = OFF; PRAGMA journal_mode = WAL; PRAGMA wal_autocheckpoint = 0").unwrap();
+    conn.execute_batch("PRAGMA synchronous = OFF; PRAGMA wal_autocheckpoint = 0").unwrap();
+    conn.execute_batch(&format!("PRAGMA journal_mode = {journal_mode}")).unwrap();
     conn
 }
 
 impl Application {
     /// The file does not exist until it is [replaced](Self::replace).
-    pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, conn: Connection::open_in_memory().unwrap(), stamp: 0 }
+    pub(super) fn new(path: PathBuf, journal_mode: &'static str) -> Self {
+        Self { path, journal_mode, conn: Connection::open_in_memory().unwrap(), stamp: 0 }
     }
 
     pub(super) fn replace(&mut self, copy: &FileCopy) {
         self.conn = Connection::open_in_memory().unwrap();
-        copy.restore(&self.path);
-        self.conn = connect(&self.path);
+        // Without a WAL, a backup can also be copied over the file, which then keeps its inode.
+        if self.journal_mode != "wal" && self.stamp % 2 == 0 {
+            copy.overwrite(&self.path);
+        } else {
+            copy.restore(&self.path);
+        }
+        self.conn = connect(&self.path, self.journal_mode);
     }
 
     /// Runs statements, and rolls back if one of them fails.

@@ -57,10 +57,10 @@ mod tests {
     use super::super::runner;
     use super::*;
 
-    /// L1 to L6 of the capture from another file.
+    /// L1 to L6 of the capture from another file, in every journal mode.
     #[test]
     fn reader_invariants_hold_under_faults() {
-        runner::assert_invariants_hold::<CaptureSimulation>(1..61);
+        runner::assert_invariants_hold::<CaptureSimulation>(1..101);
     }
 
     #[test]

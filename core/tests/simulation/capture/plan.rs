@@ -91,6 +91,7 @@ pub(super) enum Start {
 
 pub(super) struct SeedPlan {
     pub(super) start: Start,
+    pub(super) journal_mode: &'static str,
     pub(super) batch_rows: usize,
     pub(super) chunk_rows: usize,
     pub(super) steps: Vec<Step>,
@@ -114,6 +115,7 @@ impl SeedPlan {
             start: rng.pick(&[Start::NewFile, Start::Baseline, Start::Backfill]),
             batch_rows: rng.pick(&[1, 3, 100]),
             chunk_rows: rng.pick(&[1, 3, 100]),
+            journal_mode: rng.pick(&["wal", "wal", "delete", "truncate", "persist"]),
         }
     }
 }

@@ -33,6 +33,9 @@ const TICK: Millis = 500;
 /// The time after the last step by which the tables are compared and the log is pruned.
 const RECOVERY_TIME: Millis = 6_000;
 
+/// The same in rollback mode, in which the log is pruned later.
+const ROLLBACK_RECOVERY_TIME: Millis = 19_000;
+
 /// For how long the reader must then commit nothing.
 const QUIET_TIME: Millis = 6_000;
 
@@ -118,7 +121,7 @@ impl Simulator {
         Self {
             now: 0,
             written_at: EPOCH,
-            application: Application::new(application),
+            application: Application::new(application, plan.journal_mode),
             application_disk: Synced::default(),
             application_backup: None,
             outbox: open_outbox(&EMPTY_OUTBOX, &outbox),
@@ -155,11 +158,12 @@ impl Simulator {
         let steps = steps.filter(|(index, _)| is_selected(index)).map(|(_, step)| step).collect();
         self.begin();
         self.steps = steps;
-        self.run_until_quiet_for(RECOVERY_TIME);
+        let recovery_time = if self.application.journal_mode == "wal" { RECOVERY_TIME } else { ROLLBACK_RECOVERY_TIME };
+        self.run_until_quiet_for(recovery_time);
         self.oracle.check_complete();
         self.oracle.check_converged();
         let recovered_at = self.now;
-        self.run_until_quiet_for(RECOVERY_TIME + QUIET_TIME);
+        self.run_until_quiet_for(recovery_time + QUIET_TIME);
         let (length, last_job_at) = (self.application.log().len(), self.last_job_at);
         self.oracle.check(length == 1 && last_job_at < recovered_at, Invariant::Quiet, || {
             format!("the log has {length} rows, and the last job was at {last_job_at}")
@@ -168,7 +172,8 @@ impl Simulator {
 
     fn begin(&mut self) {
         let (start, ReaderSettings { batch_rows, chunk_rows, .. }) = (self.start, self.settings.clone());
-        self.note(|| format!("{start:?}, batches of {batch_rows} rows, chunks of {chunk_rows}"));
+        let journal_mode = self.application.journal_mode;
+        self.note(|| format!("{start:?}, {journal_mode}, batches of {batch_rows} rows, chunks of {chunk_rows}"));
         // The first step creates the reader's tables. The second notices that the file is missing, or captures it.
         if start != Start::NewFile {
             self.reset();
@@ -217,7 +222,9 @@ impl Simulator {
     /// Lets the reader take one step, and returns for how long it then waits.
     fn step_reader(&mut self) -> Millis {
         let mut reader = self.reader.take().unwrap_or_else(|| LogReader::open(self.settings.clone()).unwrap());
-        let elapsed = if self.bug == Some(InjectedBug::TimersNeverFire) { 0 } else { self.now };
+        // In rollback mode the reader would wait for a pause forever, which violates another invariant.
+        let is_frozen = self.bug == Some(InjectedBug::TimersNeverFire) && self.application.journal_mode == "wal";
+        let elapsed = if is_frozen { 0 } else { self.now };
         let now = self.started + Duration::from_millis(elapsed.unsigned_abs());
         let (is_written, clock) = (std::mem::take(&mut self.is_written), (EPOCH + self.now) | 1);
         let result = reader.step(&mut |job| self.write(&job), is_written, now, clock);
@@ -234,7 +241,8 @@ impl Simulator {
         }
         match write_error.map_or(result, Err) {
             Ok(Next::Now) => 0,
-            Ok(Next::After(_)) | Err(StoreError::Replaced { .. }) => 2,
+            Ok(Next::After(pause)) => Millis::try_from(pause.as_millis()).unwrap().max(2),
+            Err(StoreError::Replaced { .. }) => 2,
             Ok(Next::Change(_)) => {
                 self.check_waiting(is_planned);
                 TICK
