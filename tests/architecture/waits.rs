@@ -15,8 +15,8 @@ use crate::source::{CRATES, read, rust_files};
 /// The functions in which a sleep is the input of the test. Neither a shorter nor a longer one makes the test fail.
 const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
     // The pace of an application or an operator.
-    ("tests/process/capture/external/life_cycle.rs", "each_change_has_one_event_through_kills"),
-    ("tests/process/capture/external/life_cycle.rs", "repair_waits_for_a_data_migration_that_reads_before_it_writes"),
+    ("tests/process/capture/external/life_cycle.rs", "write_through_kills"),
+    ("tests/process/capture/external/life_cycle.rs", "migrate_after_a_long_read"),
     ("tests/process/chaos.rs", "random_sleep"),
     ("tests/process/lifecycle.rs", "signals_within_milliseconds_count_as_one"),
     ("tests/process/reload.rs", "sighup_storm_under_load_loses_no_event"),

@@ -2,6 +2,7 @@
 
 mod commands;
 mod faults;
+mod harmless;
 mod life_cycle;
 mod stream;
 
@@ -25,6 +26,8 @@ struct Shop {
     node: Node,
     receiver: Receiver,
     site: Site,
+    /// What the application sets on each connection. Without it, the file has SQLite's default, a rollback journal.
+    journal_mode: Option<&'static str>,
 }
 
 impl Shop {
@@ -35,7 +38,7 @@ impl Shop {
         node.add_webhook("all", &receiver.url()).set("http.listen", "127.0.0.1:0");
         node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["*"]);
         node.write_config().expect("write config");
-        Self { node, receiver, site }
+        Self { node, receiver, site, journal_mode: None }
     }
 
     fn new() -> Self {
@@ -44,23 +47,38 @@ impl Shop {
         shop
     }
 
-    /// Starts the daemon, and waits until a first row has arrived.
-    fn start() -> Self {
-        let mut shop = Self::new();
-        shop.node.start().expect("start daemon");
-        shop.execute("INSERT INTO notes VALUES (1, 'first')");
-        shop.assert_events(0, &["notes.created 1"]);
+    fn new_in(journal_mode: &'static str) -> Self {
+        let shop = Self { journal_mode: Some(journal_mode), ..Self::without_file() };
+        shop.execute(NOTES);
         shop
+    }
+
+    fn start() -> Self {
+        Self::new().with_first_event()
+    }
+
+    fn start_in(journal_mode: &'static str) -> Self {
+        Self::new_in(journal_mode).with_first_event()
+    }
+
+    /// Starts the daemon, and waits until a first row has arrived.
+    fn with_first_event(mut self) -> Self {
+        self.node.start().expect("start daemon");
+        self.execute("INSERT INTO notes VALUES (1, 'first')");
+        self.assert_events(0, &["notes.created 1"]);
+        self
     }
 
     fn outbox(&self) -> PathBuf {
         self.node.dir().join("outboxd.db")
     }
 
-    /// Opens the application's file without choosing a journal mode.
     fn connect(&self) -> Connection {
         let conn = Connection::open(self.node.database()).expect("open database");
         conn.busy_timeout(TIMEOUT).expect("set busy timeout");
+        if let Some(mode) = self.journal_mode {
+            conn.pragma_update(None, "journal_mode", mode).expect("set journal mode");
+        }
         conn
     }
 

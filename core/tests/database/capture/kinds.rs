@@ -29,6 +29,13 @@ pub(crate) enum Kind {
 
 pub(crate) const KINDS: [Kind; 2] = [Kind::Inline, Kind::External];
 
+pub(super) const ROLLBACK_MODES: [&str; 3] = ["delete", "truncate", "persist"];
+pub(super) const JOURNAL_MODES: [&str; 4] = ["wal", "delete", "truncate", "persist"];
+
+pub(super) fn journal_mode() -> impl Strategy<Value = &'static str> {
+    prop::sample::select(&JOURNAL_MODES[..])
+}
+
 pub(crate) fn real_time() -> Millis {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as Millis
 }
@@ -81,13 +88,29 @@ impl Daemon {
         self.reader.borrow_mut().step(write, is_written, now, clock)
     }
 
-    pub(super) fn step(&self, is_written: bool) -> Result<Next> {
-        self.step_with(&mut |job| self.commit(&job), is_written)
+    /// Performs one step. The clock advances for as long as the reader waits for a pause in the application's writes.
+    pub(super) fn step(&self, mut is_written: bool) -> Result<Next> {
+        loop {
+            match self.step_with(&mut |job| self.commit(&job), std::mem::take(&mut is_written))? {
+                Next::After(pause) => self.elapsed.set(self.elapsed.get() + pause),
+                next => return Ok(next),
+            }
+        }
     }
 
-    /// Does everything that is due, while the clock stands still.
+    /// Does everything that is due.
     pub(super) fn catch_up(&self) {
-        let steps = (0..10_000).position(|count| self.step(count == 0).unwrap() != Next::Now);
+        self.step_until_idle(true);
+    }
+
+    /// Lets time pass in which the application does not write, and does what is due then.
+    pub(super) fn idle_for(&self, seconds: u64) {
+        self.advance(seconds);
+        self.step_until_idle(false);
+    }
+
+    fn step_until_idle(&self, is_written: bool) {
+        let steps = (0..10_000).position(|count| self.step(is_written && count == 0).unwrap() != Next::Now);
         assert!(steps.is_some(), "the reader never waits");
         assert!(self.reader.borrow().write_error().is_none(), "{:?}", self.reader.borrow().write_error());
     }
@@ -134,7 +157,7 @@ pub(super) fn gap() -> impl Strategy<Value = Gap> {
 
 /// Deletes a database, and puts a backup in its place if there is one.
 pub(super) fn replace_file(path: &Path, backup: Option<&[u8]>) {
-    for suffix in ["", "-wal", "-shm"] {
+    for suffix in ["", "-wal", "-shm", "-journal"] {
         let _ = std::fs::remove_file(sidecar(path, suffix));
     }
     if let Some(backup) = backup {
@@ -148,6 +171,16 @@ pub(crate) fn backup(conn: &Connection) -> Vec<u8> {
     std::fs::read(conn.path().unwrap()).unwrap()
 }
 
+/// Returns an application's file with these tables, and a reader that captures none of them.
+pub(super) fn external_file(journal_mode: &'static str, tables: &str) -> TestDb {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, outbox] = ["app.db", "outboxd.db"].map(|name| dir.path().canonicalize().unwrap().join(name));
+    let conn = connect(&path);
+    conn.execute_batch(&format!("PRAGMA journal_mode = {journal_mode}; {tables}")).unwrap();
+    let daemon = Daemon::start(ReaderSettings::new(path.clone(), outbox, Declarations::default()));
+    TestDb { daemon: Some(daemon), conn, path, journal_mode: Some(journal_mode), _dir: dir }
+}
+
 impl Kind {
     /// Returns a database with these tables, none of which is captured.
     pub(crate) fn file(self, tables: &str) -> TestDb {
@@ -156,12 +189,12 @@ impl Kind {
         if self == Self::Inline {
             return file(tables);
         }
-        let dir = tempfile::tempdir().unwrap();
-        let [path, outbox] = ["app.db", "outboxd.db"].map(|name| dir.path().canonicalize().unwrap().join(name));
-        let conn = connect(&path);
-        conn.execute_batch(&format!("PRAGMA journal_mode = WAL; {tables}")).unwrap();
-        let daemon = Daemon::start(ReaderSettings::new(path.clone(), outbox, Declarations::default()));
-        TestDb { daemon: Some(daemon), conn, path, _dir: dir }
+        external_file("wal", tables)
+    }
+
+    /// Like [`Self::file`]. The journal mode applies to a capture from another file.
+    pub(super) fn file_in(self, journal_mode: &'static str, tables: &str) -> TestDb {
+        if self == Self::Inline { self.file(tables) } else { external_file(journal_mode, tables) }
     }
 
     pub(super) fn captured(self, tables: &str, options: &CaptureOptions) -> TestDb {
@@ -174,6 +207,15 @@ impl Kind {
 impl TestDb {
     pub(crate) fn daemon(&self) -> &Daemon {
         self.daemon.as_ref().unwrap()
+    }
+
+    pub(super) fn restart_daemon(&mut self) {
+        let settings = self.daemon.take().unwrap().settings.clone();
+        self.daemon = Some(Daemon::start(settings));
+    }
+
+    pub(super) fn log_length(&self) -> i64 {
+        self.number("SELECT count(*) FROM outboxd_changes WHERE op <> 0")
     }
 
     /// Changes the reader's settings, if there is a reader.
@@ -267,6 +309,9 @@ impl TestDb {
         self.conn = Connection::open_in_memory().unwrap();
         job(&self.path);
         self.conn = connect(&self.path);
+        if let Some(mode) = self.journal_mode {
+            self.run(&format!("PRAGMA journal_mode = {mode}"));
+        }
     }
 
     /// Runs statements with Python's SQLite. By closing the file, a reader in this process releases the locks of the

@@ -26,10 +26,6 @@ impl TestDb {
         self.daemon = Some(Daemon::start(settings));
     }
 
-    fn log_length(&self) -> i64 {
-        self.number("SELECT count(*) FROM outboxd_changes WHERE op <> 0")
-    }
-
     /// Performs one step, and returns the number of events that it has written.
     fn events_of_a_step(&self) -> usize {
         let events = || texts(&self.daemon().conn, "SELECT event_id FROM outbox_events").len();

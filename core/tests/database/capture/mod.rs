@@ -5,6 +5,7 @@ mod backfill;
 mod events;
 mod exclusion;
 mod gaps;
+mod harmless;
 pub(crate) mod kinds;
 mod lifecycle;
 mod log_reader;
@@ -33,6 +34,8 @@ pub(crate) struct TestDb {
     daemon: Option<kinds::Daemon>,
     pub(crate) conn: Connection,
     path: PathBuf,
+    /// What the application sets on each connection, for a capture from another file.
+    journal_mode: Option<&'static str>,
     _dir: tempfile::TempDir,
 }
 
@@ -48,7 +51,7 @@ fn file(tables: &str) -> TestDb {
     maintenance::init(&path, "test", false).unwrap();
     let conn = connect(&path);
     conn.execute_batch(tables).unwrap();
-    TestDb { daemon: None, conn, path, _dir: dir }
+    TestDb { daemon: None, conn, path, journal_mode: None, _dir: dir }
 }
 
 fn of(table: &str) -> CaptureOptions {

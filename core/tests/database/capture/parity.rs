@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use outboxd_core::capture::{CaptureOptions, Image};
 use serde_json::Value;
 
-use super::kinds::KINDS;
+use super::kinds::{JOURNAL_MODES, KINDS};
 use super::{TestDb, of};
 use crate::table_copy::generator::Generator;
 
@@ -50,7 +50,8 @@ fn is_created_late(events: &[Value]) -> bool {
 fn check(seed: u64) -> usize {
     let mut random = Generator::new(seed);
     println!("seed {seed}\n{}", random.schema());
-    let mut files = KINDS.map(|kind| kind.file(&random.schema()));
+    let journal_mode = JOURNAL_MODES[seed as usize % JOURNAL_MODES.len()];
+    let mut files = KINDS.map(|kind| kind.file_in(journal_mode, &random.schema()));
     for (index, table) in random.tables().iter().enumerate() {
         let options = CaptureOptions {
             aggregate_type: (random.below(2) == 0).then(|| format!("type{index}")),

@@ -10,7 +10,7 @@ use proptest::test_runner::RngSeed;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::kinds::{Gap, Kind, gap};
+use super::kinds::{Gap, Kind, gap, journal_mode};
 use super::{TestDb, names, of, texts};
 
 const TABLE: &str = "CREATE TABLE t (id TEXT PRIMARY KEY, a, b, hidden); INSERT INTO t VALUES ('0', 0, 0, 'HIDDEN')";
@@ -264,10 +264,11 @@ fn options() -> impl Strategy<Value = CaptureOptions> {
     })
 }
 
-fn check(kind: Kind, options: &CaptureOptions, steps: &[Step]) {
+fn check(kind: Kind, journal_mode: &'static str, options: &CaptureOptions, steps: &[Step]) {
     let plain = Connection::open_in_memory().unwrap();
     plain.execute_batch(TABLE).unwrap();
-    let mut captured = kind.captured(TABLE, options);
+    let mut captured = kind.file_in(journal_mode, TABLE);
+    captured.capture(options);
     captured.limit_batches(3);
     let mut pair = DatabasePair {
         known: DatabasePair::rows(&plain, "t", &["hidden".into()]),
@@ -294,18 +295,19 @@ proptest! {
         options in options(),
         steps in prop::collection::vec(step(), 10..40),
     ) {
-        check(Kind::Inline, &options, &steps);
+        check(Kind::Inline, "wal", &options, &steps);
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(37), ..ProptestConfig::with_cases(12) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(37), ..ProptestConfig::with_cases(24) })]
 
     #[test]
     fn after_any_migrations_and_gaps_exactly_the_rows_that_differ_get_events(
         options in options(),
         steps in prop::collection::vec(prop_oneof![12 => step(), 1 => gap().prop_map(Step::Gap)], 10..40),
+        journal_mode in journal_mode(),
     ) {
-        check(Kind::External, &options, &steps);
+        check(Kind::External, journal_mode, &options, &steps);
     }
 }

@@ -7,7 +7,7 @@ use proptest::test_runner::RngSeed;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::kinds::{Gap, KINDS, Kind, backup, gap};
+use super::kinds::{Gap, KINDS, Kind, backup, gap, journal_mode};
 use super::{ITEMS, of, replay_events, replay_events_across, texts};
 
 pub(super) fn statement() -> impl Strategy<Value = String> {
@@ -50,8 +50,16 @@ fn tables() -> impl Strategy<Value = String> {
 }
 
 /// Checks the events after each statement. Those that are marked are rolled back.
-fn check_statements(kind: Kind, tables: &str, recursive: bool, batch_rows: usize, statements: &[(String, bool)]) {
-    let mut file = kind.captured(tables, &of("items"));
+fn check_statements(
+    kind: Kind,
+    journal_mode: &'static str,
+    tables: &str,
+    recursive: bool,
+    batch_rows: usize,
+    statements: &[(String, bool)],
+) {
+    let mut file = kind.file_in(journal_mode, tables);
+    file.capture(&of("items"));
     file.limit_batches(batch_rows);
     file.run(if recursive { "PRAGMA recursive_triggers = ON" } else { "PRAGMA recursive_triggers = OFF" });
     for (sql, is_rolled_back) in statements {
@@ -83,7 +91,7 @@ proptest! {
         recursive in any::<bool>(),
         statements in statements(),
     ) {
-        check_statements(Kind::Inline, &tables, recursive, 1, &statements);
+        check_statements(Kind::Inline, "wal", &tables, recursive, 1, &statements);
     }
 }
 
@@ -113,7 +121,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(52), ..ProptestConfig::with_cases(20) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(52), ..ProptestConfig::with_cases(40) })]
 
     #[test]
     fn replaying_the_events_from_another_file_reproduces_the_table(
@@ -121,8 +129,9 @@ proptest! {
         recursive in any::<bool>(),
         batch_rows in 1..6usize,
         statements in statements(),
+        journal_mode in journal_mode(),
     ) {
-        check_statements(Kind::External, &tables, recursive, batch_rows, &statements);
+        check_statements(Kind::External, journal_mode, &tables, recursive, batch_rows, &statements);
     }
 
     #[test]
@@ -130,8 +139,10 @@ proptest! {
         tables in tables(),
         batch_rows in 1..6usize,
         steps in prop::collection::vec(step(), 5..40),
+        journal_mode in journal_mode(),
     ) {
-        let mut file = Kind::External.captured(&tables, &of("items"));
+        let mut file = Kind::External.file_in(journal_mode, &tables);
+        file.capture(&of("items"));
         file.limit_batches(batch_rows);
         let mut earlier = backup(&file.conn);
         for step in steps {

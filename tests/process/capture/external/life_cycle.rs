@@ -43,7 +43,20 @@ fn flags_alone_capture_an_application_that_knows_nothing() {
 
 #[test]
 fn each_change_has_one_event_through_kills() {
-    let mut shop = Shop::start();
+    in_journal_modes(&["wal", "delete", "truncate", "persist"], write_through_kills);
+}
+
+/// Runs a test in each of the modes, side by side.
+fn in_journal_modes(modes: &[&'static str], test: fn(Shop)) {
+    std::thread::scope(|scope| {
+        for &mode in modes {
+            let thread = std::thread::Builder::new().name(mode.into());
+            thread.spawn_scoped(scope, move || test(Shop::start_in(mode))).expect("start thread");
+        }
+    });
+}
+
+fn write_through_kills(mut shop: Shop) {
     let (conn, is_done) = (shop.connect(), AtomicBool::new(false));
     let changes = std::thread::scope(|scope| {
         let is_done = &is_done;
@@ -79,7 +92,10 @@ fn each_change_has_one_event_through_kills() {
 
 #[test]
 fn rebuild_restore_and_reset_send_exactly_the_rows_that_differ() {
-    let shop = Shop::start();
+    in_journal_modes(&["wal", "delete"], rebuild_restore_and_reset);
+}
+
+fn rebuild_restore_and_reset(shop: Shop) {
     shop.execute("INSERT INTO notes VALUES (2, 'second'), (3, 'third')");
     shop.assert_events(1, &["notes.created 2", "notes.created 3"]);
     let backup = shop.node.dir().join("backup.db");
@@ -108,7 +124,10 @@ fn rebuild_restore_and_reset_send_exactly_the_rows_that_differ() {
 
 #[test]
 fn repair_waits_for_a_data_migration_that_reads_before_it_writes() {
-    let shop = Shop::start();
+    in_journal_modes(&["wal", "delete"], migrate_after_a_long_read);
+}
+
+fn migrate_after_a_long_read(shop: Shop) {
     let migration = shop.connect();
     migration.execute_batch(&format!("{REBUILD} BEGIN; SELECT count(*) FROM notes")).expect("read");
     // The schema has settled long before this ends.
