@@ -11,7 +11,7 @@ use outboxd_lab::receiver::{Receiver, Response};
 use serde_json::{Value, json};
 
 use super::support::webhooks::await_webhook;
-use super::support::{World, await_published, count_by_status, eventually, s};
+use super::support::{World, assert_no_problems, await_published, count_by_status, eventually, s};
 
 const MARK: &str = "private-note";
 
@@ -121,7 +121,7 @@ fn no_byte_of_the_data_is_left_in_the_database_its_wal_or_the_servers_store() {
     node.stop(s(20)).expect("stopped");
     publish(&mut node, &["p1"]);
     assert_eq!(stored(&world), ["shop p10 1", "shop p1 5"]);
-    assert_eq!(node.status().expect("status")["troubles"], json!([]));
+    assert_no_problems(&node.status().expect("status"));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use outboxd_lab::node::Node;
 use serde_json::Value;
 
 use super::support::doctor::DoctorReport;
-use super::support::{World, await_published, await_status, s};
+use super::support::{World, assert_no_problems, await_published, await_status, problems, s};
 
 /// Publishes events as another producer would.
 fn publish(world: &World, events: &mut EventGenerator, count: usize) {
@@ -76,7 +76,7 @@ fn status_reports_a_deleted_stream_until_it_is_repaired() {
     node.start().expect("start daemon");
     application.commit(&events.take(5)).expect("commit");
     await_published(&node, 5, s(60));
-    assert_eq!(node.status().expect("status")["troubles"], Value::Array(Vec::new()));
+    assert_no_problems(&node.status().expect("status"));
 
     world.client().delete_stream("EVENTS").expect("delete stream");
     application.commit(&events.take(9)).expect("commit");
@@ -86,5 +86,5 @@ fn status_reports_a_deleted_stream_until_it_is_repaired() {
     DoctorReport::run(&node).assert_finding("published events", "warn", "sequence 5", "verify --repair");
 
     node.cli(&["verify", "--repair"]).expect("run command");
-    await_status(&node, "no problem", s(60), |status| status["troubles"] == Value::Array(Vec::new()));
+    await_status(&node, "no problem", s(60), |status| problems(status).is_empty());
 }

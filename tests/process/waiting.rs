@@ -5,7 +5,7 @@ use outboxd_lab::node::{CommandOutput, Node};
 use serde_json::{Value, json};
 
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_status, s};
+use crate::support::{World, await_status, problems, s};
 
 const BEHIND: &str = "an earlier event of its aggregate is waiting";
 const LOG: &str = "CREATE TABLE log (event TEXT)";
@@ -213,9 +213,7 @@ fn running_daemon_serves_and_changes_waiting_events() {
     run(&node, "inbox discard w5").ok().expect("discard");
     execute(&node, LOG);
     run(&node, "inbox retry --state waiting --all").ok().expect("retry");
-    await_status(&node, "no problem", s(30), |status| {
-        status["inbox"]["waiting"] == 0 && status["troubles"] == json!([])
-    });
+    await_status(&node, "no problem", s(30), |status| status["inbox"]["waiting"] == 0 && problems(status).is_empty());
     assert_eq!(query(&node, LOGGED).replace("b1", "").split_whitespace().collect::<Vec<_>>(), ["a2", "a3"]);
     assert_eq!(query(&node, "SELECT count(*) || '' FROM log"), "3");
 }

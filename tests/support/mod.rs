@@ -46,6 +46,17 @@ pub fn await_status(node: &Node, what: &str, timeout: Duration, predicate: impl 
     })
 }
 
+/// Returns the problems in a status, except those of the disk, which other programs on the test machine may be filling.
+pub fn problems(status: &Value) -> Vec<&Value> {
+    let all = status["troubles"].as_array().expect("a list");
+    all.iter().filter(|problem| problem["about"] != "disk").collect()
+}
+
+#[track_caller]
+pub fn assert_no_problems(status: &Value) {
+    assert!(problems(status).is_empty(), "{status}");
+}
+
 /// Waits until the daemon reports that another process has kept it from writing for `duration`.
 pub fn await_locked_out(node: &Node, duration: Duration) {
     await_status(node, "the wait for the write lock", duration + s(60), |status| {

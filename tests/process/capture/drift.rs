@@ -4,8 +4,8 @@ use outboxd_lab::node::Node;
 use serde_json::{Value, json};
 
 use super::{World, application, count_events, eventually, last_row, open, run, run_json, s};
-use crate::support::await_status;
 use crate::support::doctor::DoctorReport;
+use crate::support::{await_status, problems};
 
 fn await_log(node: &Node, expected: &str) {
     eventually(expected, s(20), || Some(node.log()).filter(|log| !log.contains(expected)).map_or(Ok(()), Err));
@@ -52,7 +52,7 @@ fn daemon_updates_captures_after_schema_changes() {
     await_status(&node, "the dropped table", s(20), reports_dropped_table);
     run(&node, "capture remove gone");
     let status = await_status(&node, "no gap", s(20), |status| status["database"]["uncaptured"] == "");
-    assert_eq!(status["troubles"], json!([]), "a withheld column is not a problem");
+    assert!(problems(&status).is_empty(), "a withheld column is not a problem: {status}");
     run(&node, "status --check");
 
     let (include, exclude) = (

@@ -5,7 +5,7 @@ use rusqlite::Connection;
 
 use super::{await_comparison, copy_node, has_problem, run};
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_status, s};
+use crate::support::{World, await_status, problems, s};
 
 const PATTERN: &str = "../saas/tenants/{tenant}.db";
 
@@ -64,6 +64,6 @@ fn rows_of_former_tenants_are_reported_and_stay_until_a_command_removes_them() {
 
     run(&source, &["copy", "resync"]);
     await_status(&hub, "a confirmed table", s(30), |status| {
-        status["copy"]["tables"][0]["confirmed_at"].is_string() && status["troubles"] == serde_json::json!([])
+        status["copy"]["tables"][0]["confirmed_at"].is_string() && problems(status).is_empty()
     });
 }

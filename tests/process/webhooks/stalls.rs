@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use outboxd_lab::application;
-use serde_json::Value;
 
 use super::*;
-use crate::support::await_published;
+use crate::support::{await_published, problems};
 
 const WEBHOOK: &str = "billing";
 
@@ -139,5 +138,5 @@ fn outage_ends_when_nothing_is_owed() {
     node.start().expect("start");
     await_webhook(&node, WEBHOOK, "an outage", |webhook| webhook["state"] == "outage");
     run(&node, &["events", "discard", "--webhook", WEBHOOK, "--reason", "cannot be handled", "broken"]);
-    await_status(&node, "no problem", TIMEOUT, |status| status["troubles"] == Value::Array(Vec::new()));
+    await_status(&node, "no problem", TIMEOUT, |status| problems(status).is_empty());
 }

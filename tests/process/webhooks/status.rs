@@ -22,9 +22,7 @@ fn fields(object: &Value, names: &[&str]) -> Value {
 #[track_caller]
 fn suggested_command(node: &Node, text: &str) -> String {
     let status = node.status().expect("status");
-    let problems = status["troubles"].as_array().expect("a list");
-    // The disk of the test machine may be nearly full.
-    let problems: Vec<&Value> = problems.iter().filter(|problem| problem["about"] != "disk").collect();
+    let problems = crate::support::problems(&status);
     let [problem] = problems[..] else { panic!("{problems:?}") };
     assert_eq!(fields(problem, &["about", "text"]), json!(["webhook", text]));
     let (_, command) = problem["detail"].as_str().and_then(|text| text.rsplit_once("`outboxd ")).expect("a command");

@@ -5,11 +5,10 @@ use std::os::unix::fs::FileExt;
 use outboxd_core::capture::declared::Declarations;
 use outboxd_core::capture::declared::inline::Differences;
 use outboxd_lab::application;
-use serde_json::json;
 
 use super::{NOTES, Shop, TIMEOUT, await_status, eventually};
 use crate::support::doctor::DoctorReport;
-use crate::support::http_get;
+use crate::support::{http_get, problems};
 
 impl Shop {
     /// Waits until `status`, `doctor`, the log and the metrics report that the capture has stopped.
@@ -33,7 +32,7 @@ impl Shop {
 
     fn await_recovered(&self) {
         self.assert_replay_equals_table();
-        await_status(&self.node, "no problem", TIMEOUT, |status| status["troubles"] == json!([]));
+        await_status(&self.node, "no problem", TIMEOUT, |status| problems(status).is_empty());
     }
 }
 

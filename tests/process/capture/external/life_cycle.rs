@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{NOTES, Shop, TIMEOUT, await_status, eventually};
 use crate::support::doctor::DoctorReport;
-use crate::support::executable;
+use crate::support::{assert_no_problems, executable};
 
 const REBUILD: &str = "BEGIN; CREATE TABLE new_notes (id INTEGER PRIMARY KEY, body TEXT);
     INSERT INTO new_notes SELECT * FROM notes; DROP TABLE notes; ALTER TABLE new_notes RENAME TO notes; COMMIT;";
@@ -114,7 +114,7 @@ fn rebuild_restore_and_reset(shop: Shop) {
     shop.execute(&format!("{NOTES}; INSERT INTO notes VALUES (3, 'third'), (4, 'fourth')"));
     shop.assert_events(7, &["notes.deleted 1", "notes.deleted 2", "notes.created 4"]);
     shop.assert_replay_equals_table();
-    assert_eq!(shop.node.status().expect("status")["troubles"], json!([]));
+    assert_no_problems(&shop.node.status().expect("status"));
     shop.execute("CREATE TABLE alembic_version (version_num TEXT PRIMARY KEY)");
     let report = DoctorReport::run(&shop.node);
     report.check_finding("migration tool", "ok", "include_name").expect("the setting for Alembic");
