@@ -94,6 +94,11 @@ fn new_mlflow() -> PathBuf {
     python_with("applications-mlflow-3", &["mlflow==3.18.0"])
 }
 
+fn trac() -> PathBuf {
+    // It imports pkg_resources, which later versions of setuptools lack.
+    python_with("applications-trac", &["Trac==1.6", "Jinja2==3.1.6", "setuptools==80.9.0"])
+}
+
 mod capture_add {
     use super::*;
 
@@ -139,6 +144,11 @@ mod capture_from {
     #[test]
     fn sequelize_rebuilds_its_tables_at_each_start() {
         run_script("sequelize.py", "capture_from", &[sequelize()]);
+    }
+
+    #[test]
+    fn trac_is_backed_up_and_restored_like_its_twin() {
+        run_script("trac.py", "capture_from", &[trac()]);
     }
 
     #[test]
