@@ -88,7 +88,7 @@ impl LogCapture {
                 )
                 .unwrap_or_default(),
         };
-        // Without it, a prune is merely less considerate.
+        // Without it, prunes and checkpoints do not wait for a copy.
         let opens = notifier.as_ref().and_then(|_| OpenWatcher::new(&settings.application).ok());
         let (settings, (started, mut is_started), stop) =
             (watch::Sender::new(settings), watch::channel(false), CancellationToken::new());
@@ -181,7 +181,9 @@ impl Worker {
                 (Next::After(pause), _) => self.pause(pause),
             };
         }
-        self.reader = None;
+        if let Some(reader) = self.reader.take() {
+            reader.stop();
+        }
         self.heartbeat.deregister();
     }
 
@@ -208,12 +210,13 @@ impl Worker {
             heartbeat.expect_within(STEP_TIMEOUT);
             written.unwrap_or_else(|| Err(StoreError::Crashed("the daemon is stopping".into())))
         };
-        if let Some(is_held_open) = opens.as_ref().and_then(OpenWatcher::take_state) {
-            reader.set_held_open(is_held_open);
+        let now = Instant::now();
+        for file_use in opens.iter().flat_map(OpenWatcher::take_uses) {
+            reader.record_use(file_use, now);
         }
-        let next = reader.step(&mut write, is_written, Instant::now(), context.clock.now());
+        let next = reader.step(&mut write, is_written, now, context.clock.now());
         // The reader's own use of the file does not count.
-        opens.iter().for_each(OpenWatcher::reset);
+        opens.iter_mut().for_each(OpenWatcher::reset);
         let path = settings.borrow().application.clone();
         notices::log(reader.take_notices(), &path);
         next

@@ -131,11 +131,11 @@ impl OpenWatcher {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    pub(crate) fn reset(&self) {
+    pub(crate) fn reset(&mut self) {
         match *self {}
     }
 
-    pub(crate) fn take_state(&self) -> Option<bool> {
+    pub(crate) fn take_uses(&self) -> Vec<outboxd_core::log_reader::FileUse> {
         match *self {}
     }
 }

@@ -11,6 +11,9 @@ const QUIET: Duration = Duration::from_millis(100);
 /// The longest wait for such a pause.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
+/// How long a script or a request usually keeps its connection after its first commit.
+const SHORT_CONNECTION: Duration = Duration::from_millis(100);
+
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     changed_at: Option<Instant>,
@@ -34,6 +37,11 @@ impl Activity {
     /// Returns the time of the last change, or else that of the first call.
     pub(super) fn changed_at(&mut self, now: Instant) -> Instant {
         *self.changed_at.get_or_insert(now)
+    }
+
+    /// Returns whether the first change since the last snapshot is so recent that its connection may still be closing.
+    pub(super) fn has_recent_first_change(&self, now: Instant) -> bool {
+        self.unread_since.is_some_and(|since| now < since + SHORT_CONNECTION)
     }
 
     /// Returns how much longer the next snapshot has to wait, if it does.

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
@@ -115,6 +116,13 @@ impl ApplicationFile {
         Ok(Self { conn, claim, mode })
     }
 
+    /// Opens a file that has an empty WAL which no process uses.
+    pub(super) fn open_if_abandoned(path: &Path) -> Option<Self> {
+        let canonical = path.canonicalize().ok()?;
+        let has_empty_wal = Sidecars::read(&canonical).exist() && !has_frames(&canonical);
+        if has_empty_wal && !Probe::read(path)?.is_shared { Self::open(path).ok() } else { None }
+    }
+
     /// Rolls back the transaction that a crash has interrupted, as the application's next connection would.
     pub(super) fn roll_back_hot_journal(path: &Path) -> Result<()> {
         let claim = claim(path)?;
@@ -123,6 +131,12 @@ impl ApplicationFile {
 
     pub(super) fn path(&self) -> &Path {
         self.claim.path()
+    }
+
+    /// Returns the free space on its disk, which is unlimited if the file system does not report it.
+    pub(super) fn free_bytes(&self) -> u64 {
+        let disk = rustix::fs::statvfs(self.path()).ok().filter(|disk| disk.f_blocks > 0);
+        disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
     pub(super) fn journal(&self) -> Journal {
@@ -232,6 +246,14 @@ impl ApplicationFile {
         if !index.is_writing_or_checkpointing() && index.reader().is_none() {
             // Nothing is lost if this fails, and it is tried again.
             let _ = wal::truncate_if_unused(&self.conn, index, || self.ensure_in_place());
+        }
+    }
+
+    /// Lets SQLite remove an empty WAL and its index if this is the last connection when it closes.
+    pub(super) fn remove_sidecars_at_close(&self) {
+        if !has_frames(self.path()) && self.is_in_place() {
+            // They merely stay if this fails.
+            let _ = self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false);
         }
     }
 

@@ -6,6 +6,7 @@
 
 mod act;
 mod activity;
+mod copying;
 mod file;
 mod observe;
 mod owner;
@@ -34,6 +35,8 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::journal::{self, Journal};
 use crate::tenants::stamp::FileStamp;
 use activity::Activity;
+pub use copying::FileUse;
+use copying::{Copying, MAX_COPY_TIME};
 use file::{ApplicationFile, Placement, Probe};
 use observe::ReadBytes;
 use rest::Rest;
@@ -45,6 +48,9 @@ const RECHECK: Duration = Duration::from_millis(50);
 
 /// The interval at which a file in rollback mode is checked for a pause in its writes.
 const QUIET_POLL: Duration = Duration::from_millis(20);
+
+/// The interval at which a file in WAL mode is checked for the end of a short connection.
+const CLOSE_POLL: Duration = Duration::from_millis(2);
 
 /// How long a file and its hot journal must be unchanged before it is rolled back. Until then, somebody may be restoring
 /// the two.
@@ -103,8 +109,9 @@ pub struct LogReader {
     /// The stamp of its hot journal, while it has one.
     hot_journal: Option<FileStamp>,
     activity: Activity,
-    /// See [`Self::set_held_open`].
-    is_held_open: bool,
+    copying: Copying,
+    /// At the last snapshot, the file was in WAL mode and no other process had it open.
+    was_unused: bool,
     rest: Option<Rest>,
     read_bytes: Option<ReadBytes>,
     /// The schema in the open file.
@@ -141,7 +148,8 @@ impl LogReader {
             journal: None,
             hot_journal: None,
             activity: Activity::default(),
-            is_held_open: false,
+            copying: Copying::default(),
+            was_unused: false,
             rest: None,
             read_bytes: None,
             schema: None,
@@ -160,10 +168,10 @@ impl LogReader {
         self.rest = None;
     }
 
-    /// Records whether another program has opened the file since it was last written, and has not closed it. That may be
-    /// a backup which takes no lock, so a write that can wait does.
-    pub fn set_held_open(&mut self, is_held_open: bool) {
-        self.is_held_open = is_held_open;
+    /// Records what another program has done with the file. It may be a backup which takes no lock, so a write that can
+    /// wait does.
+    pub fn record_use(&mut self, file_use: FileUse, now: Instant) {
+        self.copying.record(file_use, now);
     }
 
     /// Returns the number of rows of the log that were unread at the last step.
@@ -240,10 +248,17 @@ impl LogReader {
             self.activity.record_change(now);
             self.rest = None;
         }
+        // The caller cannot watch a WAL before it exists, so it may have missed this write.
+        if is_written && self.journal == Some(Journal::Wal) {
+            self.copying.record(FileUse::Other, now);
+        }
         if let Some(wait) = self.rest.as_mut().and_then(|rest| rest.remaining(state.cursor, now)) {
             return Ok(Next::Change(wait));
         }
         self.rest = None;
+        if self.awaits_short_connection(now) {
+            return Ok(Next::After(CLOSE_POLL));
+        }
         if let Some(delay) = self.delay_for_commits(now) {
             return Ok(Next::After(delay.min(QUIET_POLL)));
         }
@@ -289,6 +304,13 @@ impl LogReader {
         }
     }
 
+    /// Returns whether a new connection has written the file, and may be about to close it. As the last connection it
+    /// checkpoints the WAL, so that the file is complete when the program exits, which an open reader would prevent.
+    fn awaits_short_connection(&self, now: Instant) -> bool {
+        let is_new = self.was_unused && self.file.is_none() && self.activity.has_recent_first_change(now);
+        is_new && Probe::read(&self.settings.application).is_some_and(|probe| probe.is_shared)
+    }
+
     /// Returns how long the next snapshot has to wait, because it would be likely to block a commit.
     fn delay_for_commits(&mut self, now: Instant) -> Option<Duration> {
         let probe = match &self.file {
@@ -323,6 +345,11 @@ impl LogReader {
             Action::Poll(pause) => Next::After(pause),
             Action::Wait(timeout) => Next::Change(timeout),
             Action::Close(due) => self.close_and_rest(earliest(due), cursor),
+            Action::Leave(due) => {
+                self.rest = Some(Rest::new(self.settings.application.clone(), earliest(due), cursor));
+                self.leave();
+                Next::Now
+            }
         }
     }
 
@@ -351,6 +378,9 @@ impl LogReader {
         if now < due_at {
             return Ok(Next::Change(due_at - now));
         }
+        if self.copying.is_possible_after_crash(now) && now < due_at + MAX_COPY_TIME {
+            return Ok(Next::Change(HOT_JOURNAL_QUIET));
+        }
         ApplicationFile::roll_back_hot_journal(path).map_err(|error| report::explain(error, path))?;
         self.notices.push(Notice::RolledBack);
         Ok(Next::Now)
@@ -374,6 +404,22 @@ impl LogReader {
         self.scanner = None;
         if let Some(file) = self.file.take() {
             file.close(is_damaged);
+        }
+    }
+
+    /// Closes the file, and removes its -wal and -shm files if nobody else uses them. They keep the owner and the mode that
+    /// the database had, so they would lock the application out after a `chown`.
+    fn leave(&mut self) {
+        self.file.iter().for_each(ApplicationFile::remove_sidecars_at_close);
+        self.close(false);
+    }
+
+    /// Ends the reader so that it leaves nothing beside the application's file.
+    pub fn stop(mut self) {
+        self.close(false);
+        if self.journal == Some(Journal::Wal) {
+            self.file = ApplicationFile::open_if_abandoned(&self.settings.application);
+            self.leave();
         }
     }
 }

@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use rusqlite::Connection;
 
-use super::LogReader;
 use super::file::ApplicationFile;
 use super::schedule::{FileState, LogRange, Observation, PlanState};
+use super::{FileUse, LogReader};
 use crate::capture::external::changes::Changes;
 use crate::capture::external::install::Schema;
 use crate::capture::external::log::{self, Continuity, Position};
@@ -47,7 +47,7 @@ impl LogReader {
         let log = match (&continuity, state.cursor.position) {
             (&Continuity::Intact { first, last, .. }, Some(position)) => {
                 let read_bytes = self.measure_log(snapshot, first, position)?;
-                Some(LogRange { first, position: position.seq, last, read_bytes })
+                Some(LogRange { first, position: position.seq, last, read_bytes, free_bytes: file.free_bytes() })
             }
             _ => None,
         };
@@ -67,9 +67,14 @@ impl LogReader {
         self.has_owned_log |= log.is_some();
         let commits =
             snapshot.fetch_one("PRAGMA data_version", [], |row| row.get(0)).step("read the application's file")?;
+        let journal = file.journal();
         let file = file_state(file);
-        // In WAL mode, a connection that has the file open shows by its lock.
-        let may_be_copied = self.is_held_open && !matches!(file, FileState::Shared { .. });
+        if self.was_unused && file != FileState::Unused {
+            // It was the application that has opened the file.
+            self.copying.record(FileUse::Other, now);
+        }
+        self.was_unused = file == FileState::Unused;
+        let may_be_copied = self.copying.is_possible(journal, now);
         let changed_at = self.activity.changed_at(now);
         let seen = Observation {
             schema: version,
@@ -95,12 +100,13 @@ impl LogReader {
     }
 
     fn plan_state(&self, state: &State, schema: &Schema, continuity: &Continuity) -> PlanState {
-        let is_intact = matches!(continuity, Continuity::Intact { .. });
+        // A blank file gets its log with its first table.
+        let has_usable_log = matches!(continuity, Continuity::Intact { .. }) || schema.is_blank();
         if !schema.triggers_on_log().is_empty() {
             PlanState::Blocking
-        } else if is_intact && state.cursor.schema == Some(schema.fingerprint) {
+        } else if has_usable_log && state.cursor.schema == Some(schema.fingerprint) {
             let is_applied = state.source.declarations == self.settings.declarations
-                && continuity.marker().is_some_and(|marker| !self.has_moved(marker));
+                && continuity.marker().is_none_or(|marker| !self.has_moved(marker));
             if is_applied { PlanState::Current } else { PlanState::Redeclared }
         } else if state.survey.is_none() {
             // The first capture of an existing file begins at once, so that no early change is taken for an old row.

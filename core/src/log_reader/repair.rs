@@ -58,6 +58,9 @@ impl LogReader {
             is_stable: &|table, is_captured| is_settled || self.stability.is_stable(table, is_captured, now),
         };
         let mut plan = Plan::new(&snapshot, &self.own, &schema, state, &given)?;
+        if schema.is_blank() {
+            return Ok(plan);
+        }
         if resumed.is_none() || former.is_some_and(|marker| self.has_moved(marker)) {
             plan.installation.marker = Some(self.marker(given.position.log, former, &state.source));
         }

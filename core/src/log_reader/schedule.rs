@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::copying::MAX_COPY_TIME;
 use crate::capture::external::log::PRUNE_BYTES;
 
 /// How long a schema must be unchanged, or a log broken, before it is repaired. The steps of a migration are closer
@@ -30,16 +31,25 @@ const IDLE: Duration = Duration::from_secs(3);
 /// a script that stops the application, sleeps and copies its file.
 const ROLLBACK_IDLE: Duration = Duration::from_secs(13);
 
-/// For how long a program that may be copying an idle file can postpone its pruning.
-const MAX_COPY_TIME: Duration = Duration::from_secs(600);
+/// The interval at which a write that waits for a copy is considered again.
+const COPY_RECHECK: Duration = Duration::from_secs(2);
 
 /// How long the application must be idle before its WAL is emptied, and the longest interval between attempts.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(1);
 const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How long an unused file must be idle before its -wal and -shm files are removed. That takes an exclusive lock, so it
+/// is no round number either.
+const SIDECAR_IDLE: Duration = Duration::from_millis(1_700);
+
 /// The most rows that one transaction prunes. A log of twice as many, or of [`PRUNE_BYTES`], is pruned although the
 /// application is busy.
 const PRUNE_ROWS: i64 = 10_000;
+
+/// On a nearly full disk, the log is pruned once it takes this part of the free space, but not below this size. A prune
+/// needs free space itself.
+const FREE_SPACE_DIVISOR: u64 = 16;
+const MIN_PRUNE_BYTES: usize = 64 << 10;
 
 /// The delay after a write to the application's file has failed.
 const WRITE_RETRY: Duration = Duration::from_secs(1);
@@ -58,7 +68,7 @@ pub(super) struct Observation {
     /// Changes when another connection commits.
     pub(super) commits: i64,
     pub(super) plan: PlanState,
-    /// `None` if the log has a gap.
+    /// `None` if the log has a gap, or if the file has no table yet.
     pub(super) log: Option<LogRange>,
     /// Whether a comparison can go on, and if so whether it is urgent.
     pub(super) comparison: Option<bool>,
@@ -67,8 +77,16 @@ pub(super) struct Observation {
     pub(super) file: FileState,
     /// When the file was last written, whether or not a captured table was.
     pub(super) changed_at: Instant,
-    /// A program has opened the file since then, still has it open, and is not known to respect locks.
+    /// A program that takes no lock may be copying the file.
     pub(super) may_be_copied: bool,
+}
+
+impl Observation {
+    /// Returns when a write that is due at `due_at` and can wait is made, or when that is decided again.
+    fn after_copy(&self, due_at: Instant, now: Instant) -> Instant {
+        let waits_for_copy = self.may_be_copied && now < self.changed_at + MAX_COPY_TIME;
+        if waits_for_copy && due_at <= now { now + COPY_RECHECK } else { due_at }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +119,16 @@ pub(super) struct LogRange {
     pub(super) last: i64,
     /// The size of the rows up to `position`. Beyond [`PRUNE_BYTES`] it is a lower bound.
     pub(super) read_bytes: usize,
+    /// The free space on the file's disk.
+    pub(super) free_bytes: u64,
+}
+
+impl LogRange {
+    /// Returns the size at which the log is pruned although the application is busy.
+    fn max_bytes(&self) -> usize {
+        let share = usize::try_from(self.free_bytes / FREE_SPACE_DIVISOR).unwrap_or(usize::MAX);
+        share.clamp(MIN_PRUNE_BYTES, PRUNE_BYTES)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,6 +153,8 @@ pub(super) enum Action {
     Wait(Duration),
     /// Closes the file until it is written, or this time has come.
     Close(Option<Instant>),
+    /// The same, and removes its -wal and -shm files.
+    Leave(Option<Instant>),
 }
 
 /// A change that has not been followed yet.
@@ -237,9 +267,10 @@ impl Schedule {
     }
 
     fn read_or_prune(&self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
-        let LogRange { first, position, last, .. } = seen.log?;
+        let log = seen.log?;
+        let LogRange { first, position, last, .. } = log;
         let prunable = self.boundaries.read - first;
-        let is_long = prunable >= 2 * PRUNE_ROWS || prunable > 0 && self.prunable_bytes >= PRUNE_BYTES;
+        let is_long = prunable >= 2 * PRUNE_ROWS || prunable > 0 && self.prunable_bytes >= log.max_bytes();
         let prune = Action::Prune { seq: first + prunable.min(PRUNE_ROWS), is_long };
         if is_long && timers.is_due(self.write_at) {
             return Some(prune);
@@ -260,10 +291,7 @@ impl Schedule {
     fn idle_prune_at(&self, seen: &Observation, now: Instant) -> Instant {
         let idle_since = self.idle_since(seen, now);
         let idle = if seen.file == FileState::Rollback { ROLLBACK_IDLE } else { IDLE };
-        let idle_at = idle_since + idle;
-        // A write in the middle of a copy would make that copy corrupt.
-        let waits_for_copy = seen.may_be_copied && now < idle_since + MAX_COPY_TIME;
-        if waits_for_copy { idle_at.max(now + IDLE) } else { idle_at }
+        seen.after_copy(idle_since + idle, now)
     }
 
     fn idle_since(&self, seen: &Observation, now: Instant) -> Instant {
@@ -281,7 +309,7 @@ impl Schedule {
             Some(at) if at > seen.changed_at => at + MAX_CHECKPOINT_INTERVAL.min(at - seen.changed_at),
             _ => seen.changed_at + CHECKPOINT_IDLE,
         };
-        if !timers.is_due(Some(due_at)) {
+        if !timers.is_due(Some(seen.after_copy(due_at, timers.now))) {
             return None;
         }
         self.checkpointed_at = Some(timers.now);
@@ -302,7 +330,14 @@ impl Schedule {
         if may_stay_open && now < closes_at {
             return Action::Wait(earliest.map_or(closes_at, |earliest| earliest.min(closes_at)) - now);
         }
-        Action::Close(earliest)
+        if may_stay_open {
+            return Action::Close(earliest);
+        }
+        let leaves_at = seen.after_copy(seen.changed_at + SIDECAR_IDLE, now);
+        if leaves_at <= now {
+            return Action::Leave(earliest);
+        }
+        Action::Close(Some(earliest.map_or(leaves_at, |earliest| earliest.min(leaves_at))))
     }
 
     fn observe(&mut self, seen: &Observation, now: Instant) {
@@ -321,8 +356,7 @@ impl Schedule {
             self.prunable_bytes = read_bytes;
         }
         self.boundaries = boundaries;
-        let is_current = seen.plan == PlanState::Current && seen.log.is_some();
-        self.unsettled = (!is_current).then(|| self.next_unsettled(seen, last, now));
+        self.unsettled = (seen.plan != PlanState::Current).then(|| self.next_unsettled(seen, last, now));
     }
 
     fn next_unsettled(&self, seen: &Observation, last: i64, now: Instant) -> Unsettled {

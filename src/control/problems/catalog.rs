@@ -459,7 +459,7 @@ impl Problem<'_> {
             }
             Self::CaptureStopped { why } => Description::new(
                 "The application's changes are not being captured",
-                format!("{why}. No change is lost."),
+                format!("{why}. The daemon retries, and then sends what has changed."),
             )
             .in_doctor(why, "remove the cause; the daemon retries, and then sends what has changed"),
             Self::CaptureBehind { unread } => Description::new(

@@ -34,7 +34,7 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             Notice::DroppedFromLog { triggers } => tracing::warn!(
                 triggers = triggers.join(", "),
                 "dropped another program's triggers on outboxd_changes, because they can make the application's \
-                 writes fail; tell that program to skip this table"
+                 writes fail; configure that program to skip this table"
             ),
             Notice::Gap => {
                 tracing::warn!(%database, "the change log has a gap, as after a reset or a restore; comparing all tables")

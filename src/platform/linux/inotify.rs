@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
+use outboxd_core::log_reader::FileUse;
 use outboxd_core::sqlite::connection::{parent_dir, sidecar};
 
 /// An inotify watch on the WAL, plus an eventfd for explicit wake-ups.
@@ -108,7 +109,7 @@ impl FileNotifier {
         let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
         let (mut is_written, mut has_new_file) = (false, !is_ready && !timeout.is_zero());
         while let Ok(event) = reader.next() {
-            is_written |= event.events().contains(inotify::ReadFlags::MODIFY);
+            is_written |= event.events().contains(ReadFlags::MODIFY);
             has_new_file |= event.file_name().is_some();
         }
         if has_new_file {
@@ -118,36 +119,50 @@ impl FileNotifier {
     }
 }
 
-/// Finds out whether a program has opened a file and still has it open, even if it takes no lock. It wakes nobody.
+/// Finds out what other programs do with a database, even if they take no lock. It wakes nobody.
 #[derive(Debug)]
 pub(crate) struct OpenWatcher {
     inotify: OwnedFd,
     path: PathBuf,
+    /// The watch on the database itself.
+    database: Option<i32>,
 }
 
 impl OpenWatcher {
     pub(crate) fn new(path: &Path) -> io::Result<Self> {
-        let watcher = Self { inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?, path: path.into() };
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        let mut watcher = Self { inotify, path: path.into(), database: None };
         watcher.reset();
         Ok(watcher)
     }
 
-    /// Discards what has happened so far, and watches the file that has the name now.
-    pub(crate) fn reset(&self) {
-        let _ = inotify::add_watch(&self.inotify, &self.path, WatchFlags::OPEN | WatchFlags::CLOSE | WRITES);
-        self.take_state();
+    /// Discards what has happened so far, and watches the files that have the names now.
+    pub(crate) fn reset(&mut self) {
+        const USES: WatchFlags = WatchFlags::OPEN.union(WatchFlags::ACCESS).union(WatchFlags::CLOSE).union(WRITES);
+        let database = self.path.canonicalize().unwrap_or_else(|_| self.path.clone());
+        self.database = inotify::add_watch(&self.inotify, &database, USES).ok();
+        for suffix in ["-wal", "-journal"] {
+            let _ = inotify::add_watch(&self.inotify, sidecar(&database, suffix), USES);
+        }
+        self.take_uses();
     }
 
-    /// Returns true if the file was last opened, false if it was last closed or written, and `None` if nothing has
-    /// happened since the last call. The kernel merges equal events, so they cannot be counted.
-    pub(crate) fn take_state(&self) -> Option<bool> {
+    /// Returns what has happened since the last call, in order. The kernel merges equal events, so they cannot be counted.
+    pub(crate) fn take_uses(&self) -> Vec<FileUse> {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
-        let mut is_open = None;
+        let mut uses = Vec::new();
         while let Ok(event) = reader.next() {
-            is_open = Some(event.events().contains(inotify::ReadFlags::OPEN));
+            let flags = event.events();
+            if flags.contains(ReadFlags::OPEN) && Some(event.wd()) == self.database {
+                uses.push(FileUse::Opened);
+            } else if flags.contains(ReadFlags::ACCESS) {
+                uses.push(FileUse::Read);
+            } else if !flags.contains(ReadFlags::IGNORED) {
+                uses.push(FileUse::Other);
+            }
         }
-        is_open
+        uses
     }
 }
 
@@ -156,14 +171,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_is_held_open_until_it_is_written() {
-        let mut file = tempfile::NamedTempFile::new().unwrap();
-        let watcher = OpenWatcher::new(file.path()).unwrap();
-        let _reader = std::fs::File::open(file.path()).unwrap();
-        assert_eq!(watcher.take_state(), Some(true));
-        assert_eq!(watcher.take_state(), None);
-        io::Write::write_all(&mut file, b"1").unwrap();
-        assert_eq!(watcher.take_state(), Some(false));
+    fn uses_of_a_database_and_its_wal_are_told_apart() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = dir.path().join("a.db");
+        let wal = sidecar(&database, "-wal");
+        std::fs::write(&database, "1").unwrap();
+        std::fs::write(&wal, "1").unwrap();
+        let watcher = OpenWatcher::new(&database).unwrap();
+        let mut file = std::fs::File::open(&database).unwrap();
+        io::Read::read_exact(&mut file, &mut [0]).unwrap();
+        assert_eq!(watcher.take_uses(), [FileUse::Opened, FileUse::Read]);
+        assert_eq!(watcher.take_uses(), []);
+        let _wal = std::fs::File::open(&wal).unwrap();
+        assert_eq!(watcher.take_uses(), [FileUse::Other]);
     }
 
     #[test]

@@ -57,6 +57,11 @@ impl Schema {
         Ok(Self { version, fingerprint, tables })
     }
 
+    /// Returns whether the file has no table, apart from SQLite's own. A dump may be loaded into it next, which has a log.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.tables.keys().all(|table| table.starts_with("sqlite_"))
+    }
+
     pub(super) fn of(&self, table: &str) -> &TableObjects {
         static NONE: TableObjects = TableObjects { definition: 0, triggers: Vec::new() };
         self.tables.get(&table.to_ascii_lowercase()).unwrap_or(&NONE)

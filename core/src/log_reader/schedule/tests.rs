@@ -1,7 +1,7 @@
 use super::*;
 
 fn idle(position: i64, last: i64) -> Observation {
-    let log = Some(LogRange { first: 1, position, last, read_bytes: 0 });
+    let log = Some(LogRange { first: 1, position, last, read_bytes: 0, free_bytes: u64::MAX });
     Observation {
         schema: 1,
         commits: 0,
@@ -20,10 +20,9 @@ fn idle_file_is_closed_and_later_pruned() {
     let (mut schedule, start) = (Schedule::default(), Instant::now());
     assert_eq!(schedule.decide(&idle(1, 9), start), Action::Read { compare: false });
     assert_eq!(schedule.decide(&idle(9, 9), start), Action::Wait(LINGER));
-    assert_eq!(
-        schedule.decide(&Observation { file: FileState::Unused, ..idle(9, 9) }, start),
-        Action::Close(Some(start + IDLE))
-    );
+    let unused = Observation { file: FileState::Unused, changed_at: start, ..idle(9, 9) };
+    assert_eq!(schedule.decide(&unused, start), Action::Close(Some(start + SIDECAR_IDLE)));
+    assert_eq!(schedule.decide(&unused, start + SIDECAR_IDLE), Action::Leave(Some(start + IDLE)));
     assert_eq!(schedule.decide(&idle(9, 9), start + LINGER), Action::Close(Some(start + IDLE)));
     assert_eq!(schedule.decide(&idle(9, 9), start + IDLE), Action::Prune { seq: 9, is_long: false });
 }
@@ -99,13 +98,23 @@ fn large_rows_are_pruned_beside_a_steady_writer_once_their_transaction_is_read()
     let mut schedule = Schedule::default();
     let now = Instant::now();
     let mut decide = |position, last, read_bytes| {
-        let log = Some(LogRange { first: 1, position, last, read_bytes });
+        let log = Some(LogRange { first: 1, position, last, read_bytes, free_bytes: u64::MAX });
         schedule.decide(&Observation { log, ..idle(position, last) }, now)
     };
     assert_eq!(decide(2, 2, 10), Action::Wait(LINGER));
     assert_eq!(decide(2, 9, 10), Action::Read { compare: false });
     assert_eq!(decide(5, 10, PRUNE_BYTES), Action::Read { compare: false });
     assert_eq!(decide(9, 11, 2 * PRUNE_BYTES), Action::Prune { seq: 9, is_long: true });
+}
+
+#[test]
+fn log_is_pruned_earlier_on_a_nearly_full_disk() {
+    let decide = |free_bytes| {
+        let log = Some(LogRange { first: 1, position: 9, last: 9, read_bytes: 400_000, free_bytes });
+        Schedule::default().decide(&Observation { log, ..idle(9, 9) }, Instant::now())
+    };
+    assert_eq!(decide(100 << 20), Action::Wait(LINGER));
+    assert_eq!(decide(6 << 20), Action::Prune { seq: 9, is_long: true });
 }
 
 #[test]
@@ -123,10 +132,21 @@ fn any_write_postpones_the_pruning_of_a_file_in_rollback_mode() {
 fn short_log_is_not_pruned_while_the_file_may_be_copied_but_not_forever() {
     let mut schedule = Schedule::default();
     let start = Instant::now();
-    let seen = Observation { file: FileState::Unused, may_be_copied: true, ..idle(9, 9) };
-    assert_eq!(schedule.decide(&seen, start), Action::Close(Some(start + IDLE)));
-    assert_eq!(schedule.decide(&seen, start + IDLE), Action::Close(Some(start + 2 * IDLE)));
+    let seen = Observation { changed_at: start, may_be_copied: true, ..idle(9, 9) };
+    assert_eq!(schedule.decide(&seen, start), Action::Wait(LINGER));
+    assert_eq!(schedule.decide(&seen, start + IDLE), Action::Close(Some(start + IDLE + COPY_RECHECK)));
     assert_eq!(schedule.decide(&seen, start + MAX_COPY_TIME), Action::Prune { seq: 9, is_long: false });
+}
+
+#[test]
+fn wal_is_not_checkpointed_while_the_file_may_be_copied_but_not_forever() {
+    let mut schedule = Schedule::default();
+    let start = Instant::now();
+    let file = FileState::Shared { needs_checkpoint: true };
+    let seen = Observation { file, changed_at: start, may_be_copied: true, ..idle(1, 1) };
+    assert_eq!(schedule.decide(&seen, start), Action::Wait(LINGER));
+    assert_eq!(schedule.decide(&seen, start + IDLE), Action::Close(Some(start + IDLE + COPY_RECHECK)));
+    assert_eq!(schedule.decide(&seen, start + MAX_COPY_TIME), Action::Checkpoint);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 
 use outboxd_core::capture::external::{Notice, prune};
 use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_core::log_reader::FileUse;
 use outboxd_core::maintenance::{direct, uninstall};
 use outboxd_core::sqlite::connection::sidecar;
 use serde_json::json;
@@ -105,6 +106,11 @@ fn hot_journal_is_rolled_back_only_after_it_has_been_left_alone() {
         }
         assert!(journal.exists() && std::fs::read(&file.path).unwrap() == crashed[0]);
     }
+    // A slow copy of the two.
+    file.daemon().record_use(FileUse::Opened);
+    file.daemon().idle_for(60);
+    assert!(journal.exists());
+    file.daemon().record_use(FileUse::Other);
     file.daemon().idle_for(2);
     assert!(file.daemon().notices().contains(&Notice::RolledBack));
     assert!(!journal.exists());
@@ -131,13 +137,46 @@ fn deleted_sidecars_are_not_created_again_at_once() {
 }
 
 #[test]
+fn unused_file_is_left_without_sidecars() {
+    let mut file = captured("wal");
+    file.run("INSERT INTO t VALUES (1, 1)");
+    file.daemon().catch_up();
+    file.conn = rusqlite::Connection::open_in_memory().unwrap();
+    file.daemon().catch_up();
+    // The second pause includes a prune.
+    for seconds in [2, 2, 2] {
+        file.daemon().idle_for(seconds);
+    }
+    assert!(!file.has_sidecar("-wal") && !file.has_sidecar("-shm"));
+}
+
+#[test]
+fn file_without_tables_stays_empty_so_that_a_dump_can_be_loaded() {
+    for mode in ["wal", "delete"] {
+        let mut file = captured(mode);
+        file.run("INSERT INTO t VALUES (1, 1)");
+        assert_eq!(file.history(), ["t.created 1 1"]);
+        let dump = texts(&file.conn, "SELECT sql || ';' FROM sqlite_master").concat();
+        file.run("DROP TABLE t; DROP TABLE outboxd_changes");
+        file.daemon().settle();
+        assert_eq!(file.number("SELECT count(*) FROM sqlite_master"), 0, "{mode}");
+
+        file.run(&format!("BEGIN; {dump} INSERT INTO t VALUES (2, 2); COMMIT"));
+        file.settle();
+        let mut history = file.history();
+        history.sort();
+        assert_eq!(history, ["t.created 1 1", "t.created 2 1", "t.deleted 1 2"], "{mode}");
+    }
+}
+
+#[test]
 fn idle_file_is_not_written_while_it_may_be_copied() {
     for mode in JOURNAL_MODES {
         let file = captured(mode);
         file.run("INSERT INTO t VALUES (1, 1)");
         file.daemon().catch_up();
-        for (is_held_open, log_length) in [(true, 1), (false, 0)] {
-            file.daemon().reader.borrow_mut().set_held_open(is_held_open);
+        for (file_use, log_length) in [(FileUse::Opened, 1), (FileUse::Other, 0)] {
+            file.daemon().record_use(file_use);
             file.daemon().idle_for(60);
             assert_eq!(file.log_length(), log_length, "{mode}");
         }

@@ -10,7 +10,7 @@ use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::{Notice, report};
 use outboxd_core::capture::{CaptureOptions, DriftState};
 use outboxd_core::event::Millis;
-use outboxd_core::log_reader::{LogReader, Next, ReaderSettings};
+use outboxd_core::log_reader::{FileUse, LogReader, Next, ReaderSettings};
 use outboxd_core::maintenance;
 use outboxd_core::sqlite::connection::sidecar;
 use outboxd_core::sqlite::error::Result;
@@ -113,6 +113,10 @@ impl Daemon {
         let steps = (0..10_000).position(|count| self.step(is_written && count == 0).unwrap() != Next::Now);
         assert!(steps.is_some(), "the reader never waits");
         assert!(self.reader.borrow().write_error().is_none(), "{:?}", self.reader.borrow().write_error());
+    }
+
+    pub(super) fn record_use(&self, file_use: FileUse) {
+        self.reader.borrow_mut().record_use(file_use, self.started.0 + self.elapsed.get());
     }
 
     pub(super) fn advance(&self, seconds: u64) {

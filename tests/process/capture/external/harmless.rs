@@ -115,6 +115,42 @@ fn wal_of_an_idle_application_is_emptied() {
 }
 
 #[test]
+fn slow_copy_of_a_file_in_wal_mode_is_not_disturbed() {
+    // It reads the database for longer than the checkpoint and the prune wait, and the application commits meanwhile.
+    const COPY: &str = "import subprocess, sys, time
+with open('app.db', 'rb', buffering=0) as file:
+    before = file.read()
+    writer = subprocess.Popen([sys.executable, '-c', sys.argv[1]])
+    for _ in range(250):
+        time.sleep(0.02)
+        file.seek(0)
+        if file.read() != before:
+            sys.exit('the database was written')
+sys.exit(writer.wait())";
+    const WRITER: &str = "import sqlite3
+sqlite3.connect('app.db', timeout=60).executescript('INSERT INTO notes VALUES (3, NULL)')";
+    let shop = Shop::start_in("wal");
+    let server = shop.connect();
+    server.execute_batch("INSERT INTO notes VALUES (2, 'second')").expect("write");
+    shop.assert_events(1, &["notes.created 2"]);
+    shop.await_count(LOG_LENGTH, 0);
+    shop.await_empty_wal();
+    let output =
+        Command::new("python3").args(["-c", COPY, WRITER]).current_dir(shop.node.dir()).output().expect("run copy");
+    assert!(output.status.success(), "{output:?}");
+    shop.await_empty_wal();
+}
+
+#[test]
+fn stopped_daemon_leaves_no_sidecars() {
+    let mut shop = Shop::start_in("wal");
+    shop.execute("INSERT INTO notes VALUES (2, 'second')");
+    shop.assert_events(1, &["notes.created 2"]);
+    shop.node.stop(TIMEOUT).expect("stop");
+    assert_eq!(shop.files(), ["app.db"]);
+}
+
+#[test]
 fn wal_is_emptied_when_the_application_dies_in_a_transaction() {
     const SERVER: &str = "import sqlite3, time
 conn = sqlite3.connect('app.db', timeout=60, isolation_level=None)
