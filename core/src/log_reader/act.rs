@@ -54,7 +54,7 @@ impl LogReader {
                 file.checkpoint();
                 return Ok(action);
             }
-            Action::Read { .. } | Action::Poll(_) | Action::Wait(_) | Action::Close(_) | Action::Leave(_) => {
+            Action::Read { .. } | Action::Poll(_) | Action::Wait(_) | Action::Close(_) => {
                 self.activity.record_snapshot(false);
                 return Ok(action);
             }

@@ -1,5 +1,6 @@
 //! The reader's connection to the application's file.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -53,6 +54,14 @@ pub(super) enum Placement {
     LostSidecar,
     /// It was deleted, replaced or overwritten, or has another journal mode.
     Replaced,
+}
+
+/// The owner, group and mode of a database, which SQLite gives to the -wal and -shm files that it creates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Ownership {
+    user: u32,
+    group: u32,
+    mode: u32,
 }
 
 /// What the reader knows about the file in each journal mode.
@@ -137,6 +146,11 @@ impl ApplicationFile {
     pub(super) fn free_bytes(&self) -> u64 {
         let disk = rustix::fs::statvfs(self.path()).ok().filter(|disk| disk.f_blocks > 0);
         disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    pub(super) fn ownership(&self) -> Option<Ownership> {
+        let metadata = self.path().metadata().ok()?;
+        Some(Ownership { user: metadata.uid(), group: metadata.gid(), mode: metadata.mode() })
     }
 
     pub(super) fn journal(&self) -> Journal {

@@ -37,7 +37,7 @@ use crate::tenants::stamp::FileStamp;
 use activity::Activity;
 pub use copying::FileUse;
 use copying::{Copying, MAX_COPY_TIME};
-use file::{ApplicationFile, Placement, Probe};
+use file::{ApplicationFile, Ownership, Placement, Probe};
 use observe::ReadBytes;
 use rest::Rest;
 use schedule::{Action, Schedule};
@@ -112,6 +112,8 @@ pub struct LogReader {
     copying: Copying,
     /// At the last snapshot, the file was in WAL mode and no other process had it open.
     was_unused: bool,
+    /// That of the file when the reader last closed it.
+    ownership: Option<Ownership>,
     rest: Option<Rest>,
     read_bytes: Option<ReadBytes>,
     /// The schema in the open file.
@@ -150,6 +152,7 @@ impl LogReader {
             activity: Activity::default(),
             copying: Copying::default(),
             was_unused: false,
+            ownership: None,
             rest: None,
             read_bytes: None,
             schema: None,
@@ -345,11 +348,6 @@ impl LogReader {
             Action::Poll(pause) => Next::After(pause),
             Action::Wait(timeout) => Next::Change(timeout),
             Action::Close(due) => self.close_and_rest(earliest(due), cursor),
-            Action::Leave(due) => {
-                self.rest = Some(Rest::new(self.settings.application.clone(), earliest(due), cursor));
-                self.leave();
-                Next::Now
-            }
         }
     }
 
@@ -361,7 +359,13 @@ impl LogReader {
                 Journal::Rollback => rest,
             }
         });
-        self.close(false);
+        let ownership = self.file.as_ref().and_then(ApplicationFile::ownership);
+        let previous = std::mem::replace(&mut self.ownership, ownership);
+        if previous.is_some() && previous != ownership {
+            self.leave();
+        } else {
+            self.close(false);
+        }
         Next::Now
     }
 
@@ -409,6 +413,8 @@ impl LogReader {
 
     /// Closes the file, and removes its -wal and -shm files if nobody else uses them. They keep the owner and the mode that
     /// the database had, so they would lock the application out after a `chown`.
+    ///
+    /// Otherwise they stay. Their removal takes an exclusive lock, and fails a backup that has listed them.
     fn leave(&mut self) {
         self.file.iter().for_each(ApplicationFile::remove_sidecars_at_close);
         self.close(false);

@@ -29,7 +29,7 @@ pub(super) struct Rest {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SidecarState {
-    /// The file is in rollback mode, or the reader has removed them.
+    /// The file is in rollback mode.
     Unused,
     Present,
     MissingSince(Instant),

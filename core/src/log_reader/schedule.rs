@@ -24,11 +24,10 @@ const MIGRATION_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the file stays open after a change, provided that the application has it open too.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// How long the application must be idle before the log is pruned.
+/// How long the application must be idle before the log is pruned, less a [`jitter`].
 const IDLE: Duration = Duration::from_secs(3);
 
-/// The same in rollback mode, where a prune also blocks readers. It is no round number, so that it does not coincide with
-/// a script that stops the application, sleeps and copies its file.
+/// The same in rollback mode, where a prune also blocks readers.
 const ROLLBACK_IDLE: Duration = Duration::from_secs(13);
 
 /// The interval at which a write that waits for a copy is considered again.
@@ -37,10 +36,6 @@ const COPY_RECHECK: Duration = Duration::from_secs(2);
 /// How long the application must be idle before its WAL is emptied, and the longest interval between attempts.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(1);
 const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-
-/// How long an unused file must be idle before its -wal and -shm files are removed. That takes an exclusive lock, so it
-/// is no round number either.
-const SIDECAR_IDLE: Duration = Duration::from_millis(1_700);
 
 /// The most rows that one transaction prunes. A log of twice as many, or of [`PRUNE_BYTES`], is pruned although the
 /// application is busy.
@@ -82,6 +77,10 @@ pub(super) struct Observation {
 }
 
 impl Observation {
+    fn log_end(&self) -> i64 {
+        self.log.map_or(0, |log| log.last)
+    }
+
     /// Returns when a write that is due at `due_at` and can wait is made, or when that is decided again.
     fn after_copy(&self, due_at: Instant, now: Instant) -> Instant {
         let waits_for_copy = self.may_be_copied && now < self.changed_at + MAX_COPY_TIME;
@@ -153,8 +152,15 @@ pub(super) enum Action {
     Wait(Duration),
     /// Closes the file until it is written, or this time has come.
     Close(Option<Instant>),
-    /// The same, and removes its -wal and -shm files.
-    Leave(Option<Instant>),
+}
+
+/// Returns between 0.1 and 0.9 s, which varies with the end of the log. After a fixed delay, every prune or checkpoint
+/// could meet the next write of a script that runs at that interval.
+fn jitter(last: i64) -> Duration {
+    const SPREAD: u64 = 800;
+    // It has no common factor with the spread, and successive multiples are far apart.
+    const STRIDE: u64 = 493;
+    Duration::from_millis(100 + last.unsigned_abs() % SPREAD * STRIDE % SPREAD)
 }
 
 /// A change that has not been followed yet.
@@ -291,7 +297,7 @@ impl Schedule {
     fn idle_prune_at(&self, seen: &Observation, now: Instant) -> Instant {
         let idle_since = self.idle_since(seen, now);
         let idle = if seen.file == FileState::Rollback { ROLLBACK_IDLE } else { IDLE };
-        seen.after_copy(idle_since + idle, now)
+        seen.after_copy(idle_since + idle - jitter(seen.log_end()), now)
     }
 
     fn idle_since(&self, seen: &Observation, now: Instant) -> Instant {
@@ -307,7 +313,7 @@ impl Schedule {
         let due_at = match self.checkpointed_at {
             // A reader was in the way. The interval doubles for as long as the file is not written.
             Some(at) if at > seen.changed_at => at + MAX_CHECKPOINT_INTERVAL.min(at - seen.changed_at),
-            _ => seen.changed_at + CHECKPOINT_IDLE,
+            _ => seen.changed_at + CHECKPOINT_IDLE + jitter(seen.log_end()) / 2,
         };
         if !timers.is_due(Some(seen.after_copy(due_at, timers.now))) {
             return None;
@@ -330,18 +336,11 @@ impl Schedule {
         if may_stay_open && now < closes_at {
             return Action::Wait(earliest.map_or(closes_at, |earliest| earliest.min(closes_at)) - now);
         }
-        if may_stay_open {
-            return Action::Close(earliest);
-        }
-        let leaves_at = seen.after_copy(seen.changed_at + SIDECAR_IDLE, now);
-        if leaves_at <= now {
-            return Action::Leave(earliest);
-        }
-        Action::Close(Some(earliest.map_or(leaves_at, |earliest| earliest.min(leaves_at))))
+        Action::Close(earliest)
     }
 
     fn observe(&mut self, seen: &Observation, now: Instant) {
-        let last = seen.log.map_or(0, |log| log.last);
+        let last = seen.log_end();
         if self.activity.is_none_or(|(known, _)| known != last) {
             (self.activity, self.writing_since) = (Some((last, now)), None);
         }

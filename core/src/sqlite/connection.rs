@@ -181,8 +181,16 @@ pub fn open_without_conversion(path: &Path, access: Access, settings: &Connectio
 
 /// Opens a database that belongs to another program. Unlike [`open_without_conversion`], this never writes for the sake
 /// of a read-only connection, which therefore fails if the file has a hot journal.
+///
+/// As the last connection it checkpoints the WAL when it closes, as that program's would, even after
+/// [`disable_checkpoints`]. A replicator that is running has the file open.
 pub(crate) fn open_as_guest(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
-    open_suitable(path, access, || connect_once(path, access, settings).map_err(|error| error.with_path(path)))
+    let connect = || connect_once(path, access, settings).map_err(|error| error.with_path(path));
+    let conn = open_suitable(path, access, connect)?;
+    // The holder of a reservation empties the WAL itself.
+    let keeps_wal = is_reserved(&conn)?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps_wal).step("configure the connection")?;
+    Ok(conn)
 }
 
 fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<Connection>) -> Result<Connection> {

@@ -297,6 +297,7 @@ impl Report {
     pub fn unread(&self, application: &Connection) -> Result<Option<u64>> {
         let position = self.0.cursor.position;
         Ok(match (log::continuity(application, position)?, position) {
+            (Continuity::Missing, _) if Schema::read(application)?.is_blank() => Some(0),
             (Continuity::Intact { last, .. }, Some(position)) => Some(last.abs_diff(position.seq)),
             _ => None,
         })

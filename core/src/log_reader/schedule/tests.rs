@@ -20,11 +20,27 @@ fn idle_file_is_closed_and_later_pruned() {
     let (mut schedule, start) = (Schedule::default(), Instant::now());
     assert_eq!(schedule.decide(&idle(1, 9), start), Action::Read { compare: false });
     assert_eq!(schedule.decide(&idle(9, 9), start), Action::Wait(LINGER));
-    let unused = Observation { file: FileState::Unused, changed_at: start, ..idle(9, 9) };
-    assert_eq!(schedule.decide(&unused, start), Action::Close(Some(start + SIDECAR_IDLE)));
-    assert_eq!(schedule.decide(&unused, start + SIDECAR_IDLE), Action::Leave(Some(start + IDLE)));
-    assert_eq!(schedule.decide(&idle(9, 9), start + LINGER), Action::Close(Some(start + IDLE)));
+    let prune_at = start + IDLE - jitter(9);
+    let unused = Observation { file: FileState::Unused, ..idle(9, 9) };
+    assert_eq!(schedule.decide(&unused, start), Action::Close(Some(prune_at)));
+    assert_eq!(schedule.decide(&idle(9, 9), start + LINGER), Action::Close(Some(prune_at)));
     assert_eq!(schedule.decide(&idle(9, 9), start + IDLE), Action::Prune { seq: 9, is_long: false });
+}
+
+#[test]
+fn prunes_rarely_coincide_with_a_script_that_writes_at_any_fixed_interval() {
+    let start = Instant::now();
+    let prune_after = |last| {
+        let seen = Observation { file: FileState::Unused, ..idle(last, last) };
+        let Action::Close(Some(at)) = Schedule::default().decide(&seen, start) else { panic!("no prune is due") };
+        (at - start).as_millis()
+    };
+    let delays = Vec::from_iter((2..1_002).map(prune_after));
+    for interval in 1_000..4_000 {
+        let coinciding = delays.iter().filter(|delay| delay.abs_diff(interval) <= 2).count();
+        let limit = if interval % 1_000 < 50 { 0 } else { 10 };
+        assert!(coinciding <= limit, "{coinciding} of 1,000 prunes after {interval} ms");
+    }
 }
 
 #[test]
@@ -124,7 +140,8 @@ fn any_write_postpones_the_pruning_of_a_file_in_rollback_mode() {
     let written_at = |changed_at| Observation { file: FileState::Rollback, changed_at, ..idle(9, 9) };
     assert_eq!(schedule.decide(&written_at(start), start), Action::Wait(LINGER));
     let later = start + ROLLBACK_IDLE - LINGER;
-    assert_eq!(schedule.decide(&written_at(later), later + LINGER), Action::Close(Some(later + ROLLBACK_IDLE)));
+    let prune_at = later + ROLLBACK_IDLE - jitter(9);
+    assert_eq!(schedule.decide(&written_at(later), later + LINGER), Action::Close(Some(prune_at)));
     assert_eq!(schedule.decide(&written_at(later), later + ROLLBACK_IDLE), Action::Prune { seq: 9, is_long: false });
 }
 
@@ -161,5 +178,5 @@ fn checkpoint_follows_the_last_write_and_backs_off_while_it_is_blocked() {
             attempts.push(second);
         }
     }
-    assert_eq!(attempts, [1, 2, 4, 8, 16, 32, 64, 124, 184, 201, 202, 204, 208]);
+    assert_eq!(attempts, [2, 4, 8, 16, 32, 64, 124, 184, 202, 204, 208]);
 }

@@ -1,6 +1,6 @@
 //! The application's file behaves as it does without the log reader.
 
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use outboxd_core::capture::external::{Notice, prune};
 use outboxd_core::capture::{CaptureOptions, Image};
@@ -137,16 +137,17 @@ fn deleted_sidecars_are_not_created_again_at_once() {
 }
 
 #[test]
-fn unused_file_is_left_without_sidecars() {
+fn sidecars_of_an_unused_file_stay_until_its_permissions_change() {
     let mut file = captured("wal");
     file.run("INSERT INTO t VALUES (1, 1)");
-    file.daemon().catch_up();
     file.conn = rusqlite::Connection::open_in_memory().unwrap();
     file.daemon().catch_up();
-    // The second pause includes a prune.
-    for seconds in [2, 2, 2] {
-        file.daemon().idle_for(seconds);
+    for _ in 0..5 {
+        file.daemon().idle_for(1);
+        assert!(file.has_sidecar("-wal") && file.has_sidecar("-shm"));
     }
+    std::fs::set_permissions(&file.path, PermissionsExt::from_mode(0o660)).unwrap();
+    file.daemon().catch_up();
     assert!(!file.has_sidecar("-wal") && !file.has_sidecar("-shm"));
 }
 
@@ -160,6 +161,7 @@ fn file_without_tables_stays_empty_so_that_a_dump_can_be_loaded() {
         file.run("DROP TABLE t; DROP TABLE outboxd_changes");
         file.daemon().settle();
         assert_eq!(file.number("SELECT count(*) FROM sqlite_master"), 0, "{mode}");
+        assert_eq!(file.daemon().report().unread(&file.conn).unwrap(), Some(0));
 
         file.run(&format!("BEGIN; {dump} INSERT INTO t VALUES (2, 2); COMMIT"));
         file.settle();

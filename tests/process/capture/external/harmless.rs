@@ -179,6 +179,18 @@ fn checkpoints_are_left_to_a_replicator() {
 }
 
 #[test]
+fn command_leaves_no_wal_behind_when_the_replicator_is_not_running() {
+    let mut shop = Shop::new_in("wal");
+    shop.node.set("database.checkpoint", "off").start().expect("start daemon");
+    shop.execute("INSERT INTO notes VALUES (1, 'first')");
+    shop.assert_events(0, &["notes.created 1"]);
+    shop.await_idle();
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.run("db uninstall --yes");
+    assert_eq!(shop.files(), ["app.db"]);
+}
+
+#[test]
 fn db_prune_empties_the_log_without_a_daemon() {
     let mut shop = Shop::start();
     // While a reader holds its lock, the daemon does not prune a short log.
