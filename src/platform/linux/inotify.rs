@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uses_of_a_database_and_its_wal_are_told_apart() {
+    fn only_opening_the_database_itself_is_reported_as_opened() {
         let dir = tempfile::tempdir().unwrap();
         let database = dir.path().join("a.db");
         let wal = sidecar(&database, "-wal");

@@ -1,6 +1,8 @@
 //! The application's file behaves as it does without the log reader.
 
+use std::io::Read;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::process::{Command, Stdio};
 
 use outboxd_core::capture::external::{Notice, prune};
 use outboxd_core::capture::{CaptureOptions, Image};
@@ -149,6 +151,31 @@ fn sidecars_of_an_unused_file_stay_until_its_permissions_change() {
     std::fs::set_permissions(&file.path, PermissionsExt::from_mode(0o660)).unwrap();
     file.daemon().catch_up();
     assert!(!file.has_sidecar("-wal") && !file.has_sidecar("-shm"));
+}
+
+/// The script is another process, because the reader does not see the locks of its own.
+#[test]
+fn script_checkpoints_its_own_commits_when_it_exits() {
+    const SCRIPT: &str = "import sqlite3, sys
+conn = sqlite3.connect(sys.argv[1])
+conn.executescript('INSERT INTO t VALUES (1, 1)')
+print(flush=True)
+sys.stdin.read()
+conn.close()";
+    let mut file = captured("wal");
+    file.conn = rusqlite::Connection::open_in_memory().unwrap();
+    file.daemon().catch_up();
+    let mut command = Command::new("python3");
+    command.args(["-c", SCRIPT]).arg(&file.path).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut script = command.spawn().unwrap();
+    script.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
+    let daemon = file.daemon();
+    daemon.step_with(&mut |job| daemon.commit(&job), true).unwrap();
+    // Waiting closes its standard input.
+    assert!(script.wait().unwrap().success());
+    assert!(!file.has_sidecar("-wal"));
+    assert_eq!(file.history(), ["t.created 1 1"]);
 }
 
 #[test]
