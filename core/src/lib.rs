@@ -66,11 +66,23 @@ pub mod backoff;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod capture;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod copy;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod dev;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod erase;
 #[doc(hidden)]
 pub mod event;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod example;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod inbound;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod inbox;
@@ -81,9 +93,6 @@ pub mod jetstream;
 pub mod leader;
 #[doc(hidden)]
 pub mod limits;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod log_reader;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod maintenance;
@@ -99,6 +108,9 @@ pub mod publisher;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod rate_limiter;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod reports;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod schema;

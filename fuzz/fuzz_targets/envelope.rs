@@ -7,7 +7,7 @@ use libfuzzer_sys::fuzz_target;
 use outboxd_core::event::envelope::cloudevent::CloudEvent;
 use outboxd_core::event::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, NewEvent, SubmittedEvent};
 use outboxd_core::event::time;
-use outboxd_core::inbox::identity::identify;
+use outboxd_core::inbound::identity::identify;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::text::strip_bom;
 use rusqlite::Connection;

@@ -11,15 +11,15 @@ mod warner;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
 use crate::cli::context::Context;
-use crate::cli::control::PacedSession;
+use crate::cli::control::{self, PacedSession};
 use crate::cli::progress::Progress;
 use crate::cli::report::Report;
 use crate::cli::tenants::{FileUse, Scope};
-use crate::cli::{CliError, Exit, control, db};
+use crate::cli::{CliError, Exit, db};
 use crate::control::protocol::Request;
 pub(super) use args::CaptureCommand;
 use backfill::TableSelection;
-use outboxd_core::capture::backfill::BackfillKind;
+use outboxd_core::capture::inline::backfill::BackfillKind;
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::maintenance::direct;
 pub(super) use report::CaptureReport;

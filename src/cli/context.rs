@@ -16,8 +16,8 @@ use crate::config::{self, Checkpoint, Config, LoadOptions, LoadedConfig, Problem
 use crate::control::client::{self, RequestOutcome};
 use crate::control::protocol::{Fault, Reply, Request};
 use crate::control::socket;
+use outboxd_core::dev::DevDirectory;
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::dev::DevDirectory;
 use outboxd_core::maintenance::direct;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection;

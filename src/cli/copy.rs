@@ -21,7 +21,7 @@ use crate::cli::maintenance::reject_during_maintenance;
 use crate::cli::tenants::{FileUse, Scope};
 use crate::cli::{CliError, Exit};
 use crate::config::LoadOptions;
-use outboxd_core::maintenance::copy::CopyOptions;
+use outboxd_core::copy::CopyOptions;
 use outboxd_core::sqlite::connection::FileIdentity;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::{Target, Tenants};

@@ -16,8 +16,8 @@ use crate::control::erase::{self, CHANGE_LOG, EraseFrontEnd, EraseOrder, Erasure
 use crate::control::protocol::Request;
 use crate::nats::erase::Eraser;
 use crate::telemetry::humanize::{abridged, count_with};
+use outboxd_core::erase::{AggregateName, PLACES, empty_wal};
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::erase::{AggregateName, PLACES, empty_wal};
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::wal::TruncateResult;

@@ -15,8 +15,8 @@ use crate::limits;
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::pause::POLL_INTERVAL;
+use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::suggest;
-use outboxd_core::tenants::claim::FileClaim;
 use outboxd_core::webhook::store;
 
 #[derive(Debug, clap::Args)]

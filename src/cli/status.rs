@@ -21,9 +21,9 @@ use crate::control::status::{DurableStatus, Status};
 use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{DaemonState, ListenerStatus};
-use outboxd_core::capture::health;
-use outboxd_core::maintenance::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
+use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
+use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 
@@ -334,8 +334,8 @@ mod tests {
     use super::*;
     use crate::control::status::ParkedStatus;
     use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus};
-    use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts};
     use outboxd_core::publisher::batch_tuner::PublishMode;
+    use outboxd_core::reports::statistics::{DatabaseStats, OutboxCounts};
 
     #[test]
     fn running_daemon_is_rendered() {

@@ -15,10 +15,8 @@ use crate::control::protocol::Request;
 use crate::limits;
 use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
 use outboxd_core::capture::external::erase::LoggedRows;
+use outboxd_core::erase::{AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered};
 use outboxd_core::event::Seq;
-use outboxd_core::maintenance::erase::{
-    AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered,
-};
 use outboxd_core::outbox::generation;
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::{StoreError, chain};

@@ -39,8 +39,8 @@ use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus,
 use operate::Outcome;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
-use outboxd_core::maintenance::statistics::DatabaseStats;
 use outboxd_core::outbox::pause;
+use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::suggestion::spelling::did_you_mean;
 use protocol::Request;

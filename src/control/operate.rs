@@ -17,9 +17,9 @@ use crate::control::protocol::{Fault, Request};
 use crate::control::status::PauseEnd;
 use crate::database::writer::JobKind;
 use outboxd_core::capture;
+use outboxd_core::erase::columns;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
-use outboxd_core::maintenance::exclusion;
 use outboxd_core::outbox::pause;
 use outboxd_core::outbox::replay::{self, ReplaySettings};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
@@ -151,7 +151,7 @@ pub fn execute(
             Outcome::Resync(captures::resync(tx, actor, table, id.as_deref(), now)?)
         }
         Request::CaptureExclude { aggregate_type } => {
-            Outcome::Exclusion(exclusion::advance(tx, aggregate_type)?.unwrap_or_default())
+            Outcome::Exclusion(columns::advance(tx, aggregate_type)?.unwrap_or_default())
         }
         Request::Erase { step } => Outcome::Erase(step.run(tx, actor)?),
         Request::CaptureRemove { table, forget_versions, dry_run } => {

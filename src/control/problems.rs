@@ -25,7 +25,7 @@ use description::Description;
 pub use diagnosis::{Diagnosis, merge};
 pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
 pub use kind::{Check, Policy};
-use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::reports::statistics::DatabaseStats;
 
 /// The severity of a problem, with the same names as in `doctor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

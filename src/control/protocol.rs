@@ -12,9 +12,9 @@ use serde_json::Value;
 use crate::control::webhook_test::TestEvent;
 use crate::telemetry::request_log::RequestFilter;
 use outboxd_core::capture;
+use outboxd_core::erase::EraseStep;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::waiting::browse::WaitingId;
-use outboxd_core::maintenance::erase::EraseStep;
 use outboxd_core::outbox::replay::MissingEvent;
 use outboxd_core::suggestion::Target;
 use outboxd_core::webhook::removal::RemovalStep;
@@ -158,7 +158,7 @@ pub enum Request {
     /// One transaction of a backfill.
     CaptureBackfill {
         table: String,
-        kind: capture::backfill::BackfillKind,
+        kind: capture::inline::backfill::BackfillKind,
         /// Ignored. It asks the daemon of an earlier release for a longer transaction.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         idle: bool,

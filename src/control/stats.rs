@@ -15,7 +15,7 @@ use crate::database::current_store::CurrentStore;
 use crate::ports::Clock;
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::statistics::{self, DatabaseStats};
+use outboxd_core::reports::statistics::{self, DatabaseStats};
 use outboxd_core::sqlite::error::Result;
 
 /// The maximum age of the cached count of published rows.

@@ -20,14 +20,13 @@ use crate::telemetry::shared_status::{
     NatsStatus, RelayRole,
 };
 pub use capture::{CaptureStatus, WithheldColumns};
-use outboxd_core::event::Millis;
-use outboxd_core::event::time;
-use outboxd_core::inbox::table::status::CopyStatus;
+use outboxd_core::copy::handler::status::CopyStatus;
+use outboxd_core::event::{Millis, time};
 use outboxd_core::inbox::waiting::browse::WaitingTotals;
-use outboxd_core::maintenance::statistics::{
+use outboxd_core::publisher::batch_tuner::PublishMode;
+use outboxd_core::reports::statistics::{
     ApplicationFile, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };
-use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::suggestion::{Target, Tenants};
 pub use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantWebhook, TenantsStatus};
 pub use webhook::WebhookStatus;
@@ -399,7 +398,7 @@ pub fn skipped_hint(counts: &InboxCounts, waiting: u64) -> Option<String> {
 mod tests {
     use super::*;
     use crate::telemetry::shared_status::{DatabasePhase, LastReload, ParkedAggregate};
-    use outboxd_core::maintenance::statistics::Counts;
+    use outboxd_core::reports::statistics::Counts;
     use serde_json::Value;
 
     /// The fields that external programs rely on.

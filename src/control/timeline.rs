@@ -10,9 +10,8 @@ use serde::Serialize;
 use crate::telemetry::attempts::{FailedAttempt, NextStep};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{DaemonState, LiveStatus, RelayRole};
-use outboxd_core::event::Millis;
-use outboxd_core::event::time;
-use outboxd_core::maintenance::browse::{BlockingEvent, EventOverview, EventStatus, EventSummary};
+use outboxd_core::event::{Millis, time};
+use outboxd_core::reports::browse::{BlockingEvent, EventOverview, EventStatus, EventSummary};
 
 const COMMITTED: &str = "by the application, in its own transaction";
 
@@ -147,8 +146,8 @@ mod tests {
     use super::*;
     use crate::telemetry::shared_status::{DatabasePhase, ParkedAggregate};
 
-    use outboxd_core::maintenance::browse::EventStatus::{Failed, Pending, Published};
     use outboxd_core::outbox::audit::AuditEntry;
+    use outboxd_core::reports::browse::EventStatus::{Failed, Pending, Published};
 
     const NOW: Millis = 1_800_000_000_000;
 

@@ -21,16 +21,16 @@ use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::routine;
 use debounce::{Debounce, Due};
-use outboxd_core::capture::backfill::missed;
 use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::health::{self, CaptureHealth, CaptureProblem, SchemaStamp, TableDefinition};
-use outboxd_core::capture::{self, CaptureResult, sidecar};
+use outboxd_core::capture::inline::backfill::missed;
+use outboxd_core::capture::inline::health::{self, CaptureHealth, CaptureProblem, SchemaStamp, TableDefinition};
+use outboxd_core::capture::inline::sidecar;
+use outboxd_core::capture::{self, CaptureResult};
 use outboxd_core::event::{Millis, time};
 use outboxd_core::maintenance::dropped_tables;
-use outboxd_core::schema;
 use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::suggest;
 use outboxd_core::tenants::inspect::SettledSchema;
+use outboxd_core::{schema, suggest};
 
 /// Interval between reads of the schema version.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,8 +8,8 @@ use rusqlite::{Connection, Transaction};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::routine;
-use outboxd_core::capture::declared::inline::{self, Differences};
 use outboxd_core::capture::declared::{Declarations, SkippedTable, Survey};
+use outboxd_core::capture::inline::declared::{self, Differences};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 
@@ -23,7 +23,7 @@ pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarat
     let mut differences = store.read_for_monitoring(move |conn| Differences::read(conn, &declared)).await?;
     for table in differences.tables.clone() {
         let (declared, name) = (declarations.clone(), table.clone());
-        match writer.write(JobKind::Operate, move |tx| inline::apply(tx, ACTOR, &declared, &name)).await {
+        match writer.write(JobKind::Operate, move |tx| declared::apply(tx, ACTOR, &declared, &name)).await {
             Ok(result) => routine!(tenant, table, state = %result.state, "applied a declared capture"),
             Err(StoreError::Refused(reason)) => differences.refuse(declarations, &table, reason),
             Err(error) => return Err(error),
@@ -47,8 +47,8 @@ pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarat
 /// Writes events for the rows that new captures have found, until `deadline`.
 pub(super) async fn backfill(context: &DatabaseContext, deadline: Instant) -> Result<(), StoreError> {
     let mut pacer = Pacer::default();
-    while let Some(table) = context.store.read_for_monitoring(inline::owed_backfill).await? {
-        let job = move |tx: &Transaction<'_>| inline::continue_backfill(tx, ACTOR, &table, TIME_BUDGET);
+    while let Some(table) = context.store.read_for_monitoring(declared::owed_backfill).await? {
+        let job = move |tx: &Transaction<'_>| declared::continue_backfill(tx, ACTOR, &table, TIME_BUDGET);
         let started = Instant::now();
         context.writer.write(JobKind::Operate, job).await?;
         context.shared_status.record_progress();

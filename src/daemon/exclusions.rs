@@ -8,7 +8,8 @@ use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use outboxd_core::capture::declared::Declarations;
 use outboxd_core::capture::exclusion::{DeclaredExclusions, Exclusion};
-use outboxd_core::maintenance::{direct, exclusion};
+use outboxd_core::erase::columns;
+use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::writes::pacer::Pacer;
 
@@ -29,7 +30,7 @@ pub(super) async fn finish_before_publishing(context: &DatabaseContext, declarat
         let mut pacer = Pacer::default();
         while let Some(Exclusion { aggregate_type, .. }) = direct::read(path, Exclusion::unfinished)? {
             let started = Instant::now();
-            log(&context, direct::write(path, |tx| exclusion::advance(tx, &aggregate_type))?);
+            log(&context, direct::write(path, |tx| columns::advance(tx, &aggregate_type))?);
             std::thread::sleep(pacer.pause_after(started.elapsed()));
         }
         Ok::<_, StoreError>(())
@@ -46,7 +47,7 @@ pub(super) async fn advance(context: &DatabaseContext, deadline: Instant) -> Res
         && let Some(Exclusion { aggregate_type, .. }) = context.store.read_for_monitoring(Exclusion::unfinished).await?
     {
         let started = Instant::now();
-        log(context, context.writer.write(JobKind::Operate, move |tx| exclusion::advance(tx, &aggregate_type)).await?);
+        log(context, context.writer.write(JobKind::Operate, move |tx| columns::advance(tx, &aggregate_type)).await?);
         tokio::time::sleep(pacer.pause_after(started.elapsed())).await;
     }
     Ok(())

@@ -9,19 +9,18 @@
 
 use crate::config::{self, Config, LoadedConfig, ReloadPlan};
 use crate::control::{ReloadOutcome, ReloadResult, Services};
-use crate::daemon::Daemon;
 use crate::daemon::database::Database;
-use crate::daemon::inboxes;
 use crate::daemon::settings::http_settings;
 use crate::daemon::start::configure_ingest;
 use crate::daemon::webhooks::WebhookRemoval;
+use crate::daemon::{Daemon, inboxes};
 use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::maintenance::statistics::WebhookCounts;
+use outboxd_core::reports::statistics::WebhookCounts;
 use outboxd_core::sqlite::error::chain;
 
 /// The reason given for rejecting a reload during shutdown.

@@ -20,7 +20,7 @@ use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
 use crate::telemetry::log_repeats;
-use outboxd_core::maintenance::statistics;
+use outboxd_core::reports::statistics;
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::sqlite::wal::TruncateResult;
 use outboxd_core::sqlite::wal::idle::{Commits, IdleDetector};

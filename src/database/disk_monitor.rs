@@ -11,7 +11,7 @@ use crate::database::DatabaseContext;
 use crate::telemetry::humanize::file_sizes;
 use outboxd_core::capture::external::report;
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics::{self, ApplicationFile, Disk, FileSizes};
+use outboxd_core::reports::statistics::{self, ApplicationFile, Disk, FileSizes};
 use outboxd_core::sqlite::disk_forecast::DiskForecast;
 use outboxd_core::sqlite::error::StoreError;
 

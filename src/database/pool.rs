@@ -24,6 +24,7 @@ use crate::database::pinned_snapshot::PinnedSnapshot;
 use crate::database::wal_watcher::WalWatcher;
 use idle::EmptyWal;
 use outboxd_core::maintenance::upgrade;
+use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::locks::LockInspector;
@@ -31,7 +32,6 @@ use outboxd_core::sqlite::wal::{self, TruncateResult};
 use outboxd_core::sqlite::writes::WriteTracker;
 use outboxd_core::sqlite::writes::yielder::Yielder;
 use outboxd_core::suggestion::Target;
-use outboxd_core::tenants::claim::FileClaim;
 use wal_growth::WalGrowth;
 
 /// Monitoring connections, opened on first use. With two, one is available while the other runs a search.

@@ -10,10 +10,10 @@ use crate::control::status::{CaptureStatus, WithheldColumns};
 use crate::http::AppState;
 use crate::http::queries::read;
 use crate::http::response::JsonResult;
-use outboxd_core::capture::backfill::BackfillKind;
-use outboxd_core::capture::backfill::position::BackfillPosition;
+use outboxd_core::capture::inline::backfill::BackfillKind;
+use outboxd_core::capture::inline::backfill::position::BackfillPosition;
 use outboxd_core::capture::overview::{self, CaptureOverview};
-use outboxd_core::maintenance::statistics::CaptureStats;
+use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_core::suggest;
 
 /// The time limit for counting the rows of tables with an unfinished backfill.

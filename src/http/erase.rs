@@ -15,7 +15,7 @@ use crate::http::events::ingest_problem;
 use crate::http::operate::{self, AuditActor, HttpFrontEnd, unprocessable};
 use crate::http::problem::Problem;
 use crate::http::response::{Json, JsonResult};
-use outboxd_core::maintenance::erase::AggregateName;
+use outboxd_core::erase::AggregateName;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::wal::TruncateResult;
 

@@ -19,8 +19,8 @@ use crate::http::{assets, captures, events, health, ndjson, operate, problem, qu
 use crate::telemetry::request_log::LoggedRequest;
 use outboxd_core::inbox::messages::MessageSummary;
 use outboxd_core::inbox::waiting::browse::{WaitingGroups, WaitingRow};
-use outboxd_core::maintenance::browse::{EventCounts, EventPayload};
 use outboxd_core::outbox::audit::AuditEntry;
+use outboxd_core::reports::browse::{EventCounts, EventPayload};
 
 pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let mut document = handwritten();

@@ -17,16 +17,15 @@ use crate::http::response::{Json, JsonResult};
 use crate::http::routes::Caller;
 use crate::limits;
 use crate::telemetry::recent_log;
-use outboxd_core::event::time;
-use outboxd_core::event::{Millis, Seq};
+use outboxd_core::event::{Millis, Seq, time};
 use outboxd_core::inbox::messages::{self, MessageSummary};
 use outboxd_core::jetstream::subject::SubjectFields;
-use outboxd_core::maintenance::browse::{
+use outboxd_core::outbox::audit::AuditEntry;
+use outboxd_core::outbox::submit::SubjectRule;
+use outboxd_core::reports::browse::{
     self, EventCounts, EventFilter, EventOverview, EventPayload, EventRef, EventStatus, ListedEvent, PayloadPreview,
     SearchCursor, StatusFilter,
 };
-use outboxd_core::outbox::audit::AuditEntry;
-use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
 
 /// The number of rows in a list if the request has no `limit`.

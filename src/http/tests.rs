@@ -25,7 +25,7 @@ use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus, SharedProcessStatus};
 use outboxd_core::maintenance;
-use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::sqlite::error::StoreError;
 

@@ -11,7 +11,7 @@ use crate::http::response::JsonResult;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::waiting::browse::{self, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
-use outboxd_core::maintenance::browse::EventPayload;
+use outboxd_core::reports::browse::EventPayload;
 
 /// The query parameters of the list and of the counts. An event must match all of them.
 #[derive(Debug, Default, Deserialize)]

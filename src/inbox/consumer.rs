@@ -39,17 +39,16 @@ use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::ConsumerStatus;
 pub use http_delivery::DeliveryAttempt;
 use http_delivery::HttpDeliveries;
-use outboxd_core::capture;
 use outboxd_core::event::Millis;
+use outboxd_core::inbound::identity::DeadLetterCause;
 use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, Inbox};
-use outboxd_core::inbox::identity::DeadLetterCause;
 use outboxd_core::inbox::position;
 use outboxd_core::inbox::types::{Disposition, InboxPosition, RECHECK_INTERVAL};
 use outboxd_core::inbox::version_tracker::VersionTracker;
 use outboxd_core::inbox::waiting::WaitingSummary;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_core::sqlite::writes::pacer::Pacer;
-use outboxd_core::suggest;
+use outboxd_core::{capture, suggest};
 
 /// The delay before a failed batch is retried. It doubles up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use crate::http_client::{ClientOptions, Failure, HttpClient, Response, UrlSource};
 use crate::limits;
 use outboxd_core::event::Millis;
+use outboxd_core::inbound::identity::{InboundEvent, webhook_id};
 use outboxd_core::inbox::endpoint::DeliveryResult;
-use outboxd_core::inbox::identity::{InboundEvent, webhook_id};
 use outboxd_core::inbox::types::HttpTarget;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::webhook::request::FORWARDED;
@@ -105,7 +105,7 @@ mod tests {
     use outboxd_lab::receiver::{Receiver, Response};
 
     use super::*;
-    use outboxd_core::inbox::identity::identify;
+    use outboxd_core::inbound::identity::identify;
 
     const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 

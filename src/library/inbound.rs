@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rusqlite::Transaction;
 use serde::Deserialize;
 
+use outboxd_core::inbound::identity::{EventBody, InboundEvent};
 use outboxd_core::inbox::handlers::HandlerError;
-use outboxd_core::inbox::identity::{EventBody, InboundEvent};
 use outboxd_core::sqlite::error::{chain, panic_text};
 
 /// An event received from the stream, as passed to a handler registered with [`Builder::on`](crate::Builder::on).
@@ -86,7 +86,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::inbox::identity::identify;
+    use outboxd_core::inbound::identity::identify;
     use outboxd_core::jetstream::inbound::InboundMessage as Message;
 
     #[derive(Debug, thiserror::Error)]

@@ -135,7 +135,7 @@ impl OpenWatcher {
         match *self {}
     }
 
-    pub(crate) fn take_uses(&self) -> Vec<outboxd_core::log_reader::FileUse> {
+    pub(crate) fn take_uses(&self) -> Vec<outboxd_core::capture::external::reader::FileUse> {
         match *self {}
     }
 }

@@ -24,10 +24,10 @@ use prometheus_client::registry::{Metric, Registry};
 
 use crate::telemetry::shared_status::SharedStatus;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::identity::DeadLetterCause;
+use outboxd_core::inbound::identity::DeadLetterCause;
 use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_core::maintenance::retention;
-use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::reports::statistics::DatabaseStats;
 
 mod scraped;
 mod webhooks;

@@ -8,22 +8,22 @@ use super::spec::{CaptureSpec, contains, lookup};
 
 /// Which changes reach the events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ColumnPolicy {
+pub(crate) struct ColumnPolicy {
     /// Publish added columns, and renamed ones under their new names.
-    pub(super) accepts: bool,
+    pub(crate) accepts: bool,
     /// Withhold those whose name suggests a secret.
-    pub(super) screens: bool,
+    pub(crate) screens: bool,
 }
 
 /// How the events differ from those before.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ColumnChanges {
-    pub(super) added: Vec<String>,
+pub(crate) struct ColumnChanges {
+    pub(crate) added: Vec<String>,
     /// Old and new name.
-    pub(super) renamed: Vec<(String, String)>,
-    pub(super) dropped: Vec<String>,
+    pub(crate) renamed: Vec<(String, String)>,
+    pub(crate) dropped: Vec<String>,
     /// Newly withheld.
-    pub(super) withheld: Vec<String>,
+    pub(crate) withheld: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ struct KnownColumn<'a> {
 }
 
 /// Brings a record up to date with the `current` columns. `last_names` has an entry for each of `spec.columns`.
-pub(super) fn follow(
+pub(crate) fn follow(
     spec: &CaptureSpec,
     table: &str,
     current: &[String],

@@ -1,8 +1,8 @@
 //! SQL that finds the rows which conflict with `NEW` under a unique constraint, and which OR REPLACE would remove.
 
+use super::inline::triggers::{TriggerPlan, column};
 use super::row_json::with_placeholders;
 use super::sqlite_limits::chain;
-use super::triggers::{TriggerPlan, column};
 use crate::sqlite::sql_text::quote;
 
 /// A unique constraint of the table.
@@ -17,7 +17,7 @@ pub(crate) enum UniqueConstraint {
 }
 
 impl UniqueConstraint {
-    pub(super) fn columns(&self) -> Vec<&String> {
+    pub(crate) fn columns(&self) -> Vec<&String> {
         match self {
             Self::Columns(columns) => columns.iter().map(|(name, _)| name).collect(),
             Self::Rowid(_) => Vec::new(),
@@ -31,7 +31,7 @@ impl UniqueConstraint {
     }
 
     /// Like [`Self::conflict`], given the expressions for a column of the stored row and of the new one.
-    pub(super) fn conflict_of(&self, stored: &dyn Fn(&String) -> String, new: &dyn Fn(&String) -> String) -> String {
+    pub(crate) fn conflict_of(&self, stored: &dyn Fn(&String) -> String, new: &dyn Fn(&String) -> String) -> String {
         match self {
             Self::Columns(columns) => {
                 let equal = |(name, collation): &(String, String)| {
@@ -55,7 +55,7 @@ impl UniqueConstraint {
 impl TriggerPlan {
     /// Returns a query for the keys of the rows that conflict under `uniques`, as `k1`, `k2` and so on. It may also
     /// yield a row of NULLs.
-    pub(super) fn conflicting_keys(&self, uniques: &[UniqueConstraint]) -> String {
+    pub(crate) fn conflicting_keys(&self, uniques: &[UniqueConstraint]) -> String {
         let table = quote(&self.table);
         let query = |unique: &UniqueConstraint| {
             let source = format!("FROM {table} AS x WHERE {}", unique.conflict());
@@ -74,7 +74,7 @@ impl TriggerPlan {
     }
 
     /// Returns a condition that is true if an UPDATE changes the key or a column of a unique constraint.
-    pub(super) fn changes_a_unique_column(&self) -> String {
+    pub(crate) fn changes_a_unique_column(&self) -> String {
         let mut columns: Vec<&String> =
             self.uniques.iter().flat_map(UniqueConstraint::columns).chain(self.key_columns()).collect();
         columns.extend(&self.generator_inputs);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use super::external::LOG_TRIGGER_PREFIX;
-use super::triggers::PREFIX;
+use super::inline::triggers::PREFIX;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;

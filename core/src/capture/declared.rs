@@ -2,20 +2,17 @@
 //!
 //! [`inline`] applies them to the database that has the outbox, and [`external`](super::external) to another file.
 
-pub mod inline;
-
 use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::inline::triggers::TriggerPlan;
 use super::secrets::may_be_secret;
 use super::settings::SecretSettings;
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 use super::table;
-use super::triggers::TriggerPlan;
 use crate::schema;
-use crate::sqlite::error::Step;
-use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::suggestion::spelling::did_you_mean;
 use crate::text::matches_pattern;
 
@@ -54,7 +51,7 @@ impl Declarations {
 
     /// Like [`Self::options_of`], for a table that is captured as `spec`. One that was renamed, and that only a pattern
     /// declares now, keeps the `[[capture.table]]` of its aggregate type, so that its columns stay excluded.
-    pub(super) fn options_of_captured(&self, table: &str, spec: &CaptureSpec) -> Option<CaptureOptions> {
+    pub(crate) fn options_of_captured(&self, table: &str, spec: &CaptureSpec) -> Option<CaptureOptions> {
         self.options_of(table).map(|options| self.inherited_options(table, spec).unwrap_or(options))
     }
 
@@ -73,7 +70,7 @@ impl Declarations {
         listed.chain(self.options.iter().map(|options| &options.table))
     }
 
-    pub(super) fn skip(&self, table: &str, reason: String) -> SkippedTable {
+    pub(crate) fn skip(&self, table: &str, reason: String) -> SkippedTable {
         SkippedTable {
             table: table.into(),
             reason,
@@ -82,7 +79,7 @@ impl Declarations {
     }
 
     /// Returns the named tables that are not among the `existing` ones.
-    pub(super) fn missing(&self, existing: &[String]) -> Vec<SkippedTable> {
+    pub(crate) fn missing(&self, existing: &[String]) -> Vec<SkippedTable> {
         let describe = |name: &String| {
             self.skip(
                 name,
@@ -125,7 +122,7 @@ impl Declarations {
     ///
     /// # Errors
     /// [`StoreError::Refused`] with the reason why the table cannot be captured with these options.
-    pub(super) fn resolve(
+    pub(crate) fn resolve(
         &self,
         conn: &Connection,
         table: &str,
@@ -225,10 +222,10 @@ pub struct SkippedTable {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// The application's tables. Any other has appeared since.
-    seen: Vec<String>,
+    pub(super) seen: Vec<String>,
     pub skipped: Vec<SkippedTable>,
     /// Those of the skipped tables that did not take their triggers.
-    refused: Vec<String>,
+    pub(super) refused: Vec<String>,
 }
 
 impl Survey {
@@ -243,12 +240,12 @@ impl Survey {
     }
 
     /// Returns whether a table has appeared after this survey, so that its existing rows need events.
-    pub(super) fn is_new(survey: Option<&Self>, table: &str) -> bool {
+    pub(crate) fn is_new(survey: Option<&Self>, table: &str) -> bool {
         survey.is_some_and(|survey| !contains(&survey.seen, table))
     }
 
     /// Returns the next survey. A new table stays new while it `is_waiting` for its capture.
-    pub(super) fn next(
+    pub(crate) fn next(
         previous: Option<&Self>,
         tables: &[String],
         mut skipped: Vec<SkippedTable>,

@@ -1,6 +1,6 @@
 //! Records that columns are no longer published, so that they get removed from the events that have not been sent.
 //!
-//! That can take many transactions, which [`maintenance::exclusion`](crate::maintenance::exclusion) performs. The
+//! That can take many transactions, which [`maintenance::exclusion`](crate::erase::columns) performs. The
 //! record commits together with the new options, and stays afterwards as the result.
 
 use rusqlite::{Connection, Transaction};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::declared::Declarations;
 use super::external::store::State;
-use super::record;
+use super::inline::record;
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::event::Seq;
 use crate::outbox::generation;
@@ -73,7 +73,7 @@ fn newly_hidden(old: &CaptureSpec, new: &CaptureSpec) -> Vec<String> {
 }
 
 /// Returns all names under which earlier triggers may have logged the columns that `spec` does not publish.
-pub(super) fn hidden(spec: &CaptureSpec) -> Vec<String> {
+pub(crate) fn hidden(spec: &CaptureSpec) -> Vec<String> {
     let candidates = if spec.only.is_some() { &spec.columns } else { &spec.exclude };
     let columns = candidates.iter().chain(&spec.withheld).chain(&spec.retired);
     let names = columns.flat_map(|column| spec.former_names.get(column).into_iter().flatten().chain([column]));
@@ -81,7 +81,7 @@ pub(super) fn hidden(spec: &CaptureSpec) -> Vec<String> {
 }
 
 /// Like [`newly_hidden`], for declared options that have not been applied yet. Invalid options hide nothing.
-pub(super) fn about_to_be_hidden(spec: &CaptureSpec, table: &str, declarations: &Declarations) -> Vec<String> {
+pub(crate) fn about_to_be_hidden(spec: &CaptureSpec, table: &str, declarations: &Declarations) -> Vec<String> {
     let is_new = |options: &CaptureOptions| spec.declared.as_deref().is_some_and(|applied| applied != options);
     let options = declarations.options_of_captured(table, spec).filter(is_new);
     let new = options.and_then(|options| spec.clone().with_options(&options).ok());
@@ -89,7 +89,7 @@ pub(super) fn about_to_be_hidden(spec: &CaptureSpec, table: &str, declarations: 
 }
 
 /// Begins an exclusion if the record of a capture changes from `old` to `new` and that hides columns.
-pub(super) fn begin(tx: &Transaction<'_>, old: &CaptureSpec, new: &CaptureSpec) -> Result<()> {
+pub(crate) fn begin(tx: &Transaction<'_>, old: &CaptureSpec, new: &CaptureSpec) -> Result<()> {
     let aggregate_type = if old.key.is_empty() { &new.aggregate_type } else { &old.aggregate_type };
     begin_for(tx, aggregate_type, newly_hidden(old, new))
 }

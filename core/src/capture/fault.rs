@@ -120,7 +120,7 @@ impl Difference {
 }
 
 /// Describes an update of the capture of `table`. The parts are empty if it changes nothing in the events.
-pub(super) fn describe_update(table: &str, differences: &[Difference], missed: bool) -> Vec<String> {
+pub(crate) fn describe_update(table: &str, differences: &[Difference], missed: bool) -> Vec<String> {
     let shown = differences.iter().filter(|difference| !missed || **difference != Difference::OutdatedTriggers);
     let advice = missed.then(|| {
         format!("readers may have missed changes, and `{}` sends them every row", suggest!(CaptureBackfill, table))

@@ -1,11 +1,11 @@
 //! Extracts the expressions of a `CREATE UNIQUE INDEX` statement in a form that a trigger can use. Pure.
 
+use super::inline::triggers::{UniqueConstraint, literal};
 use super::spec::lookup;
-use super::triggers::{UniqueConstraint, literal};
 use crate::sqlite::sql_text::{Token, tokens, unquoted};
 
 /// Parses `CREATE UNIQUE INDEX name ON table (terms) WHERE filter` for a table with these columns.
-pub(super) fn parse(sql: &str, columns: &[String]) -> Option<UniqueConstraint> {
+pub(crate) fn parse(sql: &str, columns: &[String]) -> Option<UniqueConstraint> {
     let tokens = tokens(sql);
     let open = tokens.iter().position(|token| token.text == "(")?;
     let (mut depth, mut first, mut terms) = (0usize, open + 1, Vec::new());

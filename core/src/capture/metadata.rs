@@ -10,8 +10,8 @@
 
 use serde_json::Value;
 
+use super::inline::triggers::{Image, TriggerPlan, literal};
 use super::row_json::{DROPPED, OBJECT_END};
-use super::triggers::{Image, TriggerPlan, literal};
 
 /// Returns a condition that is true for a blob, and for a number that is too large to be exact in every JSON parser.
 fn needs_type(value: &str) -> String {
@@ -19,7 +19,7 @@ fn needs_type(value: &str) -> String {
 }
 
 /// Returns an aggregate over the `k` and `v` of [`TriggerPlan::json`]: the members of `types`, or NULL.
-pub(super) fn row_types() -> String {
+pub(crate) fn row_types() -> String {
     format!(
         "group_concat(CASE WHEN {} AND v IS NOT {DROPPED} THEN k || '\"' || typeof(v) || '\"' END)",
         needs_type("v")
@@ -28,7 +28,7 @@ pub(super) fn row_types() -> String {
 
 impl TriggerPlan {
     /// Returns the data of an event whose row exists. `render` renders that row, given the end of its object.
-    pub(super) fn written_data(&self, before: &str, render: impl Fn(&str) -> String) -> String {
+    pub(crate) fn written_data(&self, before: &str, render: impl Fn(&str) -> String) -> String {
         if !self.has_metadata {
             let after = render(OBJECT_END);
             return self.data(before, &after, &after);
@@ -45,13 +45,13 @@ impl TriggerPlan {
     }
 
     /// Returns the data of a deletion. `types` yields the members of `types`, or NULL.
-    pub(super) fn deleted_data(&self, row: &str, types: &str) -> String {
+    pub(crate) fn deleted_data(&self, row: &str, types: &str) -> String {
         let data = self.data(row, "'null'", row);
         if self.has_metadata { format!("{data} || {}", self.metadata("", types)) } else { data }
     }
 
     /// Returns the members of `types` for the values of a key, or NULL.
-    pub(super) fn key_types(&self, key: &[String]) -> String {
+    pub(crate) fn key_types(&self, key: &[String]) -> String {
         let member = |(value, label): (&String, &String)| {
             let name = literal(&format!(",{}:\"", Value::from(label.as_str())));
             format!("CASE WHEN {} THEN {name} || typeof({value}) || '\"' ELSE '' END", needs_type(value))
@@ -61,12 +61,12 @@ impl TriggerPlan {
     }
 
     /// Returns the names of the key columns in events.
-    pub(super) fn key_labels(&self) -> Vec<&String> {
+    pub(crate) fn key_labels(&self) -> Vec<&String> {
         self.key.iter().map(|key| self.labels.get(&key.name).unwrap_or(&key.name)).collect()
     }
 
     /// Returns the text `prefix`, a comma and the member.
-    pub(super) fn metadata(&self, prefix: &str, types: &str) -> String {
+    pub(crate) fn metadata(&self, prefix: &str, types: &str) -> String {
         let table = Value::from(self.table.as_str());
         let key = Value::from_iter(self.key_labels().into_iter().map(String::as_str));
         let image = match self.image {

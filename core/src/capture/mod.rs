@@ -25,57 +25,47 @@
 //! counters outlive a capture. Changes made by the inbox are not captured by default, so that two nodes do not echo
 //! each other's events.
 
-pub mod backfill;
 mod columns;
 mod conflicts;
 pub mod connection_cost;
 pub mod declared;
-mod drift;
-mod emit;
 pub mod exclusion;
 pub mod external;
 mod fault;
-pub mod health;
 mod index_sql;
-mod install;
-mod installed;
+pub mod inline;
 mod metadata;
 pub mod overview;
 pub(crate) mod published;
-pub(crate) mod reconcile;
-mod record;
-mod recover;
-mod redefined;
 mod report;
 pub mod resync;
 mod row_json;
 mod secrets;
 mod settings;
-pub mod sidecar;
 mod spec;
 mod sqlite_limits;
 pub mod table;
-pub mod triggers;
 mod warnings;
 
 use rusqlite::{Connection, Transaction};
 
+use crate::capture::inline::backfill::missed;
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
-use drift::{Drift, Initiator};
 use exclusion::Exclusion;
 pub use fault::{CaptureFault, Difference};
-use record::{Record, find, not_captured, recorded};
-pub use recover::{has_unregistered, register};
-pub(crate) use recover::{lost_tables, recover_captures, restore_lost, upgrade_triggers};
+use inline::drift::{Drift, Initiator};
+use inline::record::{Record, find, not_captured, recorded};
+pub use inline::recover::{has_unregistered, register};
+pub(crate) use inline::recover::{lost_tables, recover_captures, restore_lost, upgrade_triggers};
+pub use inline::triggers::Image;
+use inline::triggers::{INBOX_APPLIES, KINDS};
 pub use report::{CaptureInfo, CaptureResult, CaptureState, DriftState};
 pub use spec::CaptureOptions;
 use spec::CaptureSpec;
 pub use table::{application_tables, belongs_to_tool};
-pub use triggers::Image;
-use triggers::{INBOX_APPLIES, KINDS};
 
 /// A captured table whose changes may produce no events, because its triggers are missing or others run before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,12 +135,12 @@ pub(crate) fn add_on_trial(
         result.detail = note_existing_events(tx, &spec.aggregate_type)?;
     }
     if dry_run {
-        install::check_names(tx, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
+        inline::install::check_names(tx, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
         let triggers = plan.triggers().into_iter().map(|(_, sql)| sql);
-        let missed = backfill::missed::statement(&plan.table, &spec.aggregate_type);
-        result.sql = triggers.chain([missed, record::statement(&plan.table, &spec)]).collect();
+        let missed = missed::statement(&plan.table, &spec.aggregate_type);
+        result.sql = triggers.chain([missed, inline::record::statement(&plan.table, &spec)]).collect();
     } else if existing.as_ref().is_none_or(|drift| drift.needs_update(&spec, &plan)) {
-        install::install(tx, existing.as_ref(), &spec, &plan)?;
+        inline::install::install(tx, existing.as_ref(), &spec, &plan)?;
         exclusion::begin(tx, &base, &spec)?;
         let verb = if options.refresh { "capture refresh" } else { "capture add" };
         audit::write(tx, actor, verb, &plan.table, &spec.to_json())?;
@@ -165,7 +155,7 @@ pub(crate) fn add_on_trial(
 /// Registers the captures that only have triggers, and copies all records to the sidecar file.
 fn complete_records(tx: &Transaction<'_>, actor: &str) -> Result<()> {
     register(tx, actor)?;
-    sidecar::save(tx);
+    inline::sidecar::save(tx);
     Ok(())
 }
 
@@ -176,7 +166,7 @@ fn find_even_if_lost(conn: &Connection, table: &str) -> Result<Option<Record>> {
     }
     // One record that cannot be read must not keep the other captures from being changed.
     let Ok(recorded) = split_rejection(recorded(conn))? else { return Ok(None) };
-    Ok(sidecar::absent(conn, &recorded)?.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(table)))
+    Ok(inline::sidecar::absent(conn, &recorded)?.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(table)))
 }
 
 /// Returns the capture of a table, which may still be recorded under a former name. With `follow`, columns that were
@@ -185,7 +175,7 @@ fn capture_of(conn: &Connection, table: &str, follow: bool) -> Result<Option<Dri
     const RENAMED: &str = "SELECT substr(name, length(?1) + 1) FROM sqlite_master
         WHERE type = 'trigger' AND name GLOB ?1 || '*' AND tbl_name = ?2 COLLATE NOCASE";
     let former: Option<String> =
-        conn.fetch_optional(RENAMED, [&triggers::name("insert", ""), table], |r| r.get(0)).step(STEP)?;
+        conn.fetch_optional(RENAMED, [&inline::triggers::name("insert", ""), table], |r| r.get(0)).step(STEP)?;
     for name in [Some(table), former.as_deref()].into_iter().flatten() {
         let Some((name, recorded)) = find_even_if_lost(conn, name)? else { continue };
         let assumed = CaptureSpec { follow: recorded.follow || follow, ..recorded.clone() };
@@ -222,7 +212,7 @@ pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<V
         update(tx, actor, &drift)
     };
     let results = if tables.is_empty() {
-        update_each(tx, actor, &health::tables(tx)?, Initiator::Operator)?
+        update_each(tx, actor, &inline::health::tables(tx)?, Initiator::Operator)?
     } else {
         tables.iter().map(refresh_one).collect::<Result<_>>()?
     };
@@ -278,7 +268,7 @@ fn update_each(
 fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<CaptureResult> {
     let (spec, plan) = drift.plan(tx)?;
     if drift.needs_update(&spec, &plan) {
-        install::install(tx, Some(drift), &spec, &plan)?;
+        inline::install::install(tx, Some(drift), &spec, &plan)?;
     }
     let missed = drift.has_missed_changes(tx)?;
     let differences = drift.differences(&plan);
@@ -323,7 +313,7 @@ pub fn gaps(conn: &Connection) -> Result<Vec<CaptureGap>> {
 pub fn drop_triggers(tx: &Transaction<'_>, actor: &str) -> Result<()> {
     register(tx, actor)?;
     for (table, _) in recorded(tx)? {
-        install::drop_triggers(tx, &table, &KINDS)?;
+        inline::install::drop_triggers(tx, &table, &KINDS)?;
         audit::write(tx, actor, "capture suspend", &table, "triggers dropped for maintenance")?;
     }
     Ok(())
@@ -362,15 +352,15 @@ pub fn remove(
         detail += "; it is declared, so the daemon captures it again unless it is taken out of capture.tables";
     }
     if !dry_run {
-        install::remove(tx, &table, &spec)?;
-        backfill::missed::clear(tx, &table)?;
-        redefined::forget(tx, &spec.aggregate_type)?;
-        record::delete(tx, &table)?;
+        inline::install::remove(tx, &table, &spec)?;
+        missed::clear(tx, &table)?;
+        inline::redefined::forget(tx, &spec.aggregate_type)?;
+        inline::record::delete(tx, &table)?;
         if forget_versions {
             tx.execute(FORGET, [&spec.aggregate_type]).step(STEP)?;
         }
         audit::write(tx, actor, "capture remove", &table, &detail)?;
-        sidecar::save(tx);
+        inline::sidecar::save(tx);
     }
     Ok(CaptureResult::new(&table, &spec.aggregate_type, CaptureState::Removed, detail))
 }

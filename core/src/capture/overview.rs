@@ -6,14 +6,14 @@ use rusqlite::Connection;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::backfill::missed;
-use super::backfill::position::BackfillPosition;
-use super::drift::{Drift, Initiator};
 use super::external::report::Report;
+use super::inline::backfill::missed;
+use super::inline::backfill::position::BackfillPosition;
+use super::inline::drift::{Drift, Initiator};
+use super::inline::sidecar;
 use super::secrets::{extends, may_be_secret};
-use super::settings;
 use super::spec::{CaptureSpec, contains};
-use super::{CaptureFault, Image, recorded, sidecar};
+use super::{CaptureFault, Image, recorded, settings};
 use crate::sqlite::error::{Result, Step};
 
 /// A captured table.
@@ -111,7 +111,7 @@ pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOvervi
     Ok(all)
 }
 
-pub(super) fn columns(table: &str, spec: &CaptureSpec) -> Vec<CapturedColumn> {
+pub(crate) fn columns(table: &str, spec: &CaptureSpec) -> Vec<CapturedColumn> {
     spec.columns.iter().map(|name| column(table, spec, name)).collect()
 }
 

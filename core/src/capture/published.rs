@@ -2,12 +2,12 @@
 
 use rusqlite::Connection;
 
-use super::declared::inline;
-use super::drift::{Drift, Initiator};
 use super::external::report::Report;
+use super::inline::drift::{Drift, Initiator};
+use super::inline::triggers::{KeyColumn, TriggerPlan};
+use super::inline::{backfill, declared};
 use super::resync::Start;
-use super::triggers::{KeyColumn, TriggerPlan};
-use super::{backfill, capture_of, not_captured, recorded, split_rejection};
+use super::{capture_of, not_captured, recorded, split_rejection};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 
@@ -43,7 +43,7 @@ impl PublishedTable {
         let rows: i64 = conn.query_row(&rows, [], |row| row.get(0)).step(STEP)?;
         let upcoming = match Report::read(outbox)? {
             Some(report) => report.upcoming_events(conn, &self.name)?,
-            None => (!inline::is_backfill_owed(conn, &self.name)?).then_some(0),
+            None => (!declared::is_backfill_owed(conn, &self.name)?).then_some(0),
         };
         let published: i64 = outbox.query_row(PUBLISHED, [&self.aggregate_type], |row| row.get(0)).step(STEP)?;
         Ok(upcoming.is_some_and(|upcoming| rows > published.saturating_add_unsigned(upcoming)))

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::exclusion::Exclusion;
 use super::fault::Difference;
+use super::inline::triggers::Image;
 use super::spec::CaptureSpec;
-use super::triggers::Image;
 
 /// A capture as `capture list` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -32,7 +32,7 @@ pub struct CaptureInfo {
 
 impl CaptureInfo {
     /// `fault` says why the capture does not match its table.
-    pub(super) fn new(table: String, spec: CaptureSpec, fault: Option<String>) -> Self {
+    pub(crate) fn new(table: String, spec: CaptureSpec, fault: Option<String>) -> Self {
         Self {
             table,
             withheld: if spec.image == Image::Key { Vec::new() } else { spec.withheld },
@@ -90,11 +90,11 @@ pub struct CaptureResult {
     pub differences: Vec<Difference>,
     /// The columns that events carry from now on, for [`has_unsent_values`](super::has_unsent_values).
     #[serde(skip)]
-    pub(super) added: Vec<String>,
+    pub(crate) added: Vec<String>,
 }
 
 impl CaptureResult {
-    pub(super) fn new(table: &str, aggregate_type: &str, state: CaptureState, detail: String) -> Self {
+    pub(crate) fn new(table: &str, aggregate_type: &str, state: CaptureState, detail: String) -> Self {
         Self { table: table.into(), aggregate_type: aggregate_type.into(), state, detail, ..Self::default() }
     }
 

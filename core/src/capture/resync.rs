@@ -13,11 +13,11 @@ use std::time::Duration;
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use super::backfill::{self, CursorValue};
 use super::external::report::{self, Report};
+use super::inline::backfill::{self, CursorValue};
+use super::inline::triggers::{Image, TriggerPlan};
 use super::published::PublishedTable;
 use super::spec::CaptureSpec;
-use super::triggers::{Image, TriggerPlan};
 use super::{find, not_captured, recorded};
 use crate::event::Millis;
 use crate::event::headers::RESYNC;
@@ -53,18 +53,18 @@ pub(crate) struct End {
 /// A scan that is in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Scan {
-    pub(super) id: String,
+    pub(crate) id: String,
     /// Counts the events that have been written.
-    pub(super) end: End,
+    pub(crate) end: End,
 }
 
 impl Scan {
-    pub(super) fn headers(&self) -> String {
+    pub(crate) fn headers(&self) -> String {
         headers(&self.id)
     }
 
     /// Writes the second marker.
-    pub(super) fn finish(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+    pub(crate) fn finish(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
         const SETTLED: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || ?2";
         tx.execute_cached(SETTLED, [RESYNC_DUE_KEY, aggregate_type]).step(STEP)?;
         write_marker(tx, &self.id, None, (aggregate_type, FINISHED), &self.end)

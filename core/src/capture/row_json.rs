@@ -12,14 +12,14 @@
 //! triggers are replaced. A reference through `SELECT *` is not rewritten and avoids that, but loses the column at the
 //! rename instead. This is the choice that `by_name` makes.
 
-use super::triggers::{Image, TriggerPlan, column, literal};
+use super::inline::triggers::{Image, TriggerPlan, column, literal};
 use crate::sqlite::sql_text::quote;
 
 /// The value of a placeholder. A member with this value is omitted.
-pub(super) const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";
+pub(crate) const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";
 
 /// The end of an object that nothing follows.
-pub(super) const OBJECT_END: &str = "'}'";
+pub(crate) const OBJECT_END: &str = "'}'";
 
 /// The value `v` as JSON text.
 ///
@@ -35,7 +35,7 @@ const VALUE: &str = "CASE typeof(v) WHEN 'real' THEN printf(CASE WHEN abs(v) = 9
     WHEN typeof(v) = 'blob' THEN lower(hex(v)) ELSE v || '' END) END";
 
 /// Wraps an expression so that `alias.name` is `value` for each of the columns that no longer exists.
-pub(super) fn with_placeholders(expression: String, alias: &str, columns: &[&String], value: &str) -> String {
+pub(crate) fn with_placeholders(expression: String, alias: &str, columns: &[&String], value: &str) -> String {
     if columns.is_empty() {
         return expression;
     }
@@ -45,24 +45,24 @@ pub(super) fn with_placeholders(expression: String, alias: &str, columns: &[&Str
 
 impl TriggerPlan {
     /// Returns the columns of a row in an event.
-    pub(super) fn image_columns(&self) -> Vec<&String> {
+    pub(crate) fn image_columns(&self) -> Vec<&String> {
         match self.image {
             Image::Key => self.key_columns(),
             Image::After | Image::Both => self.columns.iter().collect(),
         }
     }
 
-    pub(super) fn key_columns(&self) -> Vec<&String> {
+    pub(crate) fn key_columns(&self) -> Vec<&String> {
         self.key.iter().map(|key| &key.name).collect()
     }
 
     /// Returns those that SQLite may let a migration drop: all but the key.
-    pub(super) fn droppable<'a>(&self, columns: impl IntoIterator<Item = &'a String>) -> Vec<&'a String> {
+    pub(crate) fn droppable<'a>(&self, columns: impl IntoIterator<Item = &'a String>) -> Vec<&'a String> {
         columns.into_iter().filter(|name| !self.key.iter().any(|key| key.name == **name)).collect()
     }
 
     /// Renders columns of the stored row that has this key. NULL if there is none.
-    pub(super) fn stored_json(&self, columns: &[&String], key: &[String], end: &str) -> String {
+    pub(crate) fn stored_json(&self, columns: &[&String], key: &[String], end: &str) -> String {
         let json = self.json(columns, "x", end);
         let row = self.row(key);
         let source = if self.by_name { format!("FROM (SELECT * {row}) AS x") } else { row };
@@ -70,7 +70,7 @@ impl TriggerPlan {
     }
 
     /// Renders columns of `OLD`.
-    pub(super) fn old_json(&self, columns: &[&String], end: &str) -> String {
+    pub(crate) fn old_json(&self, columns: &[&String], end: &str) -> String {
         let json = self.json(columns, "OLD", end);
         with_placeholders(json, "OLD", &self.droppable(columns.iter().copied()), DROPPED)
     }
@@ -80,7 +80,7 @@ impl TriggerPlan {
     /// `json_object` takes at most 63 members and rounds reals in older libraries. The columns become the rows of a
     /// subquery so that [`VALUE`] is compiled once: SQLite compiles a table's triggers whenever it prepares a statement
     /// that fires them.
-    pub(super) fn json(&self, columns: &[&String], row: &str, end: &str) -> String {
+    pub(crate) fn json(&self, columns: &[&String], row: &str, end: &str) -> String {
         // The plus removes the column's affinity, which would otherwise apply to all values.
         let mut members = columns.iter().map(|name| {
             let label = serde_json::Value::from(self.labels.get(*name).unwrap_or(name).as_str());

@@ -96,7 +96,7 @@ const KNOWN: &[(&str, &str)] = &[
 ];
 
 /// Returns true if the names suggest that the column holds a password, a token or a similar secret.
-pub(super) fn suggests_secret(table: &str, column: &str) -> bool {
+pub(crate) fn suggests_secret(table: &str, column: &str) -> bool {
     if KNOWN.contains(&(table, column)) {
         return true;
     }
@@ -202,7 +202,7 @@ const ALSO_KNOWN: &[(&str, &str)] = &[
 const ALSO_DESCRIBING: &[&str] = &["address", "budget", "decimals", "limit", "protected", "symbol", "usage"];
 
 /// Like [`suggests_secret`], but also judges by what a value is for, and by every word of the table's name.
-pub(super) fn may_be_secret(table: &str, column: &str) -> bool {
+pub(crate) fn may_be_secret(table: &str, column: &str) -> bool {
     if KNOWN.iter().chain(ALSO_KNOWN).any(|known| *known == (table, column)) {
         return true;
     }
@@ -228,13 +228,13 @@ fn stores_secrets(table: &str) -> bool {
 }
 
 /// Returns true if the name `column` contains all words of `other`, in order, as `pin_hash` contains `pin`.
-pub(super) fn extends(column: &str, other: &str) -> bool {
+pub(crate) fn extends(column: &str, other: &str) -> bool {
     let other = words(other);
     !other.is_empty() && words(column).windows(other.len()).any(|part| part == other)
 }
 
 /// Splits `snake_case`, `camelCase` and `HTTPServer` into lowercase words. Digits separate words.
-pub(super) fn words(name: &str) -> Vec<String> {
+pub(crate) fn words(name: &str) -> Vec<String> {
     let mut words = Vec::new();
     for part in name.split(|c: char| !c.is_alphabetic()) {
         let letters: Vec<char> = part.chars().collect();

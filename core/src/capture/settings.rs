@@ -24,15 +24,15 @@ const FEW_COLUMNS: usize = 5;
 const TEXT_TABLES: &[&str] = &["i18n", "l10n", "locale", "translation"];
 
 /// The values of a table in which the name of some row suggests a secret.
-pub(super) struct SecretSettings {
-    pub(super) columns: Vec<String>,
+pub(crate) struct SecretSettings {
+    pub(crate) columns: Vec<String>,
     /// One such name.
-    pub(super) example: String,
+    pub(crate) example: String,
 }
 
 impl SecretSettings {
     /// Returns `None` also if the rows cannot be read, as when a column needs a function of the application.
-    pub(super) fn find(conn: &Connection, table: &str, all_columns: &[String]) -> Option<Self> {
+    pub(crate) fn find(conn: &Connection, table: &str, all_columns: &[String]) -> Option<Self> {
         let is_general = |column: &str| GENERAL_VALUES.iter().any(|name| column.eq_ignore_ascii_case(name));
         let is_value =
             |column: &&String| is_value_column(column) || all_columns.len() <= FEW_COLUMNS && is_general(column);
@@ -45,7 +45,7 @@ impl SecretSettings {
     }
 }
 
-pub(super) fn is_value_column(column: &str) -> bool {
+pub(crate) fn is_value_column(column: &str) -> bool {
     ends_with(column, VALUE_WORDS)
 }
 

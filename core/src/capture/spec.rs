@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::triggers::Image;
+use super::inline::triggers::Image;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggestion::spelling::did_you_mean;
 
@@ -96,33 +96,33 @@ pub(crate) struct CaptureSpec {
 }
 
 /// Finds a name as SQLite does, ignoring ASCII case, and returns its spelling in the list.
-pub(super) fn lookup<'a>(names: &'a [String], name: &str) -> Option<&'a String> {
+pub(crate) fn lookup<'a>(names: &'a [String], name: &str) -> Option<&'a String> {
     names.iter().find(|candidate| candidate.eq_ignore_ascii_case(name))
 }
 
-pub(super) fn contains(names: &[String], name: &str) -> bool {
+pub(crate) fn contains(names: &[String], name: &str) -> bool {
     lookup(names, name).is_some()
 }
 
 impl CaptureSpec {
     /// Returns the defaults for a table that is not captured yet.
-    pub(super) fn new(table: &str, columns: Vec<String>, by_name: bool) -> Self {
+    pub(crate) fn new(table: &str, columns: Vec<String>, by_name: bool) -> Self {
         Self { aggregate_type: table.into(), columns, follow: true, by_name, ..Self::default() }
     }
 
     /// Returns true if events may carry this column. A column that the record does not know is never published.
-    pub(super) fn publishes(&self, column: &str) -> bool {
+    pub(crate) fn publishes(&self, column: &str) -> bool {
         let is_hidden = [&self.exclude, &self.withheld, &self.pending].iter().any(|list| contains(list, column));
         let is_listed = self.only.as_ref().is_none_or(|only| contains(only, column));
         contains(&self.key, column) || (contains(&self.columns, column) && is_listed && !is_hidden)
     }
 
-    pub(super) fn to_json(&self) -> String {
+    pub(crate) fn to_json(&self) -> String {
         serde_json::to_string(self).expect("a spec has only strings as keys")
     }
 
     /// Returns the options of `capture add` that give another file's `table` the same events.
-    pub(super) fn flags(&self, table: &str) -> Vec<String> {
+    pub(crate) fn flags(&self, table: &str) -> Vec<String> {
         let hidden = [&self.exclude[..], &self.withheld].concat();
         let image = match self.image {
             Image::After => None,
@@ -143,7 +143,7 @@ impl CaptureSpec {
     }
 
     /// Applies an operator's options. `self.columns` must be the table's current columns.
-    pub(super) fn with_options(mut self, options: &CaptureOptions) -> Result<Self> {
+    pub(crate) fn with_options(mut self, options: &CaptureOptions) -> Result<Self> {
         self.aggregate_type = options.aggregate_type.clone().unwrap_or(self.aggregate_type);
         let name = &self.aggregate_type;
         if name.is_empty() || name.len() > 200 || name.chars().any(char::is_control) {
@@ -202,7 +202,7 @@ impl CaptureSpec {
     }
 
     /// Returns true if both produce the same events from the same table, now and after it changes.
-    pub(super) fn has_same_options(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_options(&self, other: &Self) -> bool {
         self.has_same_events(other)
             && (self.follow, self.by_name, self.only.is_some()) == (other.follow, other.by_name, other.only.is_some())
             && (&self.exclude, &self.withheld) == (&other.exclude, &other.withheld)

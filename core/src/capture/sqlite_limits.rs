@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use rusqlite::limits::Limit;
 
 use super::external;
-use super::triggers::{TriggerPlan, UniqueConstraint};
+use super::inline::triggers::{TriggerPlan, UniqueConstraint};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 
@@ -25,10 +25,10 @@ const EXPRESSION_DEPTH: i32 = 180;
 const CHAIN_OPERANDS: usize = 100;
 
 /// The number of queries in a compound SELECT.
-pub(super) const COMPOUND_TERMS: usize = 500;
+pub(crate) const COMPOUND_TERMS: usize = 500;
 
 /// Joins conditions with AND or OR. A long chain is split into groups in parentheses.
-pub(super) fn chain(operands: &[String], operator: &str) -> String {
+pub(crate) fn chain(operands: &[String], operator: &str) -> String {
     let separator = format!(" {operator} ");
     if operands.len() <= CHAIN_OPERANDS {
         return operands.join(&separator);
@@ -39,7 +39,7 @@ pub(super) fn chain(operands: &[String], operator: &str) -> String {
 
 /// Moves the `indexes` that are too deep for a trigger from the plan's constraints to its omitted indexes. `is_logged`
 /// selects the triggers of an external capture.
-pub(super) fn omit_deep_indexes(
+pub(crate) fn omit_deep_indexes(
     plan: &mut TriggerPlan,
     indexes: &[(String, UniqueConstraint)],
     is_logged: bool,

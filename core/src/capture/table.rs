@@ -2,10 +2,9 @@
 
 use rusqlite::Connection;
 
-use super::index_sql;
+use super::inline::triggers::{KeyColumn, TriggerPlan, UniqueConstraint};
 use super::spec::{CaptureSpec, contains};
-use super::sqlite_limits;
-use super::triggers::{KeyColumn, TriggerPlan, UniqueConstraint};
+use super::{index_sql, sqlite_limits};
 use crate::schema::{self, ddl, dependents};
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -31,12 +30,12 @@ struct Column {
 ///
 /// # Errors
 /// [`StoreError::Refused`] with the reason and what to do.
-pub(super) fn trigger_plan(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<TriggerPlan> {
+pub(crate) fn trigger_plan(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<TriggerPlan> {
     resolve(conn, table, spec).map(|(_, plan)| plan)
 }
 
 /// Like [`trigger_plan`], and also returns the record with the key that was chosen.
-pub(super) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<(CaptureSpec, TriggerPlan)> {
+pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<(CaptureSpec, TriggerPlan)> {
     let kind = kind(conn, table)?;
     let table = kind.name.as_str();
     let columns = columns(conn, table)?;
@@ -100,7 +99,7 @@ fn updates_itself(conn: &Connection, table: &str) -> Result<bool> {
 }
 
 /// Returns the names of a table's columns, if it is of a kind that can be captured.
-pub(super) fn column_names(conn: &Connection, table: &str) -> Result<Vec<String>> {
+pub(crate) fn column_names(conn: &Connection, table: &str) -> Result<Vec<String>> {
     schema::columns(conn, &kind(conn, table)?.name).step(STEP)
 }
 
@@ -128,14 +127,14 @@ pub(crate) fn is_outboxd_table(lowercase_name: &str) -> bool {
 
 /// Returns true for a database of PocketBase, which changes the type of a field by renaming and then dropping its
 /// column.
-pub(super) fn is_pocketbase(conn: &Connection) -> Result<bool> {
+pub(crate) fn is_pocketbase(conn: &Connection) -> Result<bool> {
     const SQL: &str =
         "SELECT count(*) = 2 FROM sqlite_master WHERE type = 'table' AND name IN ('_collections', '_params')";
     conn.query_row(SQL, [], |r| r.get(0)).step(STEP)
 }
 
 /// Returns an INSERT, an UPDATE and a DELETE that together fire all triggers of a table.
-pub(super) fn sample_writes(conn: &Connection, table: &str) -> Result<Vec<String>> {
+pub(crate) fn sample_writes(conn: &Connection, table: &str) -> Result<Vec<String>> {
     let columns = columns(conn, table)?;
     let assigned = columns.iter().filter(|column| !column.is_generated);
     let assignments: Vec<String> = assigned.map(|column| format!("{} = NULL", quote(&column.name))).collect();
@@ -307,12 +306,12 @@ fn unique_key<'a>(columns: &'a [Column], uniques: &[UniqueConstraint]) -> Vec<&'
     keys.min_by_key(Vec::len).unwrap_or_default()
 }
 
-pub(super) fn has_primary_key(conn: &Connection, table: &str) -> Result<bool> {
+pub(crate) fn has_primary_key(conn: &Connection, table: &str) -> Result<bool> {
     conn.exists("SELECT 1 FROM pragma_table_info(?1) WHERE pk", [table]).step(STEP)
 }
 
 /// Returns the columns that identify a row unless others are named, or nothing.
-pub(super) fn default_key(conn: &Connection, table: &str) -> Result<Vec<String>> {
+pub(crate) fn default_key(conn: &Connection, table: &str) -> Result<Vec<String>> {
     let columns = columns(conn, &kind(conn, table)?.name)?;
     let mut key = Vec::from_iter(columns.iter().filter(|column| column.pk > 0));
     if key.is_empty() {
@@ -362,7 +361,7 @@ fn check_outbox_triggers(conn: &Connection, table: &str) -> Result<()> {
 }
 
 /// Returns true if one of these columns has another value than its default in some row.
-pub(super) fn differs_from_defaults(conn: &Connection, table: &str, columns: &[String]) -> Result<bool> {
+pub(crate) fn differs_from_defaults(conn: &Connection, table: &str, columns: &[String]) -> Result<bool> {
     const DEFAULTS: &str = "SELECT name, coalesce(dflt_value, 'NULL') FROM pragma_table_xinfo(?1)";
     let mut defaults: Vec<(String, String)> = conn.fetch_all(DEFAULTS, [table], |r| r.try_into()).step(STEP)?;
     defaults.retain(|(name, _)| columns.contains(name));
@@ -377,14 +376,14 @@ pub(super) fn differs_from_defaults(conn: &Connection, table: &str, columns: &[S
     statement.and_then(|mut statement| statement.exists([])).step(STEP)
 }
 
-pub(super) fn has_rows(conn: &Connection, table: &str) -> Result<bool> {
+pub(crate) fn has_rows(conn: &Connection, table: &str) -> Result<bool> {
     // A table whose key has a collation of the application cannot be read, and counts as having rows.
     let Ok(mut statement) = conn.prepare(&format!("SELECT 1 FROM {}", quote(table))) else { return Ok(true) };
     statement.exists([]).step(STEP)
 }
 
 /// Checks that no row has NULL in its key.
-pub(super) fn check_rows(conn: &Connection, plan: &TriggerPlan) -> Result<()> {
+pub(crate) fn check_rows(conn: &Connection, plan: &TriggerPlan) -> Result<()> {
     let table = &plan.table;
     for key in plan.key.iter().filter(|key| key.is_nullable) {
         let sql = format!("SELECT count(*) FROM {} WHERE {} IS NULL", quote(table), quote(&key.name));

@@ -4,10 +4,10 @@ use std::fmt;
 
 use rusqlite::Connection;
 
+use super::inline::triggers::{Image, TriggerPlan};
 use super::secrets::may_be_secret;
 use super::settings::SecretSettings;
 use super::spec::{CaptureSpec, contains};
-use super::triggers::{Image, TriggerPlan};
 use crate::sqlite::sql_text::quote;
 use crate::suggest;
 use crate::suggestion::Suggestion;
@@ -20,7 +20,7 @@ const SAMPLE_ROWS: u32 = 10_000;
 
 /// A risk in what a capture publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ColumnWarning {
+pub(crate) struct ColumnWarning {
     pub what: String,
     pub remedy: Option<String>,
 }
@@ -33,11 +33,11 @@ impl fmt::Display for ColumnWarning {
 }
 
 /// Returns the text of each warning.
-pub(super) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<String> {
+pub(crate) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<String> {
     find(conn, spec, plan).iter().map(ToString::to_string).collect()
 }
 
-pub(super) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
+pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let mut warnings = about_indexes(plan);
     for key in plan.key.iter().filter(|key| !key.is_rowid && may_be_secret(&plan.table, &key.name)) {
         warnings.push(ColumnWarning {
@@ -71,7 +71,7 @@ pub(super) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
 }
 
 /// Names the unique indexes whose conflicts the triggers do not look for.
-pub(super) fn about_indexes(plan: &TriggerPlan) -> Vec<ColumnWarning> {
+pub(crate) fn about_indexes(plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let warn = |index: &String| ColumnWarning {
         what: format!(
             "a row that OR REPLACE removes because of the unique index {index} gets no event, because the index's \
@@ -93,7 +93,7 @@ fn exclude(spec: &CaptureSpec, plan: &TriggerPlan, names: &[&str]) -> Suggestion
 }
 
 /// Names the published columns that may hold a secret, except for those that a declaration names.
-pub(super) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Option<ColumnWarning> {
+pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Option<ColumnWarning> {
     let chosen = spec.declared.iter().flat_map(|options| [&options.include, &options.columns]).flatten();
     let settings = SecretSettings::find(conn, &plan.table, &plan.all_columns);
     let is_setting = |column: &str| settings.as_ref().is_some_and(|settings| contains(&settings.columns, column));

@@ -16,29 +16,27 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::Millis;
-use crate::event::time;
-use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
-use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, Handlers, HttpHandler};
-use crate::inbox::identity::{
+use crate::copy::handler::sweep::{self, Sweeper};
+use crate::copy::handler::{self, CopyNotice, CopySession, MarkerHandler, RowRestorer};
+use crate::event::{Millis, time};
+use crate::inbound::identity::{
     DeadLetterCause, HandlerRoutes, InboundEvent, dedupe_key, identify, needs_escaping, unescaped_dedupe_key,
 };
+use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
+use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, Handlers, HttpHandler};
 use crate::inbox::messages::{self, DeadLetterQuota, RetainedContent};
 use crate::inbox::position;
 use crate::inbox::skipped::{self, SkippedCounts};
-use crate::inbox::table::sweep::{self, Sweeper};
-use crate::inbox::table::{self, CopyNotice, CopySession, MarkerHandler, RowRestorer};
 use crate::inbox::types::{
     Disposition, HandlerAction, HttpTarget, InboxSettings, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL,
     TableTarget, UnmatchedPolicy,
 };
 use crate::inbox::waiting::{self, WaitState, WaitingEvent, WaitingSummary};
 use crate::jetstream::inbound::InboundMessage;
-use crate::limits;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
-use crate::text;
+use crate::{limits, text};
 
 /// The settings and handlers of one inbox, shared with the writer's jobs.
 pub struct Inbox {
@@ -397,7 +395,7 @@ impl<'a> ApplyJob<'a> {
         let has_triggers = tx.fetch_one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
         let is_copy = inbox.settings.is_copy();
         if is_copy {
-            table::create_tables(tx)?;
+            handler::create_tables(tx)?;
         }
         Ok(Self {
             tx,
@@ -579,12 +577,12 @@ impl<'a> ApplyJob<'a> {
             && !settings.own_source.is_empty()
             && event.source == settings.own_source
         {
-            target.map_or(Ok(()), |target| table::note_own_event(self.tx, &self.copies, (event, message), target))?;
+            target.map_or(Ok(()), |target| handler::note_own_event(self.tx, &self.copies, (event, message), target))?;
             self.result.skipped.own += 1;
             return Ok(Err(Disposition::Skipped));
         }
         // The markers of a resync are meant for the table handler of its rows, and for no other handler.
-        if let Some(rows) = table::announced_type(event) {
+        if let Some(rows) = handler::announced_type(event) {
             let handler = |target: &TableTarget| Arc::new(MarkerHandler(target.clone())) as Arc<dyn Handler>;
             return Ok(table_target(&rows).map(handler).ok_or(Disposition::Skipped));
         }
@@ -737,7 +735,7 @@ impl<'a> ApplyJob<'a> {
         let is_emptied = retained != RetainedContent::Full;
         self.result.emptied += u64::from(is_emptied);
         if let Some(event) = event.filter(|_| is_emptied && self.is_copy) {
-            table::record_discard(self.tx, Some(&event.source), event.aggregate_type.as_deref())?;
+            handler::record_discard(self.tx, Some(&event.source), event.aggregate_type.as_deref())?;
             self.copies.invalidate();
         }
         if retained == RetainedContent::Nothing && !blocks_aggregate {

@@ -13,8 +13,8 @@ use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use crate::capture::external::LOG_TRIGGER_PREFIX;
+use crate::capture::inline::triggers::{PREFIX, captures_inbound};
 use crate::capture::table::is_outboxd_table;
-use crate::capture::triggers::{PREFIX, captures_inbound};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, tokens, unquoted};
 use crate::sqlite::statements::CachedStatements;

@@ -11,14 +11,13 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
 
+use crate::copy::handler::{CopySession, TableHandler};
 use crate::event::Millis;
 use crate::example::assets::AssetData;
+use crate::inbound::identity::{EventBody, InboundEvent};
 use crate::inbox::enforcement::Enforcement;
-use crate::inbox::identity::{EventBody, InboundEvent};
-use crate::inbox::messages;
-use crate::inbox::sql;
-use crate::inbox::table::{CopySession, TableHandler};
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
+use crate::inbox::{messages, sql};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 use crate::schema::{self, ddl};

@@ -13,22 +13,20 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::event::Millis;
-use crate::event::time;
+use crate::copy::handler;
+use crate::event::{Millis, time};
+use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::apply::{ApplyJob, Inbox, Inboxes};
 use crate::inbox::handlers::{HandlerContext, HandlerError};
-use crate::inbox::identity::{InboundEvent, identify};
+use crate::inbox::position;
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::operations::RetryState;
 use crate::inbox::waiting::{self, WaitState};
-use crate::inbox::{position, table};
 use crate::jetstream::inbound::{InboundHeaders, InboundMessage};
-use crate::limits;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
-use crate::suggest;
-use crate::text;
+use crate::{limits, suggest, text};
 
 /// The `headers_json` that marks an emptied dead letter, whose content was dropped because of the quota. A message that
 /// never had headers has NULL instead.
@@ -423,7 +421,7 @@ pub fn discard(tx: &Transaction<'_>, id: i64) -> Result<MessageDetails> {
         )));
     }
     tx.execute("DELETE FROM inbox_events WHERE id = ?1", [id]).step("discard a dead letter")?;
-    table::record_discard(tx, details.row.source.as_deref(), details.row.aggregate_type.as_deref())?;
+    handler::record_discard(tx, details.row.source.as_deref(), details.row.aggregate_type.as_deref())?;
     waiting::unblock(tx, id)?;
     Ok(details)
 }

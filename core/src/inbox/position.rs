@@ -5,8 +5,8 @@
 
 use rusqlite::{Connection, Transaction};
 
+use crate::copy::handler;
 use crate::event::Millis;
-use crate::inbox::table;
 use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
 use crate::jetstream::inbound::InboundMessage;
 use crate::schema;
@@ -50,7 +50,7 @@ pub fn reset(tx: &Transaction<'_>, settings: &InboxSettings, position: &InboxPos
         SET stream = excluded.stream, stream_created = excluded.stream_created, settled_seq = excluded.settled_seq,
             seen_seq = excluded.seen_seq, seen_at = excluded.seen_at, own_ids = excluded.own_ids";
     if settings.is_copy() && may_skip_events(tx, settings, position)? {
-        table::record_new_position(tx)?;
+        handler::record_new_position(tx)?;
     }
     let durable = &settings.durable;
     let InboxPosition { stream, stream_created, acked_seq, last_seen } = position;
@@ -62,7 +62,7 @@ pub fn reset(tx: &Transaction<'_>, settings: &InboxSettings, position: &InboxPos
 /// Records in a table copy that the stream no longer has the message after its position. Any other inbox only counts
 /// missed messages, when the next one arrives.
 pub fn record_loss(tx: &Transaction<'_>, settings: &InboxSettings) -> Result<()> {
-    if settings.is_copy() { table::record_loss(tx) } else { Ok(()) }
+    if settings.is_copy() { handler::record_loss(tx) } else { Ok(()) }
 }
 
 /// Returns whether an inbox that continues at `next` may never get some of the events that were published.

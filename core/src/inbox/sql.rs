@@ -10,9 +10,9 @@ use rusqlite::types::ToSql;
 use rusqlite::{Connection, Transaction};
 
 use crate::event::envelope::cloudevent::decode_header;
+use crate::inbound::identity::{EventBody, InboundEvent};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, is_missing_object_error, with_advice};
-use crate::inbox::identity::{EventBody, InboundEvent};
 use crate::inbox::types::Disposition;
 use crate::sqlite::error::{StoreError, chain};
 use crate::sqlite::sql_text::tokens;

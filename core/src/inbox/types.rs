@@ -8,7 +8,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::inbox::identity::DeadLetterCause;
+use crate::inbound::identity::DeadLetterCause;
 use crate::text;
 
 /// What the inbox did with a message.

@@ -17,7 +17,7 @@ pub mod operations;
 use rusqlite::{Connection, Transaction, params};
 
 use crate::event::Millis;
-use crate::inbox::identity::{InboundEvent, identify};
+use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::messages;
 use crate::inbox::types::MAX_RETRY_DELAY;
 use crate::jetstream::inbound::InboundMessage;
@@ -31,7 +31,7 @@ const STEP: &str = "store a waiting inbound event";
 /// The value of `retry_at` that marks an event as ready for HTTP delivery.
 pub(crate) const AWAITING_DELIVERY: Millis = -1;
 
-/// The start of the `lane` of a [displaced row](super::table). No source contains this character.
+/// The start of the `lane` of a [displaced row](crate::copy::handler). No source contains this character.
 pub(crate) const DISPLACED_LANE: &str = "\u{1}";
 
 /// The reason of an event that has not been tried yet.

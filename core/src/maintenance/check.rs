@@ -8,8 +8,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 use serde::Serialize;
 
-use crate::capture;
-use crate::capture::health::{self, CaptureFault};
+use crate::capture::inline::health::{self, CaptureFault};
 use crate::maintenance::direct;
 use crate::outbox::replay::is_erased;
 use crate::schema::{self, SchemaLayout, ddl, dependents, migration_tools, webhooks};
@@ -18,8 +17,8 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::integrity::{self, CheckDepth, InconsistentTable};
 use crate::sqlite::sql_text::{quote, tokens};
 use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
 use crate::text::count_with;
+use crate::{capture, suggest};
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

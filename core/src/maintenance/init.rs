@@ -4,13 +4,13 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use crate::capture::{self, CaptureFault, sidecar};
-use crate::maintenance::{dev, dropped_tables, upgrade};
-use crate::schema;
+use crate::capture::inline::sidecar;
+use crate::capture::{self, CaptureFault};
+use crate::maintenance::{dropped_tables, upgrade};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
-use crate::suggest;
+use crate::{dev, schema, suggest};
 
 /// What [`init`] did.
 #[derive(Clone, Debug, PartialEq, Eq)]

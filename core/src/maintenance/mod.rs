@@ -14,24 +14,16 @@
 //! | The `outboxd dev` command | [`dev`], [`feed`] |
 
 pub mod backup;
-pub mod browse;
 pub mod check;
 pub mod classic;
-pub mod copy;
-pub mod dev;
-pub mod diagnostics;
 pub mod direct;
 pub mod dropped_tables;
-pub mod erase;
-pub mod exclusion;
-pub mod feed;
 mod init;
 pub mod lock;
 pub mod migrate;
 pub mod restore;
 pub mod retention;
 pub mod session;
-pub mod statistics;
 pub mod uninstall;
 pub mod upgrade;
 

@@ -19,10 +19,9 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 use rustix::fs::OFlags;
 
-use crate::event::Millis;
-use crate::event::time;
-use crate::maintenance::direct;
-use crate::maintenance::{backup, erase, upgrade};
+use crate::erase;
+use crate::event::{Millis, time};
+use crate::maintenance::{backup, direct, upgrade};
 use crate::outbox::{origin, pause};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};

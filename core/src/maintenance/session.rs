@@ -10,17 +10,18 @@ use std::path::{Path, PathBuf};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::backfill::missed;
 use crate::capture::external::report;
-use crate::capture::reconcile::{self, baseline};
-use crate::capture::{self, CaptureResult, Difference, sidecar};
+use crate::capture::inline::backfill::missed;
+use crate::capture::inline::reconcile::{self, baseline};
+use crate::capture::inline::sidecar;
+use crate::capture::{self, CaptureResult, Difference};
 use crate::maintenance;
 use crate::outbox::audit;
 use crate::schema::{self, SchemaLayout};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 
-pub use crate::capture::reconcile::Observer;
+pub use crate::capture::inline::reconcile::Observer;
 use crate::maintenance::lock;
 use crate::suggest;
 
@@ -48,7 +49,7 @@ pub fn is_unfinished(database: &Path) -> bool {
     baseline::path(&resolve(database)).exists()
 }
 
-pub(super) fn resolve(database: &Path) -> PathBuf {
+pub(crate) fn resolve(database: &Path) -> PathBuf {
     database.canonicalize().unwrap_or_else(|_| database.to_owned())
 }
 

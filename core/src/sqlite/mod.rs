@@ -6,6 +6,7 @@
 
 pub mod accounts;
 pub(crate) mod affinity;
+pub mod claim;
 pub mod connection;
 pub(crate) mod descriptors;
 pub mod disk_forecast;
@@ -19,6 +20,7 @@ pub mod permissions;
 pub(crate) mod secure_delete;
 pub mod span;
 pub mod sql_text;
+pub mod stamp;
 pub mod statements;
 pub(crate) mod values;
 pub mod wal;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::event::{Millis, Seq};
-use crate::maintenance::statistics::DatabaseStats;
+use crate::reports::statistics::DatabaseStats;
 use crate::tenants::types::{FileState, Inspection, Ownership, Task, TenantName};
 
 /// How far apart the two names of a renamed file may be inspected.

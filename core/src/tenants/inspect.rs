@@ -19,26 +19,25 @@ use std::time::{Duration, Instant, SystemTime};
 use rusqlite::Connection;
 
 use crate::capture::declared::Declarations;
-use crate::capture::health::SchemaStamp;
+use crate::capture::inline::health::SchemaStamp;
 use crate::event::Millis;
 use crate::maintenance::retention::clock::ProcessTime;
 use crate::maintenance::retention::{RetentionClass, schedule};
-use crate::maintenance::statistics::DatabaseStats;
 use crate::maintenance::{lock, session};
 use crate::outbox::{generation, pause, reconcile};
-use crate::schema;
+use crate::reports::statistics::DatabaseStats;
+use crate::sqlite::claim::{FileClaim, WalState, has_frames};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file;
 use crate::sqlite::locks::{self, LockInspector};
+use crate::sqlite::stamp::FileStamp;
 use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
 use crate::suggestion::Target;
-use crate::tenants::claim::{FileClaim, WalState, has_frames};
 use crate::tenants::identity;
-use crate::tenants::stamp::FileStamp;
 use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
 use crate::webhook::settings::WebhookSettings;
+use crate::{schema, suggest};
 pub use schema_check::SchemaWarning;
 
 /// How long to wait for a commit in progress, and then for a lock that keeps readers out.

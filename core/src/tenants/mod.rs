@@ -3,7 +3,6 @@
 //! A file is closed unless it has work. Everything that must survive a restart is stored in the file itself, so there is
 //! no catalog, and a file can be moved to another daemon.
 
-pub mod claim;
 pub mod compared;
 pub mod departures;
 pub mod identity;
@@ -12,7 +11,6 @@ pub mod pattern;
 pub mod removal;
 pub mod scheduler;
 pub mod setup;
-pub mod stamp;
 pub mod types;
 
 use std::path::Path;

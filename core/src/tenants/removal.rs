@@ -9,12 +9,12 @@ use rusqlite::Connection;
 use crate::event::{Millis, time};
 use crate::maintenance::session;
 use crate::schema::{self, ddl, webhooks};
+use crate::sqlite::claim::has_frames;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, parent_dir, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::statements::CachedStatements;
-use crate::tenants::claim::has_frames;
 use crate::tenants::pattern::TenantPattern;
 use crate::webhook::{removal, store};
 

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::claim::{FileClaim, has_frames};
 use super::inspect::{COPY_PAUSE, last_write};
 use crate::capture;
-use crate::capture::declared::{Declarations, Survey, inline};
+use crate::capture::declared::{Declarations, Survey};
+use crate::capture::inline::declared;
 use crate::event::Millis;
 use crate::schema::{self, SchemaLayout};
+use crate::sqlite::claim::{FileClaim, has_frames};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 
@@ -50,8 +51,8 @@ pub fn initialize(path: &Path, declarations: &Declarations, found_at: Millis, no
         schema::create(&tx, "")?;
         Survey::write(&tx, Some(&Survey::default()))?;
         // The application has been writing, so the triggers must not wait until the file is opened.
-        for table in inline::Differences::read(&tx, declarations)?.tables {
-            match inline::apply(&tx, "outboxd", declarations, &table) {
+        for table in declared::Differences::read(&tx, declarations)?.tables {
+            match declared::apply(&tx, "outboxd", declarations, &table) {
                 Ok(_) | Err(StoreError::Refused(_)) => {}
                 Err(error) => return Err(error),
             }

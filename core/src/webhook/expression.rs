@@ -13,7 +13,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{CachedStatement, Connection, ErrorCode};
 use serde::de::IgnoredAny;
 
-use crate::inbox::identity::InboundEvent;
+use crate::inbound::identity::InboundEvent;
 use crate::inbox::sql::{parameter_problem, parameter_value};
 use crate::jetstream::message::JSON;
 use crate::sqlite::math;

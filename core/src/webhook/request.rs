@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use crate::event::time::to_rfc3339;
 use crate::event::{PendingEvent, headers};
-use crate::inbox::identity::{InboundEvent, read_body, webhook_id};
+use crate::inbound::identity::{InboundEvent, read_body, webhook_id};
 use crate::jetstream::head::all_bytes;
 use crate::jetstream::message::{self, HeaderSink, JSON, percent_encode_into};
 use crate::limits;

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use outboxd_core::erase::{self, AggregateName, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
 use outboxd_core::event::AggregateKey;
 use outboxd_core::example::idempotency::{self, StoredResponse};
-use outboxd_core::maintenance::erase::{self, AggregateName, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::{self, direct};
 use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outboxd_core::inbox::identity::{EventBody, identify};
+use outboxd_core::inbound::identity::{EventBody, identify};
 use outboxd_core::inbox::sql;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::maintenance;

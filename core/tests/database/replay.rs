@@ -3,14 +3,12 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use outboxd_core::event::Seq;
-use outboxd_core::event::time;
+use outboxd_core::event::{Seq, time};
 use outboxd_core::maintenance;
-use outboxd_core::maintenance::browse;
-use outboxd_core::outbox::lease::RowUpdate;
-use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
+use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};
 use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_core::outbox::rows::{self, RowLookup};
+use outboxd_core::reports::browse;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
 

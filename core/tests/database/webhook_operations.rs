@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outboxd_core::event::{AggregateKey, Millis, Seq, time};
-use outboxd_core::maintenance::browse::{EventFilter, StatusFilter};
-use outboxd_core::maintenance::{self, browse};
+use outboxd_core::maintenance;
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::outbox::{audit, reconcile};
+use outboxd_core::reports::browse::{self, EventFilter, StatusFilter};
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::lock_file::LeaderLock;

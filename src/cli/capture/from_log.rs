@@ -11,11 +11,12 @@ use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::control::protocol::Request;
 use crate::control::status::Status;
-use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::job::Job;
+use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
 use outboxd_core::capture::external::report::{self, Report};
-use outboxd_core::log_reader::{LogReader, Next, ReaderSettings};
-use outboxd_core::maintenance::{dev, direct};
+use outboxd_core::capture::inline::backfill::BackfillKind;
+use outboxd_core::dev;
+use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::StoreError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -13,7 +13,7 @@ use crate::cli::render::{self, escape_control};
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
-use outboxd_core::maintenance::copy::{CopyOptions, CopySetup, SetupResult, TableDdl, TableDifference};
+use outboxd_core::copy::{CopyOptions, CopySetup, SetupResult, TableDdl, TableDifference};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_core::outbox::audit;
 

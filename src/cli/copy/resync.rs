@@ -19,10 +19,10 @@ use crate::control::status::Status;
 use crate::telemetry::humanize::count;
 use outboxd_core::capture::external::report as external;
 use outboxd_core::capture::resync::{self, ResyncProgress};
-use outboxd_core::maintenance::copy::resync::StartState;
-use outboxd_core::maintenance::{dev, direct};
+use outboxd_core::copy::resync::StartState;
+use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::writes::pacer::Pacer;
-use outboxd_core::suggest;
+use outboxd_core::{dev, suggest};
 
 /// How long the daemon may be away, or publish nothing, before the command gives up.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);

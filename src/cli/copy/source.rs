@@ -9,16 +9,15 @@ use rusqlite::Connection;
 use crate::cli::CliError;
 use crate::cli::render::{self, escape_control};
 use outboxd_core::capture::external::report as external;
-use outboxd_core::maintenance::copy::{self, CopyOptions, CopyPlan, SourceIdentity};
-use outboxd_core::maintenance::dev;
+use outboxd_core::copy::{self, CopyOptions, CopyPlan, SourceIdentity};
 use outboxd_core::maintenance::{direct, lock};
+use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
-use outboxd_core::tenants::claim::FileClaim;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::pattern::TenantPattern;
+use outboxd_core::{dev, suggest};
 
 /// Opens a database read-only. If it does not exist, `fix` replaces the usual advice to create it with `db init`.
 pub(super) fn open(path: &Path, fix: &str) -> Result<Connection, CliError> {

@@ -7,12 +7,11 @@ use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
-use outboxd_core::capture;
-use outboxd_core::inbox::table::sources::{self, SourceRows};
+use outboxd_core::copy::handler::sources::{self, SourceRows};
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::audit;
-use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
+use outboxd_core::{capture, suggest};
 
 #[derive(Serialize)]
 #[serde(transparent)]

@@ -14,7 +14,7 @@ use crate::cli::render::escape_control;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::{abridged, count};
-use outboxd_core::maintenance::copy::{CopyOptions, Omission, TableCopy};
+use outboxd_core::copy::{CopyOptions, Omission, TableCopy};
 use outboxd_core::suggest;
 
 /// The most tenants whose differences are printed.

@@ -11,7 +11,7 @@ use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::external::report as external;
-use outboxd_core::maintenance::dev::{self, Additions, DevDirectory, StreamUse, Survey};
+use outboxd_core::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_core::sqlite::connection::Access;
 use outboxd_core::suggest;

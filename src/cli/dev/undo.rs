@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use outboxd_core::maintenance::dev::Additions;
+use outboxd_core::dev::Additions;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::shell;
 

@@ -8,7 +8,7 @@ use crate::telemetry::humanize::{abridged, bytes, duration, file_sizes};
 use outboxd_core::capture::external::inspection::{self, Integrity};
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::check::{Finding, Level};
-use outboxd_core::maintenance::statistics::{ApplicationFile, Disk};
+use outboxd_core::reports::statistics::{ApplicationFile, Disk};
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::journal::Journal;

@@ -7,15 +7,14 @@ use rusqlite::Connection;
 use crate::control::problems::LONG_LOG_ROWS;
 use crate::control::status::CaptureStatus;
 use crate::telemetry::humanize::{abridged, count};
-use outboxd_core::capture;
 use outboxd_core::capture::external::report::{self, Report};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::statistics::CaptureStats;
+use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_core::schema::migration_tools;
 use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::suggest;
+use outboxd_core::{capture, suggest};
 
 const CHANGE_LOG: &str = "change log";
 

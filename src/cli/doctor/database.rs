@@ -16,10 +16,9 @@ use outboxd_core::capture::external::report as external;
 use outboxd_core::event::time;
 use outboxd_core::inbox::sql;
 use outboxd_core::maintenance::check::{self, Finding, Level};
-use outboxd_core::maintenance::diagnostics::{self, DatabaseDiagnostics};
-use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::statistics::{Disk, FileSizes};
-use outboxd_core::maintenance::{lock, session};
+use outboxd_core::maintenance::{direct, lock, session};
+use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
+use outboxd_core::reports::statistics::{Disk, FileSizes};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::{StoreError, chain};
@@ -259,9 +258,9 @@ fn check_clock(diagnostics: &DatabaseDiagnostics) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::maintenance::diagnostics::WalUsage;
-    use outboxd_core::maintenance::statistics::Counts;
     use outboxd_core::outbox::replay::OutboxRecord;
+    use outboxd_core::reports::diagnostics::WalUsage;
+    use outboxd_core::reports::statistics::Counts;
 
     fn diagnostics(free: u64, growth: Option<f64>, log: WalUsage) -> DatabaseDiagnostics {
         let sizes =

@@ -32,7 +32,7 @@ use crate::control::status::Status;
 use nats::BrokerUse;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 

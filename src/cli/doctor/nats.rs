@@ -18,8 +18,8 @@ use crate::telemetry::shared_status::{ConsumerState, ConsumerStatus};
 use outboxd_core::inbox::types::InboxPosition;
 use outboxd_core::jetstream::subject::SubjectFields;
 use outboxd_core::maintenance::check::{Finding, Level};
-use outboxd_core::maintenance::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_core::maintenance::direct;
+use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::suggest;
 

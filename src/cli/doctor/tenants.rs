@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rustix::process::{Resource, getrlimit};
 
-use super::nats::BrokerUse;
-use super::{captures, daemon, database, nats, permissions, processes, webhooks};
+use super::nats::{self, BrokerUse};
+use super::{captures, daemon, database, permissions, processes, webhooks};
 use crate::cli::context::Context;
 use crate::cli::tenants::findings::TenantFindings;
 use crate::cli::tenants::identity::Sources;
@@ -18,8 +18,8 @@ use crate::limits::{PROCESS_DESCRIPTORS, TENANT_DESCRIPTORS};
 use crate::platform::{self, Credentials};
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::check::{Finding, Level};
-use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
 use outboxd_core::maintenance::direct;
+use outboxd_core::reports::diagnostics::DatabaseDiagnostics;
 use outboxd_core::sqlite::locks;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;

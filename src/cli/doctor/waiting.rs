@@ -8,8 +8,8 @@ use crate::control::status::skipped_hint;
 use crate::telemetry::humanize::count;
 use outboxd_core::inbox::waiting::browse::{self, WaitCause, WaitingFilter, WaitingGroup, WaitingGroups};
 use outboxd_core::maintenance::check::Finding;
-use outboxd_core::maintenance::diagnostics::DatabaseDiagnostics;
 use outboxd_core::maintenance::direct;
+use outboxd_core::reports::diagnostics::DatabaseDiagnostics;
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::suggest;
 

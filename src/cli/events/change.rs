@@ -15,8 +15,8 @@ use crate::control::operate::RowState;
 use crate::control::protocol::Request;
 use outboxd_core::capture::resync;
 use outboxd_core::event::Seq;
-use outboxd_core::maintenance::browse::{self, EventFilter, EventStatus, StatusFilter};
 use outboxd_core::maintenance::direct;
+use outboxd_core::reports::browse::{self, EventFilter, EventStatus, StatusFilter};
 use outboxd_core::suggest;
 use outboxd_core::webhook::{operations, store};
 

@@ -14,8 +14,8 @@ use crate::cli::{CliError, Exit, render, verify};
 use crate::control::protocol::Request;
 use crate::nats::inspector::Inspector;
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::browse::EventFilter;
 use outboxd_core::outbox::replay::{self, OutboxRecord, PageRequest};
+use outboxd_core::reports::browse::EventFilter;
 use outboxd_core::webhook::settings::matches_event_type;
 use outboxd_core::webhook::{operations, store};
 

@@ -9,10 +9,10 @@ use crate::cli::context::{self, Context};
 use crate::cli::{CliError, time_arg, verify};
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::subject::{self, SubjectTemplate};
-use outboxd_core::maintenance::browse::{self, EventDetails, EventFilter, EventSummary};
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::generation::highest_seq;
 use outboxd_core::outbox::replay::OutboxRecord;
+use outboxd_core::reports::browse::{self, EventDetails, EventFilter, EventSummary};
 use outboxd_core::suggestion::spelling::did_you_mean;
 use outboxd_core::webhook::settings::matches_event_type;
 

@@ -8,8 +8,8 @@ use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::render::{Listing, cell, cells};
 use crate::cli::report::{Output, Report};
-use outboxd_core::maintenance::browse::{self, EventDetails, EventRef, WebhookDelivery};
 use outboxd_core::maintenance::direct;
+use outboxd_core::reports::browse::{self, EventDetails, EventRef, WebhookDelivery};
 use outboxd_core::suggest;
 
 #[derive(Serialize)]

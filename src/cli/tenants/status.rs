@@ -14,7 +14,7 @@ use crate::control::protocol::Request;
 use crate::control::status::{Status, TenantList, TenantState, TenantSummary, TenantsStatus};
 use crate::control::tenants::{SETUP_TIME, TenantTable};
 use outboxd_core::maintenance::session;
-use outboxd_core::maintenance::statistics::DatabaseStats;
+use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::suggest;
 use outboxd_core::tenants::inspect::{Findings, InspectCache, InspectSettings, SchemaWarning, inspect_file};
 use outboxd_core::tenants::types::{Condition, Inspection, TenantName, WithStats};

@@ -8,8 +8,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::telemetry::humanize::{count, count_with};
+use outboxd_core::erase::{Aggregates, PLACES, Undelivered};
 use outboxd_core::event::AggregateKey;
-use outboxd_core::maintenance::erase::{Aggregates, PLACES, Undelivered};
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 

@@ -5,11 +5,11 @@ use std::path::Path;
 use rusqlite::Transaction;
 
 use super::{BackfillStep, ResyncStep};
-use outboxd_core::capture::backfill::{self, BackfillKind, missed};
+use outboxd_core::capture::inline::backfill::{self, BackfillKind, missed};
 use outboxd_core::capture::{self, CaptureOptions, CaptureResult, CaptureState};
+use outboxd_core::copy::resync;
+use outboxd_core::erase::columns;
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::copy::resync;
-use outboxd_core::maintenance::exclusion;
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::locks;
 use outboxd_core::sqlite::writes::pacer::TIME_BUDGET;
@@ -28,7 +28,7 @@ pub(super) fn add(
         Ok(mut result) if !dry_run => {
             // Unless the backlog is long, the relay gets no chance to send an event with an excluded column.
             if let Some(begun) = result.excluded.take() {
-                result.excluded = exclusion::advance(tx, &begun.aggregate_type)?;
+                result.excluded = columns::advance(tx, &begun.aggregate_type)?;
             }
             record_missed(tx, result)
         }

@@ -7,13 +7,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::control::status::PauseEnd;
-use outboxd_core::capture::backfill::BackfillProgress;
 use outboxd_core::capture::exclusion::Exclusion;
+use outboxd_core::capture::inline::backfill::BackfillProgress;
 use outboxd_core::capture::resync::ResyncProgress;
 use outboxd_core::capture::{CaptureResult, CaptureState};
+use outboxd_core::erase::EraseProgress;
 use outboxd_core::inbox::waiting::browse::WaitingId;
 use outboxd_core::inbox::waiting::operations::RetryState;
-use outboxd_core::maintenance::erase::EraseProgress;
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::removal::UnfinishedCounts;

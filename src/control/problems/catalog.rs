@@ -4,20 +4,19 @@
 //! shows it.
 
 use super::description::Description;
-use super::disks;
 use super::facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
 use super::kind::{Check, Policy, catalog};
-use super::{ProblemLevel, ProblemTopic};
+use super::{ProblemLevel, ProblemTopic, disks};
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantsStatus, WebhookStatus};
 use crate::telemetry::humanize::{abridged, bytes, count, count_with, duration, shortlist};
 use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerState, DaemonState, DatabaseProblems, LastReload, NatsStatus, RelayRole, WebhookState,
 };
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::table::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::maintenance::check::Level::{Fail, Warn};
-use outboxd_core::maintenance::statistics::{Disk, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
+use outboxd_core::reports::statistics::{Disk, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::inspect::SchemaWarning;

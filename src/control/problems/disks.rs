@@ -2,7 +2,7 @@
 
 use super::description::Description;
 use crate::telemetry::humanize::{bytes, duration, file_sizes};
-use outboxd_core::maintenance::statistics::Disk;
+use outboxd_core::reports::statistics::Disk;
 
 pub(super) fn describe_low(disk: Disk<'_>, free: u64) -> Description {
     let free = bytes(free);

@@ -5,7 +5,7 @@ mod webhooks;
 
 use super::*;
 use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
-use outboxd_core::maintenance::statistics::{ApplicationFile, DatabaseStats, FileSizes};
+use outboxd_core::reports::statistics::{ApplicationFile, DatabaseStats, FileSizes};
 
 const GIB: u64 = 1 << 30;
 

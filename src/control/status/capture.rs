@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::report::ExternalCaptures;
-use outboxd_core::maintenance::statistics::{CaptureStats, WithheldTable};
+use outboxd_core::reports::statistics::{CaptureStats, WithheldTable};
 use outboxd_core::suggest;
 
 /// The captured tables that need an operator's attention.

@@ -18,7 +18,7 @@ mod tests {
     use crate::control::status::Status;
     use crate::telemetry::shared_status::{ConsumerState, ConsumerStatus};
     use outboxd_core::jetstream::types::ConnectionState;
-    use outboxd_core::maintenance::statistics::DatabaseStats;
+    use outboxd_core::reports::statistics::DatabaseStats;
 
     const GRACE_MILLIS: Millis = 10_000;
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::PauseEnd;
 use crate::control::problems::ProblemKind;
 use crate::telemetry::shared_status::TenantCounts;
-use outboxd_core::maintenance::statistics::{OutboxCounts, WebhookBacklog};
+use outboxd_core::reports::statistics::{OutboxCounts, WebhookBacklog};
 use outboxd_core::tenants::types::Condition;
 
 /// The summary of all tenants.

@@ -7,7 +7,7 @@ use crate::control::problems::{self, Facts, ParkedFacts, Problem, ProblemKind, T
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantSummary, TenantWebhook};
 use crate::telemetry::shared_status::{DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
 use outboxd_core::event::{Millis, time};
-use outboxd_core::maintenance::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
+use outboxd_core::reports::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::departures;
 use outboxd_core::tenants::inspect::SchemaWarning;

@@ -19,7 +19,7 @@ use crate::telemetry::shared_status::{
     SharedDatabaseStatus, TenantCounts,
 };
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics::{DatabaseStats, WebhookCounts};
+use outboxd_core::reports::statistics::{DatabaseStats, WebhookCounts};
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::pattern::TenantPattern;

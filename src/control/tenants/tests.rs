@@ -11,7 +11,7 @@ use crate::telemetry::shared_status::{
     DaemonState, LiveStatus, LiveWebhookStatus, ParkedAggregate, SharedDatabaseStatus, WebhookState,
 };
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics::{CaptureCoverage, DatabaseStats, TableSets, WebhookCounts};
+use outboxd_core::reports::statistics::{CaptureCoverage, DatabaseStats, TableSets, WebhookCounts};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::Condition;
 

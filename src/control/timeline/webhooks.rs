@@ -4,7 +4,7 @@ use super::TimelineEntry;
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::LiveStatus;
 use outboxd_core::event::time;
-use outboxd_core::maintenance::browse::{EventOverview, EventStatus, WebhookDelivery};
+use outboxd_core::reports::browse::{EventOverview, EventStatus, WebhookDelivery};
 
 /// Returns the timeline of an event at the webhooks in `event.webhooks`, leaving out the stream.
 pub fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry> {
@@ -75,7 +75,7 @@ pub fn waits_for(delivery: &WebhookDelivery, status: &LiveStatus) -> String {
 mod tests {
     use super::*;
     use crate::telemetry::shared_status::{DatabasePhase, LiveWebhookStatus, RelayRole};
-    use outboxd_core::maintenance::browse::BlockingEvent;
+    use outboxd_core::reports::browse::BlockingEvent;
 
     #[test]
     fn reason_that_an_operator_can_act_on_comes_first() {

@@ -28,9 +28,9 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{RelayRole, SharedDatabaseStatus};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::lock;
+use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::wal;
-use outboxd_core::tenants::claim::FileClaim;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::types::{FileState, Inspection, Ownership, TenantName};
 

@@ -12,9 +12,9 @@ use crate::database::pool::Store;
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::lock;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_core::tenants::inspect::{self, Findings, InspectCache, SettledSchema};
 use outboxd_core::tenants::setup::{self, Setup};
-use outboxd_core::tenants::stamp::FileStamp;
 use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
 
 /// What one inspection of a file leaves for the next. Cheap to clone.

@@ -29,12 +29,12 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::departures::{self, Departure, Departures};
 use outboxd_core::tenants::inspect::Findings;
 use outboxd_core::tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
-use outboxd_core::tenants::stamp::FileStamp;
 use outboxd_core::tenants::types::{Condition, FileNotice, FileState, Inspection, TenantName};
 
 /// How long after a failure a file is tried again even if it has not changed. The cause may lie elsewhere, for example

@@ -12,8 +12,8 @@ use foldhash::{HashMap, HashSet};
 use super::watches::{Entry, PollReason, Watches};
 use crate::limits;
 use crate::platform::{DirectoryEvent, DirectoryNotifier, EntryChange};
+use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::stamp::FileStamp;
 use outboxd_core::tenants::types::{FileNotice, TenantName};
 
 /// The state of a file when it was last reported.

@@ -1,6 +1,6 @@
 //! Writes what the table handlers have noticed to the daemon's log.
 
-use outboxd_core::inbox::table::CopyNotice;
+use outboxd_core::copy::handler::CopyNotice;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 

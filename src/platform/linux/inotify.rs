@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
-use outboxd_core::log_reader::FileUse;
+use outboxd_core::capture::external::reader::FileUse;
 use outboxd_core::sqlite::connection::{parent_dir, sidecar};
 
 /// An inotify watch on the WAL, plus an eventfd for explicit wake-ups.

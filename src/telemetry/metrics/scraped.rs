@@ -12,7 +12,7 @@ use crate::telemetry::logging;
 use crate::telemetry::metrics::{FloatGauge, LabelFamily, register_metric};
 use crate::telemetry::shared_status::{DaemonState, LastReload, LiveStatus, RelayRole, TenantCounts};
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics::{ApplicationFile, DatabaseStats};
+use outboxd_core::reports::statistics::{ApplicationFile, DatabaseStats};
 
 /// Rows of metric name, help text and a function that reads the value.
 type MetricTable<F> = &'static [(&'static str, &'static str, F)];

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::telemetry::shared_status::{LiveDatabaseStatus, WebhookState};
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::statistics::{Counts, WebhookCounts};
+use outboxd_core::reports::statistics::{Counts, WebhookCounts};
 use outboxd_core::webhook::types::ResultClass;
 
 /// A metric family with the `webhook` label and one more.
@@ -191,7 +191,7 @@ impl Metrics {
 mod tests {
     use super::*;
     use crate::telemetry::shared_status::{RelayRole, SharedStatus};
-    use outboxd_core::maintenance::statistics::{DatabaseStats, WebhookBacklog};
+    use outboxd_core::reports::statistics::{DatabaseStats, WebhookBacklog};
 
     fn assert_lines(text: &str, lines: &[&str]) {
         for line in lines {

@@ -2,8 +2,8 @@
 
 use super::DatabaseProblems;
 use crate::telemetry::humanize::{abridged, shortlist};
-use outboxd_core::capture::backfill::missed::MissedChanges;
-use outboxd_core::capture::health::{CaptureHealth, CaptureProblem};
+use outboxd_core::capture::inline::backfill::missed::MissedChanges;
+use outboxd_core::capture::inline::health::{CaptureHealth, CaptureProblem};
 use outboxd_core::event::{Millis, time};
 use outboxd_core::suggest;
 
@@ -81,7 +81,7 @@ fn list_drift(drifted: &[CaptureProblem]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::capture::health::CaptureFault;
+    use outboxd_core::capture::inline::health::CaptureFault;
 
     #[test]
     fn gap_description_abbreviates_long_table_lists() {

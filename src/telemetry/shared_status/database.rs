@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 use super::LiveTenants;
 use crate::telemetry::attempts::AttemptLog;
 use crate::telemetry::heartbeat::LoopMonitor;
-use outboxd_core::capture::backfill::missed::MissedChanges;
-use outboxd_core::capture::health::CaptureHealth;
+use outboxd_core::capture::inline::backfill::missed::MissedChanges;
+use outboxd_core::capture::inline::health::CaptureHealth;
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::types::ConnectionState;
-use outboxd_core::maintenance::statistics::Retries;
 use outboxd_core::publisher::batch_tuner::PublishMode;
+use outboxd_core::reports::statistics::Retries;
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::TenantName;
 

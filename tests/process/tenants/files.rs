@@ -8,7 +8,7 @@ mod troubles;
 use std::path::Path;
 
 use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::tenants::stamp::FileStamp;
+use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_lab::application;
 use outboxd_lab::nats_client::StoredMessage;
 use outboxd_lab::node::Node;

@@ -1,6 +1,6 @@
 //! Finding things in the dashboard: captures, counts, previews and subjects.
 
-use outboxd_core::capture::backfill::{self, BackfillKind};
+use outboxd_core::capture::inline::backfill::{self, BackfillKind};
 use outboxd_lab::application;
 use outboxd_lab::node::CommandOutput;
 use outboxd_lab::receiver::Response;

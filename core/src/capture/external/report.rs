@@ -13,8 +13,8 @@ use super::event::EventKind;
 use super::install::{self, Schema};
 use super::log::{self, Continuity};
 use super::store::{self, Cursor, Record, Source, State};
-use crate::capture::backfill::position::{BackfillPosition, BackfillRows};
-use crate::capture::backfill::{BackfillKind, BackfillProgress};
+use crate::capture::inline::backfill::position::{BackfillPosition, BackfillRows};
+use crate::capture::inline::backfill::{BackfillKind, BackfillProgress};
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
 use crate::capture::published::PublishedTable;
 use crate::capture::resync::{Scan, Start};
@@ -331,8 +331,11 @@ impl Report {
     pub fn backfill_size(&self, application: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
         let (_, Record { table, spec, .. }) = self.find(table)?;
         let plan = table::trigger_plan(application, table, spec)?;
-        let sql =
-            format!("SELECT count(*) FROM {} AS x {}", quote(table), crate::capture::backfill::where_after(&plan, &[]));
+        let sql = format!(
+            "SELECT count(*) FROM {} AS x {}",
+            quote(table),
+            crate::capture::inline::backfill::where_after(&plan, &[])
+        );
         let rows = application.query_row(&sql, [], |row| row.get(0)).step("count the rows of a captured table")?;
         Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
     }

@@ -6,7 +6,7 @@ use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use twox_hash::XxHash64;
 
 use super::layout::Layout;
-use crate::capture::triggers::EMPTY_KEY;
+use crate::capture::inline::triggers::EMPTY_KEY;
 
 /// The bytes of [`DROPPED`](crate::capture::row_json::DROPPED).
 const PLACEHOLDER: &[u8] = b"\xffoutboxd dropped";

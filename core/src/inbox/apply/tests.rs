@@ -11,7 +11,7 @@ use crate::inbox::types::{HandlerRetryPolicy, InboxPosition, MAX_RETRY_DELAY};
 use crate::inbox::waiting::operations::RetryState;
 use crate::inbox::{handlers, messages, position};
 use crate::maintenance;
-use crate::maintenance::statistics;
+use crate::reports::statistics;
 
 const NOW: Millis = 1_790_000_000_000;
 

@@ -11,8 +11,8 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use crate::event::{Millis, time};
+use crate::inbound::identity::identify;
 use crate::inbox::apply::Inboxes;
-use crate::inbox::identity::identify;
 use crate::inbox::messages;
 use crate::inbox::waiting::BEHIND;
 use crate::sqlite::error::{Result, Step, StoreError};

@@ -4,11 +4,12 @@
 use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
+use crate::copy::handler;
 use crate::event::Millis;
 use crate::inbox::apply::{self, Inboxes};
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::browse::{self, WaitingDetails, WaitingId};
-use crate::inbox::{table, waiting};
+use crate::inbox::waiting::{self};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -85,7 +86,7 @@ pub fn discard(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Mill
     } else {
         waiting::remove(tx, id.0)?;
     }
-    table::record_discard(tx, details.row.source.as_deref(), details.row.aggregate_type.as_deref())?;
+    handler::record_discard(tx, details.row.source.as_deref(), details.row.aggregate_type.as_deref())?;
     Ok(details)
 }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::event::AggregateKey;
 use crate::event::headers::percent_decode;
-use crate::inbox::identity::identify;
+use crate::inbound::identity::identify;
 use crate::jetstream::inbound::InboundMessage;
 
 fn event() -> PendingEvent {

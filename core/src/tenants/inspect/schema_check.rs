@@ -7,15 +7,15 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use super::{InspectCache, Inspector, SettledSchema, last_write};
-use crate::capture::declared::{Declarations, inline};
-use crate::capture::health::{self, CaptureProblem, SchemaStamp};
-use crate::capture::{self, sidecar};
+use crate::capture::declared::Declarations;
+use crate::capture::inline::health::{self, CaptureProblem, SchemaStamp};
+use crate::capture::inline::{declared, sidecar};
 use crate::event::Millis;
 use crate::maintenance::dropped_tables;
 use crate::schema::repair;
 use crate::sqlite::error::{Result, chain};
-use crate::suggest;
 use crate::tenants::types::WithStats;
+use crate::{capture, suggest};
 
 /// How long a schema must be unchanged before the file is opened to repair it. Opening is a write, which could make the
 /// next step of a migration fail.
@@ -123,7 +123,7 @@ impl Inspector<'_> {
                 }
                 checked => checked?,
             };
-            let is_undeclared = inline::has_work(conn, &self.settings.declarations).unwrap_or(false);
+            let is_undeclared = declared::has_work(conn, &self.settings.declarations).unwrap_or(false);
             (is_outdated || is_undeclared || !repair::missing(conn)?.is_empty(), warnings)
         } else {
             (false, vec![SchemaWarning::DroppedTables(dropped)])

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use super::Inspector;
-use crate::maintenance::statistics::DatabaseStats;
+use crate::reports::statistics::DatabaseStats;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::tenants::types::{FileState, Task, WithStats};

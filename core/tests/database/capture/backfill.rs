@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use outboxd_core::capture::backfill::{self, BackfillKind, BackfillProgress, missed};
+use outboxd_core::capture::inline::backfill::{self, BackfillKind, BackfillProgress, missed};
 use outboxd_core::capture::{self, CaptureOptions, Image};
-use outboxd_core::maintenance::browse;
+use outboxd_core::reports::browse;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::writes::pacer::TIME_BUDGET;

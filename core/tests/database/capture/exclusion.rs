@@ -6,8 +6,8 @@ use std::sync::Arc;
 use outboxd_core::capture::exclusion::{DeclaredExclusions, Exclusion};
 use outboxd_core::capture::external::erase::LoggedRows;
 use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_core::erase::columns;
 use outboxd_core::event::AggregateKey;
-use outboxd_core::maintenance::exclusion;
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::store;
 use rusqlite::Connection;
@@ -23,7 +23,7 @@ const PHONE: &str = "pho\"ne.'";
 fn finish(outbox: &Connection) -> (u64, u64) {
     while let Some(unfinished) = Exclusion::unfinished(outbox).unwrap() {
         let tx = outbox.unchecked_transaction().unwrap();
-        exclusion::advance(&tx, &unfinished.aggregate_type).unwrap();
+        columns::advance(&tx, &unfinished.aggregate_type).unwrap();
         tx.commit().unwrap();
     }
     Exclusion::read(outbox, "t").unwrap().map(|done| (done.removed_from, done.still_in)).unwrap_or_default()

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use outboxd_core::capture::declared::Declarations;
 use outboxd_core::capture::external::job::Job;
+use outboxd_core::capture::external::reader::{FileUse, LogReader, Next, ReaderSettings};
 use outboxd_core::capture::external::{Notice, report};
 use outboxd_core::capture::{CaptureOptions, DriftState};
 use outboxd_core::event::Millis;
-use outboxd_core::log_reader::{FileUse, LogReader, Next, ReaderSettings};
 use outboxd_core::maintenance;
 use outboxd_core::sqlite::connection::sidecar;
 use outboxd_core::sqlite::error::Result;

@@ -1,8 +1,8 @@
 //! The lifecycle of a capture: versions, drift, refresh and removal.
 
 use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, CaptureState, DriftState, Image};
-use outboxd_core::maintenance::browse;
 use outboxd_core::maintenance::{check, uninstall};
+use outboxd_core::reports::browse;
 use outboxd_core::sqlite::error::StoreError;
 use serde_json::json;
 

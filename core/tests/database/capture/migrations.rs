@@ -59,7 +59,9 @@ fn by_name_a_column_can_be_renamed_and_then_dropped() {
     file.run(&format!("INSERT INTO t (id, fax) VALUES (1, '5'); {CHANGE_TYPE}"));
     assert_eq!(file.data()[1], json!({"id": 1, "nick": null, "salary": null, "fax": 5}));
     assert_eq!(
-        capture::backfill::remaining(&file.conn, "t", capture::backfill::BackfillKind::Snapshot).unwrap().rows,
+        capture::inline::backfill::remaining(&file.conn, "t", capture::inline::backfill::BackfillKind::Snapshot)
+            .unwrap()
+            .rows,
         1
     );
     assert!(file.follow()[0].missed, "nothing shows that every row had an event after the column was replaced");

@@ -1,7 +1,8 @@
 //! Captures survive test tools that empty or drop tables, and those that a migration creates are registered.
 
-use outboxd_core::capture::health::{self, CaptureFault};
-use outboxd_core::capture::{self, CaptureOptions, DriftState, backfill, sidecar};
+use outboxd_core::capture::inline::health::{self, CaptureFault};
+use outboxd_core::capture::inline::{backfill, sidecar};
+use outboxd_core::capture::{self, CaptureOptions, DriftState};
 use outboxd_core::maintenance::{self, InitReport, uninstall};
 use outboxd_core::schema::portable::migration_script;
 use rusqlite::Connection;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use outboxd_core::capture::resync::{self, ResyncProgress};
 use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_core::copy::{self, CopyOptions, CopyPlan, CopySetup, SetupResult, SourceIdentity};
 use outboxd_core::inbox::types::{Disposition, TableTarget};
 use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::maintenance::copy::{self, CopyOptions, CopyPlan, CopySetup, SetupResult, SourceIdentity};
 use outboxd_core::sqlite::error::Result;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, Transaction};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::backfill::{BackfillKind, missed, write_chunk};
+use outboxd_core::capture::inline::backfill::{BackfillKind, missed, write_chunk};
+use outboxd_core::copy::SchemaDifference;
 use outboxd_core::inbox::types::TableTarget;
-use outboxd_core::maintenance::copy::SchemaDifference;
 use rusqlite::Transaction;
 
 use super::Receiver;

@@ -16,18 +16,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::capture::backfill::{self, BackfillKind};
+use outboxd_core::capture::inline::backfill::{self, BackfillKind};
 use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_core::copy::handler::status::CopyStatus;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, Inbox, Inboxes};
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::position;
-use outboxd_core::inbox::table::status::CopyStatus;
 use outboxd_core::inbox::types::{
     Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
     OwnEventsPolicy, TableTarget, UnmatchedPolicy,
 };
-use outboxd_core::inbox::waiting::{self, browse::WaitingId};
+use outboxd_core::inbox::waiting::browse::WaitingId;
+use outboxd_core::inbox::{position, waiting};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};

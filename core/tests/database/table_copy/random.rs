@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use outboxd_core::capture::{CaptureOptions, Image};
-use outboxd_core::inbox::identity::identify;
+use outboxd_core::inbound::identity::identify;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use rusqlite::ErrorCode;
 

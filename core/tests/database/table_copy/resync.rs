@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use outboxd_core::inbox::identity::identify;
-use outboxd_core::inbox::table::status::ResyncStatus;
+use outboxd_core::copy::handler::status::ResyncStatus;
+use outboxd_core::inbound::identity::identify;
 use outboxd_core::inbox::types::TableTarget;
 
 use super::deployment::Deployment;

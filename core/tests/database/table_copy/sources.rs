@@ -1,8 +1,8 @@
 //! Copies with several sources, and nodes that copy each other.
 
 use outboxd_core::capture::CaptureOptions;
-use outboxd_core::inbox::table::sources::{self, SourceRows};
-use outboxd_core::inbox::table::status::SourceConflict;
+use outboxd_core::copy::handler::sources::{self, SourceRows};
+use outboxd_core::copy::handler::status::SourceConflict;
 use outboxd_core::inbox::types::{HandlerAction, TableTarget};
 use outboxd_core::jetstream::inbound::InboundMessage;
 

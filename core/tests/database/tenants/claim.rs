@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::tenants::claim::FileClaim;
 use rusqlite::Connection;
 
 use super::{TenantFile, events};

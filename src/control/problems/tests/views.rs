@@ -8,16 +8,15 @@ use serde::Deserialize;
 use crate::control::problems::{self, Diagnosis, ProblemKind, ProblemLevel, gauges, merge};
 use crate::control::status::{Status, TenantsStatus};
 use crate::control::tenants::TenantTable;
-use crate::telemetry::shared_status::CaptureLog;
 use crate::telemetry::shared_status::{
-    ConsumerState, ConsumerStatus, DatabasePhase, LastReload, LiveStatus, LiveWebhookStatus, ParkedAggregate,
-    RelayRole, SharedDatabaseStatus,
+    CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, LastReload, LiveStatus, LiveWebhookStatus,
+    ParkedAggregate, RelayRole, SharedDatabaseStatus,
 };
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::table::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::maintenance::check::{Finding, Level};
-use outboxd_core::maintenance::statistics::{CaptureCoverage, DatabaseStats, Retries, TableSets, WebhookCounts};
+use outboxd_core::reports::statistics::{CaptureCoverage, DatabaseStats, Retries, TableSets, WebhookCounts};
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::Condition;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt;
 
 use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::declared::inline::Differences;
+use outboxd_core::capture::inline::declared::Differences;
 use outboxd_lab::application;
 
 use super::{NOTES, Shop, TIMEOUT, await_status, eventually};

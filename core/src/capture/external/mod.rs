@@ -1,0 +1,53 @@
+//! Capture from another file: short triggers log raw changes in the application's database, and the daemon turns them
+//! into events in its own.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `layout`, `triggers` | What a table's triggers log, and their SQL |
+//! | `log`, `changes` | The log table in the application's file, and the changes that its rows describe |
+//! | `row`, `event` | The id, hash and JSON of a row, and the insert of an event |
+//! | `store` | The captures, the position and a hash of each row, in outboxd's file |
+//! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
+//! | `compare` | Find the rows that differ from their hashes |
+//! | `job` | The transactions on outboxd's file |
+//! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
+//! | `restored` | Make a restored outbox send the rows that have had later events |
+//! | `report` | What commands show, and what they request |
+//! | `inspection` | The integrity of the application's file, for `doctor` |
+//!
+//! [`log_reader`](crate::capture::external::reader) decides when each of these runs.
+//!
+//! # Invariants
+//!
+//! - L1: Events, hashes and the position commit together, and only on the revision that they were derived from.
+//! - L2: What a batch has read is on disk in the application's file before the batch commits.
+//! - L3: The log is pruned only up to a position that is on disk, and never inside a statement that is partly
+//!   unread.
+//! - L4: Before triggers or the log are replaced, the comparison that makes up for the gap is on disk.
+//! - L5: A comparison sees the table in the same snapshot as the end of the log.
+//! - L6: A column that is not published is not logged.
+//! - L7: The application's file keeps its journal mode.
+
+pub(crate) mod changes;
+pub(crate) mod compare;
+pub mod erase;
+mod event;
+pub mod inspection;
+pub(crate) mod install;
+pub mod job;
+mod layout;
+pub(crate) mod log;
+pub(crate) mod plan;
+pub mod prune;
+pub mod reader;
+pub mod report;
+pub(crate) mod restored;
+mod row;
+pub(crate) mod store;
+mod triggers;
+
+pub use compare::Findings;
+pub use log::TABLE as LOG_TABLE;
+pub use plan::Notice;
+pub(crate) use triggers::PREFIX as LOG_TRIGGER_PREFIX;
+pub(super) use triggers::sample_triggers;

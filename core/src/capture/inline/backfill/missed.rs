@@ -1,0 +1,91 @@
+//! Records which captured tables need a backfill because some of their changes produced no event or an incomplete one.
+//!
+//! Each record is a row of `outboxd_meta`. Its key holds the aggregate type, which survives a rename of the table. A
+//! backfill clears the record in the transaction that writes its last event.
+
+use rusqlite::{Connection, Transaction};
+
+use crate::capture::inline::triggers::literal;
+use crate::event::Millis;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::statements::CachedStatements;
+
+/// The key of the record of the capture `c`.
+const KEY: &str = "'missed ' || (c.spec ->> 'type')";
+
+/// A table that missed changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissedChanges {
+    pub table: String,
+    /// When the capture was last known to be complete; `None` if unknown.
+    pub from: Option<Millis>,
+    /// When the latest gap was recorded.
+    pub to: Millis,
+}
+
+/// Records that `table` missed changes between `from` and now. An existing record keeps its start. An interrupted
+/// backfill of the table starts over, because rows before its cursor may have changed. Does nothing if the table is not
+/// captured.
+pub fn mark(tx: &Transaction<'_>, table: &str, from: Option<Millis>) -> Result<()> {
+    const STEP: &str = "record the missed changes of a captured table";
+    let sql = format!(
+        "INSERT INTO outboxd_meta (key, value)
+        SELECT {KEY}, json_object('from', ?2, 'to', CAST(unixepoch('subsec') * 1000 AS INTEGER))
+        FROM outboxd_captures AS c WHERE lower(c.table_name) = lower(?1)
+        ON CONFLICT (key) DO UPDATE SET value = json_set(value, '$.to', excluded.value ->> 'to')"
+    );
+    tx.execute_cached(&sql, (table, from)).step(STEP)?;
+    super::clear_cursor(tx, table)
+}
+
+/// Records that a capture ends now. The record shows only if its aggregate type is captured again. It begins
+/// with the `earlier` gap, if that was not repaired.
+pub(in crate::capture) fn mark_for_next_capture(
+    tx: &Transaction<'_>,
+    aggregate_type: &str,
+    earlier: Option<&MissedChanges>,
+) -> Result<()> {
+    const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value)
+        SELECT 'missed ' || ?1, json_object('from', iif(?2, ?3, now), 'to', now)
+        FROM (SELECT CAST(unixepoch('subsec') * 1000 AS INTEGER) AS now)";
+    let values = (aggregate_type, earlier.is_some(), earlier.and_then(|gap| gap.from));
+    tx.execute_cached(SQL, values).map(drop).step("record the end of a capture")
+}
+
+/// Returns the statement with which a migration that creates the triggers of `table` records missed changes. If the
+/// table has a capture and rows already, it was rebuilt without events. SQLite 3.35 can run it.
+pub(in crate::capture) fn statement(table: &str, aggregate_type: &str) -> String {
+    format!(
+        "INSERT INTO outboxd_meta (key, value)\n\
+         SELECT {}, json_object('from', NULL, 'to', strftime('%s', 'now') * 1000)\n\
+         FROM outboxd_captures WHERE table_name = {} AND EXISTS (SELECT 1 FROM {})\n\
+         ON CONFLICT (key) DO NOTHING",
+        literal(&format!("missed {aggregate_type}")),
+        literal(table),
+        quote(table)
+    )
+}
+
+/// Removes the record of `table`, if it has one. The table must still be captured.
+pub fn clear(tx: &Transaction<'_>, table: &str) -> Result<()> {
+    let sql = format!(
+        "DELETE FROM outboxd_meta
+        WHERE key IN (SELECT {KEY} FROM outboxd_captures AS c WHERE lower(c.table_name) = lower(?1))"
+    );
+    tx.execute_cached(&sql, [table]).map(drop).step("clear the missed changes of a captured table")
+}
+
+/// The captured tables that missed changes, ordered by name.
+pub fn list(conn: &Connection) -> Result<Vec<MissedChanges>> {
+    const STEP: &str = "read the missed changes of captured tables";
+    // The daemon asks once a second, and there is rarely a record.
+    if !conn.exists("SELECT 1 FROM outboxd_meta WHERE key GLOB 'missed *'", []).step(STEP)? {
+        return Ok(Vec::new());
+    }
+    let sql = format!(
+        "SELECT c.table_name, m.value ->> 'from', m.value ->> 'to'
+        FROM outboxd_captures AS c JOIN outboxd_meta AS m ON m.key = {KEY} ORDER BY c.table_name"
+    );
+    conn.fetch_all(&sql, [], |r| Ok(MissedChanges { table: r.get(0)?, from: r.get(1)?, to: r.get(2)? })).step(STEP)
+}

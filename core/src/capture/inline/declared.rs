@@ -1,0 +1,181 @@
+//! Applies declarations to the database that has the outbox, with the triggers of `capture add`.
+//!
+//! A declared capture is an ordinary one whose record holds its declared options. It follows migrations like any other,
+//! and is only replaced here if those options change. Captures without them are left alone.
+
+use std::time::Duration;
+
+use rusqlite::{Connection, Transaction};
+
+use crate::capture::declared::{Declarations, SkippedTable, Survey};
+use crate::capture::external::report;
+use crate::capture::inline::backfill::{self, BackfillKind};
+use crate::capture::inline::drift::Drift;
+use crate::capture::inline::installed::InstalledTriggers;
+use crate::capture::inline::triggers::TriggerPlan;
+use crate::capture::inline::{install, record, sidecar};
+use crate::capture::spec::{CaptureSpec, contains};
+use crate::capture::{CaptureResult, CaptureState, capture_of, exclusion, split_rejection, table};
+use crate::outbox::audit;
+use crate::schema;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "apply the declared captures";
+
+/// The start of the key in `outboxd_meta` for a table whose existing rows have yet to get events.
+const OWED: &str = "owed backfill ";
+
+/// How a database differs from the declarations.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Differences {
+    /// The tables for [`apply`].
+    pub tables: Vec<String>,
+    skipped: Vec<SkippedTable>,
+    refused: Vec<String>,
+}
+
+impl Differences {
+    pub fn read(conn: &Connection, declarations: &Declarations) -> Result<Self> {
+        let mut differences = Self::default();
+        let recorded = record::recorded(conn)?;
+        if declarations.is_empty() && recorded.iter().all(|(_, spec)| spec.declared.is_none()) {
+            return Ok(differences);
+        }
+        let existing = table::application_tables(conn)?;
+        let mut settled = Vec::new();
+        for (name, spec) in recorded {
+            let current =
+                if contains(&existing, &name) { name.clone() } else { InstalledTriggers::read(conn, &name)?.table };
+            match (&spec.declared, declarations.options_of_captured(&current, &spec)) {
+                (Some(_), None) => differences.tables.push(name),
+                (Some(applied), Some(declared)) if **applied != declared => {}
+                _ => settled.push(current),
+            }
+        }
+        for name in existing.iter().filter(|name| !contains(&settled, name) && declarations.options_of(name).is_some())
+        {
+            match split_rejection(prepare(conn, declarations, name))? {
+                Ok(Some(_)) => differences.tables.push(name.clone()),
+                Ok(None) => {}
+                Err(reason) => differences.skipped.push(declarations.skip(name, reason)),
+            }
+        }
+        differences.skipped.extend(declarations.missing(&existing));
+        Ok(differences)
+    }
+
+    /// Adds a table that [`apply`] has refused.
+    pub fn refuse(&mut self, declarations: &Declarations, table: &str, reason: String) {
+        self.skipped.push(declarations.skip(table, reason));
+        self.refused.push(table.into());
+    }
+
+    /// Returns the survey that the database should have once the tables are applied, if it differs from the stored one.
+    pub fn changed_survey(&self, conn: &Connection, declarations: &Declarations) -> Result<Option<Option<Survey>>> {
+        // The survey of another file belongs to the reader of its log.
+        if report::application_path(conn)?.is_some() {
+            return Ok(None);
+        }
+        let stored = Survey::read(conn)?;
+        let survey = if declarations.is_empty() {
+            None
+        } else {
+            let survey =
+                Survey::next(stored.as_ref(), &table::application_tables(conn)?, self.skipped.clone(), |_| false);
+            Some(Survey { refused: self.refused.clone(), ..survey })
+        };
+        Ok((survey != stored).then_some(survey))
+    }
+}
+
+/// Returns whether the daemon has anything to do for the declarations.
+pub fn has_work(conn: &Connection, declarations: &Declarations) -> Result<bool> {
+    let mut differences = Differences::read(conn, declarations)?;
+    // Only an attempt shows that a table does not take the triggers. It is not repeated for as long as that is reported.
+    let stored = Survey::read(conn)?.unwrap_or_default();
+    let refused = stored.skipped.into_iter().filter(|skipped| stored.refused.contains(&skipped.table));
+    for SkippedTable { table, reason, .. } in
+        Vec::from_iter(refused.filter(|skipped| differences.tables.contains(&skipped.table)))
+    {
+        differences.refuse(declarations, &table, reason);
+    }
+    let is_new = |table: &String| !differences.refused.contains(table);
+    Ok(differences.tables.iter().any(is_new)
+        || differences.changed_survey(conn, declarations)?.is_some()
+        || owed_backfill(conn)?.is_some())
+}
+
+/// The capture that a declared table has, and the one that it should have.
+struct Replacement {
+    existing: Option<Drift>,
+    spec: CaptureSpec,
+    plan: TriggerPlan,
+}
+
+/// Returns `None` if the table is not declared, or if its capture was made with `capture add`.
+fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result<Option<Replacement>> {
+    let existing = capture_of(conn, name, false)?;
+    let is_manual = existing.as_ref().is_some_and(|drift| drift.recorded.declared.is_none());
+    let Some(options) = declarations.options_of(name).filter(|_| !is_manual) else { return Ok(None) };
+    let (spec, plan) = declarations.resolve(conn, name, &options, existing.as_ref().map(|drift| &drift.spec), false)?;
+    table::check_rows(conn, &plan)?;
+    install::check_names(conn, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
+    Ok(Some(Replacement { existing, spec, plan }))
+}
+
+/// Adds, changes or removes the capture of one table.
+///
+/// # Errors
+/// [`StoreError::Refused`](crate::sqlite::error::StoreError::Refused) if the table cannot be captured. Nothing is changed
+/// then.
+pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, name: &str) -> Result<CaptureResult> {
+    let record = record::find(tx, name)?;
+    let Some(Replacement { existing, spec, plan }) = prepare_or_remove(tx, declarations, name)? else {
+        if let Some((_, spec)) = record.filter(|(_, spec)| spec.declared.is_some()) {
+            let earlier = backfill::missed::list(tx)?.into_iter().find(|missed| missed.table == name);
+            let removed = crate::capture::remove(tx, actor, name, false, false)?;
+            backfill::missed::mark_for_next_capture(tx, &spec.aggregate_type, earlier.as_ref())?;
+            return Ok(removed);
+        }
+        return Ok(CaptureResult::new(name, name, CaptureState::Unchanged, String::new()));
+    };
+    let has_missed = existing.as_ref().map_or(Ok(false), |drift| drift.has_missed_changes(tx))?;
+    install::install(tx, existing.as_ref(), &spec, &plan)?;
+    existing.iter().try_for_each(|drift| exclusion::begin(tx, &drift.spec, &spec))?;
+    audit::write(tx, actor, "capture add", &plan.table, &spec.to_json())?;
+    if has_missed || existing.is_none() && (declarations.backfill || Survey::is_new(Survey::read(tx)?.as_ref(), name)) {
+        schema::meta_set(tx, &format!("{OWED}{}", plan.table), 1)?;
+    }
+    sidecar::save(tx);
+    let state = if existing.is_some() { CaptureState::Refreshed } else { CaptureState::Captured };
+    Ok(CaptureResult::new(&plan.table, &spec.aggregate_type, state, String::new()))
+}
+
+/// A record can outlive its table, which then cannot be inspected.
+fn prepare_or_remove(conn: &Connection, declarations: &Declarations, name: &str) -> Result<Option<Replacement>> {
+    if schema::columns(conn, name).step(STEP)?.is_empty() { Ok(None) } else { prepare(conn, declarations, name) }
+}
+
+/// Returns a table whose existing rows have yet to get events.
+pub fn owed_backfill(conn: &Connection) -> Result<Option<String>> {
+    const SQL: &str =
+        "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key GLOB ?1 || '*' LIMIT 1";
+    conn.fetch_optional(SQL, [OWED], |row| row.get(0)).step(STEP)
+}
+
+pub(in crate::capture) fn is_backfill_owed(conn: &Connection, table: &str) -> Result<bool> {
+    Ok(schema::meta_get(conn, &format!("{OWED}{table}"))?.is_some())
+}
+
+/// Writes the next events of an [`owed_backfill`]. One that cannot go on is left to the operator, as missed changes.
+pub fn continue_backfill(tx: &Transaction<'_>, actor: &str, table: &str, budget: Duration) -> Result<()> {
+    use crate::sqlite::error::StoreError::{NotFound, Refused};
+    match backfill::write_chunk(tx, actor, table, BackfillKind::Snapshot, budget) {
+        Ok(progress) if !progress.finished => return Ok(()),
+        Ok(_) => {}
+        Err(Refused(_) | NotFound(_)) => backfill::missed::mark(tx, table, None)?,
+        Err(error) => return Err(error),
+    }
+    tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 || ?2", [OWED, table]).step(STEP).map(drop)
+}

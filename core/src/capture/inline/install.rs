@@ -1,0 +1,131 @@
+//! Creates and drops the triggers of a capture, together with its record.
+
+use rusqlite::{Connection, Transaction};
+
+use super::drift::Drift;
+use super::triggers::{self, KINDS, TRACKER, TriggerPlan};
+use super::{backfill, record, redefined};
+use crate::capture::spec::CaptureSpec;
+use crate::capture::table;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_text::quote;
+use crate::{schema, suggest};
+
+const STEP: &str = "change what is captured";
+
+/// Writes the triggers and the record. `existing` is the capture that they replace.
+///
+/// # Errors
+/// [`StoreError::Refused`] if a name is taken or the table could not be written afterwards. Nothing is changed then.
+pub(crate) fn install(
+    tx: &Transaction<'_>,
+    existing: Option<&Drift>,
+    spec: &CaptureSpec,
+    plan: &TriggerPlan,
+) -> Result<()> {
+    check_names(tx, existing.map(|drift| drift.name.as_str()), plan)?;
+    tx.execute_batch("SAVEPOINT capture").step(STEP)?;
+    match replace(tx, existing, spec, plan) {
+        Ok(()) => tx.execute_batch("RELEASE capture").step(STEP),
+        Err(error) => {
+            // After an I/O error SQLite has rolled back the whole transaction, and this fails too.
+            let _ = tx.execute_batch("ROLLBACK TO capture; RELEASE capture");
+            Err(error)
+        }
+    }
+}
+
+fn replace(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &CaptureSpec, plan: &TriggerPlan) -> Result<()> {
+    let former = existing.map(|drift| drift.name.as_str());
+    record::save(tx, former, &plan.table, spec)?;
+    if existing.is_none() && backfill::missed::list(tx)?.iter().any(|missed| missed.table == plan.table) {
+        // The gap that began with the end of an earlier capture lasts until now.
+        backfill::missed::mark(tx, &plan.table, None)?;
+    }
+    if let Some(drift) = existing.filter(|drift| drift.needs_triggers(plan)) {
+        remove(tx, &drift.name, &drift.recorded)?;
+    }
+    drop_triggers(tx, &plan.table, &KINDS)?;
+    drop_triggers(tx, &plan.table, &[TRACKER])?;
+    redefined::remember(tx, &plan.table, &spec.aggregate_type)?;
+    create_triggers(tx, &plan.table, &plan.triggers())
+}
+
+/// Creates triggers, and checks that the table can still be written.
+///
+/// # Errors
+/// [`StoreError::Refused`] if it cannot. Some of the triggers may exist then.
+pub(crate) fn create_triggers(tx: &Transaction<'_>, table: &str, triggers: &[(String, String)]) -> Result<()> {
+    // A statement may need a function or collation that only the application has. It cannot be checked then.
+    let mut writes = table::sample_writes(tx, table)?;
+    writes.retain(|sql| tx.prepare(sql).is_ok());
+    let unwritable = |error: rusqlite::Error| {
+        let reason = match error {
+            rusqlite::Error::SqlInputError { msg, .. } => msg,
+            other => other.to_string(),
+        };
+        StoreError::Refused(format!(
+            "{table} could not be written with capture triggers ({reason}); check the expressions of its unique indexes, \
+             and run `{check}`",
+            check = suggest!(DbCheck)
+        ))
+    };
+    for (_, sql) in triggers {
+        match tx.execute_batch(sql) {
+            Err(error @ rusqlite::Error::SqlInputError { .. }) => return Err(unwritable(error)),
+            other => other.step(STEP)?,
+        }
+    }
+    let mut errors = writes.iter().filter_map(|sql| tx.prepare(sql).err());
+    errors.find(|error| !needs_the_application(error)).map_or(Ok(()), |error| Err(unwritable(error)))
+}
+
+fn needs_the_application(error: &rusqlite::Error) -> bool {
+    let message = error.to_string();
+    ["no such function", "unknown function", "no such collation"].iter().any(|reason| message.contains(reason))
+}
+
+/// Drops all triggers of a capture, and the state that depends on them.
+pub(crate) fn remove(tx: &Transaction<'_>, table: &str, spec: &CaptureSpec) -> Result<()> {
+    const SAVED_ROWS: &str = "DELETE FROM outboxd_capture_rows WHERE aggregate_type IN (?1, ?1 || char(1))";
+    drop_triggers(tx, table, &KINDS)?;
+    drop_triggers(tx, table, &[TRACKER])?;
+    tx.execute(SAVED_ROWS, [&spec.aggregate_type]).step(STEP)?;
+    backfill::clear_cursor(tx, table)
+}
+
+pub(crate) fn drop_triggers(tx: &Transaction<'_>, table: &str, kinds: &[&str]) -> Result<()> {
+    for kind in kinds {
+        tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {}", quote(&triggers::name(kind, table)))).step(STEP)?;
+    }
+    Ok(())
+}
+
+/// Checks that no other capture uses the table or the aggregate type, and that the trigger names are not taken. `own`
+/// is the name under which this capture is recorded.
+pub(crate) fn check_names(conn: &Connection, own: Option<&str>, plan: &TriggerPlan) -> Result<()> {
+    for (table, other) in record::recorded(conn)?.into_iter().filter(|(table, _)| own != Some(table)) {
+        if table.eq_ignore_ascii_case(&plan.table) {
+            return Err(StoreError::Refused(format!(
+                "the table was renamed to {table}, which has a capture of its own; end one with `{remove}`",
+                remove = suggest!(CaptureRemove, table)
+            )));
+        }
+        if other.aggregate_type == plan.aggregate_type {
+            return Err(StoreError::Refused(format!(
+                "the type {} is already used by the captured table {table}, and their ids could clash; choose \
+                 another with --type",
+                plan.aggregate_type
+            )));
+        }
+    }
+    if own.is_some_and(|own| own.eq_ignore_ascii_case(&plan.table)) {
+        return Ok(());
+    }
+    for (name, _) in plan.triggers() {
+        if schema::stored_sql(conn, &name)?.is_some() {
+            return Err(StoreError::Refused(format!("the schema already has an object named {name}; drop it first")));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,64 @@
+//! Finds the columns that were dropped and added again, which replaces their values without an event.
+//!
+//! The triggers work as before, so only the table's definition shows it: the column has moved to the end, has another
+//! type or default, or was absent when the triggers were last created. `outboxd_meta` remembers the last two.
+
+use std::collections::BTreeMap;
+
+use rusqlite::{Connection, Transaction};
+
+use crate::schema;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+/// The type and default of each column, by its name in lower case. `None` for one that the table no longer has.
+type Definitions = BTreeMap<String, Option<String>>;
+
+fn key(aggregate_type: &str) -> String {
+    format!("columns {aggregate_type}")
+}
+
+fn current(conn: &Connection, table: &str) -> Result<Definitions> {
+    const SQL: &str = "SELECT lower(name), upper(type) || ' ' || coalesce(dflt_value, '') FROM pragma_table_xinfo(?1)";
+    Ok(conn.fetch_all(SQL, [table], |r| r.try_into()).step("read what is captured")?.into_iter().collect())
+}
+
+/// A migration tool may have dropped `outboxd_meta`, which is reported elsewhere.
+fn remembered(conn: &Connection, aggregate_type: &str) -> Definitions {
+    let json = schema::meta_get(conn, &key(aggregate_type)).ok().flatten();
+    json.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default()
+}
+
+/// Records the columns of a table whose triggers have just been created.
+pub(crate) fn remember(tx: &Transaction<'_>, table: &str, aggregate_type: &str) -> Result<()> {
+    let mut definitions: Definitions = remembered(tx, aggregate_type).into_keys().map(|name| (name, None)).collect();
+    definitions.extend(current(tx, table)?);
+    schema::meta_set_json(tx, &key(aggregate_type), Some(&definitions))
+}
+
+pub(crate) fn forget(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+    schema::meta_set_json(tx, &key(aggregate_type), None::<&Definitions>)
+}
+
+/// Returns those of `columns` that were added again. `before` has the last names of the columns that the triggers know,
+/// in their former order.
+pub(crate) fn find(
+    conn: &Connection,
+    (table, aggregate_type): (&str, &str),
+    before: &[String],
+    columns: &[String],
+) -> Result<Vec<String>> {
+    let remembered = remembered(conn, aggregate_type);
+    let current = if remembered.is_empty() { Definitions::new() } else { current(conn, table)? };
+    let (mut found, mut highest) = (Vec::new(), 0);
+    for column in columns {
+        let name = column.to_ascii_lowercase();
+        let position = before.iter().position(|known| known.eq_ignore_ascii_case(column)).unwrap_or(usize::MAX);
+        let is_redefined = remembered.get(&name).is_some_and(|definition| Some(definition) != current.get(&name));
+        if position < highest || is_redefined {
+            found.push(column.clone());
+        }
+        highest = highest.max(position);
+    }
+    Ok(found)
+}

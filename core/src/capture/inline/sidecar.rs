@@ -1,0 +1,104 @@
+//! A copy of the capture records beside the database, in `<db>.outboxd.captures`.
+//!
+//! A tool that resets the database can erase the record and the triggers of a capture together. This file
+//! distinguishes that from a table that was never captured. Another database at the same path looks like a reset, so
+//! the daemon only reports a lost capture, and an operator's command restores it.
+//!
+//! The database takes precedence, and a sidecar file that cannot be read or written counts as empty.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use rusqlite::Connection;
+
+use super::record::{self, Record};
+use crate::capture::spec::CaptureSpec;
+use crate::schema;
+use crate::sqlite::connection;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::lock_file::open_lock_file;
+use crate::sqlite::statements::CachedStatements;
+
+type Entries = BTreeMap<String, CaptureSpec>;
+
+/// Returns the path of a database's sidecar file.
+pub fn path(database: &Path) -> PathBuf {
+    connection::sidecar(database, ".outboxd.captures")
+}
+
+/// Brings the sidecar file up to date. It keeps the captures that the database has lost.
+pub fn save(conn: &Connection) {
+    let (Some(database), Ok(recorded)) = (database_path(conn), record::recorded(conn)) else { return };
+    let Ok(absent) = absent(conn, &recorded) else { return };
+    let entries = Entries::from_iter(absent.into_iter().chain(recorded));
+    if entries != read(database) {
+        // This can fail on a full disk, which matters only if the database is reset too.
+        let _ = write(database, &entries);
+    }
+}
+
+/// Deletes the sidecar file, and returns the tables that it named.
+pub(crate) fn discard(conn: &Connection) -> Vec<String> {
+    let Some(database) = database_path(conn) else { return Vec::new() };
+    let tables = read(database).into_keys().collect();
+    let _ = std::fs::remove_file(path(database));
+    tables
+}
+
+/// Returns the entries that are not among the `recorded` captures, although nobody has removed them.
+pub(crate) fn absent(conn: &Connection, recorded: &[Record]) -> Result<Vec<Record>> {
+    let mut absent = Vec::new();
+    for (table, spec) in database_path(conn).map(read).unwrap_or_default() {
+        // The aggregate type survives a rename of the table.
+        let is_same =
+            |(name, other): &Record| name.eq_ignore_ascii_case(&table) || other.aggregate_type == spec.aggregate_type;
+        if !recorded.iter().any(is_same) && !was_removed(conn, &table)? {
+            absent.push((table, spec));
+        }
+    }
+    Ok(absent)
+}
+
+/// Returns the [`absent`] captures whose tables exist, so that changes have no events.
+pub(crate) fn lost(conn: &Connection, recorded: &[Record]) -> Result<Vec<Record>> {
+    let mut lost = Vec::new();
+    for (table, spec) in absent(conn, recorded)? {
+        if !schema::columns(conn, &table).step("read the schema")?.is_empty() {
+            lost.push((table, spec));
+        }
+    }
+    Ok(lost)
+}
+
+/// The audit log also has the removals by earlier releases, which know no sidecar file.
+fn was_removed(conn: &Connection, table: &str) -> Result<bool> {
+    const SQL: &str = "SELECT verb = 'capture remove' FROM outboxd_audit
+        WHERE verb GLOB 'capture *' AND target = ?1 COLLATE NOCASE ORDER BY id DESC LIMIT 1";
+    Ok(conn.fetch_optional(SQL, [table], |row| row.get(0)).step("read the audit log")?.unwrap_or(false))
+}
+
+fn database_path(conn: &Connection) -> Option<&Path> {
+    conn.path().filter(|path| !path.is_empty()).map(Path::new)
+}
+
+fn read(database: &Path) -> Entries {
+    let mut text = Vec::new();
+    if open_lock_file(&path(database), database, false).and_then(|mut file| file.read_to_end(&mut text)).is_err() {
+        return Entries::new();
+    }
+    // The end of a longer version may follow, until `write` has truncated the file.
+    let first = serde_json::Deserializer::from_slice(&text).into_iter::<Entries>().next();
+    first.and_then(|entries| entries.ok()).unwrap_or_default()
+}
+
+fn write(database: &Path, entries: &Entries) -> io::Result<()> {
+    if entries.is_empty() {
+        return std::fs::remove_file(path(database));
+    }
+    let text = serde_json::to_string(entries)? + "\n";
+    let file = open_lock_file(&path(database), database, true)?;
+    file.write_all_at(text.as_bytes(), 0)?;
+    file.set_len(text.len() as u64)
+}

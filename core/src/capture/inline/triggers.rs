@@ -1,0 +1,433 @@
+//! Generates the triggers of a captured table. Pure.
+//!
+//! They run in the application's SQLite, so they use only the grammar and functions of version 3.35. Applying the
+//! events of a statement to the rows before it gives the rows after it.
+//!
+//! OR REPLACE fires no DELETE trigger unless `recursive_triggers` is on. So the BEFORE triggers save the rows that
+//! conflict with the new one in `outboxd_capture_rows`, and the AFTER triggers check which of them are gone. Every
+//! change of a row removes its saved copy, so a copy that was not needed (OR IGNORE, an upsert) does no harm later.
+//! The exception is a table with a foreign key that sets its own rows to NULL: removing one conflicting row can update
+//! another before that is removed too, so there an update refreshes the saved copy.
+//!
+//! An event holds the row as it is stored, not `NEW`: a self-referencing foreign key or a trigger of the application
+//! may have changed the row again, and written that event, before our trigger runs.
+
+use std::collections::BTreeMap;
+
+use super::emit::EventQuery;
+pub(crate) use crate::capture::conflicts::UniqueConstraint;
+use crate::capture::metadata::row_types;
+use crate::capture::row_json::OBJECT_END;
+use crate::capture::sqlite_limits::COMPOUND_TERMS;
+use crate::sqlite::sql_text::quote;
+
+/// A column of the key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KeyColumn {
+    pub(crate) name: String,
+    /// An `INTEGER PRIMARY KEY`, which holds only integers. Any other column can hold any storage class.
+    pub(crate) is_rowid: bool,
+    pub(crate) is_nullable: bool,
+    /// The collation of the index that finds a row by its key.
+    pub(crate) collation: String,
+}
+
+/// What an event carries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Image {
+    /// The row after the change, or the deleted row for a deletion.
+    #[default]
+    After,
+    /// `{"before": row or null, "after": row or null}`.
+    Both,
+    /// The key alone.
+    Key,
+}
+
+/// Everything that the text of the triggers depends on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TriggerPlan {
+    pub(crate) table: String,
+    pub(crate) aggregate_type: String,
+    pub(crate) key: Vec<KeyColumn>,
+    /// The published columns, in the order of the table.
+    pub(crate) columns: Vec<String>,
+    /// The names in events of columns that are published under a former name.
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) all_columns: Vec<String>,
+    pub(crate) uniques: Vec<UniqueConstraint>,
+    /// The unique indexes that are not in `uniques`, because they are [too deep](crate::capture::sqlite_limits) for a trigger.
+    pub(crate) omitted_indexes: Vec<String>,
+    /// The ordinary columns, if a unique constraint uses a generated one. In a BEFORE UPDATE trigger SQLite computes
+    /// generated columns of `NEW` only from the columns that the statement assigns or the trigger mentions.
+    pub(crate) generator_inputs: Vec<String>,
+    /// The generated columns with REAL affinity.
+    pub(crate) generated_reals: Vec<String>,
+    /// Deleting a row can update other rows of the table, through a foreign key.
+    pub(crate) updates_itself: bool,
+    pub(crate) image: Image,
+    /// Also capture what the inbox changes.
+    pub(crate) inbound: bool,
+    pub(crate) skip_unchanged: bool,
+    /// See [`crate::capture::row_json`].
+    pub(crate) by_name: bool,
+    /// Events have the [`capture` member](crate::capture::metadata). False only to recognize triggers that predate it.
+    pub(crate) has_metadata: bool,
+    /// The record of the capture, as JSON.
+    pub(crate) record: String,
+}
+
+/// The kinds of triggers that write events. No kind starts with another kind followed by an underscore, so trigger
+/// names cannot collide between tables.
+pub(crate) const KINDS: [&str; 6] = ["preinsert", "insert", "preupdate", "update", "predelete", "delete"];
+
+/// The kind of the no-op trigger that lists all columns. RENAME COLUMN rewrites the list and DROP COLUMN ignores it, so
+/// it shows which columns were renamed or dropped. The body holds a copy of the capture record, in case a tool drops
+/// `outboxd_captures`.
+pub(crate) const TRACKER: &str = "columns";
+
+pub(crate) const PREFIX: &str = crate::schema::CAPTURE_TRIGGER_PREFIX;
+
+/// The row of `outboxd_meta` that exists, uncommitted, while the inbox applies events.
+pub(crate) const INBOX_APPLIES: &str = "inbox_applies";
+
+/// The aggregate id of a row whose key is an empty text or blob.
+pub(crate) const EMPTY_KEY: &str = "(empty)";
+
+/// How many saved rows are kept for statements that are not finished; more than any nesting of triggers needs.
+const SAVED_ROWS: u32 = 16;
+
+/// Returns the name of a table's trigger.
+pub(crate) fn name(kind: &str, table: &str) -> String {
+    format!("{PREFIX}{kind}_{table}")
+}
+
+/// Returns whether a trigger of a capture writes events for the changes that the inbox makes.
+pub(crate) fn captures_inbound(trigger: &str, sql: &str) -> bool {
+    !trigger.starts_with(&name(TRACKER, "")) && !sql.contains(&format!("key = '{INBOX_APPLIES}'"))
+}
+
+impl TriggerPlan {
+    /// Returns the name and statement of each trigger: those of [`KINDS`], then the [`TRACKER`].
+    pub(crate) fn triggers(&self) -> Vec<(String, String)> {
+        let saves_every_update = self.by_name && (self.image == Image::Both || self.skip_unchanged);
+        let parts = [
+            ("BEFORE INSERT", None, self.before_insert()),
+            ("AFTER INSERT", None, self.after_insert()),
+            ("BEFORE UPDATE", (!saves_every_update).then(|| self.changes_a_unique_column()), self.before_update()),
+            ("AFTER UPDATE", self.skip_unchanged.then(|| self.changes_anything()), self.after_update()),
+            ("BEFORE DELETE", None, self.before_delete()),
+            ("AFTER DELETE", None, self.after_delete()),
+        ];
+        let outside_inbox =
+            (!self.inbound).then(|| format!("NOT EXISTS (SELECT 1 FROM outboxd_meta WHERE key = '{INBOX_APPLIES}')"));
+        let writers = KINDS.into_iter().zip(parts).map(|(kind, (event, condition, body))| {
+            let conditions: Vec<String> = outside_inbox.iter().cloned().chain(condition).collect();
+            self.trigger(kind, event, &conditions, &body)
+        });
+        let columns: Vec<String> = self.all_columns.iter().map(|name| quote(name)).collect();
+        let event = format!("BEFORE UPDATE OF {}", columns.join(", "));
+        let tracker = self.trigger(TRACKER, &event, &["0".into()], &[format!("SELECT {}", literal(&self.record))]);
+        writers.chain([tracker]).collect()
+    }
+
+    fn trigger(&self, kind: &str, event: &str, conditions: &[String], body: &[String]) -> (String, String) {
+        let name = name(kind, &self.table);
+        let when =
+            if conditions.is_empty() { String::new() } else { format!("\nWHEN {}", conditions.join("\n    AND ")) };
+        let body: String = body.iter().map(|statement| format!("    {statement};\n")).collect();
+        let sql = format!("CREATE TRIGGER {} {event} ON {}{when}\nBEGIN\n{body}END", quote(&name), quote(&self.table));
+        (name, sql)
+    }
+
+    fn before_insert(&self) -> Vec<String> {
+        let mut body = vec![self.delete_oldest_saved(&self.ty())];
+        body.extend(self.save_conflicts(""));
+        body
+    }
+
+    fn after_insert(&self) -> Vec<String> {
+        let new = self.id("NEW");
+        let replaced = self.saved(&self.ty(), &new);
+        let written = self.written(&format!("{replaced} IS NOT NULL"), &format!("coalesce({replaced}, 'null')"));
+        let mut body = Vec::from_iter(self.require_key());
+        body.extend(self.emit(&[self.removed(&new), written]));
+        body.push(self.delete_saved(&format!("aggregate_id = {new} OR {}", self.is_gone("outboxd_capture_rows"))));
+        body
+    }
+
+    fn before_update(&self) -> Vec<String> {
+        let old = self.id("OLD");
+        let mut body = vec![
+            self.delete_oldest_saved(&self.ty()),
+            self.delete_saved(&format!("aggregate_id = {old}{}", self.unless_refreshed())),
+        ];
+        body.extend(self.save_conflicts(&format!(" AND r.id IS NOT {old} COLLATE BINARY")));
+        if self.by_name {
+            body.extend([self.delete_oldest_saved(&self.old_ty()), self.save_old()]);
+        }
+        body
+    }
+
+    fn after_update(&self) -> Vec<String> {
+        let (old, new) = (self.id("OLD"), self.id("NEW"));
+        let replaced = self.saved(&self.ty(), &new);
+        // Keys that differ only in case are different aggregates, whatever the column's collation.
+        let same = format!("{old} IS {new} COLLATE BINARY");
+        let before = format!("CASE WHEN {same} THEN {} ELSE coalesce({replaced}, 'null') END", self.old_image());
+        let mut body = Vec::from_iter(self.require_key());
+        body.extend(self.emit(&[
+            self.removed(&format!("coalesce({old}, ''), {new}")),
+            self.deleted(&format!(" AND NOT ({same})")),
+            self.written(&format!("{same} OR {replaced} IS NOT NULL"), &before),
+        ]));
+        let (unless, is_gone) = (self.unless_refreshed(), self.is_gone("outboxd_capture_rows"));
+        body.push(self.delete_saved(&format!("aggregate_id IN ({old}, {new}){unless} OR {is_gone}")));
+        if self.updates_itself {
+            body.push(format!(
+                "UPDATE outboxd_capture_rows SET data = coalesce({}, data) WHERE aggregate_type = {} AND aggregate_id = {new}",
+                self.stored_json(&self.image_columns(), &self.key_of("NEW"), OBJECT_END),
+                self.ty()
+            ));
+        }
+        body.extend(self.by_name.then(|| self.delete_saved_old()));
+        body
+    }
+
+    /// Returns a condition, beginning with AND, that is false if an UPDATE refreshes the row's saved copy.
+    fn unless_refreshed(&self) -> String {
+        if !self.updates_itself {
+            return String::new();
+        }
+        format!(" AND {} IS NOT {} COLLATE BINARY", self.id("OLD"), self.id("NEW"))
+    }
+
+    /// Removes the row's saved copy, because its own AFTER trigger reports the deletion. Otherwise a cascade within the
+    /// table would report it first.
+    fn before_delete(&self) -> Vec<String> {
+        let forget = self.delete_saved(&format!("aggregate_id = {}", self.id("OLD")));
+        [forget].into_iter().chain(self.by_name.then(|| self.save_old())).collect()
+    }
+
+    fn after_delete(&self) -> Vec<String> {
+        let mut body = Vec::from(self.emit(&[self.deleted("")]));
+        body.push(self.delete_saved(&format!("aggregate_id = {}", self.id("OLD"))));
+        body.extend(self.by_name.then(|| self.delete_saved_old()));
+        body
+    }
+
+    /// A NULL key identifies no row. The statement fails, because its change would have no event.
+    fn require_key(&self) -> Option<String> {
+        let nullable: Vec<&str> = self.key.iter().filter(|key| key.is_nullable).map(|key| key.name.as_str()).collect();
+        let is_null: Vec<String> = nullable.iter().map(|name| format!("{} IS NULL", column("NEW", name))).collect();
+        let message = format!(
+            "outboxd: the key {} of a row of {} must not be NULL, because the table is captured",
+            nullable.join(", "),
+            self.table
+        );
+        (!nullable.is_empty())
+            .then(|| format!("SELECT RAISE(ABORT, {}) WHERE {}", literal(&message), is_null.join(" OR ")))
+    }
+
+    /// Returns a condition that is true if an UPDATE changed a published column or removed another row.
+    fn changes_anything(&self) -> String {
+        let columns: Vec<&String> = self.columns.iter().collect();
+        // A blob and its hexadecimal text differ only in their types, which a saved row lacks.
+        let has_types = self.has_metadata && !self.by_name;
+        let end = if has_types { format!("coalesce({}, '')", row_types()) } else { OBJECT_END.into() };
+        let before =
+            if self.by_name { self.saved(&self.old_ty(), &self.id("OLD")) } else { self.old_json(&columns, &end) };
+        let after = self.stored_json(&columns, &self.key_of("NEW"), &end);
+        format!("({before} IS NOT {after} OR EXISTS (SELECT 1 {}))", self.removed("").source)
+    }
+
+    // The events of a statement.
+
+    /// The row that was inserted or updated.
+    fn written(&self, existed: &str, before: &str) -> EventQuery {
+        let key = self.key_of("NEW");
+        EventQuery {
+            id: self.id("NEW"),
+            event_type: format!(
+                "CASE WHEN {existed} THEN {} ELSE {} END",
+                self.event_type("updated"),
+                self.event_type("created")
+            ),
+            data: self.written_data(before, |end| self.stored_json(&self.image_columns(), &key, end)),
+            source: format!("WHERE EXISTS (SELECT 1 {})", self.row(&key)),
+        }
+    }
+
+    /// The deletion of `OLD`, under a condition that begins with AND.
+    fn deleted(&self, condition: &str) -> EventQuery {
+        let (id, row) = (self.id("OLD"), self.old_image());
+        let source = format!("WHERE {id} IS NOT NULL{condition}");
+        let data = self.deleted_data(&row, &self.key_types(&self.key_of("OLD")));
+        EventQuery { id, event_type: self.event_type("deleted"), data, source }
+    }
+
+    /// The rows that the statement removed without firing a trigger, except those with the listed ids.
+    fn removed(&self, except: &str) -> EventQuery {
+        let except = if except.is_empty() { String::new() } else { format!(" AND r.aggregate_id NOT IN ({except})") };
+        EventQuery {
+            id: "r.aggregate_id".into(),
+            event_type: self.event_type("deleted"),
+            data: self.deleted_data("r.data", &self.key_types(&self.numbered_key("r"))),
+            source: format!(
+                "FROM outboxd_capture_rows AS r WHERE r.aggregate_type = {}{except} AND {}",
+                self.ty(),
+                self.is_gone("r")
+            ),
+        }
+    }
+
+    // Rows saved in `outboxd_capture_rows`.
+
+    /// The `aggregate_type` under which conflicting rows are saved.
+    fn ty(&self) -> String {
+        literal(&self.aggregate_type)
+    }
+
+    /// The `aggregate_type` under which `by_name` saves a row before its own change. No real type has a control
+    /// character.
+    fn old_ty(&self) -> String {
+        format!("({} || char(1))", self.ty())
+    }
+
+    fn save_conflicts(&self, condition: &str) -> Vec<String> {
+        self.uniques.chunks(COMPOUND_TERMS).map(|uniques| self.save_conflicts_under(uniques, condition)).collect()
+    }
+
+    fn save_conflicts_under(&self, uniques: &[UniqueConstraint], condition: &str) -> String {
+        let key = self.numbered_key("r");
+        format!(
+            "INSERT INTO outboxd_capture_rows (aggregate_type, aggregate_id, data, {}) SELECT {ty}, r.id, {}, {} \
+             FROM (SELECT *, {} AS id FROM ({}) AS r LIMIT -1 OFFSET 0) AS r WHERE r.id IS NOT NULL{condition} \
+             AND NOT EXISTS (SELECT 1 FROM outboxd_capture_rows WHERE aggregate_type = {ty} AND aggregate_id = r.id)",
+            (1..=key.len()).map(|i| format!("k{i}")).collect::<Vec<_>>().join(", "),
+            self.stored_json(&self.image_columns(), &key, OBJECT_END),
+            key.join(", "),
+            self.id_of(&key),
+            self.conflicting_keys(uniques),
+            ty = self.ty(),
+        )
+    }
+
+    /// `OLD.name` would follow a rename, so `by_name` reads the row from the table before it changes.
+    fn save_old(&self) -> String {
+        let (id, key) = (self.id("OLD"), self.key_of("OLD"));
+        let columns = if self.skip_unchanged { self.columns.iter().collect() } else { self.image_columns() };
+        format!(
+            "INSERT INTO outboxd_capture_rows (aggregate_type, aggregate_id, data) SELECT {}, {id}, {} \
+             WHERE EXISTS (SELECT 1 {})",
+            self.old_ty(),
+            self.stored_json(&columns, &key, OBJECT_END),
+            self.row(&key)
+        )
+    }
+
+    /// Returns the row before an UPDATE or DELETE as JSON.
+    fn old_image(&self) -> String {
+        if !self.by_name || self.image == Image::Key {
+            return self.old_json(&self.image_columns(), OBJECT_END);
+        }
+        let key = self.old_json(&self.key_columns(), OBJECT_END);
+        format!("coalesce({}, {key})", self.saved(&self.old_ty(), &self.id("OLD")))
+    }
+
+    /// Returns the JSON that was last saved for an aggregate, or NULL.
+    fn saved(&self, ty: &str, id: &str) -> String {
+        format!(
+            "(SELECT data FROM outboxd_capture_rows WHERE aggregate_type = {ty} AND aggregate_id = {id} ORDER BY id DESC LIMIT 1)"
+        )
+    }
+
+    fn delete_saved(&self, which: &str) -> String {
+        format!("DELETE FROM outboxd_capture_rows WHERE aggregate_type = {} AND ({which})", self.ty())
+    }
+
+    fn delete_oldest_saved(&self, ty: &str) -> String {
+        format!(
+            "DELETE FROM outboxd_capture_rows WHERE aggregate_type = {ty} \
+             AND id <= (SELECT max(id) FROM outboxd_capture_rows) - {SAVED_ROWS}"
+        )
+    }
+
+    fn delete_saved_old(&self) -> String {
+        format!(
+            "DELETE FROM outboxd_capture_rows WHERE id = (SELECT max(id) FROM outboxd_capture_rows \
+             WHERE aggregate_type = {} AND aggregate_id = {})",
+            self.old_ty(),
+            self.id("OLD")
+        )
+    }
+
+    /// Returns a condition that is true for a saved row that is no longer in the table.
+    fn is_gone(&self, saved: &str) -> String {
+        format!("NOT EXISTS (SELECT 1 {})", self.row(&self.numbered_key(saved)))
+    }
+
+    // Keys.
+
+    /// Returns FROM and WHERE for the row `x` with exactly this key.
+    pub(crate) fn row(&self, key: &[String]) -> String {
+        format!("FROM {} AS x WHERE {}", quote(&self.table), self.key_condition(key))
+    }
+
+    pub(crate) fn key_condition(&self, key: &[String]) -> String {
+        let equal = |(value, key): (&String, &KeyColumn)| {
+            let equal = |collation: &str| format!("{} = {value} COLLATE {collation}", column("x", &key.name));
+            if key.collation.eq_ignore_ascii_case("BINARY") {
+                return equal("BINARY");
+            }
+            // Only a comparison with the collation of the index can use it.
+            format!("{} AND {}", equal(&quote(&key.collation)), equal("BINARY"))
+        };
+        let equal: Vec<String> = key.iter().zip(&self.key).map(equal).collect();
+        equal.join(" AND ")
+    }
+
+    pub(crate) fn key_of(&self, row: &str) -> Vec<String> {
+        self.key.iter().map(|key| column(row, &key.name)).collect()
+    }
+
+    /// Returns `row.k1`, `row.k2` and so on.
+    pub(crate) fn numbered_key(&self, row: &str) -> Vec<String> {
+        (1..=self.key.len()).map(|i| format!("{row}.k{i}")).collect()
+    }
+
+    /// Returns a condition that is true if this part of a row's key can be part of an aggregate id.
+    pub(crate) fn is_valid_key_part(&self, key: &KeyColumn, row: &str) -> String {
+        format!("{} IS NOT NULL", column(row, &key.name))
+    }
+
+    /// Returns the aggregate id of a row, which is NULL if a part of its key is.
+    pub(crate) fn id(&self, row: &str) -> String {
+        self.id_of(&self.key_of(row))
+    }
+
+    pub(crate) fn id_of(&self, key: &[String]) -> String {
+        let text = |value: &str, first: &str| {
+            format!("CASE {first}WHEN typeof({value}) = 'blob' THEN lower(hex({value})) ELSE {value} || '' END")
+        };
+        match key {
+            [only] if self.key[0].is_rowid => format!("({only} || '')"),
+            [only] => text(only, &format!("WHEN {only} COLLATE BINARY IN ('', x'') THEN '{EMPTY_KEY}' ")),
+            // Escaped like the parts of a JSON pointer (RFC 6901), so that the boundaries are unambiguous.
+            many => {
+                let part = |value: &String| format!("replace(replace({}, '~', '~0'), '/', '~1')", text(value, ""));
+                format!("({})", many.iter().map(part).collect::<Vec<_>>().join(" || '/' || "))
+            }
+        }
+    }
+}
+
+pub(crate) fn column(row: &str, name: &str) -> String {
+    format!("{row}.{}", quote(name))
+}
+
+/// Returns a text as an SQL literal.
+pub(crate) fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}

@@ -1,0 +1,299 @@
+//! Compares the copy of a table with its source, in value and storage type.
+//!
+//! Each row of one side is looked up by its key in the other, so only two rows are in memory at a time. Each side is
+//! read in one snapshot per table, except for a source in rollback mode. A reader blocks its commits, so it is read in
+//! short transactions.
+
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{Connection, Row, Rows, Statement, params_from_iter};
+use serde::Serialize;
+
+use super::TableCopy;
+use super::definition::TableDefinition;
+use crate::capture::inline::backfill::CursorValue;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::journal::Journal;
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::values::lossy;
+use crate::suggest;
+
+const STEP: &str = "compare a table with its copy";
+
+/// The rows that one transaction reads from a source in rollback mode.
+const PAGE_ROWS: usize = 1_000;
+
+/// The number of examples of each kind of difference in a table.
+const EXAMPLES: u64 = 3;
+
+/// How much of a value an example shows.
+const SHOWN_BYTES: usize = 32;
+
+/// The differences between one table and its copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct TableComparison {
+    pub table: String,
+    pub copy_table: String,
+    /// The number of rows in the source.
+    pub rows: u64,
+    /// Rows that only the source has.
+    pub missing: u64,
+    /// Rows that only the copy has.
+    pub extra: u64,
+    pub different: u64,
+    /// Why the rows were not compared, such as a missing column.
+    pub problem: Option<String>,
+    /// The first few differences of each kind.
+    pub examples: Vec<RowDifference>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DifferenceKind {
+    Missing,
+    Extra,
+    Different,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RowDifference {
+    pub kind: DifferenceKind,
+    /// The row's key, such as `id = 7`.
+    pub key: String,
+    pub columns: Vec<ValueDifference>,
+}
+
+/// The two values of a column as SQL literals, which show the storage type. Long values are shortened.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ValueDifference {
+    pub column: String,
+    pub source: String,
+    pub copy: String,
+}
+
+impl TableComparison {
+    /// Compares a table. In a merged table, only the rows whose source column is `source_name` count.
+    pub fn run(source: &Connection, receiver: &Connection, copy: &TableCopy, source_name: &str) -> Result<Self> {
+        let has_snapshot = Journal::of(source)? == Journal::Wal;
+        let _source_snapshot = has_snapshot.then(|| source.unchecked_transaction()).transpose().step(STEP)?;
+        let _copy_snapshot = receiver.unchecked_transaction().step(STEP)?;
+        let mut result = Self { table: copy.source.name.clone(), copy_table: copy.target.clone(), ..Self::default() };
+        let compared = Side::of_copy(receiver, copy, source_name)
+            .and_then(|theirs| result.compare(&Side::of_source(source, copy), &theirs).step(STEP));
+        match compared {
+            Ok(()) => {}
+            Err(StoreError::Refused(problem)) => result.problem = Some(problem),
+            // The table needs a function or a collation of the application.
+            Err(StoreError::Sqlite(cause)) => result.problem = Some(cause.to_string()),
+            Err(other) => return Err(other),
+        }
+        Ok(result)
+    }
+
+    pub fn is_equal(&self) -> bool {
+        self.problem.is_none() && self.missing + self.extra + self.different == 0
+    }
+
+    fn compare(&mut self, source: &Side<'_>, copy: &Side<'_>) -> rusqlite::Result<()> {
+        source.look_up_each_row(copy, |row, found| {
+            self.rows += 1;
+            let Some(found) = found else { return self.record(DifferenceKind::Missing, source, row, None) };
+            let mut columns = 0..source.columns.len();
+            if columns.all(|at| row.get_ref_unwrap(at) == found.get_ref_unwrap(at)) {
+                return;
+            }
+            self.record(DifferenceKind::Different, source, row, Some(found));
+        })?;
+        // Equal rows have distinct keys, so if they account for the whole copy, it has no others.
+        if self.different == 0 && copy.count()? == self.rows - self.missing {
+            return Ok(());
+        }
+        copy.look_up_each_row(source, |row, found| {
+            if found.is_none() {
+                self.record(DifferenceKind::Extra, copy, row, None);
+            }
+        })?;
+        // Under the source's collation or affinity, several rows of the copy may have the same key.
+        self.extra = self.extra.max(copy.count()?.saturating_sub(self.rows - self.missing));
+        Ok(())
+    }
+
+    fn record(&mut self, kind: DifferenceKind, side: &Side<'_>, row: &Row<'_>, copied: Option<&Row<'_>>) {
+        let count = match kind {
+            DifferenceKind::Missing => &mut self.missing,
+            DifferenceKind::Extra => &mut self.extra,
+            DifferenceKind::Different => &mut self.different,
+        };
+        *count += 1;
+        if *count > EXAMPLES {
+            return;
+        }
+        let key_part = |(at, _): &(usize, _)| format!("{} = {}", side.columns[*at], literal(row.get_ref_unwrap(*at)));
+        let difference = |(at, column): (usize, &&str)| {
+            let (source, copy) = (row.get_ref_unwrap(at), copied?.get_ref_unwrap(at));
+            let column = (*column).to_owned();
+            (source != copy).then(|| ValueDifference { column, source: literal(source), copy: literal(copy) })
+        };
+        self.examples.push(RowDifference {
+            kind,
+            key: side.key.iter().map(key_part).collect::<Vec<_>>().join(", "),
+            columns: side.columns.iter().enumerate().filter_map(difference).collect(),
+        });
+    }
+}
+
+/// The compared rows and columns in one of the two databases.
+struct Side<'a> {
+    conn: &'a Connection,
+    table: &'a str,
+    columns: Vec<&'a str>,
+    /// The position in `columns` of each key column, and the collation with which an index finds it.
+    key: Vec<(usize, String)>,
+    /// The source column of a merged table, and its value.
+    filter: Option<(&'a str, &'a str)>,
+    /// The order in which it is read in pages, with a COLLATE clause for each column. Empty if it is read at once.
+    cursor: &'a [(String, String)],
+}
+
+impl<'a> Side<'a> {
+    fn of_source(conn: &'a Connection, copy: &'a TableCopy) -> Self {
+        let columns: Vec<&str> = copy.source.columns.iter().map(|(name, _)| name.as_str()).collect();
+        let position = |name: &str| columns.iter().position(|column| *column == name);
+        let key = copy.source.key.iter().filter_map(|key| Some((position(&key.name)?, key.collation.clone())));
+        let cursor = if conn.is_autocommit() { &copy.source.cursor[..] } else { &[] };
+        Self { conn, table: &copy.source.name, key: key.collect(), columns, filter: None, cursor }
+    }
+
+    /// Returns [`StoreError::Refused`] if the receiver's table cannot hold the copy.
+    fn of_copy(conn: &'a Connection, copy: &'a TableCopy, source_name: &'a str) -> Result<Self> {
+        let (table, source_column) = (copy.target.as_str(), copy.source_column.as_deref());
+        let refuse = |problem: String| Err(StoreError::Refused(problem));
+        let init = suggest!(CopyInit, "SOURCE", "COPY");
+        let Some(definition) = TableDefinition::read(conn, table)? else {
+            return refuse(format!("the copy has no table {table}; create it with `{init}`"));
+        };
+        let columns: Vec<&str> = copy.source.columns.iter().map(|(_, label)| label.as_str()).collect();
+        if let Some(name) = columns.iter().chain(&source_column).find(|name| definition.column(name).is_none()) {
+            return refuse(format!("the copy's table {table} has no column {name}; add it with `{init}`"));
+        }
+        let mut key = Self::of_source(conn, copy).key;
+        let names: Vec<&str> = source_column.into_iter().chain(key.iter().map(|(at, _)| columns[*at])).collect();
+        let is_in_key = |(name, _): &(String, String)| names.iter().any(|key| key.eq_ignore_ascii_case(name));
+        let mut unique = definition.indexes.iter().filter(|index| index.is_unique).flat_map(|index| &index.columns);
+        let Some(index) = unique.find(|terms| terms.iter().all(is_in_key)) else {
+            let advice = if source_column.is_none() { "; if it merges sources, pass --source-column" } else { "" };
+            return refuse(format!("the copy's table {table} has no unique key on {}{advice}", names.join(", ")));
+        };
+        for (at, collation) in &mut key {
+            let term = index.iter().find(|(name, _)| name.eq_ignore_ascii_case(columns[*at]));
+            *collation = term.map_or("BINARY", |(_, collation)| collation).into();
+        }
+        Ok(Self { conn, table, columns, key, filter: source_column.map(|column| (column, source_name)), cursor: &[] })
+    }
+
+    /// Prepares a query whose parameters are the filter's value, if any, and then those of `conditions`.
+    fn select(&self, output: &str, conditions: impl Iterator<Item = String>) -> rusqlite::Result<Statement<'a>> {
+        let filter = self.filter.map_or("1".into(), |(column, _)| format!("{} = ?", quote(column)));
+        let conditions: String = conditions.map(|condition| format!(" AND {condition}")).collect();
+        self.conn.prepare(&format!("SELECT {output} FROM {} WHERE {filter}{conditions}", quote(self.table)))
+    }
+
+    fn query<'s, 'v>(
+        &'v self,
+        statement: &'s mut Statement<'_>,
+        values: impl Iterator<Item = ValueRef<'v>>,
+    ) -> rusqlite::Result<Rows<'s>> {
+        let filter = self.filter.map(|(_, value)| ValueRef::from(value));
+        statement.query(params_from_iter(filter.into_iter().chain(values).map(ToSqlOutput::Borrowed)))
+    }
+
+    fn output(&self) -> String {
+        self.columns.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", ")
+    }
+
+    fn count(&self) -> rusqlite::Result<u64> {
+        let mut count = self.select("count(*)", std::iter::empty())?;
+        let values = params_from_iter(self.filter.map(|(_, value)| value));
+        count.query_row(values, |row| row.get(0).map(i64::unsigned_abs))
+    }
+
+    /// Calls `visit` with each row of this side and the row of `other` that has its key.
+    fn look_up_each_row(
+        &self,
+        other: &Side<'_>,
+        mut visit: impl FnMut(&Row<'_>, Option<&Row<'_>>),
+    ) -> rusqlite::Result<()> {
+        let is_equal = |(at, collation): &(usize, String)| {
+            format!("{} = ? COLLATE {}", quote(other.columns[*at]), quote(collation))
+        };
+        let mut lookup = other.select(&other.output(), other.key.iter().map(is_equal))?;
+        let mut look_up = |row: &Row<'_>| {
+            let key = self.key.iter().map(|(at, _)| row.get_ref_unwrap(*at));
+            visit(row, other.query(&mut lookup, key)?.next()?);
+            Ok(())
+        };
+        if self.cursor.is_empty() { self.scan(&mut look_up) } else { self.scan_in_pages(&mut look_up) }
+    }
+
+    fn scan(&self, visit: &mut dyn FnMut(&Row<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+        let mut scan = self.select(&self.output(), std::iter::empty())?;
+        let mut rows = self.query(&mut scan, std::iter::empty())?;
+        while let Some(row) = rows.next()? {
+            visit(row)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::scan`], but releases the lock after each page.
+    fn scan_in_pages(&self, visit: &mut dyn FnMut(&Row<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+        let mut after = Vec::new();
+        'pages: loop {
+            let mut page = self.conn.prepare_cached(&self.page_query(!after.is_empty()))?;
+            let mut rows = page.query(params_from_iter(&after))?;
+            let mut count = 0;
+            while let Some(row) = rows.next()? {
+                visit(row)?;
+                count += 1;
+                let cursor = self.columns.len()..self.columns.len() + self.cursor.len();
+                // No row compares as greater than NULL.
+                if count >= PAGE_ROWS && cursor.clone().all(|at| row.get_ref_unwrap(at) != ValueRef::Null) {
+                    after = cursor.map(|at| row.get(at)).collect::<rusqlite::Result<Vec<CursorValue>>>()?;
+                    continue 'pages;
+                }
+            }
+            return Ok(());
+        }
+    }
+
+    /// Returns a query for the compared columns and those of the cursor. If it `continues`, a cursor is its parameters.
+    fn page_query(&self, continues: bool) -> String {
+        let list = |term: fn(&(String, String)) -> String| Vec::from_iter(self.cursor.iter().map(term)).join(", ");
+        let columns = list(|(column, _)| column.clone());
+        let parameters = list(|(_, collate)| format!("?{collate}"));
+        let order = list(|(column, collate)| format!("{column}{collate}"));
+        let condition = if continues { format!("({columns}) > ({parameters})") } else { "1".into() };
+        format!(
+            "SELECT {}, {columns} FROM {} AS x WHERE {condition} ORDER BY {order}",
+            self.output(),
+            quote(self.table)
+        )
+    }
+}
+
+/// Formats a value as SQL. A long one is cut, and followed by its size.
+fn literal(value: ValueRef<'_>) -> String {
+    let (text, bytes) = match value {
+        ValueRef::Null => return "NULL".into(),
+        ValueRef::Integer(number) => return number.to_string(),
+        ValueRef::Real(number) if number.is_infinite() => return format!("{}e999", 9.0 * number.signum()),
+        ValueRef::Real(number) => return format!("{number:?}"),
+        ValueRef::Text(bytes) => {
+            let start = lossy(&bytes[..bytes.len().min(SHOWN_BYTES)]);
+            (format!("'{}'", start.replace('\'', "''")), bytes.len())
+        }
+        ValueRef::Blob(bytes) => {
+            let digits: String = bytes.iter().take(SHOWN_BYTES).map(|byte| format!("{byte:02x}")).collect();
+            (format!("x'{digits}'"), bytes.len())
+        }
+    };
+    if bytes > SHOWN_BYTES { format!("{text}... ({bytes} bytes)") } else { text }
+}

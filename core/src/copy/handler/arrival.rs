@@ -1,0 +1,101 @@
+//! An event at a table handler, with what its headers and its envelope say about where it comes from.
+
+use std::borrow::Cow;
+use std::rc::Rc;
+
+use rusqlite::Transaction;
+
+use super::change;
+use super::divergence::Divergence;
+use super::session::CopySession;
+use super::state::{CopiedTable, Origin, Resync};
+use crate::event::envelope::cloudevent::decode_header;
+use crate::event::{Millis, Seq, time};
+use crate::inbound::identity::InboundEvent;
+use crate::inbox::handlers::HandlerContext;
+use crate::inbox::types::TableTarget;
+use crate::jetstream::inbound::InboundMessage;
+use crate::sqlite::error::Result;
+
+pub(super) struct Arrival<'a> {
+    pub(super) tx: &'a Transaction<'a>,
+    pub(super) event: &'a InboundEvent<'a>,
+    pub(super) context: &'a HandlerContext<'a>,
+    pub(super) session: &'a CopySession,
+    pub(super) target: &'a TableTarget,
+    /// The aggregate type of the source's table.
+    aggregate_type: &'a str,
+    /// The value of the source column: the tenant if the message names one, and otherwise the event's source.
+    pub(super) label: Cow<'a, str>,
+    /// When the source made the change.
+    pub(super) at: Option<Millis>,
+}
+
+pub(super) fn header<'a>(message: &'a InboundMessage, name: &str) -> Option<&'a str> {
+    message.headers.iter().find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
+impl<'a> Arrival<'a> {
+    pub(super) fn new(
+        tx: &'a Transaction<'a>,
+        (event, context): (&'a InboundEvent<'a>, &'a HandlerContext<'a>),
+        target: &'a TableTarget,
+        aggregate_type: Option<&'a str>,
+    ) -> Self {
+        let label = match target.source_column.as_ref().map(|_| header(context.message, "Outboxd-Tenant")) {
+            None => "".into(),
+            Some(Some(raw)) if !raw.is_empty() => decode_header(raw).unwrap_or(raw.into()),
+            Some(_) => Cow::Borrowed(&*event.source),
+        };
+        let at = change::occurred_at(event).or_else(|| time::parse(header(context.message, "ce-time")?));
+        let aggregate_type = aggregate_type.unwrap_or_default();
+        Self { tx, event, context, session: context.copies, target, aggregate_type, label, at }
+    }
+
+    pub(super) fn header(&self, name: &str) -> Option<&'a str> {
+        header(self.context.message, name)
+    }
+
+    pub(super) fn origin<'b>(&'b self, table: &'b str) -> Origin<'b> {
+        Origin { table, label: &self.label, source: &self.event.source, aggregate_type: self.aggregate_type }
+    }
+
+    /// Returns the state of the table to which the event is applied.
+    pub(super) fn open(&self, table: &str) -> Result<Rc<CopiedTable>> {
+        self.session.open(self.tx, self.origin(table), Some(self.target))
+    }
+
+    pub(super) fn is_before(&self, time: Millis) -> bool {
+        self.at.is_some_and(|at| at < time)
+    }
+
+    /// Returns the position of the event in its source's outbox.
+    pub(super) fn seq(&self) -> Option<Seq> {
+        self.header("Outboxd-Seq")?.parse().ok()
+    }
+
+    /// Returns whether the source wrote the event before a resync that has confirmed the table. As with versions, both
+    /// its position and its time must show that.
+    pub(super) fn is_superseded(&self, copy: &CopiedTable) -> bool {
+        let is_earlier = |resync: &Resync| self.seq().zip(resync.seq).is_some_and(|(own, start)| own < start);
+        copy.confirmed_at.is_some_and(|at| self.is_before(at))
+            && copy.resync.as_ref().is_some_and(|resync| self.is_before(resync.at) && is_earlier(resync))
+    }
+
+    /// Returns whether an operator has published the event again, under a new message id.
+    pub(super) fn is_replay(&self) -> bool {
+        self.header("Nats-Msg-Id").is_some_and(|id| !id.ends_with(&*self.event.event_id))
+    }
+
+    /// Returns whether the stream has the event before the start of the table's latest resync.
+    pub(super) fn precedes_resync(&self, copy: &CopiedTable) -> bool {
+        copy.resync.as_ref().is_some_and(|resync| self.context.message.stream_seq < resync.stream_seq)
+    }
+
+    /// Records a divergence that the event shows, unless a resync follows or has followed the event.
+    pub(super) fn diverge(&self, copy: &CopiedTable, divergence: Divergence) -> Result<()> {
+        let is_repaired = self.precedes_resync(copy) && copy.active_at.is_some()
+            || copy.confirmed_at.is_some_and(|at| self.is_before(at));
+        if is_repaired { Ok(()) } else { self.session.diverge(self.tx, copy, divergence) }
+    }
+}

@@ -1,0 +1,242 @@
+//! The table handler, which applies captured changes to a copy of their table.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `change`, `value` | Read a row from an event |
+//! | `target`, `plan`, `cache` | Read the receiver's table, and build and keep the statements for it |
+//! | `displaced` | Keep the rows that conflict with another row |
+//! | `arrival`, `session` | What is known about one event, and during one transaction |
+//! | `state`, `versions`, `divergence` | What is remembered about each table and row, and why a table may differ |
+//! | `routing`, `columns`, `affinity` | Handle the events of tables, columns and types that the copy lacks |
+//! | `resync`, `sweep`, `scan` | Count the rows of a resync, and remove the extra ones |
+//! | `relay` | Keep changes from circulating |
+//! | `registry`, `sources`, `status` | What commands record, change and show |
+//!
+//! # Convergence
+//!
+//! The events of one row arrive in order, but those of different rows in any order. The copy therefore passes through
+//! states that the source never had, and must not react to them:
+//!
+//! - Foreign keys are off. A cascade at the source has an event for each row that it changed.
+//! - Triggers are off by default, for the same reason. See [`crate::inbox::enforcement`] for the exceptions.
+//! - A row is identified by its exact key, whatever the collation, as its aggregate is.
+//! - A row whose new state violates a unique constraint is *displaced*: its previous state leaves the table, and the
+//!   new one is kept aside and retried. The row's next event replaces or deletes what was kept.
+//!
+//! The last rule maintains an invariant: a row is either in the table or displaced, in the state of its latest event.
+//! No event waits for another row or changes one, so every event is applied. After the last one, all these states are
+//! those of the source, where they satisfy the constraints together. The table holds a subset of them, so the next
+//! retry of each displaced row succeeds, and the copy is equal.
+//!
+//! The simpler rules fail. Evicting the other row loses it if its last event has already arrived. Letting the event
+//! wait keeps the row's previous values in the table, so two rows that swap values wait for each other.
+//!
+//! Displaced rows count against [`limits::INBOX_WAITING`](crate::limits::INBOX_WAITING), which bounds how many can be
+//! displaced at once.
+
+mod affinity;
+mod arrival;
+mod cache;
+mod change;
+mod columns;
+mod displaced;
+mod divergence;
+mod plan;
+pub(crate) mod registry;
+mod relay;
+mod resync;
+mod routing;
+mod scan;
+mod session;
+pub mod sources;
+mod state;
+pub mod status;
+pub(crate) mod sweep;
+mod target;
+mod value;
+mod versions;
+
+use std::sync::Arc;
+
+use rusqlite::{Connection, Transaction};
+
+use crate::capture::Image;
+use crate::event::headers::{AFTER_GAP, RESYNC};
+use crate::inbound::identity::InboundEvent;
+use crate::inbox::enforcement::Enforcement;
+use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
+use crate::inbox::types::{Disposition, TableTarget};
+use crate::sqlite::statements::CachedStatements;
+use arrival::Arrival;
+use cache::PlanCache;
+use change::RowChange;
+pub(crate) use displaced::RowRestorer;
+pub use divergence::{CopyNotice, Divergence};
+use plan::{WritePlan, Written};
+use relay::Path;
+pub(crate) use relay::note_own_event;
+pub(crate) use resync::{MarkerHandler, announced_type};
+pub(crate) use session::CopySession;
+use state::{CopiedTable, Phase};
+pub(crate) use state::{create_tables, has_source, record_discard, record_loss, record_new_position};
+use value::ColumnValue;
+use versions::{RowKey, Stamp, Succession};
+
+/// Applies captured changes to the receiver's tables.
+#[derive(Debug)]
+pub(crate) struct TableHandler {
+    target: TableTarget,
+    /// The configuration names neither the events nor the table, so any event may arrive here.
+    is_catch_all: bool,
+    plans: PlanCache,
+}
+
+impl TableHandler {
+    pub(crate) fn new(pattern: &str, target: &TableTarget) -> Self {
+        let is_catch_all = pattern == "*" && target.table.is_none();
+        Self { target: target.clone(), is_catch_all, plans: PlanCache::new(target.source_column.clone()) }
+    }
+
+    /// Directs a change to the configured table, with `label` in the source column.
+    fn direct<'a>(&'a self, mut change: RowChange<'a>, label: &'a str) -> RowChange<'a> {
+        if let Some(table) = &self.target.table {
+            (change.row.table, change.row.fallback) = (table.into(), None);
+        }
+        if let Some(column) = &self.target.source_column {
+            change.row.columns.push((column.into(), ColumnValue::Text(label.into())));
+        }
+        change
+    }
+
+    /// Returns the plan for a change, which may have to be adapted first. There is none if its key no longer exists.
+    fn plan(&self, arrival: &Arrival<'_>, change: &mut RowChange<'_>) -> Result<Option<Arc<WritePlan>>, HandlerError> {
+        let attempt = self.plans.get(arrival.tx, &change.row);
+        match &attempt {
+            Ok(plan) if !change.is_deletion && !plan.can_write() => {}
+            Ok(plan) if routing::later_name(arrival, &plan.table.name)?.is_some() => {}
+            Err(HandlerError::Blocked(_)) => {}
+            Ok(_) | Err(_) => return attempt.map(Some),
+        }
+        let Some(table) = routing::find_table(arrival, &change.row.table)? else { return attempt.map(Some) };
+        (change.row.table, change.row.fallback) = (table.name.clone().into(), None);
+        if !columns::adapt(arrival, &table, change)? {
+            return Ok(None);
+        }
+        self.plans.get(arrival.tx, &change.row).map(Some)
+    }
+
+    /// Writes or deletes a row, or displaces it.
+    fn write(&self, arrival: &Arrival<'_>, plan: &Arc<WritePlan>, change: RowChange<'_>) -> Result<(), HandlerError> {
+        let (Arrival { tx, event, context, .. }, RowChange { is_deletion, image, mut row }) = (arrival, change);
+        let mut displaced = displaced::take(tx, context, &displaced::lane(plan, &row))?;
+        if is_deletion {
+            return plan.delete(tx, &row);
+        }
+        if image == Some(Image::Key) && !plan.has_only_key() {
+            return Err(HandlerError::Failed(format!(
+                "the event has only the key of a row of {}; capture the table with `--image after --refresh` and \
+                 backfill it",
+                row.table
+            )));
+        }
+        // Writing the same values again would still fire triggers, and so give the readers of this copy an event.
+        if (plan.table.has_external_capture || arrival.header(RESYNC).is_some()) && plan.holds(tx, &row)? {
+            return Ok(());
+        }
+        // Columns that the event lacks keep their values, as they do in an update.
+        displaced.retain(|(name, _)| row.position(name).is_none() && plan.table.position(name).is_some());
+        let is_extended = !displaced.is_empty();
+        row.columns.extend(displaced.into_iter().map(|(name, value)| (name.into(), value)));
+        let plan = if is_extended { &self.plans.get(tx, &row)? } else { plan };
+        let Written::Conflict(reason) = plan.write(tx, &row)? else { return Ok(()) };
+        let others = plan.other_columns(tx, &row)?;
+        plan.delete(tx, &row)?;
+        row.columns.extend(others.into_iter().map(|(name, value)| (name.into(), value)));
+        displaced::store(tx, (event, context), (plan, &row), &reason)
+    }
+}
+
+/// Remembers an event as the last of its row. Returns false if it is stale.
+fn admit(arrival: &Arrival<'_>, copy: &CopiedTable, key: &RowKey, is_captured: bool) -> Result<bool, HandlerError> {
+    // A dead letter explains a gap, and is reported by itself.
+    const IS_DEAD: &str = "SELECT 1 FROM inbox_events
+        WHERE state = 'dead' AND source = ?1 AND aggregate_type = ?2 AND aggregate_id = ?3";
+    let Arrival { tx, event, .. } = *arrival;
+    let precedes_resync = arrival.precedes_resync(copy);
+    let is_finished = copy.resync.as_ref().is_some_and(|resync| resync.phase == Phase::Finished);
+    if precedes_resync && is_finished || arrival.is_superseded(copy) {
+        return Ok(false);
+    }
+    let generation = copy.generation - i64::from(precedes_resync);
+    let (succession, previous) =
+        Stamp { version: event.aggregate_version, at: arrival.at, generation }.record(tx, copy.id, key)?;
+    // What happened to the row before the latest resync no longer matters.
+    let is_evidence = is_captured && previous == copy.generation && !copy.is_recent;
+    let is_dead = || tx.exists(IS_DEAD, (&event.source, &event.aggregate_type, &event.aggregate_id));
+    match (succession, arrival.header(RESYNC)) {
+        (Succession::Stale, Some(id)) if previous < copy.generation => resync::note_overtaken_row(arrival, copy, id)?,
+        (Succession::Restart, _) if is_evidence => arrival.diverge(copy, Divergence::RestartedVersions)?,
+        (Succession::Gap, _) if is_evidence && !copy.shares_versions && !is_dead()? => {
+            arrival.diverge(copy, Divergence::MissedEvents)?;
+        }
+        _ => {}
+    }
+    Ok(succession != Succession::Stale)
+}
+
+impl Handler for TableHandler {
+    /// An event without a `capture` member comes from older triggers or from the application, which cannot be told
+    /// apart. A catch-all handler takes it only if the receiver has its table, and the event has that table's key.
+    fn accepts(&self, conn: &Connection, event: &InboundEvent<'_>) -> bool {
+        let fits_a_table =
+            || match RowChange::read(event).and_then(|change| self.plans.get(conn, &self.direct(change, "").row)) {
+                // Applying the event reports the error.
+                Ok(_) | Err(HandlerError::Store(_)) => true,
+                Err(_) => false,
+            };
+        change::verb(event).is_some() && (!self.is_catch_all || change::has_metadata(event) || fits_a_table())
+    }
+
+    fn enforcement(&self) -> Enforcement {
+        Enforcement { foreign_keys: false, triggers: self.target.fires_triggers }
+    }
+
+    fn apply(
+        &self,
+        tx: &Transaction<'_>,
+        event: &InboundEvent<'_>,
+        context: &HandlerContext<'_>,
+    ) -> Result<Disposition, HandlerError> {
+        let arrival = Arrival::new(tx, (event, context), &self.target, event.aggregate_type.as_deref());
+        let change = RowChange::read(event)?;
+        let source_table = change.row.table.clone();
+        let mut change = self.direct(change, &arrival.label);
+        let Some(plan) = self.plan(&arrival, &mut change)? else { return Ok(Disposition::Stale) };
+        if change.image.is_none() {
+            plan.guess_types(&mut change.row);
+        }
+        if let Some((name, _)) = plan.key(&change.row).find(|(_, value)| **value == ColumnValue::Null) {
+            return Err(HandlerError::Failed(format!("the key column {name:?} is null")));
+        }
+        let (key, path) = (RowKey::new(tx, &plan, &change.row)?, Path::of(event, context, &source_table));
+        if path.includes(&plan.table) {
+            // An echo still uses up a version of its row.
+            let copy = arrival.session.find(tx, arrival.origin(&plan.table.name))?;
+            copy.map(|copy| admit(&arrival, &copy, &key, false)).transpose()?;
+            return Ok(Disposition::Skipped);
+        }
+        let copy = arrival.open(&plan.table.name)?;
+        if !admit(&arrival, &copy, &key, change.image.is_some())? {
+            return Ok(Disposition::Stale);
+        }
+        if arrival.header(AFTER_GAP).is_some() {
+            arrival.diverge(&copy, Divergence::SourceGap)?;
+        }
+        if change.is_complete() {
+            columns::observe(&arrival, &copy, &plan, &change.row)?;
+        }
+        path.relay(tx, arrival.session, &plan.table, || self.write(&arrival, &plan, change))?;
+        arrival.header(RESYNC).map_or(Ok(()), |id| resync::note_row(&arrival, &copy, id))?;
+        Ok(Disposition::Applied)
+    }
+}

@@ -1,0 +1,283 @@
+//! What `copy init` and `copy schema` record about a source for the table handler, and what `copy compare` reads.
+
+use rusqlite::{Connection, Transaction};
+
+use super::displaced;
+use super::divergence::Divergence;
+use super::state::{self, CopiedTable, OWN_CHANGES, Origin, READ, Shape, WRITE, to_json};
+use crate::capture::inline::triggers::literal;
+use crate::capture::resync::Start;
+use crate::event::Millis;
+use crate::inbox::handlers::HandlerError;
+use crate::schema::{self, ddl};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::statements::CachedStatements;
+
+/// Which of the source's tables a copy is given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// All that it has. Earlier events of any other are those of a table that is gone.
+    All,
+    /// All that can be copied now.
+    Available,
+    /// These. If the copy is new, it skips all others.
+    Selected,
+    /// These, beside whatever it has.
+    Additional,
+}
+
+/// A table of a source as it is now.
+#[derive(Clone, Debug)]
+pub(crate) struct Registration {
+    /// The table in the copy.
+    pub(crate) table: String,
+    /// The source column and its value.
+    pub(crate) label: Option<(String, String)>,
+    pub(crate) source: String,
+    pub(crate) aggregate_type: String,
+    pub(crate) names: Start,
+}
+
+/// Returns a script that records the tables of a source at the time `now`. SQLite 3.35 can run it, also repeatedly.
+///
+/// It alters no table. If a column may have been renamed, it keeps the known ones, so that the events still show that.
+pub(crate) fn script(tables: &[Registration], extent: Extent, now: Millis) -> String {
+    const IS_SELECTION: &str = "NOT EXISTS (SELECT 1 FROM outboxd_copy_tables)\n    \
+        OR EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE is_selected)";
+    const NEXT_SHAPE: &str = "CASE WHEN shape IS NULL THEN excluded.shape
+    WHEN EXISTS (SELECT value FROM json_each(shape, '$.columns')
+            EXCEPT SELECT value FROM json_each(excluded.shape, '$.columns'))
+        AND EXISTS (SELECT value FROM json_each(excluded.shape, '$.columns')
+            EXCEPT SELECT value FROM json_each(shape, '$.columns')) THEN shape
+    ELSE json_set(excluded.shape, '$.unaltered_since',
+        coalesce(json_extract(shape, '$.unaltered_since'), json_extract(shape, '$.at'))) END";
+    let listed_at = if extent == Extent::All { now } else { 0 };
+    let is_selected = if extent == Extent::Selected { IS_SELECTION } else { "0" };
+    let row = |table: &Registration| {
+        let Start { key, columns, .. } = table.names.clone();
+        let origin = table.origin().params().map(literal).join(", ");
+        let column = table.label.as_ref().map_or("NULL".into(), |(column, _)| literal(column));
+        format!(
+            "({origin}, {column},\n    {}, {listed_at}, {is_selected})",
+            literal(&to_json(&Shape::new(key, columns, now)))
+        )
+    };
+    let is_complete = matches!(extent, Extent::All | Extent::Available);
+    format!(
+        "{};\n{}INSERT INTO outboxd_copy_tables\n    \
+         (table_name, label, source, aggregate_type, source_column, shape, listed_at, is_selected) VALUES\n{}\n\
+         ON CONFLICT DO UPDATE SET listed_at = max(listed_at, excluded.listed_at), shape = {NEXT_SHAPE}\n    \
+         WHERE shape IS NULL OR json_extract(shape, '$.at') <= {now};\n",
+        ddl::COPY_TABLES[0].sql.replacen("CREATE TABLE", "CREATE TABLE IF NOT EXISTS", 1),
+        if is_complete { "UPDATE outboxd_copy_tables SET is_selected = 0 WHERE is_selected;\n" } else { "" },
+        Vec::from_iter(tables.iter().map(row)).join(",\n")
+    )
+}
+
+/// Like running the [`script`], but also records the current columns, and remembers those that the tables have lost.
+/// With `alters`, the tables are about to be brought in line.
+pub(crate) fn register(
+    tx: &Transaction<'_>,
+    tables: &[Registration],
+    extent: Extent,
+    alters: bool,
+    now: Millis,
+) -> Result<()> {
+    const ELSEWHERE: &str = "table_name <> ?1 AND label = ?2 AND source = ?3 AND aggregate_type = ?4";
+    state::create_tables(tx)?;
+    let mut new = Vec::new();
+    for table in tables {
+        let Some(copy) = CopiedTable::find(tx, table.origin())? else {
+            new.push(table.origin());
+            continue;
+        };
+        let Start { key, columns, .. } = table.names.clone();
+        if let Some(column) = columns.iter().find(|name| state::contains(&copy.former_columns, name)) {
+            copy.set_divergence(tx, &Divergence::ReturnedColumn { column: column.clone() })?;
+        }
+        let unaltered_since = copy.shape.as_ref().filter(|_| !alters).map(Shape::typed_at);
+        copy.set_shape(tx, &Shape { key, columns, at: now, unaltered_since }, &[])?;
+    }
+    tx.execute_batch(&script(tables, extent, now)).step(WRITE)?;
+    new.into_iter().try_for_each(|origin| state::inherit_loss(tx, origin))?;
+    // The events of a renamed table no longer go to the one that has taken its name.
+    for table in tables {
+        let Origin { table: name, label, source, aggregate_type } = table.origin();
+        for former in CopiedTable::select(tx, ELSEWHERE, [name, label, source, aggregate_type])? {
+            let Some(heir) = tables.iter().find(|other| other.table.eq_ignore_ascii_case(&former.table)) else {
+                continue;
+            };
+            former.delete(tx)?;
+            CopiedTable::find(tx, heir.origin())?
+                .map_or(Ok(()), |heir| heir.set_divergence(tx, &Divergence::Altered))?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes the copy skip the events of all tables that it does not have, if it has no others than these.
+pub(crate) fn select_only(tx: &Transaction<'_>, tables: &[String]) -> Result<()> {
+    const IS_PRESENT: &str = "table_name IN (SELECT name FROM sqlite_master WHERE type = 'table')";
+    if CopiedTable::select(tx, IS_PRESENT, [])?.iter().all(|copy| state::contains(tables, &copy.table)) {
+        CopiedTable::select(tx, &format!("NOT {IS_PRESENT}"), [])?.iter().try_for_each(|copy| copy.delete(tx))?;
+        tx.execute_batch("UPDATE outboxd_copy_tables SET is_selected = 1").step(WRITE)?;
+    }
+    Ok(())
+}
+
+/// Renames a table of the copy, and keeps what is known about it.
+pub(crate) fn rename(tx: &Transaction<'_>, from: &str, to: &str) -> Result<()> {
+    const SQL: &str = "UPDATE outboxd_copy_tables SET table_name = ?2 WHERE table_name = ?1";
+    // A displaced row names its table.
+    let displaced = displaced::remove_where(tx, from, |_| Ok(true)).map_err(HandlerError::into_store_error)?;
+    CopiedTable::select(tx, "table_name = ?1", [to])?.iter().try_for_each(|former| former.delete(tx))?;
+    tx.execute_batch(&format!("ALTER TABLE {} RENAME TO {}", quote(from), quote(to))).step(WRITE)?;
+    tx.execute_cached(SQL, [from, to]).step(WRITE)?;
+    if displaced > 0 { record_change(tx, to, &Divergence::Altered, true) } else { Ok(()) }
+}
+
+impl Registration {
+    fn origin(&self) -> Origin<'_> {
+        let label = self.label.as_ref().map_or("", |(_, value)| value);
+        Origin { table: &self.table, label, source: &self.source, aggregate_type: &self.aggregate_type }
+    }
+
+    /// Returns whether the copy has applied events of this table, under whatever name, or of another under its name.
+    pub(crate) fn has_history(&self, conn: &Connection) -> Result<bool> {
+        const CONDITION: &str = "has_events AND (table_name = ?1 OR source = ?2 AND aggregate_type = ?3)";
+        Ok(!CopiedTable::select(conn, CONDITION, [&self.table, &self.source, &self.aggregate_type])?.is_empty())
+    }
+
+    /// Makes this the only source of its rows, and returns the ids of those that are forgotten.
+    fn take_over(&self, tx: &Transaction<'_>, now: Millis) -> Result<Vec<String>> {
+        const FROM_THE_FUTURE: &str = "DELETE FROM outboxd_copy_rows WHERE copy = ?1 AND at > ?2";
+        let Some(copy) = CopiedTable::find(tx, self.origin())? else { return Ok(Vec::new()) };
+        let rivals = copy.rivals(tx)?;
+        rivals.iter().try_for_each(|rival| rival.delete(tx))?;
+        // The source's clock was set back, and no event could follow these.
+        let has_forgotten = tx.execute_cached(FROM_THE_FUTURE, (copy.id, now)).step(WRITE)? > 0;
+        if has_forgotten || !rivals.is_empty() || copy.divergence.as_ref().is_some_and(Divergence::needs_alter) {
+            copy.abandon_resync(tx)?;
+            copy.set_divergence(tx, &Divergence::Altered)?;
+        }
+        let others =
+            rivals.into_iter().filter(|rival| rival.aggregate_type != OWN_CHANGES && rival.source != copy.source);
+        Ok(others.map(|rival| rival.source).collect())
+    }
+
+    /// Returns whether the copy reports that this table may differ.
+    pub(crate) fn has_diverged(&self, conn: &Connection) -> Result<bool> {
+        Ok(CopiedTable::find(conn, self.origin())?.is_some_and(|copy| copy.divergence.is_some()))
+    }
+}
+
+/// Makes a source the only one of the rows in these tables, and forgets the tables that it no longer has. Returns a
+/// description of each change.
+pub(crate) fn take_over(
+    tx: &Transaction<'_>,
+    tables: &[Registration],
+    extent: Extent,
+    now: Millis,
+) -> Result<Vec<String>> {
+    let mut notes = Vec::new();
+    for table in tables {
+        let forgotten = table.take_over(tx, now)?;
+        notes.extend(
+            forgotten
+                .iter()
+                .map(|source| format!("{}: the rows of the source {source} count as this one's", table.table)),
+        );
+    }
+    let Some(first) = tables.first().filter(|_| extent == Extent::All) else { return Ok(notes) };
+    for copy in CopiedTable::select(tx, "source = ?1 AND aggregate_type <> ?2", [&first.source, OWN_CHANGES])? {
+        if tables.iter().all(|table| table.aggregate_type != copy.aggregate_type) {
+            copy.delete(tx)?;
+            notes.push(format!("{}: no longer captured at the source; the table is kept", copy.table));
+        }
+    }
+    Ok(notes)
+}
+
+/// Records that a change of a table has left out rows or values of all its sources. Unless it `keeps_key`, what is
+/// remembered about its rows no longer applies.
+pub(crate) fn record_change(tx: &Transaction<'_>, table: &str, divergence: &Divergence, keeps_key: bool) -> Result<()> {
+    for copy in CopiedTable::select(tx, "table_name = ?1 AND aggregate_type <> ?2", [table, OWN_CHANGES])? {
+        if keeps_key { copy.abandon_resync(tx) } else { copy.forget_rows(tx) }?;
+        copy.set_divergence(tx, divergence)?;
+    }
+    // A displaced row has the former columns, and the resync brings it again.
+    displaced::remove_where(tx, table, |_| Ok(true)).map(drop).map_err(HandlerError::into_store_error)
+}
+
+/// What the sources of a table are known to have published.
+#[derive(Debug, Default)]
+pub(crate) struct KnownColumns {
+    /// Those that a source has had and lost, and those that one with events still has.
+    former: Vec<String>,
+    current: Vec<String>,
+    /// The columns before the sources were last registered. `None` for a table that was made by hand or by an earlier
+    /// release, until its next event.
+    previous: Option<Vec<String>>,
+}
+
+impl KnownColumns {
+    pub(crate) fn read(conn: &Connection, table: &str) -> Result<Self> {
+        const FORMER: &str =
+            "SELECT DISTINCT value FROM outboxd_copy_tables, json_each(former_columns) WHERE table_name = ?1";
+        const CURRENT: &str = "SELECT DISTINCT value FROM outboxd_copy_tables, json_each(shape, '$.columns')
+            WHERE table_name = ?1 AND has_events";
+        const PREVIOUS: &str =
+            "SELECT DISTINCT value FROM outboxd_copy_tables, json_each(shape, '$.columns') WHERE table_name = ?1";
+        const ANY: &str = "SELECT 1 FROM outboxd_copy_tables WHERE table_name = ?1 AND shape IS NOT NULL";
+        let names = |sql| conn.fetch_all(sql, [table], |row| row.get(0));
+        if_present(conn, || {
+            let previous = conn.exists(ANY, [table])?.then(|| names(PREVIOUS)).transpose()?;
+            Ok(Self { former: names(FORMER)?, current: names(CURRENT)?, previous })
+        })
+    }
+
+    /// Reads the columns again, after the sources have been registered.
+    pub(crate) fn refreshed(self, conn: &Connection, table: &str) -> Result<Self> {
+        Ok(Self { previous: self.previous, ..Self::read(conn, table)? })
+    }
+
+    /// Returns whether the table had been registered, or had had an event.
+    pub(crate) fn was_copied(&self) -> bool {
+        self.previous.is_some()
+    }
+
+    /// Returns whether the column was known before the sources were last registered.
+    pub(crate) fn was_published(&self, column: &str) -> bool {
+        self.previous.as_ref().is_some_and(|previous| state::contains(previous, column))
+    }
+
+    pub(crate) fn is_former(&self, column: &str) -> bool {
+        state::contains(&self.former, column) && !state::contains(&self.current, column)
+    }
+
+    /// Returns whether a column that only the copy has may have been a source's until now.
+    pub(crate) fn may_have_vanished(&self, column: &str) -> bool {
+        self.previous.as_ref().is_none_or(|previous| state::contains(previous, column))
+    }
+}
+
+/// Returns whether the copy was made for some tables only.
+pub(crate) fn is_selection(conn: &Connection) -> Result<bool> {
+    if_present(conn, || conn.exists("SELECT 1 FROM outboxd_copy_tables WHERE is_selected", []))
+}
+
+/// Returns whether all tables of a source have been registered at some time, which no earlier release has done.
+pub(crate) fn was_listed(conn: &Connection) -> Result<bool> {
+    if_present(conn, || conn.exists("SELECT 1 FROM outboxd_copy_tables WHERE listed_at > 0", []))
+}
+
+/// Returns the sources whose events have had this value in the source column.
+pub(crate) fn sources_of(conn: &Connection, table: &str, label: &str) -> Result<Vec<String>> {
+    const SQL: &str = "SELECT source FROM outboxd_copy_tables WHERE table_name = ?1 AND label = ?2";
+    if_present(conn, || conn.fetch_all(SQL, [table, label], |row| row.get(0)))
+}
+
+fn if_present<T: Default>(conn: &Connection, read: impl FnOnce() -> rusqlite::Result<T>) -> Result<T> {
+    if schema::stored_sql(conn, ddl::COPY_TABLES[0].name)?.is_some() { read().step(READ) } else { Ok(T::default()) }
+}

@@ -1,0 +1,134 @@
+//! Keeps a change from circulating between copies that capture what they apply.
+//!
+//! The event that such a capture writes lists, in [`VIA`], a hash for each table that the change has been in. A table
+//! that finds itself there does not apply the change again. Comparing values would not do: the echoes of two quick
+//! updates would overwrite each other for ever.
+
+use rusqlite::Transaction;
+use rusqlite::config::DbConfig;
+use twox_hash::XxHash64;
+
+use super::arrival::header;
+use super::change;
+use super::session::{CopySession, Effect};
+use super::state::{OWN_CHANGES, Origin};
+use super::target::TargetTable;
+use crate::capture::external::log;
+use crate::event::Seq;
+use crate::event::headers::VIA;
+use crate::inbound::identity::InboundEvent;
+use crate::inbox::handlers::{HandlerContext, HandlerError};
+use crate::inbox::types::TableTarget;
+use crate::jetstream::inbound::InboundMessage;
+use crate::limits;
+use crate::outbox::generation::highest_seq;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+/// The events after one `seq` and up to another, which an inline capture has written, and the headers that they need.
+#[derive(Debug)]
+pub(super) struct RelayedEvents {
+    after: Seq,
+    last: Seq,
+    headers: String,
+}
+
+/// The way of a change up to this copy.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Path<'a> {
+    /// The value of [`VIA`] in its event.
+    pub(super) via: Option<&'a str>,
+    /// The source and the table of its event.
+    pub(super) from: (&'a str, &'a str),
+    pub(super) own_source: &'a str,
+}
+
+fn token(source: &str, table: &str) -> String {
+    format!("{:016x}", XxHash64::oneshot(0, format!("{source}\n{}", table.to_ascii_lowercase()).as_bytes()))
+}
+
+impl<'a> Path<'a> {
+    pub(super) fn of(event: &'a InboundEvent<'_>, context: &'a HandlerContext<'_>, table: &'a str) -> Self {
+        Self {
+            via: header(context.message, VIA),
+            from: (&event.source, table),
+            own_source: &context.settings.own_source,
+        }
+    }
+
+    /// Returns whether the change has already been in this table.
+    pub(super) fn includes(self, table: &TargetTable) -> bool {
+        let Some(via) = self.via else { return false };
+        let own = token(self.own_source, &table.name);
+        via.split(',').enumerate().any(|(hop, token)| token == own || hop >= limits::COPY_HOPS)
+    }
+
+    fn headers(self, table: &TargetTable) -> String {
+        let from = token(self.from.0, self.from.1);
+        let earlier = self.via.iter().flat_map(|via| via.split(',')).take(limits::COPY_HOPS);
+        let earlier =
+            earlier.filter(|hop| *hop != from && hop.len() == from.len() && hop.bytes().all(|b| b.is_ascii_hexdigit()));
+        let own = token(self.own_source, &table.name);
+        serde_json::json!({ VIA: Vec::from_iter(earlier.chain([&*from, &*own])).join(",") }).to_string()
+    }
+
+    /// Runs `write`, and marks the events that the captures of `table` make of its changes.
+    pub(super) fn relay<T>(
+        self,
+        tx: &Transaction<'_>,
+        session: &CopySession,
+        table: &TargetTable,
+        write: impl FnOnce() -> std::result::Result<T, HandlerError>,
+    ) -> std::result::Result<T, HandlerError> {
+        let outbox_end = table.has_inbound_capture.then(|| highest_seq(tx)).transpose()?;
+        let log_end = table.has_external_capture.then(|| log::end(tx)).transpose()?;
+        let result = write()?;
+        if let Some(after) = outbox_end {
+            session.push(Effect::Relayed(RelayedEvents {
+                after,
+                last: highest_seq(tx)?,
+                headers: self.headers(table),
+            }));
+        }
+        log_end.map_or(Ok(()), |after| log::set_headers(tx, after, &self.headers(table)))?;
+        Ok(result)
+    }
+}
+
+/// Gives relayed events their headers. A trigger protects pending events because the relay may have read them, but
+/// these are not committed yet.
+pub(super) fn set_headers(tx: &Transaction<'_>, relayed: &[RelayedEvents]) -> Result<()> {
+    const SQL: &str =
+        "UPDATE outbox_events SET headers_json = ?3 WHERE seq > ?1 AND seq <= ?2 AND headers_json IS NULL";
+    const STEP: &str = "mark the events of copied changes";
+    const TRIGGERS: DbConfig = DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER;
+    if relayed.is_empty() {
+        return Ok(());
+    }
+    let were_enabled = tx.db_config(TRIGGERS).step(STEP)?;
+    tx.set_db_config(TRIGGERS, false).step(STEP)?;
+    let update =
+        |events: &RelayedEvents| tx.execute_cached(SQL, (events.after, events.last, &events.headers)).map(drop);
+    let updated = relayed.iter().try_for_each(update);
+    tx.set_db_config(TRIGGERS, were_enabled).and(updated).step(STEP)
+}
+
+/// Notes an event of this database. If the application has changed a copied table, that table has two sources.
+pub(crate) fn note_own_event(
+    tx: &Transaction<'_>,
+    session: &CopySession,
+    (event, message): (&InboundEvent<'_>, &InboundMessage),
+    target: &TableTarget,
+) -> Result<()> {
+    let is_own_change = change::verb(event).is_some_and(|verb| verb != "snapshot") && header(message, VIA).is_none();
+    let table = change::captured_table(event).filter(|_| is_own_change && target.source_column.is_none());
+    let is_target = |table: &str| target.table.as_ref().is_none_or(|configured| configured.eq_ignore_ascii_case(table));
+    if let Some(table) = table.filter(|table| is_target(table)) {
+        session.open(
+            tx,
+            Origin { table: &table, label: "", source: &event.source, aggregate_type: OWN_CHANGES },
+            None,
+        )?;
+    }
+    Ok(())
+}

@@ -1,0 +1,116 @@
+//! Reads the keys of the rows that one source has in a copied table, a page at a time.
+
+use rusqlite::{Connection, Transaction, params_from_iter};
+
+use super::change::Row;
+use super::displaced;
+use super::plan::WritePlan;
+use super::target::TargetTable;
+use super::value::ColumnValue;
+use super::versions::RowKey;
+use crate::capture::inline::backfill::CursorValue;
+use crate::inbox::handlers::HandlerError;
+use crate::sqlite::sql_text::quote;
+
+const PAGE_ROWS: usize = 512;
+
+pub(super) struct KeyScan {
+    pub(super) plan: WritePlan,
+    /// The columns of a row: the key, and the source column if there is one.
+    names: Vec<String>,
+    /// The source column and its value.
+    label: Option<(String, String)>,
+}
+
+impl KeyScan {
+    /// Without a `key`, the primary key identifies the rows.
+    pub(super) fn new(
+        conn: &Connection,
+        table: &str,
+        key: &[String],
+        label: Option<(&str, &str)>,
+    ) -> Result<Self, HandlerError> {
+        let source_column = label.map(|(column, _)| column);
+        let mut names = key.to_vec();
+        if let Some(found) = TargetTable::read(conn, table)?.filter(|_| key.is_empty()) {
+            let primary = found.columns.into_iter().filter(|column| column.is_primary).map(|column| column.name);
+            names.extend(primary.filter(|name| source_column.is_none_or(|column| !column.eq_ignore_ascii_case(name))));
+        }
+        names.extend(source_column.map(String::from));
+        let columns = names.iter().map(|name| (name.into(), ColumnValue::Null)).collect();
+        let template = Row { table: table.into(), fallback: None, key: key.to_vec(), columns };
+        let plan = WritePlan::new(conn, &template, source_column)?;
+        Ok(Self { plan, names, label: label.map(|(column, value)| (column.into(), value.into())) })
+    }
+
+    /// Returns FROM and WHERE for the rows of the source. The label is the parameter `?1`.
+    fn source(&self) -> String {
+        let label = self.plan.source_condition().unwrap_or_else(|| "?1 IS NULL".into());
+        format!("FROM main.{} WHERE {label}", quote(&self.plan.table.name))
+    }
+
+    fn label(&self) -> Option<&str> {
+        self.label.as_ref().map(|(_, value)| value.as_str())
+    }
+
+    fn has_null_key(&self) -> String {
+        Vec::from_iter(self.names.iter().map(|name| format!("{} IS NULL", quote(name)))).join(" OR ")
+    }
+
+    /// Deletes the rows with NULL in their key, which no event can have written and no page has.
+    pub(super) fn delete_without_key(&self, tx: &Transaction<'_>) -> Result<u64, HandlerError> {
+        Ok(tx.execute(&format!("DELETE {} AND ({})", self.source(), self.has_null_key()), [self.label()])? as u64)
+    }
+
+    /// Returns the rows after `cursor` with their keys, and advances it. There are none at the end of the table.
+    pub(super) fn page(
+        &self,
+        conn: &Connection,
+        cursor: &mut Vec<CursorValue>,
+    ) -> Result<Vec<(Row<'_>, RowKey)>, HandlerError> {
+        let (order, collations): (Vec<String>, Vec<String>) = self.plan.index_order().into_iter().unzip();
+        // SQLite does not search an index for a row value whose columns have a COLLATE.
+        let after = Vec::from_iter(collations.iter().zip(2..).map(|(collate, number)| format!("?{number}{collate}")));
+        let later =
+            if cursor.is_empty() { "1".into() } else { format!("({}) > ({})", order.join(", "), after.join(", ")) };
+        let sql = format!(
+            "SELECT {}, {} {} AND NOT ({}) AND {later} ORDER BY {} LIMIT {PAGE_ROWS}",
+            Vec::from_iter(self.names.iter().map(|name| quote(name))).join(", "),
+            order.join(", "),
+            self.source(),
+            self.has_null_key(),
+            Vec::from_iter(order.iter().zip(&collations).map(|(column, collate)| format!("{column}{collate}")))
+                .join(", ")
+        );
+        let label = self.label().map(|label| CursorValue::Text(label.into()));
+        let values = Vec::from_iter([label].into_iter().chain(cursor.iter().cloned().map(Some)));
+        let mut statement = conn.prepare_cached(&sql)?;
+        let (mut found, mut page) = (statement.query(params_from_iter(values))?, Vec::new());
+        while let Some(stored) = found.next()? {
+            let columns =
+                self.names.iter().enumerate().map(|(at, name)| (name.into(), stored.get_ref_unwrap(at).into()));
+            let row = Row { table: "".into(), fallback: None, key: Vec::new(), columns: columns.collect() };
+            *cursor = (0..order.len()).map(|at| stored.get(self.names.len() + at)).collect::<rusqlite::Result<_>>()?;
+            let key = RowKey::new(conn, &self.plan, &row)?;
+            page.push((row, key));
+        }
+        Ok(page)
+    }
+
+    /// Removes the displaced rows of the source that `is_unwanted` selects, and counts them.
+    pub(super) fn remove_displaced(
+        &self,
+        tx: &Transaction<'_>,
+        is_unwanted: impl Fn(&RowKey) -> Result<bool, HandlerError>,
+    ) -> Result<u64, HandlerError> {
+        displaced::remove_where(tx, &self.plan.table.name, |stored| {
+            let value = |name: &String| Some(stored.columns[stored.position(name)?].clone());
+            // One that was displaced under another key is left to the operator.
+            let Some(columns) = self.names.iter().map(value).collect::<Option<Vec<_>>>() else { return Ok(false) };
+            let is_own =
+                self.label().is_none_or(|label| columns[columns.len() - 1].1 == ColumnValue::Text(label.into()));
+            let row = Row { table: "".into(), fallback: None, key: Vec::new(), columns };
+            Ok(is_own && is_unwanted(&RowKey::new(tx, &self.plan, &row)?)?)
+        })
+    }
+}

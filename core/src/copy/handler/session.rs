@@ -1,0 +1,208 @@
+//! What the table handlers read once, and leave to be done, in one transaction.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use foldhash::{HashMap, HashSet};
+use rusqlite::{Connection, Transaction};
+
+use super::divergence::{CopyNotice, Divergence};
+use super::relay::{self, RelayedEvents};
+use super::resync;
+use super::routing::AbsentTable;
+use super::state::{self, CopiedTable, Origin, WRITE};
+use super::status::SourceConflict;
+use super::target::TargetTable;
+use crate::event::Millis;
+use crate::inbound::identity::InboundEvent;
+use crate::inbox::handlers::HandlerError;
+use crate::inbox::types::TableTarget;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+/// Every change to the state is written at once, and empties the cache.
+#[derive(Debug, Default)]
+pub(crate) struct CopySession(RefCell<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    cache: Cache,
+    /// Counts the times that the cache was emptied.
+    changes: u64,
+    effects: Vec<Effect>,
+}
+
+#[derive(Debug, Default)]
+struct Cache {
+    copies: HashMap<String, Option<Rc<CopiedTable>>>,
+    tables: HashMap<String, Option<Rc<TargetTable>>>,
+    absent: HashMap<String, Rc<AbsentTable>>,
+    /// The sources and aggregate types that are known to have other events.
+    shared: HashSet<String>,
+    /// The tables whose recency is up to date.
+    touched: HashSet<i64>,
+    /// Every table is known to have missed events.
+    has_loss: bool,
+}
+
+/// Something that takes effect only if the handler that causes it succeeds.
+#[derive(Debug)]
+pub(super) enum Effect {
+    Notice(CopyNotice),
+    /// This many more rows of a resync have been applied.
+    Arrived {
+        copy: i64,
+        generation: i64,
+        rows: i64,
+    },
+    Relayed(RelayedEvents),
+}
+
+/// A point to which a session can return after a rollback.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Mark {
+    changes: u64,
+    effects: usize,
+}
+
+impl CopySession {
+    pub(crate) fn mark(&self) -> Mark {
+        let state = self.0.borrow();
+        Mark { changes: state.changes, effects: state.effects.len() }
+    }
+
+    pub(crate) fn roll_back(&self, mark: Mark) {
+        self.0.borrow_mut().effects.truncate(mark.effects);
+        if self.mark().changes != mark.changes {
+            self.invalidate();
+        }
+    }
+
+    /// Call after a change to the state or the schema.
+    pub(crate) fn invalidate(&self) {
+        let mut state = self.0.borrow_mut();
+        state.cache = Cache::default();
+        state.changes += 1;
+    }
+
+    pub(super) fn push(&self, effect: Effect) {
+        self.0.borrow_mut().effects.push(effect);
+    }
+
+    /// Performs what the handlers have left, and returns their notices. `inbox` sweeps the resyncs that are complete.
+    pub(crate) fn finish(&self, tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<Vec<CopyNotice>> {
+        let (mut notices, mut relayed, mut arrivals) = (Vec::new(), Vec::new(), HashMap::<_, i64>::default());
+        for effect in std::mem::take(&mut self.0.borrow_mut().effects) {
+            match effect {
+                Effect::Notice(notice) => notices.push(notice),
+                Effect::Relayed(events) => relayed.push(events),
+                Effect::Arrived { copy, generation, rows } => *arrivals.entry((copy, generation)).or_default() += rows,
+            }
+        }
+        relay::set_headers(tx, &relayed)?;
+        for (copy, rows) in arrivals {
+            resync::count_arrivals(tx, inbox, copy, rows, now)?;
+        }
+        self.invalidate();
+        Ok(notices)
+    }
+
+    fn cached<T: Clone, E>(
+        &self,
+        part: fn(&mut Cache) -> &mut HashMap<String, T>,
+        key: String,
+        read: impl FnOnce() -> std::result::Result<T, E>,
+    ) -> std::result::Result<T, E> {
+        if let Some(found) = part(&mut self.0.borrow_mut().cache).get(&key) {
+            return Ok(found.clone());
+        }
+        let found = read()?;
+        part(&mut self.0.borrow_mut().cache).insert(key, found.clone());
+        Ok(found)
+    }
+
+    pub(super) fn table(
+        &self,
+        conn: &Connection,
+        name: &str,
+    ) -> std::result::Result<Option<Rc<TargetTable>>, HandlerError> {
+        self.cached(|cache| &mut cache.tables, name.into(), || Ok(TargetTable::read(conn, name)?.map(Rc::new)))
+    }
+
+    pub(super) fn absent_table(&self, conn: &Connection, origin: Origin<'_>) -> Result<Rc<AbsentTable>> {
+        self.cached(
+            |cache| &mut cache.absent,
+            origin.params().join("\0"),
+            || AbsentTable::read(conn, origin).map(Rc::new),
+        )
+    }
+
+    pub(super) fn find(&self, conn: &Connection, origin: Origin<'_>) -> Result<Option<Rc<CopiedTable>>> {
+        let read = || Ok(CopiedTable::find(conn, origin)?.map(Rc::new));
+        self.cached(|cache| &mut cache.copies, origin.params().join("\0"), read)
+    }
+
+    /// Returns the state for an event that is applied. The first one of an origin may reveal a conflict.
+    pub(super) fn open(
+        &self,
+        tx: &Transaction<'_>,
+        origin: Origin<'_>,
+        target: Option<&TableTarget>,
+    ) -> Result<Rc<CopiedTable>> {
+        if let Some(copy) = self.find(tx, origin)?.filter(|copy| copy.has_events) {
+            if !copy.label.is_empty() && self.0.borrow_mut().cache.touched.insert(copy.id) {
+                copy.touch(tx)?;
+            }
+            return Ok(copy);
+        }
+        let column = target.and_then(|target| target.source_column.as_deref());
+        let copy = CopiedTable::activate(tx, origin, column)?;
+        self.invalidate();
+        if !copy.label.is_empty() {
+            copy.touch(tx)?;
+        }
+        if target.is_some_and(|target| target.table.is_none()) && copy.is_replaced(&copy.rivals(tx)?) {
+            self.diverge(tx, &copy, Divergence::ReplacedTable)?;
+        }
+        SourceConflict::of(tx, &copy)?
+            .into_iter()
+            .for_each(|found| self.push(Effect::Notice(CopyNotice::Conflict(found))));
+        Ok(Rc::new(copy))
+    }
+
+    /// Records a divergence. The first since the latest resync stays, unless only this one needs the table altered.
+    pub(super) fn diverge(&self, tx: &Transaction<'_>, copy: &CopiedTable, divergence: Divergence) -> Result<()> {
+        let known = copy.divergence.as_ref().filter(|_| copy.is_recent);
+        if known.is_some_and(|known| known.needs_alter() || !divergence.needs_alter()) {
+            return Ok(());
+        }
+        copy.set_divergence(tx, &divergence)?;
+        self.invalidate();
+        let (table, source) = (copy.table.clone(), copy.source_name().to_owned());
+        self.push(Effect::Notice(CopyNotice::Diverged { table, source, divergence }));
+        Ok(())
+    }
+
+    /// Notes that the stream has dropped messages, which a batch may show between any two of its own.
+    pub(crate) fn note_loss(&self, tx: &Transaction<'_>) -> Result<()> {
+        if !self.0.borrow().cache.has_loss {
+            state::record_loss(tx)?;
+            self.invalidate();
+            self.0.borrow_mut().cache.has_loss = true;
+        }
+        Ok(())
+    }
+
+    /// Notes an event that no table handler applies. It may have used up a version of a copied row.
+    pub(crate) fn note_other_event(&self, tx: &Transaction<'_>, event: &InboundEvent<'_>) -> Result<()> {
+        const SQL: &str = "UPDATE outboxd_copy_tables SET shares_versions = 1
+            WHERE source = ?1 AND aggregate_type = ?2 AND NOT shares_versions";
+        let Some(aggregate_type) = event.aggregate_type.as_deref() else { return Ok(()) };
+        let names = [&*event.source, aggregate_type];
+        let is_new = self.0.borrow_mut().cache.shared.insert(names.join("\0"));
+        if is_new && tx.execute_cached(SQL, names).step(WRITE)? > 0 {
+            self.invalidate();
+        }
+        Ok(())
+    }
+}

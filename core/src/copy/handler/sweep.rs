@@ -1,0 +1,210 @@
+//! Ends a [resync](super::resync) by removing the rows that have had no event since it began.
+//!
+//! A sweep takes many short transactions, between which events are applied as usual. Its cursor is a row of
+//! `outboxd_meta`, so it continues after a crash.
+
+use std::time::Instant;
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+
+use super::displaced;
+use super::divergence::{CopyNotice, Divergence};
+use super::relay::Path;
+use super::scan::KeyScan;
+use super::session::{CopySession, Effect};
+use super::state::{CopiedTable, OWN_CHANGES, Phase, READ, Resync, WRITE, parse};
+use super::versions::RowKey;
+use crate::capture::inline::backfill::CursorValue;
+use crate::capture::resync::End;
+use crate::event::Millis;
+use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
+use crate::inbox::handlers::HandlerError;
+use crate::inbox::types::{InboxSettings, TableTarget};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::writes::pacer::TIME_BUDGET;
+use crate::{schema, text};
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Progress {
+    inbox: String,
+    copy: i64,
+    cursor: Vec<CursorValue>,
+    removed: u64,
+}
+
+impl Progress {
+    fn key(&self) -> String {
+        format!("copy sweep {}", self.copy)
+    }
+
+    fn next(conn: &Connection, inbox: &str) -> Result<Option<Self>> {
+        const SQL: &str = "SELECT value FROM outboxd_meta WHERE key GLOB 'copy sweep *' AND value ->> 'inbox' = ?1";
+        conn.fetch_optional(SQL, [inbox], |row| Ok(parse(row, 0))).map(Option::flatten).step(READ)
+    }
+}
+
+pub(super) fn schedule(tx: &Transaction<'_>, inbox: &str, copy: &CopiedTable) -> Result<()> {
+    let progress = Progress { inbox: inbox.into(), copy: copy.id, ..Progress::default() };
+    schema::meta_set_json(tx, &progress.key(), Some(&progress))
+}
+
+/// Returns whether an inbox has a table to sweep.
+pub(crate) fn is_due(conn: &Connection, inbox: &str) -> Result<bool> {
+    Ok(Progress::next(conn, inbox)?.is_some())
+}
+
+/// How a sweep has ended.
+enum Outcome {
+    Swept,
+    /// The table has several sources.
+    Shared,
+    Abandoned(Divergence),
+}
+
+/// The sweeps of one inbox during one transaction.
+pub(crate) struct Sweeper<'a> {
+    pub(crate) tx: &'a Transaction<'a>,
+    pub(crate) settings: &'a InboxSettings,
+    pub(crate) session: &'a CopySession,
+    pub(crate) enforcement: &'a EnforcementGuard<'a>,
+    pub(crate) now: Millis,
+}
+
+impl Sweeper<'_> {
+    /// Sweeps for a while. `handler_of` returns the table handler for an event type. With the `failure` of the previous
+    /// transaction, the sweep that may have caused it is given up.
+    pub(crate) fn run<'h>(
+        &self,
+        handler_of: impl Fn(&str) -> Option<&'h TableTarget>,
+        failure: Option<&str>,
+    ) -> Result<()> {
+        let (tx, deadline) = (self.tx, Instant::now() + TIME_BUDGET);
+        while let Some(mut progress) = Progress::next(tx, self.settings.stored_name())? {
+            let copy = CopiedTable::get(tx, progress.copy)?;
+            let resync =
+                copy.as_ref().and_then(|copy| copy.resync.clone()).filter(|resync| resync.phase == Phase::Sweeping);
+            // Otherwise another resync has begun, or the source was removed.
+            if let Some((copy, resync @ Resync { end: Some(end), .. })) = copy.as_ref().zip(resync.as_ref()) {
+                let target = handler_of(&format!("{}.snapshot", copy.aggregate_type));
+                let outcome =
+                    match (failure, target.filter(|target| target.source_column.is_some() != copy.label.is_empty())) {
+                        (Some(reason), _) => Some(failed(reason)),
+                        (None, None) => Some(failed("the table's handler has changed")),
+                        (None, Some(target)) => self.attempt(copy, (resync, end), target, &mut progress, deadline)?,
+                    };
+                let Some(outcome) = outcome else {
+                    copy.set_resync(tx, resync, self.now)?;
+                    return schema::meta_set_json(tx, &progress.key(), Some(&progress));
+                };
+                self.end(copy, (resync, end), outcome, progress.removed)?;
+            }
+            schema::meta_set_json(tx, &progress.key(), None::<&Progress>)?;
+            if failure.is_some() || Instant::now() >= deadline {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sweeps in a savepoint, because a trigger of the application can refuse a deletion.
+    fn attempt(
+        &self,
+        copy: &CopiedTable,
+        resync: (&Resync, &End),
+        target: &TableTarget,
+        progress: &mut Progress,
+        deadline: Instant,
+    ) -> Result<Option<Outcome>> {
+        self.enforcement.set(Enforcement { foreign_keys: false, triggers: target.fires_triggers })?;
+        self.tx.execute_batch("SAVEPOINT outboxd_sweep").step(WRITE)?;
+        let mark = self.session.mark();
+        let outcome = match self.sweep(copy, resync, target, progress, deadline) {
+            Ok(outcome) => outcome,
+            Err(HandlerError::Store(error)) => return Err(error),
+            Err(error) if self.tx.is_autocommit() => return Err(StoreError::Refused(error.into_reason())),
+            Err(error) => {
+                self.tx.execute_batch("ROLLBACK TO outboxd_sweep").step(WRITE)?;
+                self.session.roll_back(mark);
+                Some(failed(&error.into_reason()))
+            }
+        };
+        self.tx.execute_batch("RELEASE outboxd_sweep").step(WRITE)?;
+        Ok(outcome)
+    }
+
+    /// Returns `None` if the time is up before the end of the table.
+    fn sweep(
+        &self,
+        copy: &CopiedTable,
+        (resync, end): (&Resync, &End),
+        target: &TableTarget,
+        progress: &mut Progress,
+        deadline: Instant,
+    ) -> std::result::Result<Option<Outcome>, HandlerError> {
+        // A change after the scan began follows the first marker in the stream, unless that was published again.
+        const IS_OVERTAKEN: &str = "SELECT 1 FROM outboxd_copy_rows WHERE copy = ?1 AND generation < ?2 AND at > ?3";
+        let (tx, is_first) = (self.tx, progress.cursor.is_empty());
+        let rivals = copy.rivals(tx)?;
+        if target.table.is_none() && copy.is_replaced(&rivals) {
+            return Ok(Some(Outcome::Abandoned(Divergence::ReplacedTable)));
+        }
+        if !rivals.is_empty() {
+            // Other sources are reported as a conflict, but two nodes that copy each other are not.
+            let is_reported = rivals.iter().any(|rival| rival.aggregate_type != OWN_CHANGES);
+            let is_in_doubt = !is_reported && copy.divergence.as_ref().is_some_and(Divergence::may_lack_deletions);
+            return Ok(Some(if is_in_doubt { Outcome::Abandoned(Divergence::Unswept) } else { Outcome::Shared }));
+        }
+        if is_first && tx.exists(IS_OVERTAKEN, (copy.id, copy.generation, end.scanned_at))? {
+            return Ok(Some(Outcome::Abandoned(Divergence::ResyncOvertaken)));
+        }
+        let label = target.source_column.as_deref().map(|column| (column, copy.label.as_str()));
+        let scan = KeyScan::new(tx, &copy.table, &resync.key, label)?;
+        let is_extra = |key: &RowKey| Ok::<_, HandlerError>(key.generation(tx, copy.id)? != Some(copy.generation));
+        let path = Path { via: None, from: (&copy.source, &end.table), own_source: &self.settings.own_source };
+        path.relay(tx, self.session, &scan.plan.table, || {
+            // A displaced row could otherwise return behind the cursor.
+            if is_first {
+                progress.removed += scan.remove_displaced(tx, is_extra)? + scan.delete_without_key(tx)?;
+            }
+            loop {
+                let page = scan.page(tx, &mut progress.cursor)?;
+                if page.is_empty() {
+                    return Ok(Some(Outcome::Swept));
+                }
+                for (row, key) in &page {
+                    if is_extra(key)? {
+                        scan.plan.delete(tx, row)?;
+                        progress.removed += 1;
+                    }
+                }
+                if Instant::now() >= deadline {
+                    return Ok(None);
+                }
+            }
+        })
+    }
+
+    fn end(&self, copy: &CopiedTable, (resync, end): (&Resync, &End), outcome: Outcome, removed: u64) -> Result<()> {
+        let is_swept = match outcome {
+            Outcome::Swept => true,
+            Outcome::Shared => false,
+            Outcome::Abandoned(divergence) => {
+                copy.abandon_resync(self.tx)?;
+                return self.session.diverge(self.tx, &CopiedTable { is_recent: false, ..copy.clone() }, divergence);
+            }
+        };
+        copy.set_resync(self.tx, &Resync { phase: Phase::Finished, ..resync.clone() }, self.now)?;
+        displaced::wake(self.tx, &copy.table, self.now).step(WRITE)?;
+        copy.settle(self.tx, is_swept.then_some(end.scanned_at))?;
+        self.session.invalidate();
+        let (table, source, removed) = (copy.table.clone(), copy.source_name().into(), is_swept.then_some(removed));
+        self.session.push(Effect::Notice(CopyNotice::Resynced { table, source, removed }));
+        Ok(())
+    }
+}
+
+fn failed(reason: &str) -> Outcome {
+    Outcome::Abandoned(Divergence::SweepFailed { reason: text::sanitize_reason(reason) })
+}

@@ -1,0 +1,183 @@
+//! Builds and checks the tables into which `apply = "table"` copies the captured tables of another database.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `definition` | Reads the columns and indexes of a table |
+//! | `ddl` | Generates and creates the tables of a copy |
+//! | `differences`, `rebuild` | Find how an existing table differs from that, and replace it |
+//! | `setup` | Does that for all tables, and records the sources |
+//! | `resync` | Sends all rows again, at the source |
+//! | `omissions` | Lists what a comparison leaves out |
+//! | `compare` | Compares a copy with its source |
+//! | `backlog` | Counts the events that have not reached the copy |
+
+mod backlog;
+mod compare;
+mod ddl;
+mod definition;
+mod differences;
+pub mod handler;
+mod omissions;
+mod rebuild;
+pub mod resync;
+mod setup;
+
+use rusqlite::Connection;
+
+use crate::capture::external::report::Report;
+use crate::capture::published::{self, PublishedTable};
+use crate::capture::{self};
+use crate::inbound::identity::HandlerRoutes;
+use crate::inbox::types::{HandlerAction, InboxSettings, TableTarget};
+use crate::schema::dependents;
+use crate::sqlite::error::{Result, StoreError};
+use crate::suggest;
+pub use backlog::CopyBacklog;
+pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifference};
+pub use ddl::TableDdl;
+use definition::TableDefinition;
+pub use differences::SchemaDifference;
+pub use omissions::Omission;
+pub use setup::{CopySetup, SetupResult, SourceIdentity, TableDifference};
+
+/// Which tables are copied, and where to.
+#[derive(Clone, Debug, Default)]
+pub struct CopyOptions {
+    /// Captured tables of the source. Empty means all that a handler copies.
+    pub tables: Vec<String>,
+    /// Overrides the handlers' `source_column`.
+    pub source_column: Option<String>,
+    /// The receiver's inboxes. If none has a handler with `apply = "table"`, all tables keep their names.
+    pub inboxes: Vec<InboxSettings>,
+}
+
+/// A captured table and its counterpart in the receiver.
+#[derive(Clone, Debug)]
+pub struct TableCopy {
+    source: PublishedTable,
+    pub target: String,
+    pub source_column: Option<String>,
+    /// The target is named after the aggregate type, as when the source's table was renamed.
+    has_former_name: bool,
+}
+
+/// The tables of a copy.
+#[derive(Clone, Debug)]
+pub struct CopyPlan {
+    pub tables: Vec<TableCopy>,
+    /// A message for each captured table that is left out.
+    pub skipped: Vec<String>,
+}
+
+impl CopyPlan {
+    /// Returns whether a table that `receiver` does not have yet has rows that no event will bring.
+    pub fn needs_backfill(&self, source: &Connection, outbox: &Connection, receiver: &Connection) -> Result<bool> {
+        for table in &self.tables {
+            let is_new = definition::TableDefinition::read(receiver, &table.target)?.is_none();
+            if is_new && table.source.has_rows_without_events(source, outbox)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Pairs the source's captured tables with the tables that the receiver's handlers write.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::NotFound`] if a named table is not captured or there is nothing to copy, and
+    /// [`StoreError::Refused`] if a table cannot be copied with these options.
+    pub fn read(source: &Connection, receiver: Option<&Connection>, options: &CopyOptions) -> Result<Self> {
+        Self::read_with_outbox(source, source, receiver, options)
+    }
+
+    /// Like [`CopyPlan::read`], for a source whose outbox may be in another file.
+    pub fn read_with_outbox(
+        source: &Connection,
+        outbox: &Connection,
+        receiver: Option<&Connection>,
+        options: &CopyOptions,
+    ) -> Result<Self> {
+        let (captured, mut skipped) = match Report::read(outbox)? {
+            Some(report) => report.published(source, &options.tables)?,
+            None => published::list(source, &options.tables)?,
+        };
+        let has_handlers = options
+            .inboxes
+            .iter()
+            .flat_map(|inbox| &inbox.handlers)
+            .any(|(_, action)| matches!(action, HandlerAction::Table(_)));
+        let (mut tables, names) = (Vec::new(), capture::resync::tables(outbox)?);
+        for table in captured {
+            let destination = options.destination(&table);
+            if destination.is_none() && has_handlers && options.tables.is_empty() {
+                skipped.push(format!("{}: skipped; no handler with apply = \"table\" receives its events", table.name));
+                continue;
+            }
+            let (target, source_column) =
+                destination.map(|to| (to.table.clone(), to.source_column.clone())).unwrap_or_default();
+            let has_former_name = target.is_none() && uses_type(receiver, &table, &names)?;
+            let target =
+                target.unwrap_or_else(|| if has_former_name { &table.aggregate_type } else { &table.name }.clone());
+            let source_column = options.source_column.clone().or(source_column);
+            let copy = TableCopy { source: table, target, source_column, has_former_name };
+            copy.validate(source)?;
+            tables.push(copy);
+        }
+        if tables.is_empty() {
+            skipped.push(format!(
+                "capture the source's tables with `{add}`",
+                add = suggest!(CaptureAdd, "--all", "--backfill")
+            ));
+            return Err(StoreError::NotFound(format!("there is no table to copy; {}", skipped.join("; "))));
+        }
+        Ok(Self { tables, skipped })
+    }
+}
+
+/// Returns the tables whose migration an external capture has yet to follow. A plan has their former columns.
+pub fn outdated(source: &Connection, outbox: &Connection) -> Result<Vec<String>> {
+    Report::read(outbox)?.map_or(Ok(Vec::new()), |report| report.outdated(source))
+}
+
+impl CopyOptions {
+    fn destination(&self, table: &PublishedTable) -> Option<&TableTarget> {
+        self.inboxes.iter().find_map(|InboxSettings { handlers, .. }| {
+            let routes = HandlerRoutes::new(handlers.iter().map(|(pattern, _)| pattern.as_str()));
+            let route = |kind| routes.find(&format!("{}.{kind}", table.aggregate_type));
+            ["created", "updated", "snapshot"].into_iter().find_map(|kind| match &handlers[route(kind)?].1 {
+                HandlerAction::Table(target) => Some(target),
+                _ => None,
+            })
+        })
+    }
+}
+
+/// Returns whether the receiver has only a table named after the aggregate type, which the handler then writes. That
+/// does not count if a captured table has this name.
+fn uses_type(receiver: Option<&Connection>, table: &PublishedTable, names: &[String]) -> Result<bool> {
+    let exists =
+        |name| receiver.map_or(Ok(false), |conn| TableDefinition::read(conn, name).map(|found| found.is_some()));
+    let is_taken = names.iter().any(|name| name.eq_ignore_ascii_case(&table.aggregate_type));
+    Ok(!is_taken && !exists(&table.name)? && exists(&table.aggregate_type)?)
+}
+
+impl TableCopy {
+    fn source_definition(&self, source: &Connection) -> Result<TableDefinition> {
+        let name = &self.source.name;
+        TableDefinition::read(source, name)?.ok_or_else(|| StoreError::NotFound(format!("there is no table {name}")))
+    }
+
+    fn validate(&self, source: &Connection) -> Result<()> {
+        if dependents::is_ours(&self.target.to_ascii_lowercase()) {
+            return Err(StoreError::Refused(format!("{} is a table of outboxd, and cannot hold a copy", self.target)));
+        }
+        let definition = self.source_definition(source)?;
+        match self.source_column.as_ref().filter(|name| definition.column(name).is_some()) {
+            Some(name) => Err(StoreError::Refused(format!(
+                "{} already has a column {name}; choose another name for the source column",
+                self.source.name
+            ))),
+            None => Ok(()),
+        }
+    }
+}

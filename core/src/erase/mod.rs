@@ -1,0 +1,210 @@
+//! Erases the data of aggregates from the database.
+//!
+//! A reader connection takes an [`Inventory`] of the [`PLACES`], and short write transactions then erase the rows that
+//! it has found. An outbox row is first emptied, and deleted only when its message has left the stream. An erasure that
+//! is interrupted therefore leaves nothing that can be published again, and still knows where the messages are.
+//!
+//! # Invariants
+//!
+//! - An event that a destination is still owed is erased only by force, and never while it is being published.
+//! - Version counters never go back.
+//! - Every step can be repeated.
+
+mod audit_log;
+pub mod columns;
+mod inbound;
+mod outbound;
+mod places;
+pub(super) mod restore;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+
+use crate::event::{AggregateKey, Seq};
+use crate::outbox::generation;
+use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::locks::LockInspector;
+use crate::sqlite::secure_delete;
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::wal::{self, TruncateResult};
+use crate::sqlite::writes::pacer::TIME_BUDGET;
+pub use outbound::Publications;
+use places::Eraser;
+pub use places::{PLACES, Place};
+
+const FIND: &str = "find the data of an aggregate";
+const ERASE: &str = "erase the data of an aggregate";
+
+/// An aggregate, written as `TYPE/ID`. In the type, a slash is written as `%2F` and a percent sign as `%25`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct AggregateName(pub AggregateKey);
+
+impl std::str::FromStr for AggregateName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parts = text.split_once('/').filter(|(kind, id)| !kind.is_empty() && !id.is_empty());
+        let (kind, id) = parts.ok_or("an aggregate must be written as TYPE/ID, such as users/42")?;
+        Ok(Self(AggregateKey::new(&kind.replace("%2F", "/").replace("%2f", "/").replace("%25", "%"), id)))
+    }
+}
+
+impl TryFrom<String> for AggregateName {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl From<AggregateName> for String {
+    fn from(name: AggregateName) -> Self {
+        name.to_string()
+    }
+}
+
+impl fmt::Display for AggregateName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.0.kind.replace('%', "%25").replace('/', "%2F"), &*self.0.id)
+    }
+}
+
+/// The aggregates to erase.
+pub type Aggregates = BTreeSet<AggregateKey>;
+
+/// Something that an erasure would keep from arriving.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Undelivered {
+    /// An event that is pending in the outbox.
+    Pending,
+    Failed,
+    /// An event that this webhook is owed, or that has failed there.
+    AtWebhook(String),
+    /// An unprocessed inbound deletion that cannot be reduced to its key.
+    InboundDeletion,
+    /// A row of the change log that has no event yet.
+    Change,
+    /// A message that this durable consumer has not acknowledged.
+    AtConsumer(String),
+}
+
+/// What the database holds about some aggregates.
+#[derive(Clone, Debug, Default)]
+pub struct Inventory {
+    /// Later events are not erased.
+    pub last_seq: Seq,
+    /// The name of each of the [`PLACES`], in their order, with the rows that hold data there.
+    pub rows: Vec<(&'static str, Vec<i64>)>,
+    /// All outbox rows of the aggregates, including those that an earlier attempt has emptied.
+    pub events: Vec<Seq>,
+    pub undelivered: BTreeMap<(AggregateKey, Undelivered), u64>,
+    /// The aggregates whose row in a table copy lacks a change that is erased.
+    pub stale_copies: Aggregates,
+}
+
+impl Inventory {
+    /// Looks through all places in one snapshot.
+    pub fn read(conn: &Connection, aggregates: &Aggregates) -> Result<Self> {
+        let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(FIND)?;
+        let mut inventory = Self { last_seq: generation::highest_seq(conn)?, ..Self::default() };
+        for place in PLACES {
+            let rows = (place.find)(conn, aggregates, &mut inventory)?;
+            inventory.rows.push((place.name, rows));
+        }
+        Ok(inventory)
+    }
+
+    fn add_undelivered(&mut self, aggregate: &AggregateKey, what: Undelivered) {
+        *self.undelivered.entry((aggregate.clone(), what)).or_default() += 1;
+    }
+}
+
+/// One transaction of an erasure.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum EraseStep {
+    /// Secures the version counters, and writes the audit entries.
+    Begin { aggregates: Vec<AggregateName>, reason: String, force: bool },
+    /// Erases rows that a [`Inventory`] has found.
+    Rows { place: String, rows: Vec<i64>, force: bool },
+    /// Deletes outbox rows that were emptied.
+    Prune { events: Vec<Seq> },
+    /// Records that data is left which another attempt may remove.
+    Unfinished { aggregates: Vec<AggregateName> },
+}
+
+/// How far a transaction has come before its time was up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EraseProgress {
+    /// The number of leading items that were handled, which is at least one.
+    pub processed: usize,
+    /// How many of those still have their data, because they are being delivered.
+    pub kept: usize,
+}
+
+impl EraseStep {
+    /// Handles the first items, until the [`TIME_BUDGET`] is used up.
+    pub fn run(&self, tx: &Transaction<'_>, actor: &str) -> Result<EraseProgress> {
+        secure_delete::with(tx, || match self {
+            Self::Begin { aggregates, reason, force } => each(aggregates, |AggregateName(aggregate)| {
+                let version = outbound::secure_version(tx, aggregate, 0)?;
+                audit_log::record(tx, actor, aggregate, version, reason, *force).map(|()| true)
+            }),
+            Self::Rows { place, rows, force } => {
+                let unknown = || StoreError::Refused(format!("this daemon cannot erase {place:?}; restart it"));
+                let place = PLACES.iter().find(|known| known.name == place).ok_or_else(unknown)?;
+                let eraser = Eraser::new(tx, *force)?;
+                each(rows, |row| (place.erase)(&eraser, *row))
+            }
+            // Retention deletes them later, if the application's foreign keys allow that.
+            Self::Prune { events } if is_referenced(tx, "outbox_events")? => {
+                Ok(EraseProgress { processed: events.len(), kept: 0 })
+            }
+            Self::Prune { events } => each(events, |seq| outbound::prune(tx, *seq).map(|()| true)),
+            Self::Unfinished { aggregates } => {
+                each(aggregates, |aggregate| audit_log::record_unfinished(tx, actor, aggregate).map(|()| true))
+            }
+        })
+    }
+}
+
+/// Calls `erase`, which returns whether the item is gone, until the time is up.
+fn each<T>(items: &[T], erase: impl Fn(&T) -> Result<bool>) -> Result<EraseProgress> {
+    let (started, mut progress) = (Instant::now(), EraseProgress::default());
+    for item in items {
+        progress.kept += usize::from(!erase(item)?);
+        progress.processed += 1;
+        if started.elapsed() >= TIME_BUDGET {
+            break;
+        }
+    }
+    Ok(progress)
+}
+
+/// Returns whether a table of the application has a foreign key to this one. Deleting a row would then fail, or
+/// delete the application's rows too.
+fn is_referenced(conn: &Connection, table: &str) -> Result<bool> {
+    // The pattern saves reading the keys of every table while the write lock is held.
+    const SQL: &str = "SELECT 1 FROM sqlite_master AS t WHERE type = 'table' AND sql LIKE '%REFERENCES%' || ?1 || '%'
+        AND EXISTS (SELECT 1 FROM pragma_foreign_key_list(t.name) WHERE \"table\" = ?1 COLLATE NOCASE)";
+    conn.exists(SQL, [table]).step(ERASE)
+}
+
+/// Tries once to empty the WAL, for a process that has no daemon's connections.
+pub fn empty_wal(path: &Path) -> Result<TruncateResult> {
+    /// How long the write lock is held while readers finish.
+    const TIMEOUT: Duration = Duration::from_millis(2);
+    if !connection::may_checkpoint(path) {
+        return Ok(TruncateResult::Disabled);
+    }
+    let conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    let holders = LockInspector::new(&sidecar(Path::new(conn.path().unwrap_or_default()), "-shm"));
+    wal::truncate(&conn, TIMEOUT, Box::new(move || holders.is_writing()), || ())
+}

@@ -1,0 +1,92 @@
+//! Keeps a restore from bringing back what was erased after the backup was made.
+//!
+//! The stream no longer has those events, so a comparison with it would neither remove them nor continue their
+//! versions. The audit log of the replaced database has what is needed.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use rusqlite::{Connection, Transaction};
+
+use super::audit_log::{ErasureRecord, VERB};
+use super::places::Eraser;
+use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, outbound};
+use crate::maintenance::direct;
+use crate::outbox::audit::{self, AuditEntry};
+use crate::outbox::destinations::Destination;
+use crate::outbox::{destinations, subjects};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::secure_delete;
+use crate::sqlite::statements::CachedStatements;
+use crate::text::count;
+
+/// The most aggregates that the note names.
+const NAMED: usize = 10;
+
+/// What the replaced database knows.
+struct Knowledge {
+    erasures: Vec<AuditEntry>,
+    /// Where its messages are, newest first.
+    destinations: Vec<Destination>,
+    templates: Vec<String>,
+}
+
+impl Knowledge {
+    fn read(conn: &Connection) -> Result<Self> {
+        let (destinations, templates) = (destinations::read(conn)?, subjects::read(conn)?);
+        Ok(Self { erasures: list(conn)?, destinations, templates })
+    }
+}
+
+/// Repeats in `file` the erasures that only `replaced` records, and adds where later messages are. Both must have the
+/// same source. Returns a note for the operator if there were such erasures.
+pub(crate) fn prepare(file: &Path, replaced: &Connection) -> Result<Option<String>> {
+    // The replaced database may be damaged.
+    let Ok(Knowledge { mut erasures, destinations, templates }) = Knowledge::read(replaced) else {
+        return Ok(None);
+    };
+    let aggregates = direct::write(file, |tx| {
+        destinations.into_iter().rev().try_for_each(|destination| destinations::record(tx, destination))?;
+        templates.iter().rev().try_for_each(|template| subjects::record(tx, template).map(drop))?;
+        let known = list(tx)?;
+        let known = HashSet::<_>::from_iter(known.iter().map(|entry| (&entry.at, &entry.target)));
+        erasures.retain(|entry| !known.contains(&(&entry.at, &entry.target)));
+        if erasures.is_empty() { Ok(Aggregates::new()) } else { secure_delete::with(tx, || repeat(tx, &erasures)) }
+    })?;
+    Ok((!aggregates.is_empty()).then(|| {
+        let names = Vec::from_iter(aggregates.iter().take(NAMED).map(ToString::to_string)).join(", ");
+        let others = if aggregates.len() > NAMED { ", and others in the audit log" } else { "" };
+        format!(
+            "repeated the erasure of {} in this file ({names}{others}); if it has restored their rows in the \
+             application's tables, delete those again before a resync or a backfill publishes them",
+            count(aggregates.len() as u64, "aggregate")
+        )
+    }))
+}
+
+fn list(conn: &Connection) -> Result<Vec<AuditEntry>> {
+    const SQL: &str =
+        "SELECT id, at, actor, verb, target, coalesce(detail, '') FROM outboxd_audit WHERE verb = ?1 ORDER BY id";
+    conn.fetch_all(SQL, [VERB], audit::read_entry).step(FIND)
+}
+
+/// Returns the aggregates.
+fn repeat(tx: &Transaction<'_>, erasures: &[AuditEntry]) -> Result<Aggregates> {
+    const COPY: &str = "INSERT INTO outboxd_audit (at, actor, verb, target, detail) VALUES (?1, ?2, ?3, ?4, ?5)";
+    let mut aggregates = Aggregates::new();
+    for AuditEntry { at, actor, verb, target, detail, .. } in erasures {
+        let Ok(AggregateName(aggregate)) = target.parse() else { continue };
+        let version = serde_json::from_str(detail).map_or(0, |record: ErasureRecord| record.version);
+        outbound::secure_version(tx, &aggregate, version)?;
+        tx.execute_cached(COPY, (at, actor, verb, target, detail)).step(ERASE)?;
+        aggregates.insert(aggregate);
+    }
+    let (inventory, eraser) = (Inventory::read(tx, &aggregates)?, Eraser::new(tx, true)?);
+    for (place, (_, rows)) in PLACES.iter().zip(inventory.rows) {
+        rows.into_iter().try_for_each(|row| (place.erase)(&eraser, row).map(drop))?;
+    }
+    if !eraser.is_outbox_referenced {
+        inventory.events.into_iter().try_for_each(|seq| outbound::prune(tx, seq))?;
+    }
+    Ok(aggregates)
+}

@@ -1,0 +1,639 @@
+//! Read-only statistics and event queries for the CLI, the dashboard and metrics.
+//!
+//! The cost of the status queries is bounded by the backlog, not by the number of published events. The exception is
+//! [`count_published`], which scans the whole table.
+
+mod application_file;
+mod captures;
+mod disks;
+mod retries;
+mod tables;
+mod webhook_search;
+mod webhooks;
+
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
+
+use rusqlite::types::{ToSql, ValueRef};
+use rusqlite::{Connection, Row};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::copy::handler::status::CopyStatus;
+use crate::event::{Millis, Seq, time};
+use crate::inbox::messages;
+use crate::inbox::skipped::{self, SkippedCounts};
+use crate::inbox::waiting::browse::{self as waiting, WaitingTotals};
+use crate::outbox::rows::{StoredText, integer, key, timestamp};
+use crate::outbox::{lease, pause};
+use crate::schema::{self, repair};
+use crate::sqlite::connection;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::{optional_text, text};
+use crate::{suggest, webhook};
+pub use application_file::ApplicationFile;
+pub use captures::{CaptureStats, WithheldTable};
+pub use disks::Disk;
+pub use retries::Retries;
+pub use tables::{CaptureCoverage, TableSets};
+pub use webhooks::{WebhookBacklog, WebhookCounts};
+
+/// Statistics of the database and its files. Status, metrics and the library expose these fields under the same names.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct DatabaseStats {
+    pub path: String,
+    pub counts: Counts,
+    /// The number of published rows. May be up to a minute old.
+    pub published: u64,
+    pub sizes: FileSizes,
+    /// Present for an external capture.
+    pub application: Option<Box<ApplicationFile>>,
+    pub captures: CaptureStats,
+    pub coverage: Option<Box<CaptureCoverage>>,
+    /// Present if a table handler writes to the database.
+    pub copy: Option<Box<CopyStatus>>,
+    /// Our missing views, triggers and indexes, such as `view outboxd_emit`.
+    pub missing: Vec<String>,
+}
+
+/// Current row counts.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Counts {
+    pub source: String,
+    pub outbox: OutboxCounts,
+    /// The events that the stream has rejected.
+    pub retries: Option<Box<Retries>>,
+    /// The number of rows under unexpired leases, whichever daemon holds them.
+    pub leased: u64,
+    pub inbox: InboxCounts,
+    pub inbox_stored: u64,
+    pub waiting: WaitingTotals,
+    pub durables: Vec<DurableCounts>,
+    /// When an operator's pause ends. [`Millis::MAX`] means that it lasts until `resume`.
+    pub paused_until: Option<Millis>,
+    pub webhooks: Vec<WebhookCounts>,
+    /// Whether the last leader had no stream, so that `outbox` summarizes the webhooks.
+    pub is_summarizing: bool,
+}
+
+/// Counts of unpublished events.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct OutboxCounts {
+    /// Events that wait to be published, including scheduled and blocked ones.
+    pub pending: u64,
+    /// The total payload size. For a large backlog it is estimated from the oldest and newest events.
+    pub pending_bytes: u64,
+    /// Events that wait for an operator.
+    pub failed: u64,
+    /// The age of the oldest due event, from max(created_at, available_at), or 0 if there is none. Events behind a
+    /// failed or retrying event of their aggregate do not count.
+    pub oldest_pending_age_seconds: f64,
+    /// The number of aggregates with a pending event that is blocked by a failed one.
+    pub held_aggregates: u64,
+}
+
+/// Counts of inbound events since the database was created.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct InboxCounts {
+    /// Events that were applied.
+    pub processed: u64,
+    /// Events that had been processed before.
+    pub duplicates: u64,
+    /// Events that had no effect because a later version was already applied.
+    pub stale: u64,
+    /// Messages that the stream dropped before delivering them.
+    pub missed: u64,
+    /// The current number of dead letters.
+    pub dead: u64,
+    /// Dead letters of which only the subject, sequence and reason are kept, because there are too many.
+    pub emptied: u64,
+    #[serde(flatten)]
+    pub skipped: SkippedCounts,
+}
+
+/// The position and counts of one durable consumer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DurableCounts {
+    /// The name of the durable consumer.
+    pub durable: String,
+    /// The stream that it reads.
+    pub stream: String,
+    /// The acknowledged position: all messages up to this stream sequence have been handled.
+    pub settled_seq: u64,
+    #[serde(flatten)]
+    pub inbox: InboxCounts,
+}
+
+impl DatabaseStats {
+    /// Reads all statistics. `published` supplies the number of published rows, from [`count_published`] or from a
+    /// cache.
+    pub fn read(conn: &Connection, path: &Path, now: Millis, published: impl FnOnce() -> Result<u64>) -> Result<Self> {
+        let missing: Vec<String> = repair::missing(conn)?.iter().map(|object| repair::describe(&[object])).collect();
+        // The counts use `INDEXED BY`, which fails without the index.
+        let explain = |error| match error {
+            StoreError::Sqlite(_) if !missing.is_empty() => StoreError::Refused(format!(
+                "schema objects are missing: {}; `{}` restores them",
+                missing.join(", "),
+                suggest!(DbInit)
+            )),
+            other => other,
+        };
+        let (published, counts) = (published().map_err(explain)?, counts(conn, now).map_err(explain)?);
+        // The other statistics are still useful if a migration tool has dropped the table of captures.
+        let captures = CaptureStats::read(conn).unwrap_or_default();
+        let application = captures.external.as_ref().map(|external| Path::new(&external.database));
+        let coverage = CaptureCoverage::read(conn).ok().map(Box::new);
+        Ok(Self {
+            path: path.display().to_string(),
+            counts,
+            published,
+            sizes: sizes(path),
+            application: application.map(|file| Box::new(ApplicationFile::read(file, path))),
+            captures,
+            coverage,
+            copy: CopyStatus::read(conn, now)?.map(Box::new),
+            missing,
+        })
+    }
+}
+
+/// Returns the counts for `status`. Scans the partial indexes of pending and failed rows, not the table.
+pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
+    const STORED: &str = "SELECT count(*) FROM inbox_events WHERE state = 'stored'";
+    const STEP: &str = "count the events";
+    let tx = conn.unchecked_transaction().step(STEP)?;
+    let letters = dead_letters(&tx).step(STEP)?;
+    let mut durables = durables(&tx, &letters).step(STEP)?;
+    for durable in &mut durables {
+        durable.inbox.skipped = skipped::read(&tx, &durable.durable)?;
+    }
+    let sum = |field: fn(&InboxCounts) -> u64| durables.iter().map(|durable| field(&durable.inbox)).sum();
+    let (webhooks, is_summarizing) = (WebhookCounts::read_all(&tx, now)?, webhook::store::is_summarizing(&tx)?);
+    let oldest_age = if is_summarizing {
+        // Only the delivery rows tell which pending events are blocked or wait for a retry.
+        let configured = webhooks.iter().filter(|webhook| webhook.is_configured);
+        configured.map(|webhook| webhook.backlog.oldest_pending_age_seconds).fold(0.0, f64::max)
+    } else {
+        oldest_due(&tx, now).step(STEP)?.map_or(0.0, |since| (now - since) as f64 / 1_000.0)
+    };
+    Ok(Counts {
+        source: schema::meta_get(&tx, "source")?.unwrap_or_default(),
+        outbox: outbox(&tx, oldest_age).step(STEP)?,
+        retries: if is_summarizing { None } else { Retries::of_stream(&tx, now).step(STEP)? },
+        leased: lease::leased_rows(&tx, now)?.len() as u64,
+        inbox: InboxCounts {
+            processed: sum(|inbox| inbox.processed),
+            duplicates: sum(|inbox| inbox.duplicates),
+            stale: sum(|inbox| inbox.stale),
+            missed: sum(|inbox| inbox.missed),
+            // A durable consumer without a recorded position can have dead letters too.
+            dead: letters.values().map(|letters| letters.dead).sum(),
+            emptied: letters.values().map(|letters| letters.emptied).sum(),
+            skipped: SkippedCounts {
+                own: sum(|inbox| inbox.skipped.own),
+                unmatched: sum(|inbox| inbox.skipped.unmatched),
+            },
+        },
+        inbox_stored: count(&tx, STORED).step(STEP)?,
+        waiting: waiting::totals(&tx, now)?,
+        durables,
+        paused_until: pause::read(&tx)?.and_then(|pause| pause.ends_at(now)),
+        webhooks,
+        is_summarizing,
+    })
+}
+
+fn outbox(conn: &Connection, oldest_pending_age_seconds: f64) -> rusqlite::Result<OutboxCounts> {
+    let pending = count(conn, PENDING)?;
+    Ok(OutboxCounts {
+        pending,
+        pending_bytes: pending_bytes(conn, pending)?,
+        failed: count(conn, FAILED)?,
+        oldest_pending_age_seconds,
+        held_aggregates: count(conn, HELD)?,
+    })
+}
+
+/// Runs a `SELECT count(*)`.
+fn count(conn: &Connection, sql: &str) -> rusqlite::Result<u64> {
+    conn.fetch_one(sql, [], |row| unsigned(row, 0))
+}
+
+fn unsigned(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
+    row.get::<_, i64>(column).map(i64::unsigned_abs)
+}
+
+/// Counts dead letters per durable consumer. The CTE is materialized so that SQLite does not sort the payloads.
+fn dead_letters(conn: &Connection) -> rusqlite::Result<HashMap<String, InboxCounts>> {
+    const SQL: &str = "WITH letters AS MATERIALIZED (
+            SELECT durable, headers_json IS ?1 AS is_emptied FROM inbox_events WHERE state = 'dead')
+        SELECT durable, count(*), sum(is_emptied) FROM letters GROUP BY durable";
+    let read = |row: &Row<'_>| {
+        Ok((row.get(0)?, InboxCounts { dead: unsigned(row, 1)?, emptied: unsigned(row, 2)?, ..InboxCounts::default() }))
+    };
+    conn.prepare_cached(SQL)?.query_map([messages::EMPTIED], read)?.collect()
+}
+
+fn durables(conn: &Connection, letters: &HashMap<String, InboxCounts>) -> rusqlite::Result<Vec<DurableCounts>> {
+    const SQL: &str = "SELECT durable, stream, settled_seq, processed, duplicates, stale, missed
+        FROM outboxd_inbox_position ORDER BY durable";
+    let read = |row: &Row<'_>| {
+        let durable: String = row.get(0)?;
+        Ok(DurableCounts {
+            stream: row.get(1)?,
+            settled_seq: unsigned(row, 2)?,
+            inbox: InboxCounts {
+                processed: unsigned(row, 3)?,
+                duplicates: unsigned(row, 4)?,
+                stale: unsigned(row, 5)?,
+                missed: unsigned(row, 6)?,
+                ..letters.get(&durable).copied().unwrap_or_default()
+            },
+            durable,
+        })
+    };
+    conn.fetch_all(SQL, [], read)
+}
+
+/// Returns the total payload size of the pending events. It is exact up to twice [`SAMPLE_SIZE`] events, and
+/// extrapolated from both ends of a larger backlog. Only the length of a large payload is read.
+fn pending_bytes(conn: &Connection, pending: u64) -> rusqlite::Result<u64> {
+    const ENDS: &str = "SELECT count(*), coalesce(sum(octet_length(payload_json)), 0) FROM outbox_events WHERE seq IN (
+        SELECT seq FROM (SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
+            WHERE status = 'pending' ORDER BY seq LIMIT ?1)
+        UNION SELECT seq FROM (SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
+            WHERE status = 'pending' ORDER BY seq DESC LIMIT ?1))";
+    let ends = |row: &Row<'_>| Ok((unsigned(row, 0)?, unsigned(row, 1)?));
+    let (scanned, bytes) = conn.fetch_one(ENDS, [SAMPLE_SIZE], ends)?;
+    if scanned >= pending {
+        return Ok(bytes);
+    }
+    Ok((bytes as f64 / scanned.max(1) as f64 * pending as f64) as u64)
+}
+
+/// The number of payloads measured at each end of the backlog. A thousand take about a millisecond.
+const SAMPLE_SIZE: i64 = 1_000;
+
+const PENDING: &str = "SELECT count(*) FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'";
+const FAILED: &str = "SELECT count(*) FROM outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'";
+
+/// Counts blocked aggregates among at most 10,000 failed rows. Scans each aggregate from its newest row, where blocked
+/// rows are.
+const HELD: &str = "SELECT count(*) FROM (
+    SELECT aggregate_type, aggregate_id, min(seq) AS head FROM (
+        SELECT aggregate_type, aggregate_id, seq FROM outbox_events INDEXED BY outboxd_failed
+        WHERE status = 'failed' AND holds = 1 LIMIT 10000)
+    GROUP BY 1, 2) AS held
+    WHERE EXISTS (SELECT 1 FROM (SELECT status, seq FROM outbox_events AS event
+        WHERE event.aggregate_type = held.aggregate_type AND event.aggregate_id = held.aggregate_id
+        ORDER BY aggregate_version DESC) WHERE status = 'pending' AND seq > held.head)";
+
+/// Counts the published rows. Scans an index of the whole table, which takes about a second for ten million rows, so
+/// callers should cache the result for a minute.
+pub fn count_published(conn: &Connection) -> Result<u64> {
+    const STEP: &str = "count the published events";
+    let tx = conn.unchecked_transaction().step(STEP)?;
+    let count = |sql| count(&tx, sql).step(STEP);
+    Ok(count("SELECT count(*) FROM outbox_events")?.saturating_sub(count(PENDING)? + count(FAILED)?))
+}
+
+/// Returns when the oldest due event became due.
+///
+/// Events behind a failed event are skipped, because they wait for an operator. Behind a retrying event, only that
+/// event counts. A single stuck event therefore neither looks like an outage nor hides one.
+///
+/// Rows are inserted roughly in time order, so the search ends at the first row that was due on insertion. It may be
+/// preceded by many rows that are not due.
+fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>> {
+    const UNBLOCKED: &str = "SELECT available_at, created_at, attempt_count, aggregate_type, aggregate_id
+        FROM outbox_events AS event INDEXED BY idx_outbox_delivery
+        WHERE status = 'pending' AND NOT EXISTS (SELECT 1 FROM outbox_events AS head INDEXED BY outboxd_failed
+            WHERE head.status = 'failed' AND head.aggregate_type = event.aggregate_type
+            AND head.aggregate_id = event.aggregate_id AND head.seq < event.seq AND head.holds = 1)";
+    const HEAD: usize = 10_000;
+    let mut retried = HashSet::new();
+    let mut oldest: Option<Millis> = None;
+    let head = format!("{UNBLOCKED} ORDER BY seq LIMIT {HEAD}");
+    let behind = format!("{UNBLOCKED} AND available_at <= created_at ORDER BY seq");
+    for sql in [head, behind] {
+        let mut statement = conn.prepare_cached(&sql)?;
+        let (mut rows, mut scanned) = (statement.query([])?, 0);
+        while let Some(row) = rows.next()? {
+            scanned += 1;
+            let (since, due_on_insert) = due_since(row)?;
+            if !retried.is_empty() && retried.contains(&key(row, 3)?) {
+                continue;
+            }
+            if !due_on_insert && integer(row, 2)?.is_some_and(|attempts| attempts > 0) {
+                retried.insert(key(row, 3)?);
+            }
+            if since <= now {
+                oldest = Some(oldest.map_or(since, |o| o.min(since)));
+                if due_on_insert {
+                    return Ok(oldest);
+                }
+            }
+        }
+        if oldest.is_some() || scanned < HEAD {
+            break;
+        }
+    }
+    Ok(oldest)
+}
+
+/// Returns max(created_at, available_at), and whether the row was due on insertion. An invalid time counts as long
+/// past.
+fn due_since(row: &Row<'_>) -> rusqlite::Result<(Millis, bool)> {
+    let (available, created) = (timestamp(row, 0)?.unwrap_or(0), timestamp(row, 1)?.unwrap_or(0));
+    Ok((available.max(created), available <= created))
+}
+
+/// The sizes of the database's files and of their file system.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct FileSizes {
+    /// The size of the database file.
+    pub bytes: u64,
+    /// The size of the write-ahead log.
+    pub wal_bytes: u64,
+    /// The free space on the file system, if it is known.
+    pub disk_free_bytes: Option<u64>,
+    /// The capacity of the file system.
+    pub disk_bytes: Option<u64>,
+}
+
+impl FileSizes {
+    /// Returns whether the application's writes may soon fail: less than 1 GiB and less than a tenth of the disk are
+    /// free. The second condition keeps a small partition from always counting as low.
+    pub fn is_disk_low(&self) -> bool {
+        const LOW_BYTES: u64 = 1 << 30;
+        self.disk_free_bytes
+            .is_some_and(|free| free < LOW_BYTES && self.disk_bytes.is_none_or(|total| free < total / 10))
+    }
+}
+
+/// Returns the sizes of the database and its WAL, and the free disk space.
+pub fn sizes(path: &Path) -> FileSizes {
+    let size_of_file = |path: &Path| std::fs::metadata(path).map_or(0, |m| m.len());
+    let disk = rustix::fs::statvfs(path).ok();
+    FileSizes {
+        bytes: size_of_file(path),
+        wal_bytes: size_of_file(&connection::sidecar(path, "-wal")),
+        disk_free_bytes: disk.as_ref().map(|s| s.f_bavail.saturating_mul(s.f_frsize)),
+        disk_bytes: disk.as_ref().map(|s| s.f_blocks.saturating_mul(s.f_frsize)),
+    }
+}
+
+/// Returns the bytes available to the database: free disk space, its free pages, and its WAL, which is reused. Returns
+/// `None` if the file system does not report free space.
+pub fn available_bytes(conn: &Connection, path: &Path) -> Result<Option<u64>> {
+    let pragma = |sql: &str| conn.query_row(sql, [], |row| unsigned(row, 0));
+    let free = pragma("PRAGMA freelist_count").step("count the free pages")?;
+    let page = pragma("PRAGMA page_size").step("read the page size")?;
+    let FileSizes { wal_bytes, disk_free_bytes, .. } = sizes(path);
+    Ok(disk_free_bytes.map(|disk| disk + free * page + wal_bytes))
+}
+
+/// As the status of an [`EventFilter`], selects the pending events that have been refused and wait for a retry.
+pub const RETRYING: &str = "retrying";
+
+/// Selects the events to list. An event must match every field that is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    /// `pending`, `published`, `failed`, or [`RETRYING`].
+    pub status: Option<String>,
+    /// Type and id.
+    pub aggregate: Option<(String, String)>,
+    pub event_type: Option<String>,
+    /// Created at or after this time.
+    pub created_since: Option<Millis>,
+    /// Created before this time.
+    pub created_before: Option<Millis>,
+    /// Resumes the list after this event.
+    pub after: Option<Seq>,
+    /// Lists the events of this webhook. `status` then refers to the state there.
+    pub webhook: Option<String>,
+}
+
+impl EventFilter {
+    /// Returns whether the events are listed in queue order.
+    fn is_oldest_first(&self) -> bool {
+        matches!(self.status.as_deref(), Some("pending" | "failed" | RETRYING))
+    }
+
+    fn matches(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
+        let status = match self.status.as_deref() {
+            Some(RETRYING) if row.get_ref(LAST_ERROR)? == ValueRef::Null => return Ok(false),
+            Some(RETRYING) => Some("pending"),
+            status => status,
+        };
+        for (expected, column) in [(self.event_type.as_deref(), EVENT_TYPE), (status, STATUS)] {
+            if expected.is_some() && expected != row.get_ref(column)?.as_str().ok() {
+                return Ok(false);
+            }
+        }
+        if self.created_since.is_none() && self.created_before.is_none() {
+            return Ok(true);
+        }
+        // An invalid time must not hide an event.
+        let Some(at) = timestamp(row, CREATED_AT)? else { return Ok(true) };
+        Ok(self.created_since.is_none_or(|since| at >= since) && self.created_before.is_none_or(|before| at < before))
+    }
+}
+
+/// A line of `events list`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct EventSummary {
+    pub seq: Seq,
+    pub event_id: String,
+    pub aggregate_type: String,
+    pub aggregate_id: String,
+    pub aggregate_version: i64,
+    pub event_type: String,
+    pub status: String,
+    pub attempt_count: i64,
+    pub created_at: String,
+    pub available_at: String,
+    pub published_at: Option<String>,
+    pub stream: Option<String>,
+    pub stream_seq: Option<i64>,
+    pub last_error: Option<String>,
+}
+
+/// The position of a search. To resume, pass `seq` as [`EventFilter::after`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct SearchCursor {
+    pub seq: Seq,
+    /// UTC.
+    pub created_at: String,
+}
+
+/// Lists the events that match `filter`. Pending and failed events are listed oldest first, all others newest first.
+pub fn list(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>> {
+    search(conn, filter, limit, || false).map(|(lines, _)| lines)
+}
+
+/// Like [`list`], but `last_error` has the errors of all destinations, unless the filter names a webhook.
+pub fn list_with_all_errors(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>> {
+    let mut lines = list(conn, filter, limit)?;
+    if filter.webhook.is_none() {
+        webhook_search::add_errors(conn, &mut lines)?;
+    }
+    Ok(lines)
+}
+
+/// Like [`list`], but stops early when `should_stop` returns true. The cursor is `None` if there are no more events.
+///
+/// Types and times are not indexed, and times need not grow with `seq`, so a search may have to scan every event.
+/// SQLite filters only on indexed columns. The rest is filtered here, row by row, so that the position is always known.
+/// Each call scans at least one event.
+pub(crate) fn search(
+    conn: &Connection,
+    filter: &EventFilter,
+    limit: u32,
+    should_stop: impl Fn() -> bool,
+) -> Result<(Vec<EventSummary>, Option<SearchCursor>)> {
+    const STEP: &str = "list the events";
+    if let Some(webhook) = &filter.webhook {
+        return webhook_search::search(conn, webhook, filter, limit, should_stop);
+    }
+    let status = filter.status.as_deref();
+    let mut from = String::from(match status {
+        // The literal lets SQLite use the partial index.
+        Some("failed") => "outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'",
+        Some("pending" | RETRYING) if filter.aggregate.is_none() => {
+            "outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'"
+        }
+        _ => "outbox_events WHERE 1",
+    });
+    let aggregate = filter.aggregate.as_ref().map(|(kind, id)| StoredText::aggregate(conn, kind, id));
+    let aggregate = aggregate.transpose().step(STEP)?;
+    let mut values: Vec<&dyn ToSql> = Vec::new();
+    if let Some([kind, id]) = &aggregate {
+        from += " AND aggregate_type = ? AND aggregate_id = ?";
+        values.extend([kind as &dyn ToSql, id as &dyn ToSql]);
+    }
+    let (resume, order) = if filter.is_oldest_first() { (" AND seq > ?", "ASC") } else { (" AND seq < ?", "DESC") };
+    if let Some(after) = &filter.after {
+        from += resume;
+        values.push(after);
+    }
+    // Neither index is ordered by `seq`. Sorting only the `seq` values is faster than sorting whole rows.
+    if status == Some("failed") || filter.aggregate.is_some() {
+        from = format!("outbox_events WHERE seq IN (SELECT seq FROM {from})");
+    }
+    let sql = format!("SELECT {SUMMARY_COLUMNS} FROM {from} ORDER BY seq {order}");
+    let mut statement = conn.prepare_cached(&sql).step(STEP)?;
+    let mut rows = statement.query(values.as_slice()).step(STEP)?;
+    let mut lines = Vec::new();
+    while let Some(row) = rows.next().step(STEP)? {
+        if lines.len() < limit as usize && filter.matches(row).step(STEP)? {
+            lines.push(read_summary(row).step(STEP)?);
+        }
+        if lines.len() >= limit as usize || should_stop() {
+            let (seq, created_at) = (row.get(0).step(STEP)?, text(row, CREATED_AT).step(STEP)?.into_owned());
+            return Ok((lines, Some(SearchCursor { seq, created_at })));
+        }
+    }
+    Ok((lines, None))
+}
+
+/// Returns up to `limit` events after `after`, oldest first.
+pub fn list_after(conn: &Connection, after: Seq, limit: u32) -> Result<Vec<EventSummary>> {
+    let sql = format!("SELECT {SUMMARY_COLUMNS} FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2");
+    conn.fetch_all(&sql, (after, limit), read_summary).step("list the new events")
+}
+
+/// The columns that [`read_summary`] reads, in order.
+const SUMMARY_COLUMNS: &str =
+    "seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type, status, attempt_count,
+    created_at, available_at, published_at, stream, stream_seq, last_error";
+
+/// Indexes into [`SUMMARY_COLUMNS`].
+const EVENT_TYPE: usize = 5;
+const STATUS: usize = 6;
+const CREATED_AT: usize = 8;
+const LAST_ERROR: usize = 13;
+
+fn read_summary(row: &Row<'_>) -> rusqlite::Result<EventSummary> {
+    Ok(EventSummary {
+        seq: row.get(0)?,
+        event_id: text(row, 1)?.into_owned(),
+        aggregate_type: text(row, 2)?.into_owned(),
+        aggregate_id: text(row, 3)?.into_owned(),
+        aggregate_version: integer(row, 4)?.unwrap_or(0),
+        event_type: text(row, EVENT_TYPE)?.into_owned(),
+        status: row.get(STATUS)?,
+        attempt_count: integer(row, 7)?.unwrap_or(0),
+        created_at: text(row, CREATED_AT)?.into_owned(),
+        available_at: text(row, 9)?.into_owned(),
+        published_at: optional_text(row, 10)?,
+        stream: optional_text(row, 11)?,
+        stream_seq: integer(row, 12)?,
+        last_error: optional_text(row, LAST_ERROR)?,
+    })
+}
+
+/// A complete event with its delivery state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct EventDetails {
+    #[serde(flatten)]
+    pub line: EventSummary,
+    pub schema_version: i64,
+    pub headers_json: Option<String>,
+    pub payload_json: String,
+    /// Whether the payload was bound as a BLOB.
+    pub payload_is_blob: bool,
+    #[serde(skip)]
+    pub payload_bytes: i64,
+    /// The time of its first failure, in UTC.
+    pub failing_since: Option<String>,
+    /// Whether the row blocks its aggregate while it is failed.
+    pub holds: bool,
+    /// The token of its current lease.
+    pub lease: Option<i64>,
+    /// When that lease expires, in UTC.
+    pub lease_expires_at: Option<String>,
+    /// The number of crashes during which it was in flight.
+    pub crashes: i64,
+}
+
+/// Looks up an event by its ID.
+pub fn event_details(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventDetails>> {
+    const LEASES: &str = "SELECT token, expires_at, seqs, leased_at FROM outboxd_leases WHERE expires_at > ?1";
+    const STEP: &str = "read the event";
+    let sql = format!(
+        "SELECT {SUMMARY_COLUMNS}, schema_version, headers_json, CASE WHEN octet_length(payload_json) > 67108864
+             THEN 'not shown: the payload is larger than 64 MiB' ELSE payload_json END, failing_since, holds,
+            coalesce((SELECT crashes FROM outboxd_suspects s WHERE s.seq = e.seq), 0), octet_length(payload_json)
+        FROM outbox_events e WHERE event_id = ?1"
+    );
+    let read = |row: &Row<'_>| {
+        Ok(EventDetails {
+            line: read_summary(row)?,
+            schema_version: integer(row, 14)?.unwrap_or(0),
+            headers_json: optional_text(row, 15)?,
+            payload_json: text(row, 16)?.into_owned(),
+            payload_bytes: row.get(20)?,
+            payload_is_blob: matches!(row.get_ref(16)?, ValueRef::Blob(_)),
+            failing_since: integer(row, 17)?.map(time::format_stored),
+            holds: integer(row, 18)? == Some(1),
+            lease: None,
+            lease_expires_at: None,
+            crashes: row.get(19)?,
+        })
+    };
+    let event_id = StoredText::event_id(conn, event_id).step(STEP)?;
+    let Some(mut event) = conn.fetch_optional(&sql, [event_id], read).step(STEP)? else { return Ok(None) };
+    let leases: Vec<(i64, Millis, String, Millis)> = conn.fetch_all(LEASES, [now], |r| r.try_into()).step(STEP)?;
+    for (token, expires_at, seqs, leased_at) in leases {
+        if lease::rows_in_lease(conn, &seqs, leased_at)?.contains(&event.line.seq) {
+            (event.lease, event.lease_expires_at) = (Some(token), Some(time::format_stored(expires_at)));
+        }
+    }
+    Ok(Some(event))
+}

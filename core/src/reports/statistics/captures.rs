@@ -1,0 +1,66 @@
+//! What `status` reports about captured tables. Reads only the capture records, not the tables or their triggers.
+
+use rusqlite::Connection;
+use serde::Deserialize;
+
+use crate::capture::declared::{SkippedTable, Survey};
+use crate::capture::external::report::{ExternalCaptures, Report};
+use crate::capture::inline::backfill::missed;
+use crate::capture::{CaptureOptions, Image, resync};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+/// The captured tables that need an operator's attention.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CaptureStats {
+    /// Tables that need a backfill.
+    pub missed: Box<[String]>,
+    pub withheld: Box<[WithheldTable]>,
+    /// Declared tables that are not captured.
+    pub skipped: Box<[SkippedTable]>,
+    pub external: Option<Box<ExternalCaptures>>,
+    /// A restore has taken back changes that copies may have.
+    pub is_resync_due: bool,
+}
+
+/// A table with columns that are not published until an operator decides.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct WithheldTable {
+    #[serde(skip)]
+    pub table: String,
+    #[serde(rename = "withheld")]
+    pub columns: Vec<String>,
+    /// The columns that are excluded already.
+    pub exclude: Vec<String>,
+    pub image: Image,
+    /// Present if the configuration declares the capture.
+    pub declared: Option<Box<CaptureOptions>>,
+}
+
+impl CaptureStats {
+    /// Reads the records. One that is not valid JSON is left out; `capture list` and `doctor` report it.
+    pub fn read(conn: &Connection) -> Result<Self> {
+        const SQL: &str =
+            "SELECT table_name, spec FROM outboxd_captures WHERE instr(spec, '\"withheld\"') ORDER BY table_name";
+        let mut records: Vec<(String, String)> =
+            conn.fetch_all(SQL, [], |r| r.try_into()).step("read the captured tables")?;
+        let mut missed = Vec::from_iter(missed::list(conn)?.into_iter().map(|missed| missed.table));
+        let report = Report::read(conn)?;
+        if let Some(report) = &report {
+            records.extend(report.records_as_json());
+            missed.extend(report.missed());
+        }
+        let parse =
+            |(table, spec): (String, String)| Some(WithheldTable { table, ..serde_json::from_str(&spec).ok()? });
+        // Events that hold only the key have no other column anyway.
+        let matters = |table: &WithheldTable| !table.columns.is_empty() && table.image != Image::Key;
+        Ok(Self {
+            missed: missed.into(),
+            is_resync_due: resync::is_due(conn)?,
+            skipped: Survey::read(conn)?.unwrap_or_default().skipped.into(),
+            external: report.map(|report| report.summary(conn).map(Box::new)).transpose()?,
+            withheld: records.into_iter().filter_map(parse).filter(matters).collect(),
+        })
+    }
+}

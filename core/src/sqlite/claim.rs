@@ -1,0 +1,214 @@
+//! Opens and closes a tenant's file without leaving descriptors or a WAL behind.
+//!
+//! SQLite's last connection checkpoints the WAL under an exclusive lock when it closes. The application must not meet
+//! that lock after each of its events, so connections under a [`FileClaim`] skip that step. But while one of them is
+//! open, the application's own last connection skips it too, and the user may then copy or rename a database whose
+//! latest commits are in the WAL. The holder of a claim therefore truncates the WAL if it is the last to close it, or if
+//! the application has stopped writing.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rusqlite::Connection;
+
+use crate::platform;
+use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
+use crate::sqlite::descriptors::{self, KeptFile, Reservation};
+use crate::sqlite::error::{Result, StoreError, chain};
+use crate::sqlite::locks::LockInspector;
+use crate::sqlite::wal;
+
+/// How long a process that has found us in its way may take to finish closing the file.
+const CLOSE_TIME: Duration = Duration::from_micros(500);
+
+/// The sole right, within this process, to use a tenant's file.
+///
+/// It must outlive every connection to the file: dropping it closes descriptors, which would release their locks.
+#[derive(Debug)]
+pub struct FileClaim {
+    reservation: Reservation,
+    /// `None` if the file cannot be opened, which the first connection explains.
+    file: Option<Arc<KeptFile>>,
+}
+
+/// What the end of a claim has left in the WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WalState {
+    Checkpointed,
+    /// The database file lacks commits, or nobody is left to remove the WAL.
+    NeedsCheckpoint,
+}
+
+impl FileClaim {
+    /// # Errors
+    /// Returns [`StoreError::Busy`] if the file or its path is claimed already, and [`StoreError::NoFile`],
+    /// [`StoreError::NoAccess`] or [`StoreError::Unsuitable`] if there is no regular file to claim.
+    pub fn acquire(path: &Path) -> Result<Self> {
+        let found = path.canonicalize().and_then(|path| Ok((path.metadata()?, path)));
+        let (metadata, canonical) = found.map_err(|_| StoreError::missing_or_inaccessible(path))?;
+        if !metadata.is_file() {
+            return Err(StoreError::Unsuitable { path: path.into(), why: "it is not a regular file".into() });
+        }
+        let Some(reservation) = Reservation::acquire(canonical, FileIdentity::of(&metadata)) else {
+            let why = "outboxd is still closing it, or has it open under another name";
+            return Err(StoreError::busy("open the database", why));
+        };
+        Ok(Self { file: descriptors::keep_open(&reservation.path), reservation })
+    }
+
+    /// Returns the canonical path that the file had when it was claimed.
+    pub fn path(&self) -> &Path {
+        &self.reservation.path
+    }
+
+    /// Returns whether the path still names the claimed file.
+    pub fn is_in_place(&self) -> bool {
+        FileIdentity::from_path(self.path()) == Some(self.reservation.identity)
+    }
+
+    /// Returns whether another process has the file open.
+    pub fn is_shared(&self) -> bool {
+        self.locks().is_connected()
+    }
+
+    /// Returns an inspector of the database file.
+    pub(crate) fn locks(&self) -> LockInspector {
+        self.file.clone().map(LockInspector::from).unwrap_or_default()
+    }
+
+    /// Returns the identity of the WAL. An open connection keeps it from being reused.
+    pub fn wal_identity(&self) -> Option<FileIdentity> {
+        FileIdentity::from_path(&self.wal_path())
+    }
+
+    /// Closes the last connection, and ends the claim as [`release`](Self::release) does.
+    ///
+    /// `wal` is the [identity](Self::wal_identity) of the WAL that the connection has opened. Pass false for
+    /// `may_checkpoint` if the file is damaged. A replicator keeps its file open, so its WAL is left alone.
+    pub fn close(self, conn: Connection, wal: Option<FileIdentity>, may_checkpoint: bool) -> WalState {
+        // This saves opening another connection.
+        if may_checkpoint && conn.is_readonly("main") == Ok(false) && self.has_abandoned_wal() {
+            truncate(&conn);
+        }
+        if !self.is_in_place() && wal.is_some() && wal == self.wal_identity() {
+            self.detach_wal();
+        }
+        drop(conn);
+        self.empty_abandoned_wal(may_checkpoint);
+        self.wal_state()
+    }
+
+    /// Ends the claim after all connections were closed, and empties the WAL unless another process has the file open.
+    pub fn release(self, may_checkpoint: bool) {
+        self.empty_abandoned_wal(may_checkpoint);
+    }
+
+    /// Empties the WAL although another process may have the file open. If that process has a transaction open, the WAL
+    /// is only checkpointed.
+    pub(crate) fn empty_wal(&self) {
+        let settings = ConnectionSettings { busy_timeout: Duration::ZERO, autocheckpoint: true };
+        let ensure_in_place =
+            || self.is_in_place().then_some(()).ok_or_else(|| StoreError::Replaced { path: self.path().into() });
+        let truncated = connection::connect(self.path(), Access::Write, &settings).and_then(|conn| {
+            ensure_in_place()?;
+            wal::truncate_if_unused(&conn, &self.wal_index(), ensure_in_place)
+        });
+        if let Err(error) = truncated {
+            tracing::debug!(path = %self.path().display(), error = %chain(&error), "cannot truncate the WAL");
+        }
+    }
+
+    fn wal_state(&self) -> WalState {
+        // The process that has the file open deletes the WAL when it closes it.
+        let is_settled = !has_frames(self.path()) || self.is_shared() && self.wal_index().header().is_checkpointed();
+        if is_settled { WalState::Checkpointed } else { WalState::NeedsCheckpoint }
+    }
+
+    fn wal_index(&self) -> LockInspector {
+        LockInspector::new(&sidecar(self.path(), "-shm"))
+    }
+
+    fn empty_abandoned_wal(&self, may_checkpoint: bool) {
+        if !may_checkpoint || !has_frames(self.path()) {
+            return;
+        }
+        if self.is_shared() {
+            std::thread::sleep(CLOSE_TIME);
+        }
+        if self.has_abandoned_wal() {
+            self.empty_wal();
+        }
+    }
+
+    fn wal_path(&self) -> PathBuf {
+        sidecar(self.path(), "-wal")
+    }
+
+    fn has_abandoned_wal(&self) -> bool {
+        has_frames(self.path()) && !self.is_shared() && self.is_in_place()
+    }
+
+    /// Takes the WAL away from a path that no longer names its database, where SQLite would apply it to another file.
+    /// It follows a renamed database if that is safe.
+    fn detach_wal(&self) {
+        let (wal, shm) = (self.wal_path(), sidecar(self.path(), "-shm"));
+        // Another process uses the WAL too, so it would be there without us.
+        if LockInspector::new(&shm).is_mapped() {
+            return;
+        }
+        if has_frames(self.path())
+            && let Some(renamed) = self.new_path()
+            && !self.link_wal(&renamed)
+        {
+            tracing::warn!(
+                from = %self.path().display(),
+                to = %renamed.display(),
+                "a database was renamed without its WAL and used at once, so its latest commits may be lost; rename \
+                 the -wal file together with it"
+            );
+        }
+        // The index goes first. A process that opens the path meanwhile must not find it describing a missing WAL.
+        for file in [shm, wal] {
+            let _ = std::fs::remove_file(file);
+        }
+    }
+
+    /// Returns the path of a file that was renamed, or `None` if it was deleted.
+    fn new_path(&self) -> Option<PathBuf> {
+        let path = self.file.as_ref()?.with(platform::current_path)??;
+        (FileIdentity::from_path(&path) == Some(self.reservation.identity)).then_some(path)
+    }
+
+    /// Gives the WAL to the renamed database, unless that has been opened or written under its new name.
+    fn link_wal(&self, renamed: &Path) -> bool {
+        // A rename sets only the ctime, and a write sets both times.
+        let is_unwritten =
+            |file: std::fs::Metadata| (file.mtime(), file.mtime_nsec()) < (file.ctime(), file.ctime_nsec());
+        if self.is_shared() || has_frames(renamed) || !renamed.metadata().is_ok_and(is_unwritten) {
+            return false;
+        }
+        let target = sidecar(renamed, "-wal");
+        // An earlier database of that name may have left an empty WAL.
+        if target.exists() && !LockInspector::new(&sidecar(renamed, "-shm")).is_mapped() {
+            let _ = std::fs::remove_file(&target);
+        }
+        // Unlike a rename, this fails if another process has just created a WAL there.
+        std::fs::hard_link(self.wal_path(), target).is_ok()
+    }
+}
+
+/// Returns whether the WAL of a database is not empty.
+pub(crate) fn has_frames(database: &Path) -> bool {
+    sidecar(database, "-wal").metadata().is_ok_and(|wal| wal.len() > 0)
+}
+
+/// Truncates the WAL unless that means waiting for another process, which then has the file open and takes care of it.
+fn truncate(conn: &Connection) {
+    connection::set_busy_timeout(Duration::ZERO);
+    if let Err(error) = wal::truncate(conn, Duration::ZERO, Box::new(|| false), || ()) {
+        // Nothing is lost, and the next write reports a failing disk.
+        tracing::debug!(path = conn.path(), error = %chain(&error), "cannot truncate the WAL");
+    }
+}
