@@ -19,7 +19,7 @@ use crate::cli::{CliError, Exit, db};
 use crate::control::protocol::Request;
 pub(super) use args::CaptureCommand;
 use backfill::TableSelection;
-use outboxd_core::capture::inline::backfill::BackfillKind;
+use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::maintenance::direct;
 pub(super) use report::CaptureReport;

@@ -136,7 +136,7 @@ pub fn execute(
             Outcome::Rows(waiting::discard(tx, inboxes, actor, ids, reason, now)?)
         }
         Request::CaptureAdd { .. } | Request::CaptureRefresh { .. } | Request::CaptureRemove { .. }
-            if let Err(refusal) = capture::external::report::require_inline(tx) =>
+            if let Err(refusal) = capture::require_inline(tx) =>
         {
             return Err(refusal);
         }
@@ -155,7 +155,7 @@ pub fn execute(
         }
         Request::Erase { step } => Outcome::Erase(step.run(tx, actor)?),
         Request::CaptureRemove { table, forget_versions, dry_run } => {
-            Outcome::Captures(vec![capture::remove(tx, actor, table, *forget_versions, *dry_run)?])
+            Outcome::Captures(vec![capture::inline::remove(tx, actor, table, *forget_versions, *dry_run)?])
         }
     })
 }

@@ -158,7 +158,7 @@ pub enum Request {
     /// One transaction of a backfill.
     CaptureBackfill {
         table: String,
-        kind: capture::inline::backfill::BackfillKind,
+        kind: capture::backfill::BackfillKind,
         /// Ignored. It asks the daemon of an earlier release for a longer transaction.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         idle: bool,

@@ -211,8 +211,8 @@ impl Monitor {
     /// Registers the captures that only have triggers. This changes no event, so `capture.restore` does not apply.
     async fn register(&self) -> Result<(), StoreError> {
         let DatabaseContext { store, writer, shared_status, .. } = &self.context;
-        if store.read_for_monitoring(capture::has_unregistered).await? {
-            for table in writer.write(JobKind::Operate, |tx| capture::register(tx, ACTOR)).await? {
+        if store.read_for_monitoring(capture::inline::has_unregistered).await? {
+            for table in writer.write(JobKind::Operate, |tx| capture::inline::register(tx, ACTOR)).await? {
                 tracing::info!(tenant = shared_status.tenant(), table, "a capture was registered from its triggers");
             }
         }
@@ -281,7 +281,7 @@ impl Monitor {
 }
 
 fn read_outdated(conn: &Connection) -> Result<Vec<TableDefinition>, StoreError> {
-    let outdated = match capture::outdated(conn) {
+    let outdated = match capture::inline::outdated(conn) {
         // A record is not valid, which the check of the captures reports.
         Err(StoreError::Refused(_)) => Vec::new(),
         outdated => outdated?,
@@ -300,7 +300,7 @@ fn update_captures(
         if TableDefinition::read(tx, &definition.table)? != *definition {
             continue;
         }
-        for update in capture::follow(tx, ACTOR, std::slice::from_ref(&definition.table))? {
+        for update in capture::inline::follow(tx, ACTOR, std::slice::from_ref(&definition.table))? {
             if update.missed {
                 missed::mark(tx, &update.table, *last_worked)?;
             }
@@ -319,7 +319,7 @@ async fn mark_unsent_values(
 ) -> Result<CaptureResult, StoreError> {
     let updated = update.clone();
     if !update.missed
-        && context.store.read_for_monitoring(move |conn| capture::has_unsent_values(conn, &updated)).await?
+        && context.store.read_for_monitoring(move |conn| capture::inline::has_unsent_values(conn, &updated)).await?
     {
         let table = update.table.clone();
         context.writer.write(JobKind::Operate, move |tx| missed::mark(tx, &table, from)).await?;
@@ -358,7 +358,8 @@ mod tests {
         schema::create(tx, "test").unwrap();
         for table in ["a", "b"] {
             tx.execute_batch(&format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY)")).unwrap();
-            capture::add(tx, "test", &CaptureOptions { table: table.into(), ..Default::default() }, false).unwrap();
+            capture::inline::add(tx, "test", &CaptureOptions { table: table.into(), ..Default::default() }, false)
+                .unwrap();
         }
     }
 

@@ -23,10 +23,11 @@ use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
 use outboxd_core::capture::external::report;
+use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
+use outboxd_core::{capture, suggest};
 
 /// How long the daemon's start waits for the triggers, so that the first changes after it have events.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,7 +66,7 @@ impl LogCapture {
         is_leader: watch::Receiver<bool>,
     ) -> Result<Option<Self>, StoreError> {
         let Some(settings) = settings(config, context.store.path()) else {
-            if let Some(path) = context.store.read(report::application_path).await? {
+            if let Some(path) = context.store.read(capture::application_path).await? {
                 let problem = format!(
                     "this database captures {}, whose change log grows, but capture.database is not set; set it or pass \
                      --capture-from, or stop the daemon and run `{}`",
@@ -197,7 +198,11 @@ impl Worker {
         let Self { context, runtime, settings, stop, reader, heartbeat, opens, .. } = self;
         let reader = match reader {
             Some(reader) => reader,
-            None => reader.insert(LogReader::open(settings.borrow_and_update().clone())?),
+            None => {
+                let settings = settings.borrow_and_update().clone();
+                let own = direct::open(&settings.outbox)?;
+                reader.insert(LogReader::new(settings, own))
+            }
         };
         if settings.has_changed().unwrap_or(false) {
             reader.reconfigure(settings.borrow_and_update().clone());

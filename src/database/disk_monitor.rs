@@ -9,7 +9,7 @@ use rusqlite::Connection;
 
 use crate::database::DatabaseContext;
 use crate::telemetry::humanize::file_sizes;
-use outboxd_core::capture::external::report;
+use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::reports::statistics::{self, ApplicationFile, Disk, FileSizes};
 use outboxd_core::sqlite::disk_forecast::DiskForecast;
@@ -47,7 +47,7 @@ struct Sample {
 impl Sample {
     fn read(conn: &Connection, path: &Path) -> Result<Self, StoreError> {
         // The disk must be watched even if a migration has dropped our tables.
-        let application = report::application_path(conn).unwrap_or_default();
+        let application = capture::application_path(conn).unwrap_or_default();
         Ok(Self {
             sizes: statistics::sizes(path),
             available_bytes: statistics::available_bytes(conn, path)?,

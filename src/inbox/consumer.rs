@@ -408,7 +408,7 @@ impl ConsumerState {
                 if std::mem::replace(&mut has_run, true) {
                     inbox.on_rollback();
                 }
-                capture::suppressed(tx, || work(tx, &inbox, clock.now()))
+                capture::inline::suppressed(tx, || work(tx, &inbox, clock.now()))
             };
             let result = writer.write(kind, job).await;
             // If the consumer has stopped, the messages are redelivered and recognized as duplicates.

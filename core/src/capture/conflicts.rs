@@ -1,6 +1,6 @@
 //! SQL that finds the rows which conflict with `NEW` under a unique constraint, and which OR REPLACE would remove.
 
-use super::inline::triggers::{TriggerPlan, column};
+use super::plan::{TriggerPlan, column};
 use super::row_json::with_placeholders;
 use super::sqlite_limits::chain;
 use crate::sqlite::sql_text::quote;

@@ -6,7 +6,7 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::inline::triggers::TriggerPlan;
+use super::plan::TriggerPlan;
 use super::secrets::may_be_secret;
 use super::settings::SecretSettings;
 use super::spec::{CaptureOptions, CaptureSpec, contains};

@@ -1,8 +1,8 @@
 //! Extracts the expressions of a `CREATE UNIQUE INDEX` statement in a form that a trigger can use. Pure.
 
-use super::inline::triggers::{UniqueConstraint, literal};
+use super::conflicts::UniqueConstraint;
 use super::spec::lookup;
-use crate::sqlite::sql_text::{Token, tokens, unquoted};
+use crate::sqlite::sql_text::{Token, literal, tokens, unquoted};
 
 /// Parses `CREATE UNIQUE INDEX name ON table (terms) WHERE filter` for a table with these columns.
 pub(crate) fn parse(sql: &str, columns: &[String]) -> Option<UniqueConstraint> {

@@ -1,291 +1,56 @@
-//! Change capture: triggers that write every change of an application table to the outbox, in the same transaction.
+//! Change capture: an event for every change of an application's table.
+//!
+//! There are two kinds. [`inline`] triggers write events to the outbox in the same file. [`external`] triggers append
+//! to a change log, which the daemon reads into a file of its own. [`Captures`] finds the kind that an outbox has. The
+//! other modules are what both kinds share:
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `spec`, `record`, `sidecar` | The options of a capture, their row in `outboxd_captures`, and its copy in a file |
-//! | `table`, `index_sql` | Turn a table's definition into a trigger plan, or reject the table |
-//! | `triggers`, `emit`, `conflicts`, `row_json`, `metadata` | Generate SQL from a plan |
-//! | `sqlite_limits` | Keep that SQL within the limits of older SQLite versions |
-//! | `installed`, `drift`, `columns`, `redefined`, `secrets`, `settings` | Detect schema changes and decide what to publish afterwards |
-//! | `fault`, `health` | Say what is wrong with a capture, and find those that need attention |
-//! | `install`, `recover` | Create the triggers, and recover a record that was lost |
-//! | `declared` | Apply the captures that the configuration declares |
-//! | `external` | Capture the tables of another file, through a change log |
+//! | `spec`, `declared` | The options of a capture, and those that the configuration declares |
+//! | `table`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
+//! | `conflicts`, `row_json`, `metadata`, `cursor` | Generate SQL from a plan |
+//! | `trigger_sql`, `sqlite_limits` | Create triggers, within the limits of older SQLite versions |
+//! | `columns`, `secrets`, `settings` | Decide what to publish after a schema change |
 //! | `exclusion` | Record that earlier events must lose a column |
-//! | `report` | The results of the commands |
-//! | `backfill` | Write an event for every existing row |
-//! | `resync` | Write the events that make the copies of a table equal |
-//! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
-//! | `overview` | Describe each capture for the dashboard |
-//! | `published` | Describe the rows of its events for `outboxd copy` |
-//! | `warnings` | Warn the operator about the published columns and omitted indexes |
-//! | `connection_cost` | Measure what the triggers add to each new connection |
-//!
-//! A rejected request changes nothing, and every change to a capture commits together with its audit row. Version
-//! counters outlive a capture. Changes made by the inbox are not captured by default, so that two nodes do not echo
-//! each other's events.
+//! | `backfill`, `markers` | Describe a backfill, and write the events around the rows of a resync |
+//! | `report`, `overview`, `published` | Describe captures for the commands, the dashboard and copies |
+//! | `fault`, `warnings`, `connection_cost` | Say what is wrong with a capture, and what it costs |
 
+pub mod backfill;
 mod columns;
 mod conflicts;
 pub mod connection_cost;
+mod cursor;
 pub mod declared;
 pub mod exclusion;
 pub mod external;
 mod fault;
 mod index_sql;
 pub mod inline;
+mod kind;
+pub(crate) mod markers;
 mod metadata;
 pub mod overview;
+pub(crate) mod plan;
 pub(crate) mod published;
 mod report;
-pub mod resync;
 mod row_json;
 mod secrets;
 mod settings;
-mod spec;
+pub(crate) mod spec;
 mod sqlite_limits;
 pub mod table;
-mod warnings;
+mod trigger_sql;
+pub mod warnings;
 
-use rusqlite::{Connection, Transaction};
-
-use crate::capture::inline::backfill::missed;
-use crate::outbox::audit;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
-use exclusion::Exclusion;
+use crate::sqlite::error::{Result, StoreError};
 pub use fault::{CaptureFault, Difference};
-use inline::drift::{Drift, Initiator};
-use inline::record::{Record, find, not_captured, recorded};
-pub use inline::recover::{has_unregistered, register};
-pub(crate) use inline::recover::{lost_tables, recover_captures, restore_lost, upgrade_triggers};
-pub use inline::triggers::Image;
-use inline::triggers::{INBOX_APPLIES, KINDS};
+pub use kind::{Captures, application_path, list, require_inline};
+pub use plan::Image;
 pub use report::{CaptureInfo, CaptureResult, CaptureState, DriftState};
 pub use spec::CaptureOptions;
 use spec::CaptureSpec;
 pub use table::{application_tables, belongs_to_tool};
-
-/// A captured table whose changes may produce no events, because its triggers are missing or others run before them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CaptureGap {
-    pub table: String,
-    pub fault: CaptureFault,
-    /// Its triggers exist, but do not run first.
-    pub overtaken: bool,
-}
-
-const STEP: &str = "change what is captured";
-
-/// Captures a table, or changes the options of its capture (`refresh`). Repeating a call refreshes the capture.
-///
-/// # Errors
-/// Returns [`StoreError::Refused`] with the reason, without changing anything.
-pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run: bool) -> Result<CaptureResult> {
-    let result = add_on_trial(tx, actor, options, dry_run)?;
-    if !dry_run {
-        complete_records(tx, actor)?;
-    }
-    Ok(result)
-}
-
-/// Like [`add`], for a transaction that will be rolled back. It leaves the sidecar file alone.
-pub(crate) fn add_on_trial(
-    tx: &Transaction<'_>,
-    actor: &str,
-    options: &CaptureOptions,
-    dry_run: bool,
-) -> Result<CaptureResult> {
-    let columns = table::column_names(tx, &options.table)?;
-    let existing = capture_of(tx, &options.table, options.follow == Some(true))?;
-    let base = match &existing {
-        Some(drift) => drift.plan(tx).map_or_else(|_| drift.spec.clone(), |(spec, _)| spec),
-        None => CaptureSpec::new(&options.table, columns, table::is_pocketbase(tx)?),
-    };
-    let (spec, plan) = table::resolve(tx, &options.table, &base.clone().with_options(options)?)?;
-    if existing.is_none() || spec.key != base.key {
-        table::check_rows(tx, &plan)?;
-    }
-    let mut result = CaptureResult::new(&plan.table, &spec.aggregate_type, CaptureState::Captured, String::new());
-    result.warnings = warnings::collect(tx, &spec, &plan);
-    if let Some(drift) = &existing {
-        let is_same = base.has_same_options(&spec) && spec.follow == drift.recorded.follow;
-        if !is_same && !options.refresh && options.include.is_none() {
-            return Err(StoreError::Refused(format!(
-                "{} is already captured with other options; add --refresh to change them",
-                plan.table
-            )));
-        }
-        let missed = drift.has_missed_changes(tx)?;
-        let before = table::trigger_plan(tx, &options.table, &base).unwrap_or_else(|_| plan.clone());
-        let differences = drift.differences(&before);
-        let detail = match dry_run {
-            true if differences.is_empty() => Vec::new(),
-            true => vec![CaptureFault::Differs(differences).to_string()],
-            false => fault::describe_update(&before.table, &differences, missed),
-        };
-        result.state = if is_same && detail.is_empty() { CaptureState::Unchanged } else { CaptureState::Refreshed };
-        // A list of exclusions replaces the previous one, which is easy to overlook.
-        let mut exposed = plan.columns.clone();
-        exposed.retain(|column| plan.image != Image::Key && !base.publishes(column));
-        let exposed = (!exposed.is_empty()).then(|| format!("newly published: {}", exposed.join(", ")));
-        (result.detail, result.missed) = (detail.into_iter().chain(exposed).collect::<Vec<_>>().join("; "), missed);
-    } else {
-        result.detail = note_existing_events(tx, &spec.aggregate_type)?;
-    }
-    if dry_run {
-        inline::install::check_names(tx, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
-        let triggers = plan.triggers().into_iter().map(|(_, sql)| sql);
-        let missed = missed::statement(&plan.table, &spec.aggregate_type);
-        result.sql = triggers.chain([missed, inline::record::statement(&plan.table, &spec)]).collect();
-    } else if existing.as_ref().is_none_or(|drift| drift.needs_update(&spec, &plan)) {
-        inline::install::install(tx, existing.as_ref(), &spec, &plan)?;
-        exclusion::begin(tx, &base, &spec)?;
-        let verb = if options.refresh { "capture refresh" } else { "capture add" };
-        audit::write(tx, actor, verb, &plan.table, &spec.to_json())?;
-    }
-    for aggregate_type in [&base.aggregate_type, &spec.aggregate_type].into_iter().filter(|_| !dry_run) {
-        let unfinished = Exclusion::read(tx, aggregate_type)?.filter(|exclusion| exclusion.remaining.is_some());
-        result.excluded = result.excluded.or(unfinished);
-    }
-    Ok(result)
-}
-
-/// Registers the captures that only have triggers, and copies all records to the sidecar file.
-fn complete_records(tx: &Transaction<'_>, actor: &str) -> Result<()> {
-    register(tx, actor)?;
-    inline::sidecar::save(tx);
-    Ok(())
-}
-
-/// Like [`find`], but includes a capture that only the sidecar file knows.
-fn find_even_if_lost(conn: &Connection, table: &str) -> Result<Option<Record>> {
-    if let Some(found) = find(conn, table)? {
-        return Ok(Some(found));
-    }
-    // One record that cannot be read must not keep the other captures from being changed.
-    let Ok(recorded) = split_rejection(recorded(conn))? else { return Ok(None) };
-    Ok(inline::sidecar::absent(conn, &recorded)?.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(table)))
-}
-
-/// Returns the capture of a table, which may still be recorded under a former name. With `follow`, columns that were
-/// waiting for a refresh are screened for secrets like any that are added later.
-fn capture_of(conn: &Connection, table: &str, follow: bool) -> Result<Option<Drift>> {
-    const RENAMED: &str = "SELECT substr(name, length(?1) + 1) FROM sqlite_master
-        WHERE type = 'trigger' AND name GLOB ?1 || '*' AND tbl_name = ?2 COLLATE NOCASE";
-    let former: Option<String> =
-        conn.fetch_optional(RENAMED, [&inline::triggers::name("insert", ""), table], |r| r.get(0)).step(STEP)?;
-    for name in [Some(table), former.as_deref()].into_iter().flatten() {
-        let Some((name, recorded)) = find_even_if_lost(conn, name)? else { continue };
-        let assumed = CaptureSpec { follow: recorded.follow || follow, ..recorded.clone() };
-        let mut drift = Drift::detect(conn, name, assumed, Initiator::Operator)?;
-        drift.recorded = recorded;
-        if drift.installed.table.eq_ignore_ascii_case(table) {
-            return Ok(Some(drift));
-        }
-    }
-    Ok(None)
-}
-
-fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<String> {
-    if !conn.exists("SELECT 1 FROM outbox_events WHERE aggregate_type = ?1", [aggregate_type]).step(STEP)? {
-        return Ok(String::new());
-    }
-    Ok(format!(
-        "the outbox already has events of type {aggregate_type}; captured versions continue above them, and code \
-         that writes such events itself must allow for that"
-    ))
-}
-
-/// Brings captures up to date with their tables. If `tables` is empty, refreshes all captures and skips those that
-/// cannot be refreshed.
-///
-/// # Errors
-/// For a named table: [`StoreError::NotFound`] if it is not captured, [`StoreError::Refused`] if it no longer can be.
-pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
-    let refresh_one = |table: &String| {
-        let drift = match find_even_if_lost(tx, table)? {
-            Some((name, recorded)) => Drift::detect(tx, name, recorded, Initiator::Operator)?,
-            None => capture_of(tx, table, false)?.ok_or_else(|| not_captured(tx, table))?,
-        };
-        update(tx, actor, &drift)
-    };
-    let results = if tables.is_empty() {
-        update_each(tx, actor, &inline::health::tables(tx)?, Initiator::Operator)?
-    } else {
-        tables.iter().map(refresh_one).collect::<Result<_>>()?
-    };
-    complete_records(tx, actor)?;
-    Ok(results)
-}
-
-/// Returns the captures that [`follow`] has to update.
-pub fn outdated(conn: &Connection) -> Result<Vec<String>> {
-    let mut tables = Vec::new();
-    for (name, recorded) in recorded(conn)? {
-        let drift = Drift::detect(conn, name, recorded, Initiator::Daemon)?;
-        if drift.try_plan(conn)?.is_ok_and(|(spec, plan)| drift.needs_update(&spec, &plan)) {
-            tables.push(drift.name);
-        }
-    }
-    Ok(tables)
-}
-
-/// Updates these captures according to their own options, and returns those whose events change.
-pub fn follow(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
-    let captured: Vec<String> =
-        recorded(tx)?.into_iter().map(|(name, _)| name).filter(|name| tables.contains(name)).collect();
-    let mut results = update_each(tx, actor, &captured, Initiator::Daemon)?;
-    results.retain(|result| result.state == CaptureState::Refreshed);
-    complete_records(tx, actor)?;
-    Ok(results)
-}
-
-/// Returns true if a newly published column already has data, that is, differs from its default in some row. This may
-/// scan the table, so the daemon calls it after the capture update has committed.
-pub fn has_unsent_values(conn: &Connection, result: &CaptureResult) -> Result<bool> {
-    table::differs_from_defaults(conn, &result.table, &result.added)
-}
-
-fn update_each(
-    tx: &Transaction<'_>,
-    actor: &str,
-    tables: &[String],
-    initiator: Initiator,
-) -> Result<Vec<CaptureResult>> {
-    let update_one = |table: &String| {
-        let (name, recorded) = find_even_if_lost(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
-        let drift = Drift::detect(tx, name, recorded, initiator)?;
-        let result = split_rejection(update(tx, actor, &drift))?;
-        Ok(result.unwrap_or_else(|reason| {
-            CaptureResult::new(&drift.name, &drift.recorded.aggregate_type, CaptureState::Skipped, reason)
-        }))
-    };
-    tables.iter().map(update_one).collect()
-}
-
-fn update(tx: &Transaction<'_>, actor: &str, drift: &Drift) -> Result<CaptureResult> {
-    let (spec, plan) = drift.plan(tx)?;
-    if drift.needs_update(&spec, &plan) {
-        inline::install::install(tx, Some(drift), &spec, &plan)?;
-    }
-    let missed = drift.has_missed_changes(tx)?;
-    let differences = drift.differences(&plan);
-    let detail = fault::describe_update(&plan.table, &differences, missed).join("; ");
-    if detail.is_empty() {
-        return Ok(CaptureResult::new(&plan.table, &spec.aggregate_type, CaptureState::Unchanged, detail));
-    }
-    audit::write(tx, actor, "capture refresh", &plan.table, &detail)?;
-    let warnings = if spec.follow { Vec::new() } else { warnings::collect(tx, &spec, &plan) };
-    Ok(CaptureResult {
-        warnings,
-        missed,
-        differences,
-        added: drift.added().to_vec(),
-        ..CaptureResult::new(&plan.table, &spec.aggregate_type, CaptureState::Refreshed, detail)
-    })
-}
 
 /// Separates a refusal, which concerns one table, from a failure of the database.
 fn split_rejection<T>(result: Result<T>) -> Result<Result<T, String>> {
@@ -295,147 +60,7 @@ fn split_rejection<T>(result: Result<T>) -> Result<Result<T, String>> {
     }
 }
 
-/// Returns the captures that have lost triggers, or whose triggers no longer run first.
-pub fn gaps(conn: &Connection) -> Result<Vec<CaptureGap>> {
-    let mut gaps = Vec::new();
-    for drift in Drift::detect_all(conn, Initiator::Daemon)? {
-        let is_complete = drift.installed.is_complete();
-        if (!is_complete || !drift.newer_triggers.is_empty())
-            && let Some(fault) = drift.fault(conn)?
-        {
-            gaps.push(CaptureGap { table: drift.name, fault, overtaken: is_complete });
-        }
-    }
-    Ok(gaps)
-}
-
-/// Drops the triggers that write events, of all captures. The records stay, and [`follow`] restores the triggers.
-pub fn drop_triggers(tx: &Transaction<'_>, actor: &str) -> Result<()> {
-    register(tx, actor)?;
-    for (table, _) in recorded(tx)? {
-        inline::install::drop_triggers(tx, &table, &KINDS)?;
-        audit::write(tx, actor, "capture suspend", &table, "triggers dropped for maintenance")?;
-    }
-    Ok(())
-}
-
-/// Removes a capture with its triggers, its record and its saved rows. Unless `forget_versions` is set, the version
-/// counters are kept so that a later capture continues from them.
-///
-/// # Errors
-/// Returns [`StoreError::NotFound`] if the table is not captured.
-pub fn remove(
-    tx: &Transaction<'_>,
-    actor: &str,
-    table: &str,
-    forget_versions: bool,
-    dry_run: bool,
-) -> Result<CaptureResult> {
-    const COUNT: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
-    const FORGET: &str = "DELETE FROM outboxd_versions WHERE aggregate_type = ?1";
-    const PENDING: &str =
-        "SELECT 1 FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending' AND aggregate_type = ?1";
-    let (table, spec) = find_even_if_lost(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
-    let counters: i64 = tx.query_row(COUNT, [&spec.aggregate_type], |r| r.get(0)).step(STEP)?;
-    let mut detail = if forget_versions {
-        format!("version counters removed: {counters}; a later capture begins at version 1 again")
-    } else {
-        format!("version counters kept: {counters}, so that a later capture continues above them")
-    };
-    let has_secret_key = spec.key.iter().any(|key| secrets::may_be_secret(&table, key));
-    if has_secret_key && tx.exists(PENDING, [&spec.aggregate_type]).step(STEP)? {
-        let types = format!("{}.*", spec.aggregate_type);
-        let discard = suggest!(EventsDiscard, "--pending", "--type", types, "--reason", "WHY");
-        detail += &format!("; its pending events are still sent, unless you run `{discard}`");
-    }
-    if spec.declared.is_some() {
-        detail += "; it is declared, so the daemon captures it again unless it is taken out of capture.tables";
-    }
-    if !dry_run {
-        inline::install::remove(tx, &table, &spec)?;
-        missed::clear(tx, &table)?;
-        inline::redefined::forget(tx, &spec.aggregate_type)?;
-        inline::record::delete(tx, &table)?;
-        if forget_versions {
-            tx.execute(FORGET, [&spec.aggregate_type]).step(STEP)?;
-        }
-        audit::write(tx, actor, "capture remove", &table, &detail)?;
-        inline::sidecar::save(tx);
-    }
-    Ok(CaptureResult::new(&table, &spec.aggregate_type, CaptureState::Removed, detail))
-}
-
-/// Returns all captures with their drift.
-pub fn list(conn: &Connection) -> Result<Vec<CaptureInfo>> {
-    let show = |drift: Drift| {
-        let detail = drift.fault(conn)?.map(|fault| fault.with_remedy());
-        Ok(CaptureInfo::new(drift.name, drift.spec, detail))
-    };
-    if let Some(report) = external::report::Report::read(conn)? {
-        return Ok(report.list());
-    }
-    Drift::detect_all(conn, Initiator::Operator)?.into_iter().map(show).collect()
-}
-
-/// Returns why `capture add --all` leaves out a table that could be captured by name.
-pub fn reason_to_leave_out(conn: &Connection, table: &str) -> Result<Option<String>> {
-    if find_even_if_lost(conn, table)?.is_some() || table::has_primary_key(conn, table)? {
-        return Ok(None);
-    }
-    let key = split_rejection(table::default_key(conn, table))?.unwrap_or_default();
-    Ok((!key.is_empty()).then(|| {
-        format!(
-            "{table} has no primary key; to capture it by its unique columns, run `{}`",
-            suggest!(CaptureAdd, table, "--key", key.join(","))
-        )
-    }))
-}
-
 /// Returns the options of `capture add` that correspond to the stored record of `table`.
 pub(crate) fn flags_of_record(table: &str, record: &str) -> Vec<String> {
     serde_json::from_str::<CaptureSpec>(record).map(|spec| spec.flags(table)).unwrap_or_default()
-}
-
-/// Returns the table and text of each warning about what the captures publish.
-pub fn warnings(conn: &Connection) -> Result<Vec<(String, String)>> {
-    warnings_about(conn, |_| true)
-}
-
-/// Like [`warnings()`], for some tables.
-pub fn warnings_about(conn: &Connection, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, String)>> {
-    let mut all = Vec::new();
-    if let Some(report) = external::report::Report::read(conn)? {
-        // Other checks report an application's file that cannot be read.
-        all = report.warnings(&is_wanted).unwrap_or_default();
-    }
-    for (name, recorded) in recorded(conn)?.into_iter().filter(|(name, _)| is_wanted(name)) {
-        let Ok((spec, plan)) = Drift::detect(conn, name, recorded, Initiator::Daemon)?.try_plan(conn)? else {
-            continue;
-        };
-        all.extend(warnings::collect(conn, &spec, &plan).into_iter().map(|text| (plan.table.clone(), text)));
-    }
-    Ok(all)
-}
-
-/// Runs `work` with the capture triggers suppressed. The inbox uses this while it applies events.
-///
-/// The triggers check for a marker row in `outboxd_meta`. The row is inserted and deleted within the transaction, so no
-/// other connection ever sees it.
-///
-/// # Errors
-/// Returns the error of `work`. The caller must then roll back, which also removes the marker.
-pub fn suppressed<T>(tx: &Transaction<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
-    const BEGIN: &str = "INSERT INTO outboxd_meta (key, value)
-        SELECT ?1, 1 WHERE EXISTS (SELECT 1 FROM outboxd_captures) ON CONFLICT (key) DO NOTHING";
-    const END: &str = "DELETE FROM outboxd_meta WHERE key = ?1";
-    // The suppressed changes may have made the saved rows stale.
-    const CLEAR_SAVED_ROWS: &str = "DELETE FROM outboxd_capture_rows";
-    const STEP: &str = "suppress capture while the inbox applies events";
-    let inserted = tx.execute_cached(BEGIN, [INBOX_APPLIES]).step(STEP)?;
-    let result = work()?;
-    if inserted > 0 {
-        tx.execute_cached(END, [INBOX_APPLIES]).step(STEP)?;
-        tx.execute_cached(CLEAR_SAVED_ROWS, []).step(STEP)?;
-    }
-    Ok(result)
 }

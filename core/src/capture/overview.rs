@@ -1,19 +1,15 @@
 //! What the dashboard shows of each capture: the state of every column, drift and the backfill. Reads only.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rusqlite::Connection;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::external::report::Report;
-use super::inline::backfill::missed;
-use super::inline::backfill::position::BackfillPosition;
-use super::inline::drift::{Drift, Initiator};
-use super::inline::sidecar;
+use super::backfill::BackfillPosition;
 use super::secrets::{extends, may_be_secret};
 use super::spec::{CaptureSpec, contains};
-use super::{CaptureFault, Image, recorded, settings};
+use super::{Captures, Image, inline, settings};
 use crate::sqlite::error::{Result, Step};
 
 /// A captured table.
@@ -73,44 +69,6 @@ pub struct CaptureDrift {
     pub is_refreshable: bool,
 }
 
-/// Returns all captures, ordered by table. Counting the rows of unfinished backfills stops after `time_limit`.
-pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
-    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("list the captures")?;
-    if let Some(report) = Report::read(conn)? {
-        return report.overview(conn);
-    }
-    let (started, missed) = (Instant::now(), missed::list(conn)?);
-    let describe = |(table, recorded): (String, CaptureSpec)| -> Result<CaptureOverview> {
-        let backfill = BackfillPosition::read(conn, &table, &recorded, time_limit.saturating_sub(started.elapsed()))?;
-        let refreshed = Drift::detect(conn, table.clone(), recorded.clone(), Initiator::Operator)?;
-        let drift = refreshed
-            .fault(conn)?
-            .map(|fault| CaptureDrift { detail: fault.to_string(), is_refreshable: fault.is_refreshable() });
-        // The columns are shown as they are published without an operator's refresh.
-        let Drift { spec, .. } = Drift::detect(conn, table.clone(), recorded, Initiator::Daemon)?;
-        Ok(CaptureOverview {
-            columns: columns(&table, &spec),
-            missed: missed.iter().any(|missed| missed.table == table),
-            aggregate_type: spec.aggregate_type,
-            image: spec.image,
-            table,
-            drift,
-            backfill,
-        })
-    };
-    let recorded = recorded(conn)?;
-    let mut all = Vec::new();
-    for lost in sidecar::lost(conn, &recorded)? {
-        let detail = CaptureFault::Lost { table: lost.0.clone() }.to_string();
-        all.push(CaptureOverview { drift: Some(CaptureDrift { detail, is_refreshable: false }), ..describe(lost)? });
-    }
-    for record in recorded {
-        all.push(describe(record)?);
-    }
-    all.sort_by(|a, b| a.table.cmp(&b.table));
-    Ok(all)
-}
-
 pub(crate) fn columns(table: &str, spec: &CaptureSpec) -> Vec<CapturedColumn> {
     spec.columns.iter().map(|name| column(table, spec, name)).collect()
 }
@@ -140,5 +98,14 @@ fn withheld_reason(table: &str, spec: &CaptureSpec, name: &str) -> WithheldReaso
         WithheldReason::ResemblesExcluded
     } else {
         WithheldReason::ReplacesHidden
+    }
+}
+
+/// Returns all captures, ordered by table. Counting the rows of unfinished backfills stops after `time_limit`.
+pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
+    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("list the captures")?;
+    match Captures::read(conn)? {
+        Captures::Inline => inline::views::overview(conn, time_limit),
+        Captures::External(report) => report.overview(conn),
     }
 }

@@ -2,14 +2,18 @@
 
 use rusqlite::Connection;
 
-use super::external::report::Report;
-use super::inline::drift::{Drift, Initiator};
-use super::inline::triggers::{KeyColumn, TriggerPlan};
-use super::inline::{backfill, declared};
-use super::resync::Start;
-use super::{capture_of, not_captured, recorded, split_rejection};
+use super::markers::Start;
+use super::plan::{KeyColumn, TriggerPlan};
+use super::{Captures, cursor, inline};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
+
+/// The captured tables that a command has asked for.
+pub(crate) struct PublishedTables {
+    pub(crate) tables: Vec<PublishedTable>,
+    /// Why each of the others was skipped.
+    pub(crate) skipped: Vec<String>,
+}
 
 /// A captured table as its events show it.
 #[derive(Clone, Debug)]
@@ -41,9 +45,10 @@ impl PublishedTable {
         let rows = format!("SELECT count(*) FROM {}", quote(&self.name));
         // In this order, a row that gets its event meanwhile is counted at least once.
         let rows: i64 = conn.query_row(&rows, [], |row| row.get(0)).step(STEP)?;
-        let upcoming = match Report::read(outbox)? {
-            Some(report) => report.upcoming_events(conn, &self.name)?,
-            None => (!declared::is_backfill_owed(conn, &self.name)?).then_some(0),
+        let upcoming = match Captures::read(outbox)? {
+            Captures::External(report) => report.upcoming_events(conn, &self.name)?,
+            Captures::Inline if inline::declared::is_backfill_owed(conn, &self.name)? => None,
+            Captures::Inline => Some(0),
         };
         let published: i64 = outbox.query_row(PUBLISHED, [&self.aggregate_type], |row| row.get(0)).step(STEP)?;
         Ok(upcoming.is_some_and(|upcoming| rows > published.saturating_add_unsigned(upcoming)))
@@ -55,38 +60,11 @@ impl PublishedTable {
     }
 }
 
-/// Returns the named captures, or all of them if `tables` is empty. In that case, a capture that no longer fits its
-/// table is skipped, and the second list has the reason.
-pub(crate) fn list(conn: &Connection, tables: &[String]) -> Result<(Vec<PublishedTable>, Vec<String>)> {
-    let (mut published, mut skipped) = (Vec::<PublishedTable>::new(), Vec::new());
-    for table in tables {
-        let Drift { name, recorded, .. } = capture_of(conn, table, false)?.ok_or_else(|| not_captured(conn, table))?;
-        let table = describe(conn, &Drift::detect(conn, name, recorded, Initiator::Daemon)?)?;
-        if published.iter().all(|other| other.name != table.name) {
-            published.push(table);
-        }
-    }
-    if tables.is_empty() {
-        for (name, recorded) in recorded(conn)? {
-            let drift = Drift::detect(conn, name, recorded, Initiator::Daemon)?;
-            match split_rejection(describe(conn, &drift))? {
-                Ok(table) => published.push(table),
-                Err(reason) => skipped.push(format!("{}: skipped; {reason}", drift.name)),
-            }
-        }
-    }
-    Ok((published, skipped))
-}
-
-fn describe(conn: &Connection, drift: &Drift) -> Result<PublishedTable> {
-    Ok(drift.plan(conn)?.1.into())
-}
-
 impl From<TriggerPlan> for PublishedTable {
     fn from(plan: TriggerPlan) -> Self {
         let labelled = |name: &String| (name.clone(), plan.labels.get(name).unwrap_or(name).clone());
         let columns = plan.image_columns().into_iter().map(labelled).collect();
-        let cursor = backfill::cursor_columns(&plan);
+        let cursor = cursor::cursor_columns(&plan);
         Self { name: plan.table, aggregate_type: plan.aggregate_type, key: plan.key, columns, cursor }
     }
 }

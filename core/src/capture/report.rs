@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::exclusion::Exclusion;
 use super::fault::Difference;
-use super::inline::triggers::Image;
+use super::plan::Image;
 use super::spec::CaptureSpec;
 
 /// A capture as `capture list` shows it.
@@ -88,7 +88,7 @@ pub struct CaptureResult {
     /// What a refresh has resolved.
     #[serde(skip)]
     pub differences: Vec<Difference>,
-    /// The columns that events carry from now on, for [`has_unsent_values`](super::has_unsent_values).
+    /// The columns that events carry from now on, for [`has_unsent_values`](super::inline::has_unsent_values).
     #[serde(skip)]
     pub(crate) added: Vec<String>,
 }

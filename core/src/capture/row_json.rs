@@ -12,8 +12,8 @@
 //! triggers are replaced. A reference through `SELECT *` is not rewritten and avoids that, but loses the column at the
 //! rename instead. This is the choice that `by_name` makes.
 
-use super::inline::triggers::{Image, TriggerPlan, column, literal};
-use crate::sqlite::sql_text::quote;
+use super::plan::{Image, TriggerPlan, column};
+use crate::sqlite::sql_text::{literal, quote};
 
 /// The value of a placeholder. A member with this value is omitted.
 pub(crate) const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";

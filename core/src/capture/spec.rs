@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::inline::triggers::Image;
+use super::plan::Image;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggestion::spelling::did_you_mean;
 

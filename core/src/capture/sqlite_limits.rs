@@ -7,8 +7,9 @@
 use rusqlite::Connection;
 use rusqlite::limits::Limit;
 
+use super::conflicts::UniqueConstraint;
 use super::external;
-use super::inline::triggers::{TriggerPlan, UniqueConstraint};
+use super::plan::TriggerPlan;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 

@@ -2,7 +2,8 @@
 
 use rusqlite::Connection;
 
-use super::inline::triggers::{KeyColumn, TriggerPlan, UniqueConstraint};
+use super::conflicts::UniqueConstraint;
+use super::plan::{KeyColumn, TriggerPlan};
 use super::spec::{CaptureSpec, contains};
 use super::{index_sql, sqlite_limits};
 use crate::schema::{self, ddl, dependents};

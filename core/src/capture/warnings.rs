@@ -4,7 +4,7 @@ use std::fmt;
 
 use rusqlite::Connection;
 
-use super::inline::triggers::{Image, TriggerPlan};
+use super::plan::{Image, TriggerPlan};
 use super::secrets::may_be_secret;
 use super::settings::SecretSettings;
 use super::spec::{CaptureSpec, contains};
@@ -20,7 +20,7 @@ const SAMPLE_ROWS: u32 = 10_000;
 
 /// A risk in what a capture publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ColumnWarning {
+pub struct ColumnWarning {
     pub what: String,
     pub remedy: Option<String>,
 }

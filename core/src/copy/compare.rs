@@ -10,10 +10,10 @@ use serde::Serialize;
 
 use super::TableCopy;
 use super::definition::TableDefinition;
-use crate::capture::inline::backfill::CursorValue;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::values::lossy;
 use crate::suggest;
 
@@ -256,7 +256,7 @@ impl<'a> Side<'a> {
                 let cursor = self.columns.len()..self.columns.len() + self.cursor.len();
                 // No row compares as greater than NULL.
                 if count >= PAGE_ROWS && cursor.clone().all(|at| row.get_ref_unwrap(at) != ValueRef::Null) {
-                    after = cursor.map(|at| row.get(at)).collect::<rusqlite::Result<Vec<CursorValue>>>()?;
+                    after = cursor.map(|at| row.get(at)).collect::<rusqlite::Result<Vec<OwnedValue>>>()?;
                     continue 'pages;
                 }
             }

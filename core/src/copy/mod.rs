@@ -24,10 +24,9 @@ mod setup;
 
 use rusqlite::Connection;
 
-use crate::capture::external::report::Report;
-use crate::capture::published::{self, PublishedTable};
-use crate::capture::{self};
-use crate::inbound::identity::HandlerRoutes;
+use crate::capture::Captures;
+use crate::capture::published::{PublishedTable, PublishedTables};
+use crate::inbox::routes::HandlerRoutes;
 use crate::inbox::types::{HandlerAction, InboxSettings, TableTarget};
 use crate::schema::dependents;
 use crate::sqlite::error::{Result, StoreError};
@@ -97,16 +96,14 @@ impl CopyPlan {
         receiver: Option<&Connection>,
         options: &CopyOptions,
     ) -> Result<Self> {
-        let (captured, mut skipped) = match Report::read(outbox)? {
-            Some(report) => report.published(source, &options.tables)?,
-            None => published::list(source, &options.tables)?,
-        };
+        let captures = Captures::read(outbox)?;
+        let PublishedTables { tables: captured, mut skipped } = captures.published(source, &options.tables)?;
         let has_handlers = options
             .inboxes
             .iter()
             .flat_map(|inbox| &inbox.handlers)
             .any(|(_, action)| matches!(action, HandlerAction::Table(_)));
-        let (mut tables, names) = (Vec::new(), capture::resync::tables(outbox)?);
+        let (mut tables, names) = (Vec::new(), resync::tables(outbox)?);
         for table in captured {
             let destination = options.destination(&table);
             if destination.is_none() && has_handlers && options.tables.is_empty() {
@@ -136,7 +133,10 @@ impl CopyPlan {
 
 /// Returns the tables whose migration an external capture has yet to follow. A plan has their former columns.
 pub fn outdated(source: &Connection, outbox: &Connection) -> Result<Vec<String>> {
-    Report::read(outbox)?.map_or(Ok(Vec::new()), |report| report.outdated(source))
+    match Captures::read(outbox)? {
+        Captures::Inline => Ok(Vec::new()),
+        Captures::External(report) => report.outdated(source),
+    }
 }
 
 impl CopyOptions {

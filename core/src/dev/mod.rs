@@ -77,7 +77,7 @@ pub fn survey(path: &Path, tables: &[String]) -> Result<Survey> {
             schema::create(&tx, "")?;
         }
         for table in &survey.uncaptured {
-            capture::add_on_trial(
+            capture::inline::add_on_trial(
                 &tx,
                 "dev",
                 &CaptureOptions { table: table.clone(), ..CaptureOptions::default() },

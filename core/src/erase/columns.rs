@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Row, Transaction};
 
 use crate::capture::exclusion::Exclusion;
-use crate::capture::inline::triggers::literal;
 use crate::event::{Millis, Seq};
 use crate::outbox::{lease, reconcile};
 use crate::schema::ddl;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::secure_delete;
+use crate::sqlite::sql_text::literal;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState};

@@ -4,14 +4,12 @@
 //! versions. The audit log of the replaced database has what is needed.
 
 use std::collections::HashSet;
-use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
 use super::audit_log::{ErasureRecord, VERB};
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, outbound};
-use crate::maintenance::direct;
 use crate::outbox::audit::{self, AuditEntry};
 use crate::outbox::destinations::Destination;
 use crate::outbox::{destinations, subjects};
@@ -38,30 +36,37 @@ impl Knowledge {
     }
 }
 
-/// Repeats in `file` the erasures that only `replaced` records, and adds where later messages are. Both must have the
+/// Repeats in `tx` the erasures that only `replaced` records, and adds where later messages are. Both must have the
 /// same source. Returns a note for the operator if there were such erasures.
-pub(crate) fn prepare(file: &Path, replaced: &Connection) -> Result<Option<String>> {
+pub(crate) fn prepare(tx: &Transaction<'_>, replaced: &Connection) -> Result<Option<String>> {
     // The replaced database may be damaged.
     let Ok(Knowledge { mut erasures, destinations, templates }) = Knowledge::read(replaced) else {
         return Ok(None);
     };
-    let aggregates = direct::write(file, |tx| {
-        destinations.into_iter().rev().try_for_each(|destination| destinations::record(tx, destination))?;
-        templates.iter().rev().try_for_each(|template| subjects::record(tx, template).map(drop))?;
-        let known = list(tx)?;
-        let known = HashSet::<_>::from_iter(known.iter().map(|entry| (&entry.at, &entry.target)));
-        erasures.retain(|entry| !known.contains(&(&entry.at, &entry.target)));
-        if erasures.is_empty() { Ok(Aggregates::new()) } else { secure_delete::with(tx, || repeat(tx, &erasures)) }
-    })?;
-    Ok((!aggregates.is_empty()).then(|| {
-        let names = Vec::from_iter(aggregates.iter().take(NAMED).map(ToString::to_string)).join(", ");
-        let others = if aggregates.len() > NAMED { ", and others in the audit log" } else { "" };
-        format!(
-            "repeated the erasure of {} in this file ({names}{others}); if it has restored their rows in the \
+    for destination in destinations.into_iter().rev() {
+        destinations::record(tx, destination)?;
+    }
+    for template in templates.iter().rev() {
+        subjects::record(tx, template)?;
+    }
+    let known = list(tx)?;
+    let known = HashSet::<_>::from_iter(known.iter().map(|entry| (&entry.at, &entry.target)));
+    erasures.retain(|entry| !known.contains(&(&entry.at, &entry.target)));
+    if erasures.is_empty() {
+        return Ok(None);
+    }
+    let aggregates = secure_delete::with(tx, || repeat(tx, &erasures))?;
+    Ok((!aggregates.is_empty()).then(|| describe(&aggregates)))
+}
+
+fn describe(aggregates: &Aggregates) -> String {
+    let names = Vec::from_iter(aggregates.iter().take(NAMED).map(ToString::to_string)).join(", ");
+    let others = if aggregates.len() > NAMED { ", and others in the audit log" } else { "" };
+    format!(
+        "repeated the erasure of {} in this file ({names}{others}); if it has restored their rows in the \
              application's tables, delete those again before a resync or a backfill publishes them",
-            count(aggregates.len() as u64, "aggregate")
-        )
-    }))
+        count(aggregates.len() as u64, "aggregate")
+    )
 }
 
 fn list(conn: &Connection) -> Result<Vec<AuditEntry>> {

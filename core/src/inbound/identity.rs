@@ -1,4 +1,4 @@
-//! Determines the identity, type, aggregate and version of an inbound message, and routes it to a handler.
+//! Determines the identity, type, aggregate and version of an inbound message.
 //!
 //! An event is identified by the source and id of a CloudEvent, taken from the `ce-*` headers or a structured body.
 //! Otherwise it is identified by the `event_id` of its envelope, with an empty source. `Nats-Msg-Id` is never used. The
@@ -12,8 +12,6 @@
 mod contents;
 
 use std::borrow::Cow;
-use std::cmp::Reverse;
-use std::collections::HashMap;
 
 use bytes::Bytes;
 
@@ -262,62 +260,6 @@ fn require_equal<T: PartialEq + ToString>(
 /// Shortens untrusted text for use in a dead letter reason.
 fn truncate(text: &str) -> String {
     text.chars().take(80).collect()
-}
-
-/// Returns the key of an event's dedupe record: `{inbox}/{source}:{event_id}`.
-///
-/// An empty inbox or source is omitted together with its separator. The first inbox has an empty name here. `%` and `:`
-/// in the source are escaped, so that source `a:b` with id `c` differs from source `a` with id `b:c`.
-pub fn dedupe_key(inbox: &str, source: &str, event_id: &str) -> String {
-    if needs_escaping(source) {
-        return unescaped_dedupe_key(inbox, &source.replace('%', "%25").replace(':', "%3A"), event_id);
-    }
-    unescaped_dedupe_key(inbox, source, event_id)
-}
-
-/// Returns whether [`dedupe_key`] differs from [`unescaped_dedupe_key`] for this source.
-pub fn needs_escaping(source: &str) -> bool {
-    source.contains([':', '%'])
-}
-
-/// Like [`dedupe_key`], without escaping the source. Earlier releases wrote keys in this form.
-pub fn unescaped_dedupe_key(inbox: &str, source: &str, event_id: &str) -> String {
-    let slash = if inbox.is_empty() { "" } else { "/" };
-    let colon = if source.is_empty() { "" } else { ":" };
-    [inbox, slash, source, colon, event_id].concat()
-}
-
-/// Maps an event type to the index of its handler. An exact match wins, then the longest prefix, then `*`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HandlerRoutes {
-    exact: HashMap<String, usize>,
-    /// Sorted longest first. `*` is the empty prefix.
-    prefixes: Vec<(String, usize)>,
-}
-
-impl HandlerRoutes {
-    /// Builds the routes from patterns in configuration order. The first of two equal patterns wins.
-    pub fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Self {
-        let mut routes = Self::default();
-        for (index, pattern) in patterns.into_iter().enumerate() {
-            match pattern.strip_suffix('*') {
-                Some(prefix) => routes.prefixes.push((prefix.to_owned(), index)),
-                None => {
-                    routes.exact.entry(pattern.to_owned()).or_insert(index);
-                }
-            }
-        }
-        // The sort is stable, so equal patterns keep their order.
-        routes.prefixes.sort_by_key(|(prefix, _)| Reverse(prefix.len()));
-        routes
-    }
-
-    /// Returns the index of the handler for an event type.
-    pub fn find(&self, event_type: &str) -> Option<usize> {
-        let is_for = |(prefix, _): &&(String, usize)| event_type.starts_with(prefix);
-        let by_prefix = || self.prefixes.iter().find(is_for).map(|(_, index)| index);
-        self.exact.get(event_type).or_else(by_prefix).copied()
-    }
 }
 
 impl InboundMessage {

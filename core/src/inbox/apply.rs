@@ -19,13 +19,13 @@ use rusqlite::{Connection, Transaction};
 use crate::copy::handler::sweep::{self, Sweeper};
 use crate::copy::handler::{self, CopyNotice, CopySession, MarkerHandler, RowRestorer};
 use crate::event::{Millis, time};
-use crate::inbound::identity::{
-    DeadLetterCause, HandlerRoutes, InboundEvent, dedupe_key, identify, needs_escaping, unescaped_dedupe_key,
-};
+use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
+use crate::inbox::dedupe::{dedupe_key, needs_escaping, unescaped_dedupe_key};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, Handlers, HttpHandler};
 use crate::inbox::messages::{self, DeadLetterQuota, RetainedContent};
 use crate::inbox::position;
+use crate::inbox::routes::HandlerRoutes;
 use crate::inbox::skipped::{self, SkippedCounts};
 use crate::inbox::types::{
     Disposition, HandlerAction, HttpTarget, InboxSettings, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL,

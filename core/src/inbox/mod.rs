@@ -5,6 +5,7 @@
 //! the [`waiting`] table, and one that can never be applied becomes a dead letter.
 
 pub mod apply;
+pub(crate) mod dedupe;
 pub mod deliveries;
 pub mod endpoint;
 pub mod enforcement;
@@ -12,6 +13,7 @@ pub mod handlers;
 pub mod messages;
 pub mod position;
 pub mod raw_headers;
+pub(crate) mod routes;
 pub mod skipped;
 pub mod sql;
 pub mod types;

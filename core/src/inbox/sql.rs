@@ -1,6 +1,7 @@
 //! The SQL handler, which runs statements from the configuration in the transaction of the dedupe record.
 //!
-//! The statements are checked against the schema at startup. They may use the named [`PARAMETERS`], read any table, and
+//! The statements are checked against the schema at startup. They may use the [named parameters](crate::inbound::parameters),
+//! read any table, and
 //! modify the application's tables. They may also insert into `outbox_events` or `outboxd_emit`, to publish a reply in
 //! the same transaction. Transaction control, DDL, `ATTACH`, `PRAGMA` and writes to any other outboxd table are
 //! rejected.
@@ -10,25 +11,13 @@ use rusqlite::types::ToSql;
 use rusqlite::{Connection, Transaction};
 
 use crate::event::envelope::cloudevent::decode_header;
-use crate::inbound::identity::{EventBody, InboundEvent};
+use crate::inbound::identity::InboundEvent;
+use crate::inbound::parameters::{parameter_problem, parameter_value};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, is_missing_object_error, with_advice};
 use crate::inbox::types::Disposition;
 use crate::sqlite::error::{StoreError, chain};
 use crate::sqlite::sql_text::tokens;
-
-/// The parameters that a statement may use.
-pub const PARAMETERS: [&str; 9] = [
-    ":event_id",
-    ":event_type",
-    ":aggregate_type",
-    ":aggregate_id",
-    ":aggregate_version",
-    ":source",
-    ":tenant",
-    ":event",
-    ":data",
-];
 
 /// An error in the SQL of a handler.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -107,16 +96,6 @@ fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem>
     cleared.map_err(|e| problem(statement.line, e.to_string()))?;
     let unknown = names.iter().find_map(|name| parameter_problem(name.as_deref()));
     unknown.map_or(Ok(()), |what| Err(problem(statement.line, what)))
-}
-
-/// Returns why a statement may not have a parameter with this name, unless it is one of [`PARAMETERS`].
-pub(crate) fn parameter_problem(name: Option<&str>) -> Option<String> {
-    let known = PARAMETERS.join(", ");
-    match name {
-        Some(name) if PARAMETERS.contains(&name) => None,
-        Some(name) => Some(format!("there is no parameter {name}; use one of {known}")),
-        None => Some(format!("parameters must be named; use {known}")),
-    }
 }
 
 const ONLY_DML: &str = "only SELECT, INSERT, UPDATE and DELETE are allowed";
@@ -226,31 +205,6 @@ fn explain(cause: rusqlite::Error) -> HandlerError {
         HandlerError::Failed(reason) if is_foreign_key => HandlerError::Failed(format!("{reason}; {ADVICE}")),
         other => other,
     }
-}
-
-/// Returns the value of one of [`PARAMETERS`], or why the event has none.
-pub(crate) fn parameter_value<'a>(
-    name: &str,
-    event: &'a InboundEvent<'_>,
-    tenant: Option<&'a str>,
-) -> Result<Box<dyn ToSql + 'a>, String> {
-    Ok(match name {
-        ":event_id" => Box::new(&*event.event_id),
-        ":event_type" => Box::new(&*event.event_type),
-        ":source" => Box::new(&*event.source),
-        ":tenant" => Box::new(tenant),
-        ":aggregate_type" => Box::new(event.aggregate_type.as_deref()),
-        ":aggregate_id" => Box::new(event.aggregate_id.as_deref()),
-        ":aggregate_version" => Box::new(event.aggregate_version),
-        ":event" | ":data" => match &event.body {
-            EventBody::Opaque(reason) => {
-                return Err(format!("the statement needs {name}, but the body is unusable: {reason}"));
-            }
-            EventBody::Json { event: whole, .. } if name == ":event" => Box::new(&**whole),
-            EventBody::Json { data, .. } => Box::new(data.as_deref()),
-        },
-        other => return Err(format!("there is no parameter {other}")),
-    })
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use rusqlite::Connection;
 use serde::Serialize;
 
 use crate::capture::inline::health::{self, CaptureFault};
+use crate::capture::{self, Captures};
 use crate::maintenance::direct;
 use crate::outbox::replay::is_erased;
 use crate::schema::{self, SchemaLayout, ddl, dependents, migration_tools, webhooks};
@@ -17,8 +18,8 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::integrity::{self, CheckDepth, InconsistentTable};
 use crate::sqlite::sql_text::{quote, tokens};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 use crate::text::count_with;
-use crate::{capture, suggest};
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -215,7 +216,7 @@ fn triggers(conn: &Connection) -> Result<Finding> {
 fn captures(conn: &Connection) -> Result<Finding> {
     const NAME: &str = "captured tables";
     // The daemon repairs those of another file, and the status reports what it cannot.
-    if let Some(report) = capture::external::report::Report::read(conn)? {
+    if let Captures::External(report) = Captures::read(conn)? {
         return Ok(Finding::ok(NAME, report.tables().join(", ")));
     }
     let all = capture::list(conn)?;

@@ -10,13 +10,12 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture;
 use crate::outbox::{audit, reconcile};
 use crate::schema::{self, ddl, portable, repair, webhooks};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
+use crate::{capture, suggest};
 
 /// Returns the names of our missing tables, in creation order.
 pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
@@ -31,7 +30,8 @@ pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
 pub(crate) fn restore_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let changes = if missing_tables(tx)?.is_empty() {
         drop_earlier_views(tx)?;
-        [portable::update_tables(tx)?, repair::create_missing(tx)?, capture::recover_captures(tx, "db init")?].concat()
+        [portable::update_tables(tx)?, repair::create_missing(tx)?, capture::inline::recover_captures(tx, "db init")?]
+            .concat()
     } else {
         repair(tx, "db init")?
     };
@@ -44,10 +44,10 @@ pub(crate) fn restore_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
 /// Repairs all objects that are missing or differ, and the records of the captures. Returns a message for each change.
 pub(crate) fn repair(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     let missing = missing_tables(tx)?;
-    let mut changes = [schema::repair_all(tx)?, capture::recover_captures(tx, actor)?].concat();
+    let mut changes = [schema::repair_all(tx)?, capture::inline::recover_captures(tx, actor)?].concat();
     if missing.contains(&"outboxd_captures") {
-        capture::upgrade_triggers(tx)?;
-        changes.extend(capture::restore_lost(tx, actor)?);
+        capture::inline::upgrade_triggers(tx)?;
+        changes.extend(capture::inline::restore_lost(tx, actor)?);
     }
     Ok(changes)
 }
@@ -87,9 +87,9 @@ pub(crate) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) ->
     }
     schema::write_meta(tx, source, "init")?;
     reconcile::mark_as_backup(tx)?;
-    changes.extend(capture::recover_captures(tx, "db init")?);
-    capture::upgrade_triggers(tx)?;
-    changes.extend(capture::restore_lost(tx, "db init")?);
+    changes.extend(capture::inline::recover_captures(tx, "db init")?);
+    capture::inline::upgrade_triggers(tx)?;
+    changes.extend(capture::inline::restore_lost(tx, "db init")?);
     changes.push(if is_dropped {
         "unpublished events are lost".into()
     } else {
@@ -129,7 +129,7 @@ mod tests {
         let (aggregate_type, exclude) = (Some("order".to_owned()), Some(vec!["secret".to_owned()]));
         let definition =
             CaptureOptions { table: "orders".into(), aggregate_type, exclude, ..CaptureOptions::default() };
-        capture::add(&tx, "ann", &definition, false).unwrap();
+        capture::inline::add(&tx, "ann", &definition, false).unwrap();
         tx.commit().unwrap();
         conn.execute_batch(ORDER).unwrap();
         (path, conn)

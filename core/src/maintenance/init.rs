@@ -104,5 +104,5 @@ fn forget_earlier_captures(conn: &Connection) -> Vec<String> {
 /// The records of another schema version may not be readable, which is no reason to fail.
 fn describe_lost_captures(conn: &Connection) -> Vec<String> {
     let describe = |table: String| format!("{table}: {}", CaptureFault::Lost { table: table.clone() });
-    capture::lost_tables(conn).unwrap_or_default().into_iter().map(describe).collect()
+    capture::inline::lost_tables(conn).unwrap_or_default().into_iter().map(describe).collect()
 }

@@ -82,7 +82,7 @@ impl PreparedRestore {
         // Each step advances version counters, which hides from the later ones what it has accounted for.
         let erasures = match replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(|other| other == source)) {
             Some(replaced) => {
-                let note = erase::restore::prepare(&candidate.file, replaced)?;
+                let note = direct::write(&candidate.file, |tx| erase::restore::prepare(tx, replaced))?;
                 candidate.has_later_events = copies::prepare(&candidate.file, replaced)?;
                 note
             }

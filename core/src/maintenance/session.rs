@@ -14,7 +14,7 @@ use crate::capture::external::report;
 use crate::capture::inline::backfill::missed;
 use crate::capture::inline::reconcile::{self, baseline};
 use crate::capture::inline::sidecar;
-use crate::capture::{self, CaptureResult, Difference};
+use crate::capture::{self, CaptureResult, Captures, Difference};
 use crate::maintenance;
 use crate::outbox::audit;
 use crate::schema::{self, SchemaLayout};
@@ -68,14 +68,14 @@ impl Maintenance {
         schema::require_current(&conn, &self.database)?;
         // Changes that were missed earlier are recorded here, so that they are not taken for the command's.
         for done in self.update_captures(&mut conn, observer)? {
-            if capture::has_unsent_values(&conn, &done)? {
+            if capture::inline::has_unsent_values(&conn, &done)? {
                 self.change(&mut conn, |tx| missed::mark(tx, &done.table, None))?;
             }
         }
         baseline::save(&conn, &resolve(&self.database), observer)?;
         self.change(&mut conn, |tx| {
             audit::write(tx, &self.actor, "maintenance", program, "started")?;
-            if drop_triggers { capture::drop_triggers(tx, &self.actor) } else { Ok(()) }
+            if drop_triggers { capture::inline::drop_triggers(tx, &self.actor) } else { Ok(()) }
         })?;
         if drop_triggers {
             drop_external_triggers(&conn)?;
@@ -153,7 +153,7 @@ impl Maintenance {
 
     fn update_captures(&self, conn: &mut Connection, observer: &dyn Observer) -> Result<Vec<CaptureResult>> {
         let updated = self.change(conn, |tx| {
-            let updated = capture::follow(tx, &self.actor, &capture::outdated(tx)?)?;
+            let updated = capture::inline::follow(tx, &self.actor, &capture::inline::outdated(tx)?)?;
             updated.iter().filter(|done| done.missed).try_for_each(|done| missed::mark(tx, &done.table, None))?;
             Ok(updated)
         })?;
@@ -168,7 +168,7 @@ impl Maintenance {
 }
 
 fn report_gaps(conn: &Connection, observer: &dyn Observer) -> Result<()> {
-    for gap in capture::gaps(conn)? {
+    for gap in capture::inline::gaps(conn)? {
         observer.warn(&format!("{} is not being captured: {}", gap.table, gap.fault));
     }
     for missed::MissedChanges { table, .. } in missed::list(conn)? {
@@ -182,9 +182,10 @@ fn report_gaps(conn: &Connection, observer: &dyn Observer) -> Result<()> {
 
 /// Drops the triggers in the file that this outbox captures from, if there is one.
 fn drop_external_triggers(own: &Connection) -> Result<()> {
-    let Some(report) = report::Report::read(own)?.filter(|report| report.application_path().exists()) else {
+    let Captures::External(report) = Captures::read(own)? else { return Ok(()) };
+    if !report.application_path().exists() {
         return Ok(());
-    };
+    }
     let mut application = report::open_application(report.application_path(), Access::Write)?;
     let tx = connection::begin(&mut application, report.application_path())?;
     if report.owns(own, &tx)? {

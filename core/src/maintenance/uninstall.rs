@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
+use crate::capture::Captures;
 use crate::capture::external::LOG_TABLE;
-use crate::capture::external::report::{self, Report};
-use crate::maintenance;
-use crate::maintenance::upgrade;
+use crate::capture::external::report::{self};
+use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
@@ -97,7 +97,7 @@ fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Opt
     if let Some(outbox) = report::outbox_path(conn)? {
         plan.keeps.push(format!("{LOG_TABLE} and its triggers: they belong to the outbox {}", outbox.display()));
     }
-    let Some(report) = Report::read(conn)? else { return Ok(None) };
+    let Captures::External(report) = Captures::read(conn)? else { return Ok(None) };
     let (path, elsewhere) = (report.application_path(), suggest!(DbUninstall, "--database", "FILE"));
     if path.try_exists().is_ok_and(|exists| !exists) {
         let path = path.display();

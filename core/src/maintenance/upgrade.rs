@@ -9,10 +9,8 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture;
 use crate::event::time;
-use crate::maintenance::backup;
-use crate::maintenance::dropped_tables;
+use crate::maintenance::{backup, dropped_tables};
 use crate::outbox::audit;
 use crate::schema::versions::{SCHEMA_1B53C8F, missing_columns};
 use crate::schema::{self, SchemaLayout, ddl, migration_tools};
@@ -20,7 +18,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{self, Result, Step, StoreError, chain};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
-use crate::suggest;
+use crate::{capture, suggest};
 
 /// The table that schema 5 lacks.
 const WAITING: &str = "outboxd_inbox_waiting";
@@ -79,10 +77,10 @@ pub(crate) fn upgrade_without_backup(conn: &mut Connection, path: &Path) -> Resu
     let has_lost_tables = has_lost_tables(&tx, version)?;
     schema::repair_all(&tx)?;
     if has_lost_tables {
-        messages.extend(capture::recover_captures(&tx, "upgrade")?);
+        messages.extend(capture::inline::recover_captures(&tx, "upgrade")?);
     }
     normalize_times(&tx)?;
-    capture::upgrade_triggers(&tx)?;
+    capture::inline::upgrade_triggers(&tx)?;
     if version == SCHEMA_1B53C8F {
         keep_asset_versions(&tx)?;
         let tools = migration_tools::find(&tx)?.into_iter().filter(migration_tools::MigrationTool::lists_tables);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use crate::capture::external::report;
+use crate::capture;
 use crate::event::{Millis, Seq, time};
 use crate::inbox::position;
 use crate::inbox::types::InboxPosition;
@@ -51,7 +51,7 @@ pub fn collect(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -
     Ok(DatabaseDiagnostics {
         counts: statistics::counts(conn, now)?,
         sizes: statistics::sizes(path),
-        application: report::application_path(conn)?.map(|file| ApplicationFile::read(&file, path)),
+        application: capture::application_path(conn)?.map(|file| ApplicationFile::read(&file, path)),
         wal: wal_usage(conn)?,
         growth: daily_growth(conn, now)?,
         newest: replay::newest(conn)?,

@@ -20,6 +20,7 @@ pub mod permissions;
 pub(crate) mod secure_delete;
 pub mod span;
 pub mod sql_text;
+pub(crate) mod sql_value;
 pub mod stamp;
 pub mod statements;
 pub(crate) mod values;

@@ -166,6 +166,11 @@ pub(crate) fn normalize(sql: &str) -> String {
     words.join(" ")
 }
 
+/// Returns a text as an SQL literal.
+pub(crate) fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,7 +14,7 @@ use rusqlite::{CachedStatement, Connection, ErrorCode};
 use serde::de::IgnoredAny;
 
 use crate::inbound::identity::InboundEvent;
-use crate::inbox::sql::{parameter_problem, parameter_value};
+use crate::inbound::parameters::{parameter_problem, parameter_value};
 use crate::jetstream::message::JSON;
 use crate::sqlite::math;
 use crate::sqlite::sql_text::tokens;

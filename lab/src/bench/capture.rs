@@ -11,7 +11,8 @@ mod statements;
 
 use std::path::{Path, PathBuf};
 
-use outboxd_core::capture::external::report::Report;
+use outboxd_core::capture::Captures;
+use outboxd_core::capture::external::report::ExternalCaptures;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
@@ -85,8 +86,10 @@ impl CapturedApplication {
     fn wait_until_compared(&self, tables: usize) -> Result<(), LabError> {
         let outbox = application::open(&self.fixture.node.database())?;
         wait::until("the tables to be captured and compared", DRAIN_TIMEOUT, || {
-            let captures =
-                Report::read(&outbox)?.map(|report| report.summary(&outbox)).transpose()?.unwrap_or_default();
+            let captures = match Captures::read(&outbox)? {
+                Captures::Inline => ExternalCaptures::default(),
+                Captures::External(report) => report.summary(&outbox)?,
+            };
             ensure(captures.tables == tables as u64 && captures.comparing.is_empty(), || format!("{captures:?}"))
         })
     }

@@ -11,7 +11,7 @@ use outboxd_core::maintenance::direct;
 
 /// Captures every table of the application with the same options.
 pub(super) fn run(context: &Context, options: &CaptureOptions, dry_run: bool) -> Result<CaptureReport, CliError> {
-    direct::read(context.database(), capture::external::report::require_inline)?;
+    direct::read(context.database(), capture::require_inline)?;
     let mut names = direct::read(context.database(), capture::application_tables)?;
     names.retain(|name| !capture::belongs_to_tool(name));
     let progress = Progress::bar(context, "capture", names.len() as u64, "tables");

@@ -5,7 +5,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
-use outboxd_core::capture::inline::backfill::BackfillKind;
+use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::{CaptureOptions, Image};
 
 #[derive(Debug, Subcommand)]

@@ -16,11 +16,10 @@ use crate::cli::{CliError, Exit};
 use crate::control::operate::BackfillStep;
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::{count, count_with};
-use outboxd_core::capture;
-use outboxd_core::capture::external::report as external;
-use outboxd_core::capture::inline::backfill::{self, BackfillKind, BackfillProgress, missed};
+use outboxd_core::capture::backfill::{BackfillKind, BackfillProgress};
+use outboxd_core::capture::inline::backfill::{self, missed};
+use outboxd_core::capture::{self, Captures};
 use outboxd_core::maintenance::direct;
-use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::webhook::settings::matches_event_type;
@@ -149,22 +148,17 @@ pub(super) fn backfill_tables(
 }
 
 fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress, StoreError> {
-    match external::Report::read(conn)? {
-        Some(report) => {
-            report.backfill_size(&external::open_application(report.application_path(), Access::Read)?, table, kind)
-        }
-        None => backfill::remaining(conn, table, kind),
-    }
+    Captures::read(conn)?.backfill_size(conn, table, kind)
 }
 
 fn select(conn: &Connection, which: TableSelection<'_>) -> Result<Vec<String>, StoreError> {
-    if let Some(report) = external::Report::read(conn)? {
+    if let Captures::External(report) = Captures::read(conn)? {
         return Ok(if which == TableSelection::Missed { report.missed() } else { report.tables() });
     }
     let mut tables = backfill::captured_tables(conn)?;
     if which == TableSelection::Missed {
         // A table without triggers is currently missing changes. Select it so that the summary shows the fix.
-        let (missed, holes) = (missed::list(conn)?, capture::gaps(conn)?);
+        let (missed, holes) = (missed::list(conn)?, capture::inline::gaps(conn)?);
         tables.retain(|table| {
             missed.iter().any(|missed| missed.table == *table)
                 || holes.iter().any(|hole| hole.table == *table && !hole.overtaken)
@@ -277,7 +271,7 @@ struct Backfill<'a> {
 
 impl<'a> Backfill<'a> {
     fn new(context: &'a Context, kind: BackfillKind, rows: i64) -> Result<Self, StoreError> {
-        let is_external = direct::read(context.database(), external::application_path)?.is_some();
+        let is_external = direct::read(context.database(), Captures::read)?.is_external();
         let progress = Progress::bar(context, "backfill", rows.unsigned_abs(), "rows").or_lines("backfill", "rows");
         let session = Session::new(context);
         Ok(Self { context, session, kind, is_external, progress, pacer: Pacer::default(), events: 0 })

@@ -2,6 +2,7 @@
 //!
 //! The request is stored in the database. A daemon finds it there, and without one this process runs the reader.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
@@ -11,10 +12,11 @@ use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::control::protocol::Request;
 use crate::control::status::Status;
+use outboxd_core::capture::Captures;
+use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
-use outboxd_core::capture::external::report::{self, Report};
-use outboxd_core::capture::inline::backfill::BackfillKind;
+use outboxd_core::capture::external::report::{self};
 use outboxd_core::dev;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::StoreError;
@@ -30,7 +32,10 @@ pub(super) fn backfill(
 ) -> Result<(), CliError> {
     let database = context.database();
     direct::write(database, |tx| report::request_backfill(tx, &context::actor(), table, kind))?;
-    let rows = |conn: &Connection| Report::read(conn)?.map_or(Ok(None), |report| report.backfilled_rows(table));
+    let rows = |conn: &Connection| match Captures::read(conn)? {
+        Captures::Inline => Ok(None),
+        Captures::External(report) => report.backfilled_rows(table),
+    };
     let (conn, mut reader, mut shown) = (direct::open(database)?, None, 0);
     let mut has_daemon = dev::has_relay(database);
     while let Some(done) = rows(&conn)? {
@@ -40,7 +45,7 @@ pub(super) fn backfill(
             return Err(CliError::unavailable(log.problem));
         }
         if reader.is_none() && !has_daemon {
-            reader = ReaderSettings::stored(database)?.map(LogReader::open).transpose()?;
+            reader = open_reader(database)?;
         }
         let mut write = |job: Job| direct::write(database, |tx| job.run(tx));
         let next = match reader.as_mut().filter(|_| !has_daemon) {
@@ -59,4 +64,11 @@ pub(super) fn backfill(
         has_daemon = dev::has_relay(database);
     }
     Ok(())
+}
+
+/// Returns a reader with the settings that a daemon has last used, if one has.
+fn open_reader(database: &Path) -> Result<Option<LogReader>, StoreError> {
+    let own = direct::open(database)?;
+    let settings = ReaderSettings::stored(&own, database)?;
+    Ok(settings.map(|settings| LogReader::new(settings, own)))
 }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::report::warning_line;
 use crate::cli::context::Context;
 use crate::cli::{CliError, render};
-use outboxd_core::capture;
+use outboxd_core::capture::Captures;
 use outboxd_core::maintenance::direct;
 use outboxd_core::suggestion::{Target, Tenants};
 
@@ -29,9 +29,9 @@ impl Warner {
             return Ok(());
         }
         let is_wanted = |table: &str| tables.iter().any(|wanted| wanted == table);
-        let read = || direct::read(context.database(), |conn| capture::warnings_about(conn, is_wanted));
+        let read = || direct::read(context.database(), |conn| Captures::read(conn)?.warnings(conn, is_wanted));
         let warnings = if context.is_one_of_many() { Target::for_tenants(Tenants::All).enter(read) } else { read() };
-        for line in warnings?.iter().map(|(table, warning)| warning_line(table, warning)) {
+        for line in warnings?.iter().map(|(table, warning)| warning_line(table, &warning.to_string())) {
             if self.printed.lock().insert(line.clone()) {
                 render::stderr(&line);
             }

@@ -17,9 +17,8 @@ use crate::control::operate::ResyncStep;
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use crate::telemetry::humanize::count;
-use outboxd_core::capture::external::report as external;
-use outboxd_core::capture::resync::{self, ResyncProgress};
-use outboxd_core::copy::resync::StartState;
+use outboxd_core::capture::Captures;
+use outboxd_core::copy::resync::{self, ResyncProgress, StartState};
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::{dev, suggest};
@@ -101,7 +100,7 @@ struct Resync<'a> {
 
 impl<'a> Resync<'a> {
     fn new(context: &'a Context) -> Result<Self, CliError> {
-        let is_external = direct::read(context.database(), external::application_path)?.is_some();
+        let is_external = direct::read(context.database(), Captures::read)?.is_external();
         let (session, progress) = (Session::new(context), Progress::spinner(context, "resync"));
         Ok(Self { context, session, progress, pacer: Pacer::default(), is_external })
     }

@@ -17,7 +17,7 @@ use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::{dev, suggest};
+use outboxd_core::{capture, dev, suggest};
 
 /// Opens a database read-only. If it does not exist, `fix` replaces the usual advice to create it with `db init`.
 pub(super) fn open(path: &Path, fix: &str) -> Result<Connection, CliError> {
@@ -61,7 +61,7 @@ impl SourceFiles {
         }
         let outbox = open(&path, "pass the file that has the captured tables, or their outbox, as SOURCE")?;
         let application =
-            external::application_path(&outbox)?.map(|path| external::open_application(&path, Access::Read));
+            capture::application_path(&outbox)?.map(|path| external::open_application(&path, Access::Read));
         let source = identity::source(&outbox)?;
         let name = tenant.map(String::from).or(identity::tenant(&outbox)?).unwrap_or_else(|| source.clone());
         Ok(Self { outbox, application: application.transpose()?, identity: SourceIdentity { source, name } })

@@ -24,7 +24,7 @@ pub(super) struct SourceReport {
 /// Removes the rows of a source, or moves them `to` another name.
 pub(super) fn change(context: &Context, name: &str, to: Option<&str>, dry_run: bool) -> Result<SourceReport, CliError> {
     let change = |tx: &Transaction<'_>| {
-        let tables = capture::suppressed(tx, || {
+        let tables = capture::inline::suppressed(tx, || {
             to.map_or_else(|| sources::remove(tx, name), |to| sources::relabel(tx, name, to))
         })?;
         let verb = if to.is_some() { "copy move" } else { "copy remove" };

@@ -7,6 +7,7 @@ use rusqlite::Connection;
 use crate::control::problems::LONG_LOG_ROWS;
 use crate::control::status::CaptureStatus;
 use crate::telemetry::humanize::{abridged, count};
+use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::report::{self, Report};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
@@ -14,7 +15,7 @@ use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_core::schema::migration_tools;
 use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::{capture, suggest};
+use outboxd_core::suggest;
 
 const CHANGE_LOG: &str = "change log";
 
@@ -54,16 +55,19 @@ fn backlog(path: &Path, unread: Option<u64>, outdated: &[String]) -> Finding {
 
 fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     const NAME: &str = "captured columns";
-    let mut found = Report::read(conn)?.map(|report| change_log(&report)).unwrap_or_default();
+    let captures = Captures::read(conn)?;
+    let mut found = match &captures {
+        Captures::Inline => Vec::new(),
+        Captures::External(report) => change_log(report),
+    };
     let stats = CaptureStats::read(conn)?;
     for skipped in stats.skipped.iter().filter(|table| !table.is_named) {
         found.push(Finding::ok("skipped tables", format!("{}: {}", skipped.table, skipped.reason)));
     }
-    for (table, warning) in capture::warnings(conn)? {
-        let other_options = format!("choose other options with `{}`", suggest!(CaptureAdd, table));
-        // A warning ends with its remedy, if it has one.
-        let (what, fix) = warning.split_once("; ").unwrap_or((&warning, &other_options));
-        found.push(Finding::warn(NAME, format!("{table}: {what}"), fix));
+    for (table, warning) in captures.warnings(conn, |_| true)? {
+        let other_options = || format!("choose other options with `{}`", suggest!(CaptureAdd, table));
+        let fix = warning.remedy.unwrap_or_else(other_options);
+        found.push(Finding::warn(NAME, format!("{table}: {}", warning.what), fix));
     }
     for withheld in CaptureStatus::new(&stats).withheld {
         let (table, columns) = (withheld.table, withheld.columns.join(", "));

@@ -8,6 +8,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::telemetry::humanize::count;
+use outboxd_core::capture;
 use outboxd_core::capture::connection_cost::ConnectionCost;
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::check::Finding;
@@ -21,7 +22,7 @@ const NOTICEABLE: Duration = Duration::from_millis(2);
 
 /// Returns nothing without captures, or if the file cannot be read, which other checks report.
 pub(super) fn check(database: &Path) -> Option<Finding> {
-    let measure_captured_file = |own: &Connection| match report::application_path(own)? {
+    let measure_captured_file = |own: &Connection| match capture::application_path(own)? {
         Some(path) => measure(&report::open_application(&path, Access::Read)?),
         None => measure(own),
     };

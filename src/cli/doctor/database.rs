@@ -12,7 +12,6 @@ use crate::config::{Apply, Checkpoint, Config};
 use crate::control::problems;
 use crate::limits::WAL_WARN_BYTES;
 use crate::telemetry::humanize::file_sizes;
-use outboxd_core::capture::external::report as external;
 use outboxd_core::event::time;
 use outboxd_core::inbox::sql;
 use outboxd_core::maintenance::check::{self, Finding, Level};
@@ -22,7 +21,7 @@ use outboxd_core::reports::statistics::{Disk, FileSizes};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::suggest;
+use outboxd_core::{capture, suggest};
 
 /// The name of the check of the free space.
 pub(super) const DISK: &str = "disk";
@@ -87,7 +86,7 @@ fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>)
     };
     findings.extend(check_handlers(context.config(), &conn));
     // No application writes to the outbox of an external capture.
-    if external::application_path(&conn)?.is_none() {
+    if capture::application_path(&conn)?.is_none() {
         findings.extend(application_settings(&conn)?);
     }
     Ok((findings, diagnostics))

@@ -5,7 +5,8 @@ use std::path::Path;
 use rusqlite::Transaction;
 
 use super::{BackfillStep, ResyncStep};
-use outboxd_core::capture::inline::backfill::{self, BackfillKind, missed};
+use outboxd_core::capture::backfill::BackfillKind;
+use outboxd_core::capture::inline::backfill::{self, missed};
 use outboxd_core::capture::{self, CaptureOptions, CaptureResult, CaptureState};
 use outboxd_core::copy::resync;
 use outboxd_core::erase::columns;
@@ -21,10 +22,10 @@ pub(super) fn add(
     dry_run: bool,
     skip_refused: bool,
 ) -> Result<CaptureResult> {
-    if skip_refused && let Some(why) = capture::reason_to_leave_out(tx, &definition.table)? {
+    if skip_refused && let Some(why) = capture::inline::reason_to_leave_out(tx, &definition.table)? {
         return Ok(CaptureResult::skipped(&definition.table, why));
     }
-    match capture::add(tx, actor, definition, dry_run) {
+    match capture::inline::add(tx, actor, definition, dry_run) {
         Ok(mut result) if !dry_run => {
             // Unless the backlog is long, the relay gets no chance to send an event with an excluded column.
             if let Some(begun) = result.excluded.take() {
@@ -43,7 +44,7 @@ pub(super) fn add(
 }
 
 pub(super) fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
-    capture::refresh(tx, actor, tables)?.into_iter().map(|result| record_missed(tx, result)).collect()
+    capture::inline::refresh(tx, actor, tables)?.into_iter().map(|result| record_missed(tx, result)).collect()
 }
 
 /// Records that the table needs a backfill, if it does.

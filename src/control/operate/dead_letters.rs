@@ -28,7 +28,7 @@ pub(super) fn retry(
         audit_retry(tx, actor, RowOutcome::new(id, retried.state.into(), retried.detail))
     };
     // This wraps the whole list, because an error that escapes from it must abort the transaction.
-    capture::suppressed(tx, || for_each(tx, ids, retry_one))
+    capture::inline::suppressed(tx, || for_each(tx, ids, retry_one))
 }
 
 pub(super) fn discard(tx: &Transaction<'_>, actor: &str, ids: &[i64], reason: &str) -> Result<Vec<RowOutcome>> {

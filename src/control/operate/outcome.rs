@@ -7,10 +7,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::control::status::PauseEnd;
+use outboxd_core::capture::backfill::BackfillProgress;
 use outboxd_core::capture::exclusion::Exclusion;
-use outboxd_core::capture::inline::backfill::BackfillProgress;
-use outboxd_core::capture::resync::ResyncProgress;
 use outboxd_core::capture::{CaptureResult, CaptureState};
+use outboxd_core::copy::resync::ResyncProgress;
 use outboxd_core::erase::EraseProgress;
 use outboxd_core::inbox::waiting::browse::WaitingId;
 use outboxd_core::inbox::waiting::operations::RetryState;

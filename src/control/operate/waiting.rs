@@ -39,7 +39,7 @@ pub(super) fn retry(
     let started = Instant::now();
     let in_time =
         ids.iter().enumerate().take_while(|(index, _)| *index == 0 || started.elapsed() < INBOX_TRANSACTION_TIME);
-    capture::suppressed(tx, || in_time.map(|(_, id)| or_left(*id, retry_one(*id))).collect())
+    capture::inline::suppressed(tx, || in_time.map(|(_, id)| or_left(*id, retry_one(*id))).collect())
 }
 
 pub(super) fn discard(

@@ -4,8 +4,8 @@ use axum::http::Method;
 
 use super::routes::Role;
 use super::*;
-use outboxd_core::capture::inline::backfill::position::BackfillPosition;
-use outboxd_core::capture::inline::backfill::{self, BackfillKind};
+use outboxd_core::capture::backfill::{BackfillKind, BackfillPosition};
+use outboxd_core::capture::inline::backfill;
 use outboxd_core::capture::{self, CaptureOptions, overview};
 use outboxd_core::jetstream::subject::SubjectTemplate;
 
@@ -38,7 +38,7 @@ impl TestServer {
     }
 
     fn capture(&self, options: CaptureOptions) {
-        self.transact(|tx| drop(capture::add(tx, "test", &options, false).unwrap()));
+        self.transact(|tx| drop(capture::inline::add(tx, "test", &options, false).unwrap()));
     }
 }
 
@@ -160,7 +160,7 @@ async fn captures_explain_withheld_columns_and_drift() {
         "ALTER TABLE users ADD api_key TEXT; ALTER TABLE users ADD iban_old TEXT;
         ALTER TABLE \"my orders\" ADD total REAL; DROP TABLE old",
     );
-    server.transact(|tx| drop(capture::follow(tx, "test", &["users".into()]).unwrap()));
+    server.transact(|tx| drop(capture::inline::follow(tx, "test", &["users".into()]).unwrap()));
     let captures = server.read("/v1/captures").await;
     let [orders, old, users] = captures.as_array().unwrap().as_slice() else { panic!("{captures}") };
     assert_eq!(orders["columns"][1], json!({"name": "total", "state": "pending", "reason": null}));

@@ -1,6 +1,7 @@
 //! Finding things in the dashboard: captures, counts, previews and subjects.
 
-use outboxd_core::capture::inline::backfill::{self, BackfillKind};
+use outboxd_core::capture::backfill::BackfillKind;
+use outboxd_core::capture::inline::backfill;
 use outboxd_lab::application;
 use outboxd_lab::node::CommandOutput;
 use outboxd_lab::receiver::Response;

@@ -10,11 +10,12 @@ use rusqlite::Connection;
 
 use super::layout::{self, Entry, Layout};
 use super::log::{self, FIRST_VALUE, Position, STEP};
-use super::row::{self, Row, Value};
+use super::row::{self, Row};
 use super::store::HiddenColumns;
 use crate::capture::Image;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::OwnedValue;
 
 /// The most log rows, and the most bytes of values, in one batch.
 pub(crate) const BATCH_ROWS: usize = 1_000;
@@ -36,7 +37,7 @@ pub(super) struct Change {
     pub(super) operation: Operation,
     pub(super) row: Row,
     /// The previous values of the row, with `image = "both"`.
-    pub(super) before: Option<Vec<Value>>,
+    pub(super) before: Option<Vec<OwnedValue>>,
     pub(super) at: Millis,
     /// Identifies the log row.
     pub(super) origin: u64,
@@ -65,7 +66,7 @@ struct Logged {
     at: f64,
     replaced: Vec<i64>,
     headers: Option<String>,
-    values: Vec<Value>,
+    values: Vec<OwnedValue>,
 }
 
 impl Logged {
@@ -74,12 +75,14 @@ impl Logged {
         let (replaced, headers) = note.split_once(log::HEADERS).map_or((note, None), |(list, json)| (list, Some(json)));
         let (replaced, headers) =
             (replaced.split(',').filter_map(|seq| seq.parse().ok()).collect(), headers.map(String::from));
-        let values =
-            (FIRST_VALUE..FIRST_VALUE + width).map_while(|index| row.get_ref(index).ok()).map(Value::from).collect();
+        let values = (FIRST_VALUE..FIRST_VALUE + width)
+            .map_while(|index| row.get_ref(index).ok())
+            .map(OwnedValue::from)
+            .collect();
         Ok(Self { seq: row.get(0)?, at: row.get(2).unwrap_or(UNIX_EPOCH_DAY), replaced, headers, values })
     }
 
-    fn key(&self, layout: &Layout) -> &[Value] {
+    fn key(&self, layout: &Layout) -> &[OwnedValue] {
         &self.values[..layout.key_len().min(self.values.len())]
     }
 }
@@ -87,7 +90,7 @@ impl Logged {
 impl Change {
     /// Returns the approximate memory that its values take.
     fn size(&self) -> usize {
-        self.row.values.iter().chain(self.before.iter().flatten()).map(|value| row::size(value.get())).sum()
+        self.row.values.iter().chain(self.before.iter().flatten()).map(|value| row::size(value.as_value())).sum()
     }
 }
 
@@ -163,7 +166,7 @@ impl Changes {
 }
 
 /// Returns the values that a row had before `change`. They were logged by the same statement, and so at the same time.
-fn find_saved(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::Result<Option<Vec<Value>>> {
+fn find_saved(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
     let mut statement = conn.prepare_cached("SELECT * FROM outboxd_changes WHERE seq < ?1 ORDER BY seq DESC")?;
     let mut rows = statement.query([change.seq])?;
     while let Some(row) = rows.next()?
@@ -191,7 +194,7 @@ struct Conflict {
 ///
 /// The trigger lists every conflicting row that is gone. Since that row was logged, a foreign key may have updated it,
 /// and a nested or an earlier statement may have removed it, so the rows in between are followed.
-fn find_replaced(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::Result<Vec<Vec<Value>>> {
+fn find_replaced(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::Result<Vec<Vec<OwnedValue>>> {
     let Some(first) = change.replaced.iter().min() else { return Ok(Vec::new()) };
     let mut statement =
         conn.prepare_cached("SELECT * FROM outboxd_changes WHERE seq >= ?1 AND seq < ?2 ORDER BY seq")?;

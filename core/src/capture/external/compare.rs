@@ -15,15 +15,15 @@ use serde::{Deserialize, Serialize};
 use super::changes::{BATCH_BYTES, BATCH_ROWS, Changes};
 use super::event::EventKind;
 use super::layout::{Layout, logged_columns};
-use super::row::{self, Row, Value};
+use super::row::{self, Row};
 use super::store::{Record, State};
-use crate::capture::inline::backfill::{self, CursorValue};
-use crate::capture::inline::triggers::{TriggerPlan, column};
-use crate::capture::resync::Scan;
-use crate::capture::table;
+use crate::capture::markers::Scan;
+use crate::capture::plan::{TriggerPlan, column};
+use crate::capture::{cursor, table};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "compare a captured table";
@@ -35,7 +35,7 @@ pub(crate) const CHUNK_ROWS: usize = 5_000;
 const MAX_COUNTED_ROWS: u64 = 100_000;
 
 /// An unfinished comparison.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Comparison {
     pub(super) pass: Pass,
     /// The event for a row without a hash. There is none when a table is first captured without a backfill.
@@ -55,12 +55,12 @@ pub(crate) struct Comparison {
 }
 
 /// What a comparison is reading, and the last row that it has read.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Pass {
     /// Like `Hashes`, before the table is read. The ids of a former key end before the new ones begin.
     FormerKeys(Vec<u8>),
-    Table(Vec<CursorValue>),
+    Table(Vec<OwnedValue>),
     Hashes(Vec<u8>),
 }
 
@@ -219,7 +219,7 @@ impl Scanner {
     /// # Errors
     /// [`StoreError::Refused`] if the table needs a function or collation that only the application has.
     pub(super) fn new(conn: &Connection, plan: TriggerPlan) -> Result<Self> {
-        let cursor = backfill::cursor_columns(&plan).into_iter().map(|(column, _)| column);
+        let cursor = cursor::cursor_columns(&plan).into_iter().map(|(column, _)| column);
         let columns = Vec::from_iter(logged_columns(&plan).into_iter().map(|name| column("x", name)).chain(cursor));
         let select = format!("SELECT {} FROM {} AS x", columns.join(", "), quote(&plan.table));
         let parameters = Vec::from_iter((1..=plan.key.len()).map(|i| format!("?{i}")));
@@ -227,7 +227,7 @@ impl Scanner {
         let scanner = Self { plan, select, find };
         for sql in [&scanner.scan(&[]), &scanner.find] {
             if let Err(error) = conn.prepare(sql) {
-                return Err(match backfill::missing_definition(&error) {
+                return Err(match cursor::missing_definition(&error) {
                     Some(reason) => StoreError::Refused(format!(
                         "only the application can read its rows ({reason}); exclude the column that needs it, or choose \
                          another key"
@@ -239,8 +239,8 @@ impl Scanner {
         Ok(scanner)
     }
 
-    fn scan(&self, after: &[CursorValue]) -> String {
-        format!("{} {} {}", self.select, backfill::where_after(&self.plan, after), backfill::order_by(&self.plan))
+    fn scan(&self, after: &[OwnedValue]) -> String {
+        format!("{} {} {}", self.select, cursor::where_after(&self.plan, after), cursor::order_by(&self.plan))
     }
 
     /// Reads the next chunk of the comparison of `capture`, of at most `limit` rows. `changes` are the rest of the log in
@@ -298,11 +298,11 @@ impl Scanner {
         &self,
         application: &Connection,
         own: &Connection,
-        (comparison, after): (&Comparison, &[CursorValue]),
+        (comparison, after): (&Comparison, &[OwnedValue]),
         changed: &HashSet<&[u8]>,
         limit: usize,
         chunk: &mut Chunk,
-    ) -> rusqlite::Result<Option<Vec<CursorValue>>> {
+    ) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
         let layout = chunk.layout.clone();
         let mut known = StoredHashes::new(own, chunk.capture)?;
         let mut statement = application.prepare_cached(&self.scan(after))?;
@@ -324,7 +324,7 @@ impl Scanner {
                 let needs_event = stored.is_some() || comparison.unknown.is_some() || !is_certain;
                 let kept = if needs_event { layout.width() } else { layout.key_len() };
                 events += usize::from(needs_event);
-                chunk.rows.push(Row { id: id.clone(), hash, values: values(kept).map(Value::from).collect() });
+                chunk.rows.push(Row { id: id.clone(), hash, values: values(kept).map(OwnedValue::from).collect() });
             }
             chunk.examined += 1;
             if chunk.examined >= limit || events >= BATCH_ROWS || bytes >= BATCH_BYTES {

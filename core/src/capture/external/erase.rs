@@ -10,11 +10,12 @@ use rusqlite::Connection;
 use super::layout;
 use super::log::{self, Continuity, FIRST_VALUE, STEP};
 use super::prune::{self, Remains, with_log};
-use super::row::{Row, Value};
+use super::row::Row;
 use super::store::{READ, State};
 use crate::event::AggregateKey;
 use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::lossy;
 
@@ -62,7 +63,7 @@ impl LoggedRows {
             self.end = row.get(0).step(STEP)?;
             let Some(layout) = state.layouts.get(&layout::split(row.get(1).unwrap_or(0)).0) else { continue };
             let key = (FIRST_VALUE..FIRST_VALUE + layout.key_len()).map_while(|index| row.get_ref(index).ok());
-            let Some(Row { id, .. }) = Row::new(layout, key.map(Value::from).collect()) else { continue };
+            let Some(Row { id, .. }) = Row::new(layout, key.map(OwnedValue::from).collect()) else { continue };
             if let Some(aggregate) = aggregates.get(&AggregateKey::new(layout.aggregate_type(), &lossy(&id))) {
                 self.rows += 1;
                 if self.end > read_up_to {

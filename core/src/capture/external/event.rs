@@ -7,11 +7,12 @@ use rusqlite::{CachedStatement, Transaction};
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
-use super::row::{Row, Value, digest, is_absent, push_hex, text};
+use super::row::{Row, digest, is_absent, push_hex, text};
 use crate::capture::Image;
 use crate::event::{Millis, time};
 use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
 use crate::outbox::reconcile::RECONCILED_KEY;
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
 /// The largest integer that every JSON parser reads exactly.
@@ -46,7 +47,7 @@ pub(super) struct Draft<'a> {
     pub(super) kind: EventKind,
     pub(super) row: &'a Row,
     /// The row before an update, if it is known.
-    pub(super) before: Option<&'a [Value]>,
+    pub(super) before: Option<&'a [OwnedValue]>,
     pub(super) at: Millis,
     /// Determines the event id together with `at` and the row, so a change that is read again keeps its id.
     pub(super) origin: u64,
@@ -130,7 +131,7 @@ impl Draft<'_> {
     }
 
     fn write_data(&self, out: &mut Vec<u8>) {
-        let push_row = |values: Option<&[Value]>, out: &mut Vec<u8>| match values {
+        let push_row = |values: Option<&[OwnedValue]>, out: &mut Vec<u8>| match values {
             Some(values) => self.push_object(self.columns(values, false), push_value, out),
             None => out.extend(b"null"),
         };
@@ -167,10 +168,14 @@ impl Draft<'_> {
     }
 
     /// Returns the index and the value of each column that the event has, in their order there.
-    fn columns<'a>(&'a self, values: &'a [Value], is_key_only: bool) -> impl Iterator<Item = (usize, ValueRef<'a>)> {
+    fn columns<'a>(
+        &'a self,
+        values: &'a [OwnedValue],
+        is_key_only: bool,
+    ) -> impl Iterator<Item = (usize, ValueRef<'a>)> {
         let is_key_only = is_key_only || self.layout.image() == Image::Key;
         let (key, all) = if is_key_only { (0..self.layout.key_len(), &[][..]) } else { (0..0, self.layout.order()) };
-        let columns = key.chain(all.iter().copied()).filter_map(|index| Some((index, values.get(index)?.get())));
+        let columns = key.chain(all.iter().copied()).filter_map(|index| Some((index, values.get(index)?.as_value())));
         columns.filter(|(index, value)| !is_absent(*value) && !self.hidden.contains(self.layout.label(*index)))
     }
 

@@ -6,13 +6,13 @@ use rusqlite::{Connection, Transaction};
 
 use super::job::VersionCounters;
 use super::log::{self, Marker};
-use super::row::{Value, digest};
+use super::row::digest;
 use super::triggers::{self, ESSENTIAL, PREFIX};
-use crate::capture::inline::install;
-use crate::capture::split_rejection;
+use crate::capture::{split_rejection, trigger_sql};
 use crate::schema::{self, CAPTURE_TRIGGER_PREFIX};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "change the triggers of the captured tables";
@@ -177,7 +177,7 @@ impl Installation {
             let names = Vec::from_iter(triggers.iter().map(|(name, _)| name.clone()));
             // A renamed table may have taken the new names along.
             drop_triggers(tx, triggers_on(tx, table)?.iter().chain(&names))?;
-            if let Err(reason) = split_rejection(install::create_triggers(tx, table, triggers))? {
+            if let Err(reason) = split_rejection(trigger_sql::create_triggers(tx, table, triggers))? {
                 drop_triggers(tx, &names)?;
                 refused.push((table.clone(), reason));
             }
@@ -218,10 +218,11 @@ pub(crate) fn read_versions(
     if schema::stored_sql(conn, "outboxd_versions")?.is_none() {
         return Ok(());
     }
-    let mut after = Value::Text(Box::default());
+    let mut after = OwnedValue::text(b"");
     loop {
-        let page = conn.fetch_all(SQL, (aggregate_type, &after), |row| Ok((Value::from(row.get_ref(0)?), row.get(1)?)));
-        let page: Vec<(Value, i64)> = page.step("read the version counters")?;
+        let page =
+            conn.fetch_all(SQL, (aggregate_type, &after), |row| Ok((OwnedValue::from(row.get_ref(0)?), row.get(1)?)));
+        let page: Vec<(OwnedValue, i64)> = page.step("read the version counters")?;
         let Some((last, _)) = page.last() else { return Ok(()) };
         after = last.clone();
         visit(VersionCounters(page))?;

@@ -9,12 +9,13 @@ use super::compare::{Chunk, ChunkEnd, Comparison, Pass};
 use super::event::{Draft, EventKind, EventWriter};
 use super::layout::Layout;
 use super::plan::{Notice, Revision};
-use super::row::{self, Row, Value};
+use super::row::{self, Row};
 use super::store::{self, Cursor, HiddenColumns, Record, Source, WRITE};
 use crate::capture::declared::Survey;
-use crate::capture::resync::Scan;
+use crate::capture::markers::Scan;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
 /// One transaction. It can be run again after a rollback.
@@ -41,7 +42,7 @@ pub(crate) enum Work {
 }
 
 #[derive(Debug)]
-pub(crate) struct VersionCounters(pub(super) Vec<(Value, i64)>);
+pub(crate) struct VersionCounters(pub(super) Vec<(OwnedValue, i64)>);
 
 impl VersionCounters {
     fn write(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {

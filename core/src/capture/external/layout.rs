@@ -5,8 +5,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::row::digest;
-use crate::capture::inline::triggers::{Image, TriggerPlan};
-use crate::capture::resync::Start;
+use crate::capture::markers::Start;
+use crate::capture::plan::{Image, TriggerPlan};
 
 /// Why a row was logged. It is the low bits of `op`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

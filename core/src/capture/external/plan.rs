@@ -14,7 +14,7 @@ use super::store::{self, Record, Source, State};
 use super::triggers;
 use crate::capture::columns::{self, ColumnPolicy};
 use crate::capture::declared::{Declarations, SkippedTable, Survey};
-use crate::capture::inline::triggers::TriggerPlan;
+use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::capture::{split_rejection, table};
 use crate::sqlite::error::{Result, StoreError};

@@ -12,14 +12,14 @@ use super::compare::{Comparison, Pass};
 use super::event::EventKind;
 use super::install::{self, Schema};
 use super::log::{self, Continuity};
-use super::store::{self, Cursor, Record, Source, State};
-use crate::capture::inline::backfill::position::{BackfillPosition, BackfillRows};
-use crate::capture::inline::backfill::{BackfillKind, BackfillProgress};
+use super::store::{self, Cursor, Record, State};
+use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillProgress, BackfillRows};
+use crate::capture::markers::{Scan, Start};
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
-use crate::capture::published::PublishedTable;
-use crate::capture::resync::{Scan, Start};
+use crate::capture::published::{PublishedTable, PublishedTables};
 use crate::capture::spec::CaptureSpec;
-use crate::capture::{CaptureInfo, split_rejection, table, warnings};
+use crate::capture::warnings::{self, ColumnWarning};
+use crate::capture::{CaptureInfo, split_rejection, table};
 use crate::outbox::audit;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
@@ -52,11 +52,6 @@ pub struct ComparisonProgress {
     pub total: Option<u64>,
     /// The events that the comparison has written.
     pub events: u64,
-}
-
-/// Returns the application's file, if this database captures from one.
-pub fn application_path(own: &Connection) -> Result<Option<PathBuf>> {
-    Ok(Source::read(own)?.map(|source| source.path))
 }
 
 /// Returns the file of the outbox that captures from this database, if there is one. A copy of a captured file has its
@@ -106,24 +101,11 @@ pub fn describe_failure(error: &StoreError, path: &Path) -> String {
     }
 }
 
-/// Rejects a command that would change a capture from another file.
-pub fn require_inline(own: &Connection) -> Result<()> {
-    match application_path(own)? {
-        None => Ok(()),
-        Some(path) => Err(StoreError::Refused(format!(
-            "the captures of {} are declared, and the daemon keeps them up to date; change capture.tables or \
-             [[capture.table]] and run `{}`, or restart the daemon with other --capture flags",
-            path.display(),
-            suggest!(Reload)
-        ))),
-    }
-}
-
 /// The state for the views of a database that captures from another file.
 pub struct Report(State);
 
 impl Report {
-    pub fn read(own: &Connection) -> Result<Option<Self>> {
+    pub(crate) fn read(own: &Connection) -> Result<Option<Self>> {
         Ok(State::read(own, None)?.map(Self))
     }
 
@@ -185,7 +167,7 @@ impl Report {
     }
 
     /// Ends the scan of an earlier resync, and returns the table's options and the names in its events.
-    pub(in crate::capture) fn start_resync(&self, tx: &Transaction<'_>, table: &str) -> Result<(CaptureSpec, Start)> {
+    pub(crate) fn start_resync(&self, tx: &Transaction<'_>, table: &str) -> Result<(CaptureSpec, Start)> {
         let (id, record) = self.find(table)?;
         if let Some(unfinished) = self.0.comparison(id).filter(|comparison| comparison.resync.is_some()) {
             self.save_comparison(tx, id, &Comparison { resync: None, ..unfinished.clone() })?;
@@ -260,12 +242,7 @@ impl Report {
         }
     }
 
-    /// Like [`published::list`](crate::capture::published::list).
-    pub(crate) fn published(
-        &self,
-        application: &Connection,
-        tables: &[String],
-    ) -> Result<(Vec<PublishedTable>, Vec<String>)> {
+    pub(crate) fn published(&self, application: &Connection, tables: &[String]) -> Result<PublishedTables> {
         let describe = |name: &String| {
             let (_, record) = self.find(name)?;
             table::trigger_plan(application, &record.table, &record.spec).map(PublishedTable::from)
@@ -277,18 +254,18 @@ impl Report {
                 Err(reason) => skipped.push(format!("{name}: skipped; {reason}")),
             }
         }
-        Ok((published, skipped))
+        Ok(PublishedTables { tables: published, skipped })
     }
 
-    /// Returns the table and text of a warning for each table that publishes what may be a secret, and for each
+    /// Returns a warning for each table that publishes what may be a secret, and for each
     /// omitted index. A column is withheld only if it looks like a secret when it is first captured.
-    pub(crate) fn warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, String)>> {
+    pub(crate) fn warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, ColumnWarning)>> {
         let application = open_application(self.application_path(), Access::Read)?;
         let warn = |Record { table, spec, .. }: &Record| {
             let plan = table::trigger_plan(&application, table, spec).ok()?;
             let mut found = warnings::about_indexes(&plan);
             found.extend(warnings::about_secrets(&application, spec, &plan));
-            Some(Vec::from_iter(found.iter().map(|warning| (table.clone(), warning.to_string()))))
+            Some(Vec::from_iter(found.into_iter().map(|warning| (table.clone(), warning))))
         };
         Ok(self.records().filter(|record| is_wanted(&record.table)).filter_map(warn).flatten().collect())
     }
@@ -328,14 +305,12 @@ impl Report {
     }
 
     /// Counts the rows that a backfill of `table` would write.
-    pub fn backfill_size(&self, application: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
+    pub(in crate::capture) fn backfill_size(&self, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
+        let application = &open_application(self.application_path(), Access::Read)?;
         let (_, Record { table, spec, .. }) = self.find(table)?;
         let plan = table::trigger_plan(application, table, spec)?;
-        let sql = format!(
-            "SELECT count(*) FROM {} AS x {}",
-            quote(table),
-            crate::capture::inline::backfill::where_after(&plan, &[])
-        );
+        let sql =
+            format!("SELECT count(*) FROM {} AS x {}", quote(table), crate::capture::cursor::where_after(&plan, &[]));
         let rows = application.query_row(&sql, [], |row| row.get(0)).step("count the rows of a captured table")?;
         Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
     }
@@ -362,7 +337,7 @@ pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Ba
 }
 
 /// Hands a scan that `is_new` to the reader. Returns the number of its events so far, or `None` once it has ended.
-pub(in crate::capture) fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -> Result<Option<u64>> {
+pub(crate) fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -> Result<Option<u64>> {
     let report = Report::read(tx)?.ok_or_else(|| StoreError::NotFound("no other file is captured".into()))?;
     let (id, _) = report.find(&scan.end.table)?;
     let unfinished = report.0.comparison(id);

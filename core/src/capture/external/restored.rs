@@ -6,10 +6,11 @@
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
-use super::row::{self, Value};
+use super::row;
 use super::store::{READ, State, WRITE};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
 /// The captures of a backup, and the database that it replaces.
@@ -60,7 +61,7 @@ impl<'a> Restored<'a> {
         if let Some(key) = self.replaced.fetch_optional(HASHED, names, |row| row.get(0)).step(READ)? {
             return Ok(Some(key));
         }
-        let key = self.replaced.fetch_all(DELETED, names, |row| row.get_ref(0).map(Value::from)).step(READ)?;
+        let key = self.replaced.fetch_all(DELETED, names, |row| row.get_ref(0).map(OwnedValue::from)).step(READ)?;
         Ok((!key.is_empty()).then(|| row::encode_key(&key)))
     }
 }

@@ -2,11 +2,12 @@
 //!
 //! The log and the comparison both use these functions, so a row has the same hash wherever it was read.
 
-use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
+use rusqlite::types::{ToSqlOutput, ValueRef};
 use twox_hash::XxHash64;
 
 use super::layout::Layout;
-use crate::capture::inline::triggers::EMPTY_KEY;
+use crate::capture::plan::EMPTY_KEY;
+use crate::sqlite::sql_value::OwnedValue;
 
 /// The bytes of [`DROPPED`](crate::capture::row_json::DROPPED).
 const PLACEHOLDER: &[u8] = b"\xffoutboxd dropped";
@@ -14,46 +15,6 @@ const PLACEHOLDER: &[u8] = b"\xffoutboxd dropped";
 /// A hash that is the same in every build, because it is stored.
 pub(super) fn digest(seed: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(seed, bytes)
-}
-
-/// An owned value. Unlike that of rusqlite, its text may be invalid UTF-8.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Value {
-    Null,
-    Integer(i64),
-    Real(f64),
-    Text(Box<[u8]>),
-    Blob(Box<[u8]>),
-}
-
-impl From<ValueRef<'_>> for Value {
-    fn from(value: ValueRef<'_>) -> Self {
-        match value {
-            ValueRef::Null => Self::Null,
-            ValueRef::Integer(number) => Self::Integer(number),
-            ValueRef::Real(number) => Self::Real(number),
-            ValueRef::Text(bytes) => Self::Text(bytes.into()),
-            ValueRef::Blob(bytes) => Self::Blob(bytes.into()),
-        }
-    }
-}
-
-impl Value {
-    pub(super) fn get(&self) -> ValueRef<'_> {
-        match self {
-            Self::Null => ValueRef::Null,
-            Self::Integer(number) => ValueRef::Integer(*number),
-            Self::Real(number) => ValueRef::Real(*number),
-            Self::Text(bytes) => ValueRef::Text(bytes),
-            Self::Blob(bytes) => ValueRef::Blob(bytes),
-        }
-    }
-}
-
-impl ToSql for Value {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(ToSqlOutput::Borrowed(self.get()))
-    }
 }
 
 /// Returns a parameter of type text.
@@ -68,7 +29,7 @@ pub(super) fn is_absent(value: ValueRef<'_>) -> bool {
 
 /// Returns the approximate memory that a value takes.
 pub(super) fn size(value: ValueRef<'_>) -> usize {
-    size_of::<Value>() + value.as_bytes().map_or(0, <[u8]>::len)
+    size_of::<OwnedValue>() + value.as_bytes().map_or(0, <[u8]>::len)
 }
 
 /// Hashes values, each with the seed of its column. Their order and the columns that are NULL make no difference, so
@@ -121,24 +82,25 @@ pub(super) struct Row {
     pub(super) id: Vec<u8>,
     pub(super) hash: i64,
     /// In the order of the layout. Only the key, if the rest is unknown or not needed.
-    pub(super) values: Vec<Value>,
+    pub(super) values: Vec<OwnedValue>,
 }
 
 impl Row {
     /// Returns `None` if a part of the key is NULL.
-    pub(super) fn new(layout: &Layout, values: Vec<Value>) -> Option<Self> {
+    pub(super) fn new(layout: &Layout, values: Vec<OwnedValue>) -> Option<Self> {
         let mut id = Vec::new();
-        let has_id = write_id(values.get(..layout.key_len())?.iter().map(Value::get), &mut id);
-        let hash = hash(layout.seeds.iter().copied().zip(values.iter().map(Value::get)));
+        let has_id = write_id(values.get(..layout.key_len())?.iter().map(OwnedValue::as_value), &mut id);
+        let hash = hash(layout.seeds.iter().copied().zip(values.iter().map(OwnedValue::as_value)));
         has_id.then_some(Self { id, hash, values })
     }
 }
 
 /// Encodes a key for [`decode_key`]. An integer or a text that is the aggregate id itself takes no space.
-pub(super) fn encode_key(key: &[Value]) -> Vec<u8> {
+pub(super) fn encode_key(key: &[OwnedValue]) -> Vec<u8> {
     match key {
-        [Value::Integer(_)] => return Vec::new(),
-        [Value::Text(bytes)] if !bytes.is_empty() => return vec![b'='],
+        [OwnedValue::Integer(_)] => return Vec::new(),
+        [OwnedValue::Text(text)] if !text.is_empty() => return vec![b'='],
+        [OwnedValue::RawText(_)] => return vec![b'='],
         _ => {}
     }
     let mut encoded = Vec::new();
@@ -148,22 +110,22 @@ pub(super) fn encode_key(key: &[Value]) -> Vec<u8> {
         encoded.extend(bytes);
     };
     for part in key {
-        match part {
-            Value::Null => push(b'n', &[]),
-            Value::Integer(number) => push(b'i', &number.to_le_bytes()),
-            Value::Real(number) => push(b'r', &number.to_le_bytes()),
-            Value::Text(bytes) => push(b't', bytes),
-            Value::Blob(bytes) => push(b'b', bytes),
+        match part.as_value() {
+            ValueRef::Null => push(b'n', &[]),
+            ValueRef::Integer(number) => push(b'i', &number.to_le_bytes()),
+            ValueRef::Real(number) => push(b'r', &number.to_le_bytes()),
+            ValueRef::Text(bytes) => push(b't', bytes),
+            ValueRef::Blob(bytes) => push(b'b', bytes),
         }
     }
     encoded
 }
 
 /// Returns `None` if the encoding is damaged.
-pub(super) fn decode_key(id: &[u8], mut encoded: &[u8]) -> Option<Vec<Value>> {
+pub(super) fn decode_key(id: &[u8], mut encoded: &[u8]) -> Option<Vec<OwnedValue>> {
     match encoded {
-        [] => return Some(vec![Value::Integer(str::from_utf8(id).ok()?.parse().ok()?)]),
-        [b'='] => return Some(vec![Value::Text(id.into())]),
+        [] => return Some(vec![OwnedValue::Integer(str::from_utf8(id).ok()?.parse().ok()?)]),
+        [b'='] => return Some(vec![OwnedValue::text(id)]),
         _ => {}
     }
     let mut key = Vec::new();
@@ -171,11 +133,11 @@ pub(super) fn decode_key(id: &[u8], mut encoded: &[u8]) -> Option<Vec<Value>> {
         let (length, rest) = rest.split_first_chunk()?;
         let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         key.push(match tag {
-            b'i' => Value::Integer(i64::from_le_bytes(bytes.try_into().ok()?)),
-            b'r' => Value::Real(f64::from_le_bytes(bytes.try_into().ok()?)),
-            b't' => Value::Text(bytes.into()),
-            b'b' => Value::Blob(bytes.into()),
-            _ => Value::Null,
+            b'i' => OwnedValue::Integer(i64::from_le_bytes(bytes.try_into().ok()?)),
+            b'r' => OwnedValue::Real(f64::from_le_bytes(bytes.try_into().ok()?)),
+            b't' => OwnedValue::text(bytes),
+            b'b' => OwnedValue::Blob(bytes.into()),
+            _ => OwnedValue::Null,
         });
         encoded = rest;
     }
@@ -202,15 +164,18 @@ mod tests {
 
     #[test]
     fn every_key_survives_its_encoding() {
-        let text = |bytes: &[u8]| Value::Text(bytes.into());
+        let text = |bytes: &[u8]| OwnedValue::text(bytes);
         for (key, expected) in [
-            (vec![Value::Integer(-7)], &b"-7"[..]),
+            (vec![OwnedValue::Integer(-7)], &b"-7"[..]),
             (vec![text(b"a/\xff")], b"a/\xff"),
             (vec![text(b"")], b"(empty)"),
-            (vec![Value::Real(0.1), text(b"a/~"), Value::Blob([0xab].into()), Value::Integer(1)], b"0.1/a~1~0/ab/1"),
+            (
+                vec![OwnedValue::Real(0.1), text(b"a/~"), OwnedValue::Blob([0xab].into()), OwnedValue::Integer(1)],
+                b"0.1/a~1~0/ab/1",
+            ),
         ] {
             let mut id = Vec::new();
-            assert!(write_id(key.iter().map(Value::get), &mut id));
+            assert!(write_id(key.iter().map(OwnedValue::as_value), &mut id));
             assert_eq!(id, expected);
             assert_eq!(decode_key(&id, &encode_key(&key)), Some(key));
         }

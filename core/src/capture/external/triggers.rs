@@ -20,11 +20,12 @@ use std::collections::BTreeSet;
 
 use super::layout::{Entry, Layout, logged_columns};
 use super::log::TABLE;
-use crate::capture::inline::triggers::{Image, TriggerPlan, UniqueConstraint, column, literal};
+use crate::capture::conflicts::UniqueConstraint;
+use crate::capture::plan::{Image, TriggerPlan, column};
 use crate::capture::row_json::{DROPPED, with_placeholders};
 use crate::capture::sqlite_limits::COMPOUND_TERMS;
 use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::sql_text::{quote, tokens, unquoted};
+use crate::sqlite::sql_text::{literal, quote, tokens, unquoted};
 
 /// The start of the name of every trigger that writes to the log.
 pub(crate) const PREFIX: &str = "outboxd_log_";
@@ -74,7 +75,7 @@ pub(super) fn renamed_columns(name: &str, sql: &str) -> Vec<(String, String)> {
     let text = tokens(sql).into_iter().rfind(|token| token.text.starts_with('\''));
     let original: Vec<String> =
         text.and_then(|token| serde_json::from_str(&unquoted(token.text)).ok()).unwrap_or_default();
-    original.into_iter().zip(crate::capture::inline::installed::tracked_columns(sql)).collect()
+    original.into_iter().zip(crate::capture::trigger_sql::tracked_columns(sql)).collect()
 }
 
 /// Returns the name and statement of each trigger. `has_triggers` is true if the application has its own on the table.

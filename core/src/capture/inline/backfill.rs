@@ -7,23 +7,25 @@
 //! Recreating the triggers resets the cursor, because rows before it may have changed while there were none.
 
 pub mod missed;
-pub mod position;
+pub(super) mod position;
 
 use std::time::{Duration, Instant};
 
-use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{CachedStatement, Connection, Transaction, params_from_iter};
-use serde::{Deserialize, Serialize};
 
 use super::drift::{Drift, Initiator};
 use super::record;
-use super::triggers::{TriggerPlan, UniqueConstraint};
+use crate::capture::backfill::{BackfillKind, BackfillProgress};
+use crate::capture::cursor::{cursor_columns, missing_definition, order_by, where_after};
+use crate::capture::inline::record::{find, not_captured};
+use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::CaptureSpec;
-use crate::capture::{CaptureFault, find, not_captured, table};
+use crate::capture::{CaptureFault, table};
 use crate::event::headers::AFTER_GAP;
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::writes::pacer::TIME_BUDGET;
 use crate::{schema, suggest};
@@ -32,80 +34,6 @@ const STEP: &str = "backfill a captured table";
 
 /// The maximum number of rows per statement, and per [`TIME_BUDGET`] of a transaction's duration.
 const BATCH: i64 = 256;
-
-/// The suffix of the event type of backfilled events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum BackfillKind {
-    /// The current state of the row, which a consumer may or may not have seen.
-    Snapshot,
-    /// For consumers that do not handle snapshots but accept an update of an unknown row.
-    Updated,
-}
-
-impl BackfillKind {
-    pub(crate) fn event_type(self, plan: &TriggerPlan) -> String {
-        let kind = match self {
-            Self::Snapshot => "snapshot",
-            Self::Updated => "updated",
-        };
-        format!("{}.{kind}", plan.aggregate_type)
-    }
-}
-
-/// The number of rows that one transaction backfilled, or that remain to be backfilled.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackfillProgress {
-    pub table: String,
-    pub event_type: String,
-    pub rows: i64,
-    /// Whether no rows remain.
-    pub finished: bool,
-}
-
-/// A value of the cursor, in a form that JSON preserves exactly.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub(crate) enum CursorValue {
-    Integer(i64),
-    Text(String),
-    Blob(Vec<u8>),
-    /// Text that is not valid UTF-8.
-    RawText {
-        text: Vec<u8>,
-    },
-    /// The bits of a real, which may be infinite.
-    Real {
-        real: u64,
-    },
-}
-
-impl FromSql for CursorValue {
-    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
-        match value {
-            ValueRef::Integer(number) => Ok(Self::Integer(number)),
-            ValueRef::Text(bytes) => Ok(match String::from_utf8(bytes.into()) {
-                Ok(text) => Self::Text(text),
-                Err(error) => Self::RawText { text: error.into_bytes() },
-            }),
-            ValueRef::Blob(bytes) => Ok(Self::Blob(bytes.into())),
-            ValueRef::Real(number) => Ok(Self::Real { real: number.to_bits() }),
-            ValueRef::Null => Err(FromSqlError::InvalidType),
-        }
-    }
-}
-
-impl ToSql for CursorValue {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(ToSqlOutput::Borrowed(match self {
-            Self::Integer(number) => ValueRef::Integer(*number),
-            Self::Text(text) => ValueRef::Text(text.as_bytes()),
-            Self::Blob(bytes) => ValueRef::Blob(bytes),
-            Self::RawText { text } => ValueRef::Text(text),
-            Self::Real { real } => ValueRef::Real(f64::from_bits(*real)),
-        }))
-    }
-}
 
 /// Counts the rows that a backfill still has to write. Scans the whole table.
 ///
@@ -177,7 +105,7 @@ pub(crate) fn write_rows(
     plan: &TriggerPlan,
     event_type: &str,
     headers: Option<&str>,
-    cursor: &mut Vec<CursorValue>,
+    cursor: &mut Vec<OwnedValue>,
     budget: Duration,
 ) -> Result<WrittenRows> {
     let max_rows = BATCH.saturating_mul((budget.as_millis() / TIME_BUDGET.as_millis()).clamp(1, 1 << 32) as i64);
@@ -257,13 +185,13 @@ fn cursor_key(table: &str, kind: BackfillKind) -> String {
 }
 
 /// Loads the cursor: the values of the [`cursor_columns`] in the last row written. Empty if no backfill is in progress.
-fn load_cursor(conn: &Connection, table: &str, kind: BackfillKind) -> Result<Vec<CursorValue>> {
+fn load_cursor(conn: &Connection, table: &str, kind: BackfillKind) -> Result<Vec<OwnedValue>> {
     let text = schema::meta_get(conn, &cursor_key(table, kind))?;
     // An unreadable cursor restarts the backfill. That may repeat rows but never skips any.
     Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
 }
 
-fn save_cursor(tx: &Transaction<'_>, table: &str, kind: BackfillKind, cursor: &[CursorValue]) -> Result<()> {
+fn save_cursor(tx: &Transaction<'_>, table: &str, kind: BackfillKind, cursor: &[OwnedValue]) -> Result<()> {
     let text = serde_json::to_string(cursor)
         .map_err(|e| StoreError::Refused(format!("cannot save the backfill cursor: {e}")))?;
     schema::meta_set(tx, &cursor_key(table, kind), text)
@@ -289,7 +217,7 @@ struct WrittenBatch {
     /// Two rows with one aggregate id have only one.
     events: usize,
     /// The cursor after them; `None` if they are the last of the table.
-    last: Option<Vec<CursorValue>>,
+    last: Option<Vec<OwnedValue>>,
 }
 
 /// The statements of a batch. Their parameters are the cursor and the number of rows.
@@ -307,7 +235,7 @@ impl<'a> BatchWriter<'a> {
         plan: &TriggerPlan,
         event_type: &str,
         headers: Option<&str>,
-        cursor: &[CursorValue],
+        cursor: &[OwnedValue],
     ) -> Result<Self> {
         let prepare = |sql: &str| match conn.prepare_cached(sql) {
             Ok(statement) => Ok(statement),
@@ -325,31 +253,19 @@ impl<'a> BatchWriter<'a> {
     }
 
     /// Writes the events of the next `size` rows after `cursor`.
-    fn write(&mut self, cursor: &[CursorValue], size: i64) -> rusqlite::Result<WrittenBatch> {
-        let limit = CursorValue::Integer(size);
+    fn write(&mut self, cursor: &[OwnedValue], size: i64) -> rusqlite::Result<WrittenBatch> {
+        let limit = OwnedValue::Integer(size);
         let params = || params_from_iter(cursor.iter().chain([&limit]));
         self.snapshots[0].execute(params())?;
         let events = self.snapshots[1].execute(params())?;
         let columns = self.seek.column_count();
         let read = |row: &rusqlite::Row<'_>| (0..columns).map(|i| row.get(i)).collect();
-        let mut found: Vec<Vec<CursorValue>> = self.seek.query_map(params(), read)?.collect::<rusqlite::Result<_>>()?;
+        let mut found: Vec<Vec<OwnedValue>> = self.seek.query_map(params(), read)?.collect::<rusqlite::Result<_>>()?;
         if found.len() == 2 {
             return Ok(WrittenBatch { rows: size, events, last: Some(found.swap_remove(0)) });
         }
         Ok(WrittenBatch { rows: self.count.query_row(params(), |r| r.get(0))?, events, last: None })
     }
-}
-
-/// Returns SQLite's message if a statement needs a collation or function that only the application defines.
-pub(crate) fn missing_definition(error: &rusqlite::Error) -> Option<String> {
-    let reason = match error {
-        rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
-        other => other.to_string(),
-    };
-    ["no such collation", "no such function", "unknown function"]
-        .iter()
-        .any(|text| reason.contains(text))
-        .then_some(reason)
 }
 
 /// Explains an error that is caused by a collation or function which only the application defines.
@@ -361,43 +277,8 @@ fn refuse_if_unreadable(table: &str, error: &rusqlite::Error) -> Result<()> {
     )))
 }
 
-/// Returns the WHERE clause for the rows after a cursor, whose values are the parameters from `?1`. A row with NULL in
-/// its key has no events; the inbox may have written it.
-pub(crate) fn where_after(plan: &TriggerPlan, cursor: &[CursorValue]) -> String {
-    let fits = plan.key.iter().map(|key| format!("({})", plan.is_valid_key_part(key, "x")));
-    // The collations go with the parameters: SQLite does not search an index for a row value whose columns have a
-    // COLLATE.
-    let (columns, values): (Vec<String>, Vec<String>) = cursor_columns(plan)
-        .into_iter()
-        .zip(1..)
-        .map(|((column, collate), i)| (column, format!("?{i}{collate}")))
-        .unzip();
-    let later = (!cursor.is_empty()).then(|| format!("({}) > ({})", columns.join(", "), values.join(", ")));
-    format!("WHERE {}", fits.chain(later).collect::<Vec<_>>().join(" AND "))
-}
-
-pub(crate) fn order_by(plan: &TriggerPlan) -> String {
-    let terms: Vec<String> = cursor_columns(plan).into_iter().map(|(column, collate)| column + &collate).collect();
-    format!("ORDER BY {}", terms.join(", "))
-}
-
-/// Returns the columns of the cursor, each with its COLLATE clause. They are those of a unique index within the key, so
-/// their order is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not
-/// change.
-pub(crate) fn cursor_columns(plan: &TriggerPlan) -> Vec<(String, String)> {
-    let in_key = |(name, _): &(String, String)| plan.key.iter().any(|key| key.name.eq_ignore_ascii_case(name));
-    let mut terms = plan.key.iter().map(|key| (format!("x.{}", quote(&key.name)), String::new())).collect();
-    for unique in &plan.uniques {
-        match unique {
-            UniqueConstraint::Columns(columns) if columns.iter().all(in_key) => {
-                let term = |(name, collation): &(String, String)| {
-                    (format!("x.{}", quote(name)), format!(" COLLATE {}", quote(collation)))
-                };
-                return columns.iter().map(term).collect();
-            }
-            UniqueConstraint::Rowid(name) => terms = vec![(format!("x.{name}"), String::new())],
-            UniqueConstraint::Columns(_) | UniqueConstraint::Expression { .. } => {}
-        }
-    }
-    terms
+/// Returns the options and the [installed plan](installed_plan) of a captured table.
+pub(crate) fn plan_of(conn: &Connection, table: &str) -> Result<(CaptureSpec, TriggerPlan)> {
+    let (table, spec) = find(conn, table)?.ok_or_else(|| not_captured(conn, table))?;
+    Ok((spec.clone(), installed_plan(conn, &table, spec)?))
 }

@@ -7,15 +7,14 @@ use std::time::Duration;
 
 use rusqlite::{Connection, Transaction};
 
+use crate::capture::backfill::BackfillKind;
 use crate::capture::declared::{Declarations, SkippedTable, Survey};
-use crate::capture::external::report;
-use crate::capture::inline::backfill::{self, BackfillKind};
 use crate::capture::inline::drift::Drift;
 use crate::capture::inline::installed::InstalledTriggers;
-use crate::capture::inline::triggers::TriggerPlan;
-use crate::capture::inline::{install, record, sidecar};
+use crate::capture::inline::{backfill, capture_of, install, record, sidecar};
+use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::{CaptureSpec, contains};
-use crate::capture::{CaptureResult, CaptureState, capture_of, exclusion, split_rejection, table};
+use crate::capture::{self, CaptureResult, CaptureState, exclusion, split_rejection, table};
 use crate::outbox::audit;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
@@ -74,7 +73,7 @@ impl Differences {
     /// Returns the survey that the database should have once the tables are applied, if it differs from the stored one.
     pub fn changed_survey(&self, conn: &Connection, declarations: &Declarations) -> Result<Option<Option<Survey>>> {
         // The survey of another file belongs to the reader of its log.
-        if report::application_path(conn)?.is_some() {
+        if capture::application_path(conn)?.is_some() {
             return Ok(None);
         }
         let stored = Survey::read(conn)?;
@@ -134,7 +133,7 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
     let Some(Replacement { existing, spec, plan }) = prepare_or_remove(tx, declarations, name)? else {
         if let Some((_, spec)) = record.filter(|(_, spec)| spec.declared.is_some()) {
             let earlier = backfill::missed::list(tx)?.into_iter().find(|missed| missed.table == name);
-            let removed = crate::capture::remove(tx, actor, name, false, false)?;
+            let removed = crate::capture::inline::remove(tx, actor, name, false, false)?;
             backfill::missed::mark_for_next_capture(tx, &spec.aggregate_type, earlier.as_ref())?;
             return Ok(removed);
         }

@@ -3,10 +3,11 @@
 use rusqlite::Connection;
 
 use super::installed::InstalledTriggers;
-use super::triggers::{Image, TRACKER, TriggerPlan};
+use super::triggers::TRACKER;
 use super::{record, redefined, sidecar};
 use crate::capture::columns::{self, ColumnChanges, ColumnPolicy};
 use crate::capture::fault::{CaptureFault, Difference};
+use crate::capture::plan::{Image, TriggerPlan};
 use crate::capture::spec::{CaptureSpec, contains};
 use crate::capture::table;
 use crate::schema;

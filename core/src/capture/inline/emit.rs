@@ -3,10 +3,10 @@
 //! They produce the same rows as an INSERT into `outboxd_emit`, but do not use that view: applications drop all views
 //! before they alter a table, and ALTER TABLE fails while any trigger refers to a view that does not exist.
 
-use super::triggers::{Image, TriggerPlan, literal};
+use crate::capture::plan::{Image, TriggerPlan};
 use crate::capture::row_json::OBJECT_END;
 use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
-use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_text::{literal, quote};
 
 /// A query that yields one event per row, for different aggregates.
 pub(crate) struct EventQuery {

@@ -3,10 +3,11 @@
 use rusqlite::{Connection, Transaction};
 
 use super::drift::Drift;
-use super::triggers::{self, KINDS, TRACKER, TriggerPlan};
+use super::triggers::{self, KINDS, TRACKER};
 use super::{backfill, record, redefined};
+use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::CaptureSpec;
-use crate::capture::table;
+use crate::capture::trigger_sql::create_triggers;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
 use crate::{schema, suggest};
@@ -49,40 +50,6 @@ fn replace(tx: &Transaction<'_>, existing: Option<&Drift>, spec: &CaptureSpec, p
     drop_triggers(tx, &plan.table, &[TRACKER])?;
     redefined::remember(tx, &plan.table, &spec.aggregate_type)?;
     create_triggers(tx, &plan.table, &plan.triggers())
-}
-
-/// Creates triggers, and checks that the table can still be written.
-///
-/// # Errors
-/// [`StoreError::Refused`] if it cannot. Some of the triggers may exist then.
-pub(crate) fn create_triggers(tx: &Transaction<'_>, table: &str, triggers: &[(String, String)]) -> Result<()> {
-    // A statement may need a function or collation that only the application has. It cannot be checked then.
-    let mut writes = table::sample_writes(tx, table)?;
-    writes.retain(|sql| tx.prepare(sql).is_ok());
-    let unwritable = |error: rusqlite::Error| {
-        let reason = match error {
-            rusqlite::Error::SqlInputError { msg, .. } => msg,
-            other => other.to_string(),
-        };
-        StoreError::Refused(format!(
-            "{table} could not be written with capture triggers ({reason}); check the expressions of its unique indexes, \
-             and run `{check}`",
-            check = suggest!(DbCheck)
-        ))
-    };
-    for (_, sql) in triggers {
-        match tx.execute_batch(sql) {
-            Err(error @ rusqlite::Error::SqlInputError { .. }) => return Err(unwritable(error)),
-            other => other.step(STEP)?,
-        }
-    }
-    let mut errors = writes.iter().filter_map(|sql| tx.prepare(sql).err());
-    errors.find(|error| !needs_the_application(error)).map_or(Ok(()), |error| Err(unwritable(error)))
-}
-
-fn needs_the_application(error: &rusqlite::Error) -> bool {
-    let message = error.to_string();
-    ["no such function", "unknown function", "no such collation"].iter().any(|reason| message.contains(reason))
 }
 
 /// Drops all triggers of a capture, and the state that depends on them.

@@ -3,8 +3,10 @@
 
 use rusqlite::Connection;
 
-use super::triggers::{self, INBOX_APPLIES, Image, KINDS, PREFIX, TRACKER, TriggerPlan};
+use super::triggers::{self, INBOX_APPLIES, KINDS, PREFIX, TRACKER};
+use crate::capture::plan::{Image, TriggerPlan};
 use crate::capture::spec::{CaptureSpec, contains};
+use crate::capture::trigger_sql::tracked_columns;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, normalize, tokens, unquoted};
@@ -108,12 +110,6 @@ impl InstalledTriggers {
         let is_after = |sql: &str| tokens(sql).get(3).is_some_and(|token| token.text.eq_ignore_ascii_case("after"));
         Ok(newer.into_iter().filter(|(_, sql)| is_after(sql)).map(|(name, _)| name).collect())
     }
-}
-
-/// Returns the columns of `CREATE TRIGGER name BEFORE UPDATE OF columns ON`.
-pub(crate) fn tracked_columns(sql: &str) -> Vec<String> {
-    let list = tokens(sql).into_iter().skip(6).take_while(|token| !token.text.eq_ignore_ascii_case("on"));
-    list.step_by(2).map(|token| unquoted(token.text).into_owned()).collect()
 }
 
 /// Returns the JSON member name and the current column name of each published column. In the triggers of every release,

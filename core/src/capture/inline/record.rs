@@ -6,10 +6,11 @@
 use rusqlite::{Connection, Params, Transaction};
 
 use super::installed::InstalledTriggers;
-use super::triggers::{self, literal};
+use super::triggers;
 use crate::capture::fault::CaptureFault;
 use crate::capture::spec::CaptureSpec;
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_text::literal;
 use crate::sqlite::statements::CachedStatements;
 use crate::suggestion::spelling::did_you_mean;
 use crate::{schema, suggest};

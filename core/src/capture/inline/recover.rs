@@ -47,7 +47,7 @@ pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<
 /// yet gets its triggers from the daemon, like one that is being rebuilt.
 pub(crate) fn restore_lost(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     let tables = store(tx, actor, sidecar::absent(tx, &record::recorded(tx)?)?)?;
-    let updated = crate::capture::follow(tx, actor, &tables)?;
+    let updated = crate::capture::inline::follow(tx, actor, &tables)?;
     let describe = |table: &String| {
         if updated.iter().all(|update| update.table != *table) {
             return Ok(format!(

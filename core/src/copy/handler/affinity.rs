@@ -2,25 +2,21 @@
 
 use rusqlite::Connection;
 
-use super::value::ColumnValue;
 use crate::sqlite::affinity::Affinity;
+use crate::sqlite::sql_value::{OwnedValue, SqlValue};
 use crate::sqlite::statements::CachedStatements;
 
 impl Affinity {
     /// Returns what a column stores in place of `value`, or `None` if it stores the value itself.
-    pub(super) fn convert(
-        self,
-        conn: &Connection,
-        value: &ColumnValue<'_>,
-    ) -> rusqlite::Result<Option<ColumnValue<'static>>> {
+    pub(super) fn convert(self, conn: &Connection, value: &SqlValue<'_>) -> rusqlite::Result<Option<OwnedValue>> {
         // The comparison gives the text numeric affinity, so it is true only for a well-formed number.
         const NUMBER: &str = "SELECT CAST(?1 AS NUMERIC) WHERE CAST(?1 AS NUMERIC) = ?1";
-        let query = |sql| conn.fetch_optional(sql, [value], |row| row.get_ref(0).map(ColumnValue::from));
+        let query = |sql| conn.fetch_optional(sql, [value], |row| row.get_ref(0).map(SqlValue::from));
         Ok(match (self, value) {
-            (Self::Text, ColumnValue::Integer(_) | ColumnValue::Real(_)) => query("SELECT CAST(?1 AS TEXT)")?,
-            (Self::Real, ColumnValue::Integer(number)) => Some(ColumnValue::Real(*number as f64)),
-            (Self::Numeric, ColumnValue::Real(number)) => exact_integer(*number).map(ColumnValue::Integer),
-            (Self::Numeric | Self::Real, ColumnValue::Text(text)) if text.trim().parse::<f64>().is_ok() => {
+            (Self::Text, SqlValue::Integer(_) | SqlValue::Real(_)) => query("SELECT CAST(?1 AS TEXT)")?,
+            (Self::Real, SqlValue::Integer(number)) => Some(SqlValue::Real(*number as f64)),
+            (Self::Numeric, SqlValue::Real(number)) => exact_integer(*number).map(SqlValue::Integer),
+            (Self::Numeric | Self::Real, SqlValue::Text(text)) if text.trim().parse::<f64>().is_ok() => {
                 let Some(number) = query(NUMBER)? else { return Ok(None) };
                 Some(self.convert(conn, &number)?.unwrap_or(number))
             }
@@ -36,7 +32,7 @@ pub(super) fn exact_integer(number: f64) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use super::ColumnValue::{Blob, Integer, Null, Real, Text};
+    use super::SqlValue::{Blob, Integer, Null, Real, Text};
     use super::*;
 
     #[test]
@@ -51,7 +47,7 @@ mod tests {
             conn.execute_batch(&format!("DROP TABLE IF EXISTS t; CREATE TABLE t (v {declared})")).unwrap();
             for value in &values {
                 conn.execute("REPLACE INTO t (rowid, v) VALUES (1, ?1)", [value]).unwrap();
-                let stored = conn.query_row("SELECT v FROM t", [], |row| row.get_ref(0).map(ColumnValue::from));
+                let stored = conn.query_row("SELECT v FROM t", [], |row| row.get_ref(0).map(SqlValue::from));
                 let predicted = Affinity::of(declared, false).convert(&conn, value).unwrap();
                 assert_eq!(predicted.as_ref().unwrap_or(value), &stored.unwrap(), "{value:?} as {declared}");
             }

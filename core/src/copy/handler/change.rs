@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::value::ColumnValue;
 use crate::capture::Image;
 use crate::event::envelope::json;
 use crate::event::{Millis, time};
 use crate::inbound::identity::{EventBody, InboundEvent};
 use crate::inbox::handlers::HandlerError;
+use crate::sqlite::sql_value::SqlValue;
 
 /// A row and the table that it belongs to. All names are untrusted.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(super) struct Row<'a> {
     pub(super) fallback: Option<&'a str>,
     /// The names of the key columns. If there are none, the receiver's primary key identifies the row.
     pub(super) key: Vec<String>,
-    pub(super) columns: Vec<(Cow<'a, str>, ColumnValue<'a>)>,
+    pub(super) columns: Vec<(Cow<'a, str>, SqlValue<'a>)>,
 }
 
 impl Row<'_> {
@@ -132,7 +132,7 @@ impl<'a> RowChange<'a> {
         let mut columns = Vec::with_capacity(row.len() + 1);
         for (name, raw) in row {
             let class = types.get(&*name).map(String::as_str);
-            let value = ColumnValue::decode(raw, class).ok_or_else(|| {
+            let value = SqlValue::decode(raw, class).ok_or_else(|| {
                 HandlerError::Failed(format!("the value of {name:?} is not a valid {}", class.unwrap_or("text")))
             })?;
             columns.push((name, value));

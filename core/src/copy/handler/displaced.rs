@@ -14,13 +14,13 @@ use super::cache::PlanCache;
 use super::change::{Row, RowChange};
 use super::plan::{WritePlan, Written};
 use super::relay::Path;
-use super::value::ColumnValue;
 use crate::event::Millis;
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::{self, DISPLACED_LANE, WaitState};
 use crate::jetstream::inbound::InboundMessage;
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::text;
 
@@ -41,7 +41,7 @@ pub(super) fn take(
     tx: &Transaction<'_>,
     context: &HandlerContext<'_>,
     lane: &str,
-) -> Result<Vec<(String, ColumnValue<'static>)>, HandlerError> {
+) -> Result<Vec<(String, OwnedValue)>, HandlerError> {
     let Some(displaced) = waiting::first_of_lane(tx, context.settings.stored_name(), lane)? else {
         return Ok(Vec::new());
     };

@@ -66,6 +66,7 @@ use crate::inbound::identity::InboundEvent;
 use crate::inbox::enforcement::Enforcement;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::types::{Disposition, TableTarget};
+use crate::sqlite::sql_value::SqlValue;
 use crate::sqlite::statements::CachedStatements;
 use arrival::Arrival;
 use cache::PlanCache;
@@ -79,7 +80,6 @@ pub(crate) use resync::{MarkerHandler, announced_type};
 pub(crate) use session::CopySession;
 use state::{CopiedTable, Phase};
 pub(crate) use state::{create_tables, has_source, record_discard, record_loss, record_new_position};
-use value::ColumnValue;
 use versions::{RowKey, Stamp, Succession};
 
 /// Applies captured changes to the receiver's tables.
@@ -103,7 +103,7 @@ impl TableHandler {
             (change.row.table, change.row.fallback) = (table.into(), None);
         }
         if let Some(column) = &self.target.source_column {
-            change.row.columns.push((column.into(), ColumnValue::Text(label.into())));
+            change.row.columns.push((column.into(), SqlValue::Text(label.into())));
         }
         change
     }
@@ -215,7 +215,7 @@ impl Handler for TableHandler {
         if change.image.is_none() {
             plan.guess_types(&mut change.row);
         }
-        if let Some((name, _)) = plan.key(&change.row).find(|(_, value)| **value == ColumnValue::Null) {
+        if let Some((name, _)) = plan.key(&change.row).find(|(_, value)| **value == SqlValue::Null) {
             return Err(HandlerError::Failed(format!("the key column {name:?} is null")));
         }
         let (key, path) = (RowKey::new(tx, &plan, &change.row)?, Path::of(event, context, &source_table));

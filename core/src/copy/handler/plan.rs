@@ -6,10 +6,10 @@ use rusqlite::{Connection, ffi, params_from_iter};
 
 use super::change::Row;
 use super::target::{TargetTable, UniqueColumns};
-use super::value::ColumnValue;
 use crate::inbox::handlers::HandlerError;
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_value::{OwnedValue, SqlValue};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
 use crate::suggestion::Target;
@@ -90,7 +90,7 @@ impl WritePlan {
     }
 
     /// Returns the values of a row's key without the source column, each with the affinity of its column.
-    pub(super) fn own_key<'a>(&self, row: &'a Row<'_>) -> impl Iterator<Item = (Affinity, &'a ColumnValue<'a>)> {
+    pub(super) fn own_key<'a>(&self, row: &'a Row<'_>) -> impl Iterator<Item = (Affinity, &'a SqlValue<'a>)> {
         let own = self
             .key
             .iter()
@@ -161,12 +161,12 @@ impl WritePlan {
         let Some(column) = self.source_column.map(|at| quote(&self.table.columns[at].name)) else { return Ok(false) };
         let (table, number) = (quote(&self.table.name), self.key.len() + 1);
         let sql = format!("UPDATE OR IGNORE main.{table} SET {column} = ?{number} WHERE {}", self.condition);
-        let values = self.key(row).map(|(_, value)| value.clone()).chain([ColumnValue::Text(label.into())]);
+        let values = self.key(row).map(|(_, value)| value.clone()).chain([SqlValue::Text(label.into())]);
         Ok(conn.execute_cached(&sql, params_from_iter(values))? > 0)
     }
 
     /// Returns the names and values of a row's key.
-    pub(super) fn key<'a>(&self, row: &'a Row<'_>) -> impl Iterator<Item = (&'a str, &'a ColumnValue<'a>)> {
+    pub(super) fn key<'a>(&self, row: &'a Row<'_>) -> impl Iterator<Item = (&'a str, &'a SqlValue<'a>)> {
         self.key.iter().map(|at| (&*row.columns[*at].0, &row.columns[*at].1))
     }
 
@@ -180,13 +180,13 @@ impl WritePlan {
     /// does the same for large integers.
     pub(super) fn guess_types(&self, row: &mut Row<'_>) {
         for ((_, value), target) in row.columns.iter_mut().zip(&self.targets) {
-            let (ColumnValue::Text(text), Some(target)) = (&*value, target) else { continue };
+            let (SqlValue::Text(text), Some(target)) = (&*value, target) else { continue };
             let declared =
                 |words: &[&str]| words.iter().any(|word| self.table.columns[*target].declared.contains(word));
             let guess = if declared(&["BLOB"]) {
-                ColumnValue::of_class(text, "blob")
+                SqlValue::of_class(text, "blob")
             } else {
-                ColumnValue::of_class(text, "real").filter(|_| declared(&["REAL", "FLOA", "DOUB"]))
+                SqlValue::of_class(text, "real").filter(|_| declared(&["REAL", "FLOA", "DOUB"]))
             };
             if let Some(guess) = guess {
                 *value = guess;
@@ -227,7 +227,7 @@ impl WritePlan {
         &self,
         conn: &Connection,
         row: &Row<'_>,
-    ) -> Result<Vec<(String, ColumnValue<'static>)>, HandlerError> {
+    ) -> Result<Vec<(String, OwnedValue)>, HandlerError> {
         let is_other = |at: usize| !self.targets.contains(&Some(at)) && self.table.rowid != Some(at);
         let others = self.table.columns.iter().enumerate().filter(|(at, column)| !column.is_generated && is_other(*at));
         let names: Vec<&String> = others.map(|(_, column)| &column.name).collect();

@@ -5,13 +5,12 @@ use rusqlite::{Connection, Transaction};
 use super::displaced;
 use super::divergence::Divergence;
 use super::state::{self, CopiedTable, OWN_CHANGES, Origin, READ, Shape, WRITE, to_json};
-use crate::capture::inline::triggers::literal;
-use crate::capture::resync::Start;
+use crate::capture::markers::Start;
 use crate::event::Millis;
 use crate::inbox::handlers::HandlerError;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_text::{literal, quote};
 use crate::sqlite::statements::CachedStatements;
 
 /// Which of the source's tables a copy is given.

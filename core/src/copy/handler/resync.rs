@@ -1,4 +1,4 @@
-//! The copy's side of a [resync](crate::capture::resync), up to the arrival of its last row.
+//! The copy's side of a [resync](crate::copy::resync), up to the arrival of its last row.
 //!
 //! The first marker begins a new *generation*, and every later event stamps its row with it. Once all rows have arrived,
 //! a row of an earlier generation is one that the source does not have, and the [sweep](super::sweep) removes it.
@@ -11,7 +11,7 @@ use super::divergence::Divergence;
 use super::session::Effect;
 use super::state::{CopiedTable, Phase, Resync, Shape, WRITE};
 use super::{routing, sweep};
-use crate::capture::resync::{End, FINISHED, MARKER_TYPE, STARTED, Start};
+use crate::capture::markers::{End, FINISHED, MARKER_TYPE, STARTED, Start};
 use crate::event::Millis;
 use crate::event::headers::RESYNC;
 use crate::inbound::identity::{EventBody, InboundEvent};

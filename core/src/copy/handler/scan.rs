@@ -6,11 +6,10 @@ use super::change::Row;
 use super::displaced;
 use super::plan::WritePlan;
 use super::target::TargetTable;
-use super::value::ColumnValue;
 use super::versions::RowKey;
-use crate::capture::inline::backfill::CursorValue;
 use crate::inbox::handlers::HandlerError;
 use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_value::{OwnedValue, SqlValue};
 
 const PAGE_ROWS: usize = 512;
 
@@ -37,7 +36,7 @@ impl KeyScan {
             names.extend(primary.filter(|name| source_column.is_none_or(|column| !column.eq_ignore_ascii_case(name))));
         }
         names.extend(source_column.map(String::from));
-        let columns = names.iter().map(|name| (name.into(), ColumnValue::Null)).collect();
+        let columns = names.iter().map(|name| (name.into(), SqlValue::Null)).collect();
         let template = Row { table: table.into(), fallback: None, key: key.to_vec(), columns };
         let plan = WritePlan::new(conn, &template, source_column)?;
         Ok(Self { plan, names, label: label.map(|(column, value)| (column.into(), value.into())) })
@@ -66,7 +65,7 @@ impl KeyScan {
     pub(super) fn page(
         &self,
         conn: &Connection,
-        cursor: &mut Vec<CursorValue>,
+        cursor: &mut Vec<OwnedValue>,
     ) -> Result<Vec<(Row<'_>, RowKey)>, HandlerError> {
         let (order, collations): (Vec<String>, Vec<String>) = self.plan.index_order().into_iter().unzip();
         // SQLite does not search an index for a row value whose columns have a COLLATE.
@@ -82,7 +81,7 @@ impl KeyScan {
             Vec::from_iter(order.iter().zip(&collations).map(|(column, collate)| format!("{column}{collate}")))
                 .join(", ")
         );
-        let label = self.label().map(|label| CursorValue::Text(label.into()));
+        let label = self.label().map(|label| SqlValue::Text(label.into()));
         let values = Vec::from_iter([label].into_iter().chain(cursor.iter().cloned().map(Some)));
         let mut statement = conn.prepare_cached(&sql)?;
         let (mut found, mut page) = (statement.query(params_from_iter(values))?, Vec::new());
@@ -107,8 +106,7 @@ impl KeyScan {
             let value = |name: &String| Some(stored.columns[stored.position(name)?].clone());
             // One that was displaced under another key is left to the operator.
             let Some(columns) = self.names.iter().map(value).collect::<Option<Vec<_>>>() else { return Ok(false) };
-            let is_own =
-                self.label().is_none_or(|label| columns[columns.len() - 1].1 == ColumnValue::Text(label.into()));
+            let is_own = self.label().is_none_or(|label| columns[columns.len() - 1].1 == SqlValue::Text(label.into()));
             let row = Row { table: "".into(), fallback: None, key: Vec::new(), columns };
             Ok(is_own && is_unwanted(&RowKey::new(tx, &self.plan, &row)?)?)
         })

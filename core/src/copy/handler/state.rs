@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::divergence::Divergence;
-use crate::capture::resync::End;
+use crate::capture::markers::End;
 use crate::event::{Millis, Seq};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};

@@ -15,13 +15,13 @@ use super::scan::KeyScan;
 use super::session::{CopySession, Effect};
 use super::state::{CopiedTable, OWN_CHANGES, Phase, READ, Resync, WRITE, parse};
 use super::versions::RowKey;
-use crate::capture::inline::backfill::CursorValue;
-use crate::capture::resync::End;
+use crate::capture::markers::End;
 use crate::event::Millis;
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::HandlerError;
 use crate::inbox::types::{InboxSettings, TableTarget};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::writes::pacer::TIME_BUDGET;
 use crate::{schema, text};
@@ -30,7 +30,7 @@ use crate::{schema, text};
 struct Progress {
     inbox: String,
     copy: i64,
-    cursor: Vec<CursorValue>,
+    cursor: Vec<OwnedValue>,
     removed: u64,
 }
 

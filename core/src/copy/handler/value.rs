@@ -1,26 +1,13 @@
 //! Converts between SQLite values and the JSON of captured events, without losing a bit or a storage class.
 
-use std::borrow::Cow;
 use std::fmt::Write as _;
 
-use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use serde_json::Value as Json;
 
 use crate::event::envelope::json;
+use crate::sqlite::sql_value::SqlValue;
 
-/// The value of one column.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum ColumnValue<'a> {
-    Null,
-    Integer(i64),
-    Real(f64),
-    Text(Cow<'a, str>),
-    /// Text that is not UTF-8, which only a column of the receiver can hold.
-    RawText(Vec<u8>),
-    Blob(Vec<u8>),
-}
-
-impl<'a> ColumnValue<'a> {
+impl<'a> SqlValue<'a> {
     /// Reads a JSON value. `class` is its entry in `types`. Returns `None` if it is not a value of that class.
     pub(super) fn decode(raw: &'a str, class: Option<&str>) -> Option<Self> {
         Some(match raw.as_bytes().first()? {
@@ -64,46 +51,10 @@ impl<'a> ColumnValue<'a> {
             Self::Blob(bytes) => (to_hex(bytes).into(), Some("blob")),
         }
     }
-
-    pub(super) fn into_owned(self) -> ColumnValue<'static> {
-        self.as_value().into()
-    }
-
-    pub(super) fn as_value(&self) -> ValueRef<'_> {
-        match self {
-            Self::Null => ValueRef::Null,
-            Self::Integer(number) => ValueRef::Integer(*number),
-            Self::Real(number) => ValueRef::Real(*number),
-            Self::Text(text) => ValueRef::Text(text.as_bytes()),
-            Self::RawText(bytes) => ValueRef::Text(bytes),
-            Self::Blob(bytes) => ValueRef::Blob(bytes),
-        }
-    }
 }
 
-/// The class of [`ColumnValue::RawText`].
+/// The class of [`SqlValue::RawText`].
 const RAW_TEXT: &str = "raw text";
-
-impl From<ValueRef<'_>> for ColumnValue<'static> {
-    fn from(value: ValueRef<'_>) -> Self {
-        match value {
-            ValueRef::Null => Self::Null,
-            ValueRef::Integer(number) => Self::Integer(number),
-            ValueRef::Real(number) => Self::Real(number),
-            ValueRef::Text(bytes) => match String::from_utf8(bytes.into()) {
-                Ok(text) => Self::Text(text.into()),
-                Err(error) => Self::RawText(error.into_bytes()),
-            },
-            ValueRef::Blob(bytes) => Self::Blob(bytes.into()),
-        }
-    }
-}
-
-impl ToSql for ColumnValue<'_> {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(ToSqlOutput::Borrowed(self.as_value()))
-    }
-}
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: u8| match byte {
@@ -125,7 +76,7 @@ fn to_hex(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::ColumnValue::*;
+    use super::SqlValue::*;
     use super::*;
 
     #[test]
@@ -135,7 +86,7 @@ mod tests {
         let others = [Null, Integer(i64::MIN), Integer(2), Blob(vec![]), Blob(vec![0, 0xca]), RawText(vec![0xff])];
         for value in reals.into_iter().chain(texts).chain(others) {
             let (json, class) = value.encode();
-            assert_eq!(ColumnValue::decode(&json.to_string(), class), Some(value));
+            assert_eq!(SqlValue::decode(&json.to_string(), class), Some(value));
         }
     }
 
@@ -144,7 +95,7 @@ mod tests {
         for (raw, class) in
             [("\"abc\"", "blob"), ("\"zz\"", "blob"), ("\"1.5\"", "integer"), ("\"NaN\"", "real"), ("\"1\"", "date")]
         {
-            assert_eq!(ColumnValue::decode(raw, Some(class)), None, "{raw} as {class}");
+            assert_eq!(SqlValue::decode(raw, Some(class)), None, "{raw} as {class}");
         }
     }
 }

@@ -9,9 +9,9 @@ use super::affinity::exact_integer;
 use super::change::Row;
 use super::plan::WritePlan;
 use super::state::{READ, WRITE};
-use super::value::ColumnValue;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::SqlValue;
 use crate::sqlite::statements::CachedStatements;
 
 /// The key of a row without the source column, encoded so that it is the same in an event and in the table.
@@ -32,15 +32,15 @@ impl RowKey {
             };
             // Big-endian integers keep rising keys together. SQL takes 1 and 1.0 for the same key.
             match stored.as_ref().unwrap_or(value) {
-                ColumnValue::Null => push(b'n', &[]),
-                ColumnValue::Integer(number) => push(b'i', &number.to_be_bytes()),
-                ColumnValue::Real(number) => match exact_integer(*number) {
+                SqlValue::Null => push(b'n', &[]),
+                SqlValue::Integer(number) => push(b'i', &number.to_be_bytes()),
+                SqlValue::Real(number) => match exact_integer(*number) {
                     Some(number) => push(b'i', &number.to_be_bytes()),
                     None => push(b'r', &number.to_be_bytes()),
                 },
-                ColumnValue::Text(text) => push(b't', text.as_bytes()),
-                ColumnValue::RawText(bytes) => push(b't', bytes),
-                ColumnValue::Blob(bytes) => push(b'b', bytes),
+                SqlValue::Text(text) => push(b't', text.as_bytes()),
+                SqlValue::RawText(bytes) => push(b't', bytes),
+                SqlValue::Blob(bytes) => push(b'b', bytes),
             }
         }
         Ok(Self(key))

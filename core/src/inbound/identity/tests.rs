@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::inbox::dedupe::dedupe_key;
 use crate::jetstream::head::MessageHead;
 use crate::jetstream::inbound::InboundHeaders;
 use crate::jetstream::message::HeaderSink;
@@ -251,28 +252,6 @@ fn unreadable_headers_are_a_dead_letter() {
     let mut m = message(&[], ENVELOPE.as_bytes());
     m.unreadable = Some("header isn't valid utf-8".into());
     assert_eq!(identify(&m).unwrap_err().label(), "unreadable");
-}
-
-#[test]
-fn dedupe_key_is_prefixed_with_inbox_and_source() {
-    assert_eq!(dedupe_key("", "plant", "e1"), "plant:e1");
-    assert_eq!(dedupe_key("", "", "e1"), "e1");
-    assert_eq!(dedupe_key("audit", "plant", "e1"), "audit/plant:e1");
-    assert_eq!(dedupe_key("audit", "", "e1"), "audit/e1");
-    assert_eq!(dedupe_key("", "a:b", "c"), "a%3Ab:c");
-    assert_eq!(dedupe_key("", "a%3Ab", "c"), "a%253Ab:c");
-    assert_eq!(dedupe_key("", "a", "b:c"), "a:b:c");
-}
-
-#[test]
-fn routing_prefers_exact_match_then_longest_prefix() {
-    let routes = HandlerRoutes::new(["*", "asset.*", "asset.updated", "asset.up*", "asset.updated"]);
-    assert_eq!(routes.find("asset.updated"), Some(2));
-    assert_eq!(routes.find("asset.upgraded"), Some(3));
-    assert_eq!(routes.find("asset.created"), Some(1));
-    assert_eq!(routes.find("order"), Some(0));
-    assert_eq!(HandlerRoutes::new(["asset.*"]).find("order"), None);
-    assert_eq!(HandlerRoutes::new(["asset.*"]).find("asset"), None);
 }
 
 #[test]

@@ -76,7 +76,7 @@ impl Shop {
     }
 
     fn capture(&self, definition: CaptureOptions) {
-        self.maintenance.change(&mut self.open(), |tx| capture::add(tx, "test", &definition, false)).unwrap();
+        self.maintenance.change(&mut self.open(), |tx| capture::inline::add(tx, "test", &definition, false)).unwrap();
     }
 
     fn prepare(&self, drop_triggers: bool) {
@@ -99,7 +99,7 @@ impl Shop {
         let messages = self.finish();
         assert_eq!(self.missed(), [""; 0], "{messages}");
         assert!(!messages.contains("backfill"), "{messages}");
-        assert_eq!(capture::gaps(&self.open()).unwrap(), []);
+        assert_eq!(capture::inline::gaps(&self.open()).unwrap(), []);
         self.events().split_off(before)
     }
 

@@ -4,9 +4,10 @@ use rusqlite::Connection;
 use serde::Deserialize;
 
 use crate::capture::declared::{SkippedTable, Survey};
-use crate::capture::external::report::{ExternalCaptures, Report};
+use crate::capture::external::report::ExternalCaptures;
 use crate::capture::inline::backfill::missed;
-use crate::capture::{CaptureOptions, Image, resync};
+use crate::capture::{CaptureOptions, Captures, Image};
+use crate::copy::resync;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -46,8 +47,9 @@ impl CaptureStats {
         let mut records: Vec<(String, String)> =
             conn.fetch_all(SQL, [], |r| r.try_into()).step("read the captured tables")?;
         let mut missed = Vec::from_iter(missed::list(conn)?.into_iter().map(|missed| missed.table));
-        let report = Report::read(conn)?;
-        if let Some(report) = &report {
+        let mut external = None;
+        if let Captures::External(report) = Captures::read(conn)? {
+            external = Some(Box::new(report.summary(conn)?));
             records.extend(report.records_as_json());
             missed.extend(report.missed());
         }
@@ -59,7 +61,7 @@ impl CaptureStats {
             missed: missed.into(),
             is_resync_due: resync::is_due(conn)?,
             skipped: Survey::read(conn)?.unwrap_or_default().skipped.into(),
-            external: report.map(|report| report.summary(conn).map(Box::new)).transpose()?,
+            external,
             withheld: records.into_iter().filter_map(parse).filter(matters).collect(),
         })
     }

@@ -71,9 +71,9 @@ mod tests {
         }
         for table in ["Orders", "drafts"] {
             let options = capture::CaptureOptions { table: table.into(), ..Default::default() };
-            capture::add(&tx, "test", &options, false).unwrap();
+            capture::inline::add(&tx, "test", &options, false).unwrap();
         }
-        capture::remove(&tx, "test", "drafts", false, false).unwrap();
+        capture::inline::remove(&tx, "test", "drafts", false, false).unwrap();
         let coverage = CaptureCoverage::read(&tx).unwrap();
         assert_eq!(
             coverage.tables,

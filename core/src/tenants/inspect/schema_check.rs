@@ -138,12 +138,12 @@ impl Inspector<'_> {
 /// Returns whether the daemon would update or register a capture, and the problems. Those are not reported while an
 /// update is pending, unless it `is_overdue`.
 fn check_captures(conn: &Connection, may_update: bool, is_overdue: bool) -> Result<(bool, Vec<SchemaWarning>)> {
-    let is_outdated = may_update && !capture::outdated(conn)?.is_empty();
+    let is_outdated = may_update && !capture::inline::outdated(conn)?.is_empty();
     if is_outdated && !is_overdue {
         return Ok((true, Vec::new()));
     }
     let health = health::check(conn, may_update)?;
     let broken = health.broken.into_iter().map(SchemaWarning::Broken);
     let drifted = health.drifted.into_iter().map(SchemaWarning::Drifted);
-    Ok((is_outdated || capture::has_unregistered(conn)?, broken.chain(drifted).take(MAX_WARNINGS).collect()))
+    Ok((is_outdated || capture::inline::has_unregistered(conn)?, broken.chain(drifted).take(MAX_WARNINGS).collect()))
 }

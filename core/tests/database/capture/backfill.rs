@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use outboxd_core::capture::inline::backfill::{self, BackfillKind, BackfillProgress, missed};
+use outboxd_core::capture::backfill::{BackfillKind, BackfillProgress};
+use outboxd_core::capture::inline::backfill::{self, missed};
 use outboxd_core::capture::{self, CaptureOptions, Image};
 use outboxd_core::reports::browse;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
@@ -146,7 +147,7 @@ fn backfill_is_rejected_without_triggers_and_then_starts_over() {
         let StoreError::Refused(why) = error else { panic!("{error:?}") };
         assert!(why.contains("`outboxd capture refresh t`"), "{why}");
     }
-    file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
+    file.change(|tx| capture::inline::refresh(tx, "uid 1", &[])).unwrap();
     assert_eq!(file.remaining("t"), 1_000);
     file.backfill("t");
     assert_eq!(file.data().iter().filter(|data| data["name"] == "unseen").count(), 1);
@@ -163,7 +164,7 @@ fn missed_changes_stay_on_record_until_a_whole_backfill_has_finished() {
     file.change(|tx| missed::mark(tx, "t", Some(9))).unwrap();
     file.change(|tx| missed::mark(tx, "not captured", None)).unwrap();
     file.run("ALTER TABLE t RENAME TO u");
-    file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
+    file.change(|tx| capture::inline::refresh(tx, "uid 1", &[])).unwrap();
     assert!(!file.slice("u").finished);
     let listed = missed::list(&file.conn).unwrap();
     let [record] = &listed[..] else { panic!("{listed:?}") };

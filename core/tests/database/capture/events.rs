@@ -505,7 +505,7 @@ fn newer_application_triggers_do_not_leave_consumers_with_a_stale_row() {
     assert!(shown.state == DriftState::Drift && shown.detail.contains("t_limit, t_skip, t_touch"), "{shown:?}");
 
     // The daemon does the same once the schema has stopped changing.
-    assert!(capture::gaps(&file.conn).unwrap()[0].overtaken);
+    assert!(capture::inline::gaps(&file.conn).unwrap()[0].overtaken);
     let fixed = file.follow();
     assert!(fixed.len() == 1 && fixed[0].missed, "t_skip and t_limit can suppress an event: {fixed:?}");
     assert_eq!(file.list()[0].state, DriftState::Ok);

@@ -9,9 +9,9 @@ use outboxd_core::capture::declared::Declarations;
 use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::reader::{FileUse, LogReader, Next, ReaderSettings};
 use outboxd_core::capture::external::{Notice, report};
-use outboxd_core::capture::{CaptureOptions, DriftState};
+use outboxd_core::capture::{CaptureOptions, Captures, DriftState};
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance;
+use outboxd_core::maintenance::{self, direct};
 use outboxd_core::sqlite::connection::sidecar;
 use outboxd_core::sqlite::error::Result;
 use proptest::prelude::*;
@@ -57,7 +57,7 @@ impl Daemon {
         maintenance::init(&settings.outbox, "test", false).unwrap();
         Self {
             conn: connect(&settings.outbox),
-            reader: RefCell::new(LogReader::open(settings.clone()).unwrap()),
+            reader: RefCell::new(LogReader::new(settings.clone(), direct::open(&settings.outbox).unwrap())),
             settings,
             started: (Instant::now(), real_time()),
             elapsed: Cell::default(),
@@ -137,7 +137,8 @@ impl Daemon {
     }
 
     pub(super) fn report(&self) -> report::Report {
-        report::Report::read(&self.conn).unwrap().unwrap()
+        let Captures::External(report) = Captures::read(&self.conn).unwrap() else { panic!("no file is captured") };
+        *report
     }
 
     pub(super) fn notices(&self) -> Vec<Notice> {
@@ -252,7 +253,7 @@ impl TestDb {
     pub(crate) fn remove_capture(&mut self, table: &str) {
         self.reconfigure(|settings| settings.declarations.options.retain(|known| known.table != table));
         if self.daemon.is_none() {
-            self.change(|tx| outboxd_core::capture::remove(tx, "test", table, false, false)).unwrap();
+            self.change(|tx| outboxd_core::capture::inline::remove(tx, "test", table, false, false)).unwrap();
         }
         self.settle();
     }
@@ -272,7 +273,8 @@ impl TestDb {
         if self.daemon.is_none() {
             self.follow();
             for capture in self.list().into_iter().filter(|capture| capture.state != DriftState::Ok) {
-                self.change(|tx| outboxd_core::capture::remove(tx, "test", &capture.table, false, false)).unwrap();
+                self.change(|tx| outboxd_core::capture::inline::remove(tx, "test", &capture.table, false, false))
+                    .unwrap();
                 self.capture(&super::of(&capture.table));
             }
         }

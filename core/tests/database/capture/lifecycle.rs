@@ -13,7 +13,7 @@ fn versions_survive_purges_removals_and_manual_events() {
     let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     file.run("INSERT INTO t VALUES ('a', 1); UPDATE t SET n = 2; DELETE FROM outbox_events; UPDATE t SET n = 3");
     assert_eq!(file.history(), ["t.updated a 3"]);
-    let removed = file.change(|tx| capture::remove(tx, "uid 1", "T", false, false)).unwrap();
+    let removed = file.change(|tx| capture::inline::remove(tx, "uid 1", "T", false, false)).unwrap();
     assert!(removed.detail.contains("version counters kept: 1"), "{removed:?}");
     file.run("UPDATE t SET n = 4");
     assert_eq!(file.history().len(), 1, "no longer captured");
@@ -22,7 +22,7 @@ fn versions_survive_purges_removals_and_manual_events() {
     assert!(file.add(&of("t")).unwrap().detail.contains("versions continue above them"));
     file.run("UPDATE t SET n = 5");
     assert_eq!(file.history(), ["t.updated a 3", "t.noted a 8", "t.updated a 9"]);
-    file.change(|tx| capture::remove(tx, "uid 1", "t", true, false)).unwrap();
+    file.change(|tx| capture::inline::remove(tx, "uid 1", "t", true, false)).unwrap();
     file.run("DELETE FROM outbox_events");
     file.add(&of("t")).unwrap();
     file.run("UPDATE t SET n = 6");
@@ -37,7 +37,7 @@ fn removal_restores_the_original_schema() {
     file.add(&of("t")).unwrap();
     file.run("INSERT INTO t VALUES ('a', 'x'); INSERT OR IGNORE INTO t VALUES ('b', 'X')");
     assert_eq!(texts(&file.conn, schema).len(), before.len() + 7);
-    file.change(|tx| capture::remove(tx, "uid 1", "t", true, false)).unwrap();
+    file.change(|tx| capture::inline::remove(tx, "uid 1", "t", true, false)).unwrap();
     assert_eq!(texts(&file.conn, schema), before);
     for table in ["outboxd_captures", "outboxd_capture_rows", "outboxd_versions"] {
         assert_eq!(file.number(&format!("SELECT count(*) FROM {table}")), 0, "{table}");
@@ -46,7 +46,7 @@ fn removal_restores_the_original_schema() {
     let verbs: Vec<&str> = rows.iter().rev().map(|r| r.verb.as_str()).collect();
     assert_eq!(verbs, ["capture add", "capture remove"]);
     assert!(rows.iter().all(|r| r.actor == "uid 1" && r.target == "t"), "{rows:?}");
-    let error = file.change(|tx| capture::remove(tx, "", "t", false, false)).unwrap_err();
+    let error = file.change(|tx| capture::inline::remove(tx, "", "t", false, false)).unwrap_err();
     assert!(matches!(error, StoreError::NotFound(_)), "{error:?}");
 }
 
@@ -60,9 +60,9 @@ fn only(file: &TestDb) -> CaptureInfo {
 fn recreated_table_gets_its_triggers_back() {
     let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, n)", &of("t"));
     file.run("ALTER TABLE t ADD COLUMN note; ALTER TABLE t RENAME TO u; ALTER TABLE u RENAME TO t");
-    assert_eq!(capture::gaps(&file.conn).unwrap(), [], "it is still captured");
+    assert_eq!(capture::inline::gaps(&file.conn).unwrap(), [], "it is still captured");
     file.run("CREATE TABLE tmp (id TEXT PRIMARY KEY, n, more); DROP TABLE t");
-    let gap = capture::gaps(&file.conn).unwrap().remove(0);
+    let gap = capture::inline::gaps(&file.conn).unwrap().remove(0);
     assert!(gap.fault.to_string().contains("there is no table t"), "{gap:?}");
     assert_eq!(file.follow(), []);
     file.run("ALTER TABLE tmp RENAME TO t");
@@ -70,7 +70,7 @@ fn recreated_table_gets_its_triggers_back() {
     assert!(fixed.len() == 1 && fixed[0].missed, "{fixed:?}");
     file.run("INSERT INTO t VALUES ('a', 1, 2)");
     assert_eq!(file.history(), ["t.created a 1"]);
-    assert_eq!(capture::gaps(&file.conn).unwrap(), []);
+    assert_eq!(capture::inline::gaps(&file.conn).unwrap(), []);
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn table_that_replaces_a_renamed_one_is_captured() {
 #[test]
 fn drift_after_alter_table_is_shown_and_fixed() {
     let mut file = TestDb::captured("CREATE TABLE t (id TEXT PRIMARY KEY, name TEXT, note TEXT)", &of("t"));
-    let refresh = |file: &mut TestDb| file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
+    let refresh = |file: &mut TestDb| file.change(|tx| capture::inline::refresh(tx, "uid 1", &[])).unwrap();
     assert_eq!(only(&file).state, DriftState::Ok);
     assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged);
     for (sql, detail, insert) in [
@@ -150,13 +150,13 @@ fn exclusions_persist_and_affect_no_other_column() {
     file.run("ALTER TABLE t DROP COLUMN note");
     assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged, "each deployment does this");
     file.run("ALTER TABLE t ADD COLUMN price");
-    file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
+    file.change(|tx| capture::inline::refresh(tx, "uid 1", &[])).unwrap();
     assert_eq!(only(&file).exclude, [""; 0]);
     // SQL names are case-insensitive.
     file.add(&leave_out("passwordhash")).unwrap();
     assert_eq!((only(&file).state, only(&file).exclude), (DriftState::Ok, vec!["passwordHash".to_owned()]));
     file.run("ALTER TABLE t ADD COLUMN more");
-    file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
+    file.change(|tx| capture::inline::refresh(tx, "uid 1", &[])).unwrap();
     file.run("INSERT INTO t VALUES ('a', 1, 'secret', 2, 3)");
     assert_eq!(file.data(), [json!({"id": "a", "total": 1, "price": 2, "more": 3})]);
 }
@@ -191,19 +191,19 @@ fn table_rebuilt_by_a_migration_is_detected() {
     let found = findings.iter().find(|f| f.check == "captured tables").unwrap();
     assert!(found.level == check::Level::Fail && found.detail.starts_with("t: its triggers are gone"), "{found:?}");
     file.run("INSERT INTO t VALUES (2, 2)");
-    file.change(|tx| capture::refresh(tx, "uid 1", &["t".into()])).unwrap();
+    file.change(|tx| capture::inline::refresh(tx, "uid 1", &["t".into()])).unwrap();
     file.run("INSERT INTO t VALUES (3, 3); UPDATE t SET n = 5 WHERE id = 1");
     assert_eq!(file.history(), ["t.created 1 1", "t.created 3 1", "t.updated 1 2"]);
     file.run("DROP TABLE t");
     assert!(only(&file).detail.contains("there is no table t"), "{:?}", only(&file));
-    file.change(|tx| capture::remove(tx, "uid 1", "t", false, false)).unwrap();
+    file.change(|tx| capture::inline::remove(tx, "uid 1", "t", false, false)).unwrap();
     assert_eq!(file.list(), []);
 }
 
 #[test]
 fn a_dry_run_shows_the_triggers_and_changes_nothing() {
     let mut file = file("CREATE TABLE t (id INTEGER PRIMARY KEY, n)");
-    let done = file.change(|tx| capture::add(tx, "uid 1", &of("t"), true)).unwrap();
+    let done = file.change(|tx| capture::inline::add(tx, "uid 1", &of("t"), true)).unwrap();
     assert_eq!((done.sql.len(), file.list().len(), browse::audit_entries(&file.conn, 9).unwrap().len()), (9, 0, 0));
     for sql in &done.sql {
         file.run(sql);
@@ -215,7 +215,7 @@ fn a_dry_run_shows_the_triggers_and_changes_nothing() {
     let other = CaptureOptions { aggregate_type: Some("other".into()), ..of("t") };
     assert!(file.add(&other).unwrap_err().to_string().contains("already captured with other options"));
     // Other objects with the same names are not taken for a capture.
-    file.change(|tx| capture::remove(tx, "uid 1", "t", false, false)).unwrap();
+    file.change(|tx| capture::inline::remove(tx, "uid 1", "t", false, false)).unwrap();
     file.run("CREATE TRIGGER outboxd_capture_insert_t AFTER INSERT ON t BEGIN SELECT 1; END");
     assert!(file.add(&other).unwrap_err().to_string().contains("already has an object named outboxd_capture_"));
 }
@@ -238,7 +238,7 @@ fn uninstall_drops_capture_triggers_and_is_blocked_by_application_triggers() {
 fn triggers_are_compatible_with_sqlite_3_35() {
     let mut file = file(ITEMS);
     let done = file
-        .change(|tx| capture::add(tx, "", &CaptureOptions { image: Some(Image::Both), ..of("items") }, true))
+        .change(|tx| capture::inline::add(tx, "", &CaptureOptions { image: Some(Image::Both), ..of("items") }, true))
         .unwrap();
     let script = done.sql.join("\n").to_lowercase().replace("group_concat(", "");
     for newer in [

@@ -59,9 +59,7 @@ fn by_name_a_column_can_be_renamed_and_then_dropped() {
     file.run(&format!("INSERT INTO t (id, fax) VALUES (1, '5'); {CHANGE_TYPE}"));
     assert_eq!(file.data()[1], json!({"id": 1, "nick": null, "salary": null, "fax": 5}));
     assert_eq!(
-        capture::inline::backfill::remaining(&file.conn, "t", capture::inline::backfill::BackfillKind::Snapshot)
-            .unwrap()
-            .rows,
+        capture::inline::backfill::remaining(&file.conn, "t", capture::backfill::BackfillKind::Snapshot).unwrap().rows,
         1
     );
     assert!(file.follow()[0].missed, "nothing shows that every row had an event after the column was replaced");
@@ -93,9 +91,13 @@ fn values_written_to_an_added_column_before_the_update_count_as_missed() {
         let (mut followed, mut refreshed) = (excluding_salary(), excluding_salary());
         followed.run(&migration);
         let done = followed.follow().remove(0);
-        assert_eq!(capture::has_unsent_values(&followed.conn, &done).unwrap(), missed, "{write}");
+        assert_eq!(capture::inline::has_unsent_values(&followed.conn, &done).unwrap(), missed, "{write}");
         refreshed.run(&migration);
-        assert_eq!(refreshed.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap()[0].missed, missed, "{write}");
+        assert_eq!(
+            refreshed.change(|tx| capture::inline::refresh(tx, "uid 1", &[])).unwrap()[0].missed,
+            missed,
+            "{write}"
+        );
     }
 }
 
@@ -109,7 +111,7 @@ fn a_rebuilt_table_is_captured_under_its_new_primary_key() {
 
     file.run(&rebuild("pay TEXT PRIMARY KEY, nick", "salary, nick"));
     assert_eq!(file.follow(), [], "the new key may be the excluded column");
-    assert!(!capture::gaps(&file.conn).unwrap()[0].fault.is_refreshable());
+    assert!(!capture::inline::gaps(&file.conn).unwrap()[0].fault.is_refreshable());
 }
 
 #[test]
@@ -214,7 +216,7 @@ fn a_dropped_table_stops_no_other_capture_and_keeps_its_record() {
     file.add(&CaptureOptions { exclude: names(&["x"]), ..of("a") }).unwrap();
     file.add(&of("b")).unwrap();
     file.run("DROP TABLE a; ALTER TABLE b ADD x");
-    let done = file.change(|tx| capture::refresh(tx, "uid 1", &[])).unwrap();
+    let done = file.change(|tx| capture::inline::refresh(tx, "uid 1", &[])).unwrap();
     assert_eq!([done[0].state, done[1].state], [CaptureState::Skipped, CaptureState::Refreshed]);
     assert!(done[0].detail.contains("`outboxd capture remove a`"), "{done:?}");
     file.run("CREATE TABLE a (id INTEGER PRIMARY KEY, x)");
@@ -226,7 +228,7 @@ fn a_dropped_table_stops_no_other_capture_and_keeps_its_record() {
 #[test]
 fn renames_are_followed_while_the_triggers_are_dropped_for_maintenance() {
     let mut file = excluding_salary();
-    file.change(|tx| capture::drop_triggers(tx, "uid 1")).unwrap();
+    file.change(|tx| capture::inline::drop_triggers(tx, "uid 1")).unwrap();
     file.run("ALTER TABLE t RENAME fax TO x; ALTER TABLE t DROP x; ALTER TABLE t RENAME salary TO pay; ALTER TABLE t RENAME TO u");
     assert!(file.follow()[0].missed);
     file.run("DELETE FROM u");

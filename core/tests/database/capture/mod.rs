@@ -23,7 +23,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use outboxd_core::capture::{self, CaptureInfo, CaptureOptions};
+use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, Captures};
 use outboxd_core::maintenance;
 use outboxd_core::sqlite::error::StoreError;
 use rusqlite::{Connection, TransactionBehavior};
@@ -65,8 +65,8 @@ fn names(names: &[&str]) -> Option<Vec<String>> {
 impl TestDb {
     /// Does what the daemon does after a migration.
     fn follow(&mut self) -> Vec<capture::CaptureResult> {
-        let done = self.change(|tx| capture::follow(tx, "outboxd", &capture::outdated(tx)?)).unwrap();
-        assert_eq!(capture::outdated(&self.conn).unwrap(), [""; 0], "once is enough");
+        let done = self.change(|tx| capture::inline::follow(tx, "outboxd", &capture::inline::outdated(tx)?)).unwrap();
+        assert_eq!(capture::inline::outdated(&self.conn).unwrap(), [""; 0], "once is enough");
         done
     }
 
@@ -81,7 +81,7 @@ impl TestDb {
     }
 
     fn add(&mut self, definition: &CaptureOptions) -> Result<capture::CaptureResult, StoreError> {
-        self.change(|tx| capture::add(tx, "uid 1", definition, false))
+        self.change(|tx| capture::inline::add(tx, "uid 1", definition, false))
     }
 
     fn captured(tables: &str, definition: &CaptureOptions) -> Self {
@@ -172,4 +172,10 @@ for sql in json.load(sys.stdin):
     let mut child = Command::new("python3").args(["-c", SCRIPT]).arg(path).stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(serde_json::to_string(statements).unwrap().as_bytes()).unwrap();
     assert!(child.wait().unwrap().success());
+}
+
+/// Returns the table and the text of each warning about the captures.
+fn warnings(outbox: &Connection) -> Vec<(String, String)> {
+    let warnings = Captures::read(outbox).unwrap().warnings(outbox, |_| true).unwrap();
+    warnings.into_iter().map(|(table, warning)| (table, warning.to_string())).collect()
 }

@@ -2,7 +2,7 @@
 //!
 //! `tests/system/oldest_sqlite.rs` tries every depth with version 3.35.
 
-use outboxd_core::capture::{self, CaptureOptions, Image};
+use outboxd_core::capture::{CaptureOptions, Image};
 
 use super::kinds::{KINDS, Kind};
 use super::{TestDb, of};
@@ -35,7 +35,7 @@ fn deleted_rows(file: &mut TestDb) -> Vec<String> {
 }
 
 fn warnings(file: &TestDb) -> Vec<String> {
-    capture::warnings(file.outbox()).unwrap().into_iter().map(|(_, text)| text).collect()
+    super::warnings(file.outbox()).into_iter().map(|(_, text)| text).collect()
 }
 
 #[test]

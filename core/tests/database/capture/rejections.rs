@@ -65,7 +65,7 @@ fn unsupported_captures_are_rejected_with_a_reason() {
 #[test]
 fn triggers_that_would_make_a_table_unwritable_are_not_committed() {
     let mut file = file("CREATE TABLE t (id INTEGER PRIMARY KEY); DROP TABLE outboxd_versions");
-    let error = file.change(|tx| Ok(capture::add(tx, "", &of("t"), false).unwrap_err())).unwrap().to_string();
+    let error = file.change(|tx| Ok(capture::inline::add(tx, "", &of("t"), false).unwrap_err())).unwrap().to_string();
     assert!(error.contains("t could not be written") && error.contains("outboxd_versions"), "{error}");
     assert_eq!(file.list(), []);
     file.run("INSERT INTO t VALUES (1)");
@@ -81,7 +81,7 @@ fn likely_secrets_large_values_and_nullable_keys_get_a_warning() {
     let wanted = CaptureOptions { key: names(&["mail"]), exclude: names(&["note"]), ..of("users") };
     let warnings = [file.add(&wanted).unwrap().warnings, file.add(&of("logins")).unwrap().warnings].concat();
     let expected = ["mail allows NULL", "--exclude note,password_hash`", "photo adds 200 KiB", "shows in subjects"];
-    assert_eq!((warnings.len(), capture::warnings(&file.conn).unwrap().len()), (4, 4), "{warnings:?}");
+    assert_eq!((warnings.len(), super::warnings(&file.conn).len()), (4, 4), "{warnings:?}");
     for (warning, part) in warnings.iter().zip(expected) {
         assert!(warning.contains(part), "{warning}");
     }

@@ -59,9 +59,9 @@ impl TestDb {
 fn emptied_records_are_restored_by_every_repair() {
     let repairs: [fn(&mut TestDb); 5] = [
         |file| assert_eq!(file.init().restored, ["users is captured as before"]),
-        |file| drop(file.change(|tx| capture::refresh(tx, "", &[])).unwrap()),
+        |file| drop(file.change(|tx| capture::inline::refresh(tx, "", &[])).unwrap()),
         |file| drop(file.add(&of("users")).unwrap()),
-        |file| drop(file.change(|tx| capture::register(tx, "")).unwrap()),
+        |file| drop(file.change(|tx| capture::inline::register(tx, "")).unwrap()),
         |file| drop(file.follow()),
     ];
     for repair in repairs {
@@ -114,8 +114,8 @@ fn capture_restored_before_its_table_gets_triggers_when_that_is_back() {
 #[test]
 fn capture_that_a_reset_erased_is_reported_until_an_operator_restores_it() {
     let repairs: [fn(&mut TestDb); 3] = [
-        |file| assert!(file.change(|tx| capture::refresh(tx, "", &[])).unwrap()[0].missed),
-        |file| assert!(file.change(|tx| capture::refresh(tx, "", &["USERS".into()])).unwrap()[0].missed),
+        |file| assert!(file.change(|tx| capture::inline::refresh(tx, "", &[])).unwrap()[0].missed),
+        |file| assert!(file.change(|tx| capture::inline::refresh(tx, "", &["USERS".into()])).unwrap()[0].missed),
         |file| assert!(file.add(&of("users")).unwrap().missed),
     ];
     for repair in repairs {
@@ -145,16 +145,16 @@ fn unreadable_record_is_reported_with_a_remedy_that_works() {
 #[test]
 fn removed_capture_never_comes_back() {
     let removals: [fn(&mut TestDb); 3] = [
-        |file| drop(file.change(|tx| capture::remove(tx, "", "users", false, false)).unwrap()),
+        |file| drop(file.change(|tx| capture::inline::remove(tx, "", "users", false, false)).unwrap()),
         |file| {
             file.wipe();
             file.init();
-            file.change(|tx| capture::remove(tx, "", "users", false, false)).unwrap();
+            file.change(|tx| capture::inline::remove(tx, "", "users", false, false)).unwrap();
         },
         // An earlier release does not update the sidecar file.
         |file| {
             let before = std::fs::read(sidecar::path(&file.path)).unwrap();
-            file.change(|tx| capture::remove(tx, "", "users", false, false)).unwrap();
+            file.change(|tx| capture::inline::remove(tx, "", "users", false, false)).unwrap();
             std::fs::write(sidecar::path(&file.path), before).unwrap();
             assert_eq!(file.faults(), []);
             sidecar::save(&file.conn);
@@ -205,7 +205,7 @@ fn damaged_sidecar_is_replaced_and_uninstall_removes_it() {
 #[test]
 fn rebuild_that_pastes_the_triggers_again_has_missed_changes() {
     let mut file = file(USERS);
-    let dry_run = |file: &mut TestDb| file.change(|tx| capture::add(tx, "", &without_pin(), true)).unwrap().sql;
+    let dry_run = |file: &mut TestDb| file.change(|tx| capture::inline::add(tx, "", &without_pin(), true)).unwrap().sql;
     let script = dry_run(&mut file);
     file.run("INSERT INTO users DEFAULT VALUES");
     script.iter().for_each(|sql| file.run(sql));
@@ -219,14 +219,14 @@ fn rebuild_that_pastes_the_triggers_again_has_missed_changes() {
 
 #[test]
 fn capture_pasted_into_a_migration_survives_a_rebuild() {
-    let script = file(USERS).change(|tx| capture::add(tx, "", &without_pin(), true)).unwrap().sql;
+    let script = file(USERS).change(|tx| capture::inline::add(tx, "", &without_pin(), true)).unwrap().sql;
     let mut at_once = file(USERS);
     script.iter().for_each(|sql| at_once.run(sql));
     // Earlier releases printed only the triggers.
     let mut registered = file(USERS);
     script.iter().filter(|sql| sql.starts_with("CREATE TRIGGER")).for_each(|sql| registered.run(sql));
-    assert!(capture::has_unregistered(&registered.conn).unwrap());
-    registered.change(|tx| capture::register(tx, "")).unwrap();
+    assert!(capture::inline::has_unregistered(&registered.conn).unwrap());
+    registered.change(|tx| capture::inline::register(tx, "")).unwrap();
     for file in [&mut at_once, &mut registered] {
         file.rebuild_users();
         assert!(file.follow()[0].missed);

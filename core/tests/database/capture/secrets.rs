@@ -1,6 +1,6 @@
 //! Secrets that only the table's name or its rows reveal: a declared capture withholds them, and `capture add` warns.
 
-use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_core::capture::CaptureOptions;
 
 use super::kinds::Kind;
 use super::{file, names, of};
@@ -22,12 +22,12 @@ fn declared_capture_withholds_them() {
 #[test]
 fn secret_setting_that_appears_later_gets_a_warning_until_the_declaration_decides() {
     let mut file = Kind::External.captured(SETTINGS, &of("settings"));
-    assert!(file.list()[0].withheld.is_empty() && capture::warnings(file.outbox()).unwrap().is_empty());
+    assert!(file.list()[0].withheld.is_empty() && super::warnings(file.outbox()).is_empty());
     file.run(SECRET_SETTING);
-    let warnings = capture::warnings(file.outbox()).unwrap();
+    let warnings = super::warnings(file.outbox());
     assert!(warnings[0].1.contains("setting_value (in the row named \"jwt.signing_key\")"), "{warnings:?}");
     file.capture(&CaptureOptions { include: names(&["setting_value"]), ..of("settings") });
-    assert_eq!(capture::warnings(file.outbox()).unwrap(), []);
+    assert_eq!(super::warnings(file.outbox()), []);
 }
 
 #[test]
@@ -39,5 +39,5 @@ fn capture_add_only_warns_even_about_added_columns() {
     }
     file.run("ALTER TABLE api_tokens ADD remember_digest");
     assert_eq!(file.follow()[0].detail, "columns added: remember_digest");
-    assert!(capture::warnings(&file.conn).unwrap()[0].1.contains("key_hash, remember_digest"));
+    assert!(super::warnings(&file.conn)[0].1.contains("key_hash, remember_digest"));
 }

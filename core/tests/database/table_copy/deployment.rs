@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use outboxd_core::capture::resync::{self, ResyncProgress};
 use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_core::copy::resync::{self, ResyncProgress};
 use outboxd_core::copy::{self, CopyOptions, CopyPlan, CopySetup, SetupResult, SourceIdentity};
 use outboxd_core::inbox::types::{Disposition, TableTarget};
 use outboxd_core::jetstream::inbound::InboundMessage;

@@ -89,11 +89,11 @@ fn triggers_without_the_member_are_no_drift_and_are_replaced_silently() {
     let before = source.change(FILE_CHANGES);
     assert!(before.iter().all(|event| envelope(event).get("capture").is_none()));
     assert_eq!(capture::list(&source.conn).unwrap()[0].state, DriftState::Ok);
-    assert_eq!(capture::gaps(&source.conn).unwrap(), []);
+    assert_eq!(capture::inline::gaps(&source.conn).unwrap(), []);
     source.backfill("files");
     assert_eq!(envelope(&source.change("")[0])["capture"]["types"]["id"], "blob");
 
-    assert_eq!(source.write(|tx| capture::follow(tx, "test", &capture::outdated(tx)?)), []);
+    assert_eq!(source.write(|tx| capture::inline::follow(tx, "test", &capture::inline::outdated(tx)?)), []);
     source.change("DELETE FROM files");
     let after = source.change(FILE_CHANGES);
     let data = |event: &InboundMessage| {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::inline::backfill::{BackfillKind, missed, write_chunk};
+use outboxd_core::capture::backfill::BackfillKind;
+use outboxd_core::capture::inline::backfill::{missed, write_chunk};
 use outboxd_core::copy::SchemaDifference;
 use outboxd_core::inbox::types::TableTarget;
 use rusqlite::Transaction;

@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::capture::inline::backfill::{self, BackfillKind};
+use outboxd_core::capture::backfill::BackfillKind;
+use outboxd_core::capture::inline::backfill;
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::copy::handler::status::CopyStatus;
 use outboxd_core::event::Millis;
@@ -64,7 +65,7 @@ impl Site {
     }
 
     fn capture(&self, table: &str, options: CaptureOptions) {
-        self.write(|tx| capture::add(tx, "test", &CaptureOptions { table: table.into(), ..options }, false));
+        self.write(|tx| capture::inline::add(tx, "test", &CaptureOptions { table: table.into(), ..options }, false));
     }
 
     fn backfill(&self, table: &str) {
@@ -188,7 +189,7 @@ impl Receiver {
     }
 
     fn write(&self, work: impl FnOnce(&Transaction<'_>) -> Result<ApplyResult>) -> Vec<Disposition> {
-        self.site.write(|tx| capture::suppressed(tx, || work(tx))).dispositions
+        self.site.write(|tx| capture::inline::suppressed(tx, || work(tx))).dispositions
     }
 
     /// Applies messages as one batch.
@@ -223,7 +224,7 @@ impl Receiver {
         self.now += MAX_RETRY_DELAY.as_millis() as Millis;
         loop {
             let retry = |tx: &Transaction<'_>| apply::retry_waiting(tx, &self.inbox, &[], 100, None, self.now);
-            let result = self.site.write(|tx| capture::suppressed(tx, || retry(tx)));
+            let result = self.site.write(|tx| capture::inline::suppressed(tx, || retry(tx)));
             if result.dispositions.is_empty() && !result.is_sweeping {
                 return;
             }

@@ -163,7 +163,9 @@ fn backup_and_older_schema_are_opened_without_events() {
 fn migration_is_repaired_when_it_is_over_or_else_reported() {
     let mut file = TenantFile::new();
     file.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)");
-    file.write(|tx| capture::add(tx, "ann", &CaptureOptions { table: "t".into(), ..Default::default() }, false));
+    file.write(|tx| {
+        capture::inline::add(tx, "ann", &CaptureOptions { table: "t".into(), ..Default::default() }, false)
+    });
     assert_eq!(file.state().tasks, []);
     file.execute("ALTER TABLE t ADD COLUMN b");
     let changed_at = UNIX_EPOCH + Duration::from_millis(file.now.unsigned_abs());
@@ -184,7 +186,9 @@ fn migration_is_repaired_when_it_is_over_or_else_reported() {
 fn with_capture() -> TenantFile {
     let mut file = TenantFile::new();
     file.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)");
-    file.write(|tx| capture::add(tx, "ann", &CaptureOptions { table: "t".into(), ..Default::default() }, false));
+    file.write(|tx| {
+        capture::inline::add(tx, "ann", &CaptureOptions { table: "t".into(), ..Default::default() }, false)
+    });
     assert_eq!(file.state().tasks, []);
     file
 }

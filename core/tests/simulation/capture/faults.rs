@@ -1,7 +1,7 @@
 //! What each step of a plan does to the two files and to the daemon.
 
+use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::report;
-use outboxd_core::capture::inline::backfill::BackfillKind;
 use rusqlite::Connection;
 
 use super::super::database::Database;

@@ -11,7 +11,7 @@ use outboxd_core::capture::external::Notice;
 use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance;
+use outboxd_core::maintenance::{self, direct};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use rusqlite::Connection;
 
@@ -221,7 +221,10 @@ impl Simulator {
 
     /// Lets the reader take one step, and returns for how long it then waits.
     fn step_reader(&mut self) -> Millis {
-        let mut reader = self.reader.take().unwrap_or_else(|| LogReader::open(self.settings.clone()).unwrap());
+        let mut reader = self
+            .reader
+            .take()
+            .unwrap_or_else(|| LogReader::new(self.settings.clone(), direct::open(&self.settings.outbox).unwrap()));
         // In rollback mode the reader would wait for a pause forever, which violates another invariant.
         let is_frozen = self.bug == Some(InjectedBug::TimersNeverFire) && self.application.journal_mode == "wal";
         let elapsed = if is_frozen { 0 } else { self.now };

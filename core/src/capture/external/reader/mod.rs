@@ -29,7 +29,6 @@ use crate::capture::external::job::{Job, Work};
 use crate::capture::external::store::{Cursor, Source, State};
 use crate::capture::external::{Notice, report};
 use crate::event::Millis;
-use crate::maintenance::direct;
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::journal::{self, Journal};
@@ -78,9 +77,9 @@ impl ReaderSettings {
     }
 
     /// Returns the settings with which a daemon has last captured into this outbox, if one has.
-    pub fn stored(outbox: &Path) -> Result<Option<Self>> {
+    pub fn stored(own: &Connection, outbox: &Path) -> Result<Option<Self>> {
         let outbox = outbox.canonicalize().unwrap_or_else(|_| outbox.into());
-        Ok(direct::read(&outbox, Source::read)?.map(|source| Self::new(source.path, outbox, source.declarations)))
+        Ok(Source::read(own)?.map(|source| Self::new(source.path, outbox, source.declarations)))
     }
 }
 
@@ -139,9 +138,10 @@ fn is_missing_or_empty(path: &Path) -> bool {
 }
 
 impl LogReader {
-    pub fn open(settings: ReaderSettings) -> Result<Self> {
-        Ok(Self {
-            own: direct::open(&settings.outbox)?,
+    /// `own` is a read connection to the outbox of `settings`.
+    pub fn new(settings: ReaderSettings, own: Connection) -> Self {
+        Self {
+            own,
             settings,
             state: None,
             file: None,
@@ -163,7 +163,7 @@ impl LogReader {
             has_owned_log: false,
             write_error: None,
             notices: Vec::new(),
-        })
+        }
     }
 
     pub fn reconfigure(&mut self, settings: ReaderSettings) {

@@ -5,10 +5,9 @@
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::inline::triggers::literal;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_text::{literal, quote};
 use crate::sqlite::statements::CachedStatements;
 
 /// The key of the record of the capture `c`.

@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 
 use crate::capture::Image;
 use crate::capture::inline::reconcile::Observer;
-use crate::capture::inline::triggers::TriggerPlan;
 use crate::capture::metadata::row_types;
+use crate::capture::plan::TriggerPlan;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
 

@@ -1,0 +1,91 @@
+//! The two events that enclose the rows of a [resync](crate::copy::resync).
+//!
+//! They have an aggregate type of their own, and the table's aggregate type as their id.
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+
+use crate::event::Millis;
+use crate::event::headers::RESYNC;
+use crate::outbox::reconcile::RESYNC_DUE_KEY;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "write the events of a resync";
+
+/// No table can have this aggregate type by default, because the prefix is that of outboxd's own tables.
+pub(crate) const MARKER_TYPE: &str = "outboxd_resync";
+pub(crate) const STARTED: &str = "outboxd_resync.started";
+pub(crate) const FINISHED: &str = "outboxd_resync.finished";
+
+/// The data of the first marker. All names are those in events.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Start {
+    pub(crate) table: String,
+    pub(crate) key: Vec<String>,
+    pub(crate) columns: Vec<String>,
+}
+
+/// The data of the second marker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct End {
+    pub(crate) table: String,
+    pub(crate) rows: u64,
+    /// When the scan began.
+    pub(crate) scanned_at: Millis,
+}
+
+/// A scan that is in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Scan {
+    pub(crate) id: String,
+    /// Counts the events that have been written.
+    pub(crate) end: End,
+}
+
+impl Scan {
+    pub(crate) fn headers(&self) -> String {
+        headers(&self.id)
+    }
+
+    /// Writes the second marker.
+    pub(crate) fn finish(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+        const SETTLED: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || ?2";
+        tx.execute_cached(SETTLED, [RESYNC_DUE_KEY, aggregate_type]).step(STEP)?;
+        write_marker(tx, &self.id, None, (aggregate_type, FINISHED), &self.end)
+    }
+}
+
+impl Start {
+    /// Writes the first marker. Its event id is the id of the resync.
+    pub(crate) fn write(&self, tx: &Transaction<'_>, id: &str, aggregate_type: &str) -> Result<()> {
+        write_marker(tx, id, Some(id), (aggregate_type, STARTED), self)
+    }
+}
+
+fn headers(id: &str) -> String {
+    serde_json::json!({ RESYNC: id }).to_string()
+}
+
+fn write_marker(
+    tx: &Transaction<'_>,
+    id: &str,
+    event_id: Option<&str>,
+    (aggregate_type, event_type): (&str, &str),
+    data: &impl Serialize,
+) -> Result<()> {
+    const SQL: &str =
+        "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data, headers_json)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
+    let data = serde_json::to_string(data).expect("a marker has only strings as keys");
+    tx.execute_cached(SQL, (event_id, MARKER_TYPE, aggregate_type, event_type, data, headers(id))).step(STEP).map(drop)
+}
+
+/// Returns the number of rows in the second marker, which the log reader has written.
+pub(crate) fn marked_rows(conn: &Connection, id: &str) -> Result<u64> {
+    const SQL: &str = "SELECT payload_json ->> '$.data.rows' FROM outbox_events
+        WHERE aggregate_type = ?1 AND event_type = ?2 AND headers_json = ?3";
+    let rows: Option<i64> = conn.fetch_optional(SQL, [MARKER_TYPE, FINISHED, &headers(id)], |r| r.get(0)).step(STEP)?;
+    let lost = || StoreError::Refused("the table's capture has changed during the resync; run it again".into());
+    rows.map(i64::unsigned_abs).ok_or_else(lost)
+}
