@@ -18,6 +18,7 @@ use crate::control::operate::series::{FrontEnd, Series};
 use crate::control::operate::{self, Outcome, OutcomeKind};
 use crate::control::protocol::{Fault, Request, WebhookAction};
 use crate::limits;
+use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::upgrade;
@@ -147,7 +148,7 @@ fn open(context: &Context) -> Result<Connection, StoreError> {
 }
 
 pub(super) fn inboxes(context: &Context, conn: &Connection) -> Result<Inboxes, StoreError> {
-    Inboxes::new(conn, context.config().inbox_settings(&context.source(conn)?), &Handlers::default())
+    Inboxes::new(conn, context.config().inbox_settings(&context.source(conn)?), &Handlers::default(), &TableCopier)
 }
 
 /// Like [`apply_directly`], for long series of requests. Like the daemon, it yields to the open transactions of other

@@ -11,6 +11,7 @@ use crate::database::{ActorSlot, DatabaseContext};
 use crate::inbox::consumer::{ConsumerArgs, ConsumerMsg};
 use crate::nats::consume::{JetStreamSource, PullSettings};
 use crate::telemetry::shared_status::ConsumerStatus;
+use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::sql;
@@ -119,7 +120,7 @@ pub(super) async fn load(
                     }));
                 }
             }
-            Ok((Inboxes::new(conn, settings, &handlers)?, problems))
+            Ok((Inboxes::new(conn, settings, &handlers, &TableCopier)?, problems))
         })
         .await
 }

@@ -299,7 +299,7 @@ impl ConsumerState {
     fn reset_position(&self, position: InboxPosition, reply: RpcReplyPort<Result<(), String>>) {
         let (writer, inbox) = (self.args.context.writer.clone(), Arc::clone(&self.args.inbox));
         tokio::spawn(async move {
-            let job = move |tx: &rusqlite::Transaction<'_>| position::reset(tx, &inbox.settings, &position);
+            let job = move |tx: &rusqlite::Transaction<'_>| position::reset(tx, &inbox, &position);
             let written = writer.write(JobKind::Apply, job).await;
             let _ = reply.send(written.map_err(|error| chain(&error)));
         });
@@ -309,7 +309,7 @@ impl ConsumerState {
     fn record_loss(&self) {
         let (writer, inbox) = (self.args.context.writer.clone(), Arc::clone(&self.args.inbox));
         if inbox.settings.is_copy() {
-            let job = move |tx: &rusqlite::Transaction<'_>| position::record_loss(tx, &inbox.settings);
+            let job = move |tx: &rusqlite::Transaction<'_>| position::record_loss(tx, &inbox);
             tokio::spawn(async move { writer.write(JobKind::Apply, job).await });
         }
     }

@@ -28,7 +28,9 @@ use outboxd::nats::consume::{JetStreamSource, PullSettings};
 use outboxd::ports::MessageSource;
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
+use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::apply::Inbox;
+use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_lab::server::NatsServer;
@@ -179,7 +181,7 @@ impl Hub {
                 metrics: metrics.clone(),
             },
             source: wrap(source.clone()),
-            inbox: Arc::new(Inbox::new(config.inbox.settings("hub"))),
+            inbox: Arc::new(Inbox::new(config.inbox.settings("hub"), &Handlers::new(), &TableCopier)),
             is_leader: watch::channel(true).1,
         };
         let (consumer, consumer_task) = Actor::spawn(None, Consumer, args).await.unwrap();

@@ -36,6 +36,7 @@ pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifferenc
 pub use ddl::TableDdl;
 use definition::TableDefinition;
 pub use differences::SchemaDifference;
+pub use handler::TableCopier;
 pub use omissions::Omission;
 pub use setup::{CopySetup, SetupResult, SourceIdentity, TableDifference};
 

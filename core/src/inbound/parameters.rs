@@ -5,7 +5,7 @@ use rusqlite::types::ToSql;
 use super::identity::{EventBody, InboundEvent};
 
 /// The parameters that a statement may use.
-pub const PARAMETERS: [&str; 9] = [
+pub(crate) const PARAMETERS: [&str; 9] = [
     ":event_id",
     ":event_type",
     ":aggregate_type",

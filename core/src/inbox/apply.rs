@@ -16,10 +16,9 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::copy::handler::sweep::{self, Sweeper};
-use crate::copy::handler::{self, CopyNotice, CopySession, MarkerHandler, RowRestorer};
 use crate::event::{Millis, time};
 use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
+use crate::inbox::copier::{self, Copier, CopyNotice, CopyTransaction, Gap};
 use crate::inbox::dedupe::{dedupe_key, needs_escaping, unescaped_dedupe_key};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, Handlers, HttpHandler};
@@ -43,7 +42,8 @@ pub struct Inbox {
     pub settings: InboxSettings,
     routes: HandlerRoutes,
     handlers: Vec<Arc<dyn Handler>>,
-    restorer: RowRestorer,
+    pub(super) copier: &'static dyn Copier,
+    restorer: Arc<dyn Handler>,
     quota: DeadLetterQuota,
     /// The stream sequences of the previous durable consumer's emptied dead letters, loaded on first use.
     emptied: OnceLock<HashSet<i64>>,
@@ -56,20 +56,24 @@ impl std::fmt::Debug for Inbox {
 }
 
 impl Inbox {
-    /// Creates an inbox with the configured handlers. SQL handlers must have been validated with
-    /// [`crate::inbox::sql::check`].
-    pub fn new(settings: InboxSettings) -> Self {
-        Self::with_handlers(settings, &Handlers::new())
-    }
-
-    /// Creates an inbox with additional handlers. If two patterns are equal, the configured handler wins.
-    pub fn with_handlers(settings: InboxSettings, custom: &Handlers) -> Self {
-        let configured =
-            settings.handlers.iter().map(|(pattern, action)| (pattern.as_str(), handlers::for_action(pattern, action)));
+    /// Creates an inbox with the configured handlers and the `custom` ones. If two patterns are equal, the configured
+    /// handler wins. SQL handlers must have been validated with [`crate::inbox::sql::check`].
+    pub fn new(settings: InboxSettings, custom: &Handlers, copier: &'static dyn Copier) -> Self {
+        let configured = settings
+            .handlers
+            .iter()
+            .map(|(pattern, action)| (pattern.as_str(), handlers::for_action(pattern, action, copier)));
         let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
         let routes = HandlerRoutes::new(patterns);
-        let (restorer, quota) = Default::default();
-        Self { settings, routes, handlers, restorer, quota, emptied: OnceLock::new() }
+        Self {
+            settings,
+            routes,
+            handlers,
+            copier,
+            restorer: copier.restorer(),
+            quota: DeadLetterQuota::default(),
+            emptied: OnceLock::new(),
+        }
     }
 
     /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
@@ -139,13 +143,16 @@ pub struct Inboxes(Vec<Arc<Inbox>>);
 impl Inboxes {
     /// Creates the inboxes from their settings, in configuration order, and adds the `custom` handlers to each. The
     /// database determines which inbox has unprefixed dedupe keys.
-    pub fn new(conn: &Connection, settings: Vec<InboxSettings>, custom: &Handlers) -> Result<Self> {
+    pub fn new(
+        conn: &Connection,
+        settings: Vec<InboxSettings>,
+        custom: &Handlers,
+        copier: &'static dyn Copier,
+    ) -> Result<Self> {
         let unprefixed = position::unprefixed_inbox(conn, &settings)?;
         let inbox = |(index, settings)| {
-            Arc::new(Inbox::with_handlers(
-                InboxSettings { has_unprefixed_keys: unprefixed == Some(index), ..settings },
-                custom,
-            ))
+            let settings = InboxSettings { has_unprefixed_keys: unprefixed == Some(index), ..settings };
+            Arc::new(Inbox::new(settings, custom, copier))
         };
         Ok(Self(settings.into_iter().enumerate().map(inbox).collect()))
     }
@@ -327,8 +334,7 @@ pub fn retry_waiting(
     };
     resume_due(&mut job)?;
     if job.is_copy {
-        let (settings, session, enforcement) = (&inbox.settings, &job.copies, &job.enforcement);
-        Sweeper { tx, settings, session, enforcement, now }.run(|kind| inbox.table_target(kind), forced_failure)?;
+        job.copies.sweep(tx, inbox, &job.enforcement, forced_failure, now)?;
         // A sweep frees the unique values that displaced rows wait for.
         resume_due(&mut job)?;
     }
@@ -369,7 +375,7 @@ pub(crate) struct ApplyJob<'a> {
     enforcement: EnforcementGuard<'a>,
     /// Whether the inbox has a table handler.
     is_copy: bool,
-    copies: CopySession,
+    copies: Box<dyn CopyTransaction>,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
     result: ApplyResult,
 }
@@ -393,10 +399,7 @@ impl<'a> ApplyJob<'a> {
             AND lower(tbl_name) IN ('processed_events', 'inbox_events', 'assets'))";
         let has_waiting = waiting::exists(tx, inbox.name(), None)?;
         let has_triggers = tx.fetch_one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
-        let is_copy = inbox.settings.is_copy();
-        if is_copy {
-            handler::create_tables(tx)?;
-        }
+        let copies = inbox.copier.begin(tx, &inbox.settings)?;
         Ok(Self {
             tx,
             inbox,
@@ -408,8 +411,8 @@ impl<'a> ApplyJob<'a> {
             has_triggers,
             counts_failures: true,
             enforcement: EnforcementGuard::new(tx),
-            is_copy,
-            copies: CopySession::default(),
+            is_copy: inbox.settings.is_copy(),
+            copies,
             result: ApplyResult::default(),
         })
     }
@@ -427,18 +430,18 @@ impl<'a> ApplyJob<'a> {
     /// Counts the messages that the stream has dropped before the next one.
     fn count_missed(&mut self, messages: u64) -> Result<()> {
         self.result.missed += messages;
-        if self.is_copy { self.copies.note_loss(self.tx) } else { Ok(()) }
+        if self.is_copy { self.copies.note_gap(self.tx, Gap::Dropped) } else { Ok(()) }
     }
 
     /// Does what the table handlers have left to the end of the transaction.
     pub(crate) fn finish_copies(&self) -> Result<Vec<CopyNotice>> {
-        self.copies.finish(self.tx, self.inbox.name(), self.now)
+        self.copies.finish(self.tx, self.inbox, self.now)
     }
 
     fn finish(self, dispositions: Vec<Disposition>) -> Result<ApplyResult> {
         self.update_counters(&dispositions)?;
         let copy_notices = self.finish_copies()?;
-        let is_sweeping = self.is_copy && sweep::is_due(self.tx, self.inbox.name())?;
+        let is_sweeping = self.is_copy && self.copies.is_sweeping(self.tx, self.inbox)?;
         let waiting = waiting::summary(self.tx, self.inbox.name())?;
         Ok(ApplyResult { dispositions, waiting, copy_notices, is_sweeping, ..self.result })
     }
@@ -461,7 +464,7 @@ impl<'a> ApplyJob<'a> {
             (Ok(event), None) => {
                 let triggers = self.inbox.handler(&event.event_type).is_some_and(|table| table.enforcement().triggers);
                 self.enforcement.set(Enforcement { foreign_keys: false, triggers })?;
-                match self.run_handler(message, &event, &self.inbox.restorer)? {
+                match self.run_handler(message, &event, &*self.inbox.restorer)? {
                     Err(HandlerError::Blocked(reason) | HandlerError::Failed(reason)) => reason,
                     _ => return waiting::remove(self.tx, id).map(|()| Disposition::Restored),
                 }
@@ -577,13 +580,15 @@ impl<'a> ApplyJob<'a> {
             && !settings.own_source.is_empty()
             && event.source == settings.own_source
         {
-            target.map_or(Ok(()), |target| handler::note_own_event(self.tx, &self.copies, (event, message), target))?;
+            if let Some(target) = target {
+                self.copies.note_own_event(self.tx, event, message, target)?;
+            }
             self.result.skipped.own += 1;
             return Ok(Err(Disposition::Skipped));
         }
         // The markers of a resync are meant for the table handler of its rows, and for no other handler.
-        if let Some(rows) = handler::announced_type(event) {
-            let handler = |target: &TableTarget| Arc::new(MarkerHandler(target.clone())) as Arc<dyn Handler>;
+        if let Some(rows) = copier::announced_type(event) {
+            let handler = |target: &TableTarget| inbox.copier.marker_handler(target);
             return Ok(table_target(&rows).map(handler).ok_or(Disposition::Skipped));
         }
         let handler = inbox.handler(&event.event_type).filter(|handler| handler.accepts(self.tx, event));
@@ -599,7 +604,7 @@ impl<'a> ApplyJob<'a> {
                 self.result.skipped.unmatched += 1;
                 Err(Disposition::Skipped)
             }
-            UnmatchedPolicy::Store => Ok(handlers::for_action("*", &HandlerAction::Store)),
+            UnmatchedPolicy::Store => Ok(handlers::for_action("*", &HandlerAction::Store, inbox.copier)),
             UnmatchedPolicy::Dead => Err(Disposition::Dead(DeadLetterCause::Unmatched(event.event_type.to_string()))),
         })
     }
@@ -663,7 +668,7 @@ impl<'a> ApplyJob<'a> {
             message,
             now,
             timestamp: &self.timestamp,
-            copies: &self.copies,
+            copies: &*self.copies,
         }
     }
 
@@ -680,12 +685,8 @@ impl<'a> ApplyJob<'a> {
         let is_timed_out = move || began.elapsed() > limits::HANDLER_TIMEOUT;
         self.tx.progress_handler(STEPS, Some(is_timed_out)).step("set the timeout of a handler")?;
         let guard = TimeoutGuard(self.tx);
-        let mark = self.copies.mark();
         let outcome = handler.apply(self.tx, event, &self.context(message));
         drop(guard);
-        if outcome.is_err() {
-            self.copies.roll_back(mark);
-        }
         let stopped =
             || format!("the handler of type {:?} was stopped after {:?}", event.event_type, limits::HANDLER_TIMEOUT);
         let result = match outcome {
@@ -735,8 +736,8 @@ impl<'a> ApplyJob<'a> {
         let is_emptied = retained != RetainedContent::Full;
         self.result.emptied += u64::from(is_emptied);
         if let Some(event) = event.filter(|_| is_emptied && self.is_copy) {
-            handler::record_discard(self.tx, Some(&event.source), event.aggregate_type.as_deref())?;
-            self.copies.invalidate();
+            let gap = Gap::Discarded { source: Some(&event.source), aggregate_type: event.aggregate_type.as_deref() };
+            self.copies.note_gap(self.tx, gap)?;
         }
         if retained == RetainedContent::Nothing && !blocks_aggregate {
             return Ok(None);

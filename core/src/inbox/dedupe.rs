@@ -4,7 +4,7 @@
 ///
 /// An empty inbox or source is omitted together with its separator. The first inbox has an empty name here. `%` and `:`
 /// in the source are escaped, so that source `a:b` with id `c` differs from source `a` with id `b:c`.
-pub fn dedupe_key(inbox: &str, source: &str, event_id: &str) -> String {
+pub(crate) fn dedupe_key(inbox: &str, source: &str, event_id: &str) -> String {
     if needs_escaping(source) {
         return unescaped_dedupe_key(inbox, &source.replace('%', "%25").replace(':', "%3A"), event_id);
     }
@@ -12,12 +12,12 @@ pub fn dedupe_key(inbox: &str, source: &str, event_id: &str) -> String {
 }
 
 /// Returns whether [`dedupe_key`] differs from [`unescaped_dedupe_key`] for this source.
-pub fn needs_escaping(source: &str) -> bool {
+pub(crate) fn needs_escaping(source: &str) -> bool {
     source.contains([':', '%'])
 }
 
 /// Like [`dedupe_key`], without escaping the source. Earlier releases wrote keys in this form.
-pub fn unescaped_dedupe_key(inbox: &str, source: &str, event_id: &str) -> String {
+pub(crate) fn unescaped_dedupe_key(inbox: &str, source: &str, event_id: &str) -> String {
     let slash = if inbox.is_empty() { "" } else { "/" };
     let colon = if source.is_empty() { "" } else { ":" };
     [inbox, slash, source, colon, event_id].concat()

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::copy::handler::{CopySession, TableHandler};
 use crate::event::Millis;
 use crate::example::assets::AssetData;
 use crate::inbound::identity::{EventBody, InboundEvent};
+use crate::inbox::copier::{Copier, CopyTransaction};
 use crate::inbox::enforcement::Enforcement;
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
 use crate::inbox::{messages, sql};
@@ -134,7 +134,7 @@ pub struct HandlerContext<'a> {
     pub now: Millis,
     /// The same in the stored form.
     pub timestamp: &'a str,
-    pub(crate) copies: &'a CopySession,
+    pub(crate) copies: &'a dyn CopyTransaction,
 }
 
 /// Applies inbound events.
@@ -227,12 +227,12 @@ impl std::fmt::Debug for Handlers {
 }
 
 /// Returns the built-in handler for a configured pattern and action.
-pub(crate) fn for_action(pattern: &str, action: &HandlerAction) -> Arc<dyn Handler> {
+pub(crate) fn for_action(pattern: &str, action: &HandlerAction, copier: &dyn Copier) -> Arc<dyn Handler> {
     match action {
         HandlerAction::Assets => Arc::new(AssetsHandler),
         HandlerAction::Store => Arc::new(StoreHandler),
         HandlerAction::Sql { statements, foreign_keys } => Arc::new(sql::SqlHandler::new(statements, *foreign_keys)),
-        HandlerAction::Table(target) => Arc::new(TableHandler::new(pattern, target)),
+        HandlerAction::Table(target) => copier.row_handler(pattern, target),
         HandlerAction::Http(_) => Arc::new(HttpHandler { is_delivered: false }),
     }
 }

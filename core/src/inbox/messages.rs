@@ -13,10 +13,10 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::copy::handler;
 use crate::event::{Millis, time};
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::apply::{ApplyJob, Inbox, Inboxes};
+use crate::inbox::copier::{Copier, Gap};
 use crate::inbox::handlers::{HandlerContext, HandlerError};
 use crate::inbox::position;
 use crate::inbox::types::Disposition;
@@ -412,7 +412,7 @@ fn requeue_for_delivery(
 ///
 /// # Errors
 /// Returns [`StoreError::NotFound`] if there is no such row, and [`StoreError::Refused`] if it is not dead.
-pub fn discard(tx: &Transaction<'_>, id: i64) -> Result<MessageDetails> {
+pub fn discard(tx: &Transaction<'_>, copier: &dyn Copier, id: i64) -> Result<MessageDetails> {
     let details = show(tx, id)?;
     if details.row.state != "dead" {
         let state = &details.row.state;
@@ -421,7 +421,8 @@ pub fn discard(tx: &Transaction<'_>, id: i64) -> Result<MessageDetails> {
         )));
     }
     tx.execute("DELETE FROM inbox_events WHERE id = ?1", [id]).step("discard a dead letter")?;
-    handler::record_discard(tx, details.row.source.as_deref(), details.row.aggregate_type.as_deref())?;
+    let source = details.row.source.as_deref();
+    copier.record_gap(tx, Gap::Discarded { source, aggregate_type: details.row.aggregate_type.as_deref() })?;
     waiting::unblock(tx, id)?;
     Ok(details)
 }

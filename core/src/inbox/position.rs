@@ -5,8 +5,9 @@
 
 use rusqlite::{Connection, Transaction};
 
-use crate::copy::handler;
 use crate::event::Millis;
+use crate::inbox::apply::Inbox;
+use crate::inbox::copier::Gap;
 use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
 use crate::jetstream::inbound::InboundMessage;
 use crate::schema;
@@ -43,14 +44,15 @@ pub fn unprefixed_inbox(conn: &Connection, inboxes: &[InboxSettings]) -> Result<
 
 /// Overwrites the recorded position. Used for a new durable consumer, and when the stream was recreated or lost
 /// messages.
-pub fn reset(tx: &Transaction<'_>, settings: &InboxSettings, position: &InboxPosition) -> Result<()> {
+pub fn reset(tx: &Transaction<'_>, inbox: &Inbox, position: &InboxPosition) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_inbox_position
         (durable, stream, stream_created, settled_seq, seen_seq, seen_at, own_ids)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (durable) DO UPDATE
         SET stream = excluded.stream, stream_created = excluded.stream_created, settled_seq = excluded.settled_seq,
             seen_seq = excluded.seen_seq, seen_at = excluded.seen_at, own_ids = excluded.own_ids";
+    let settings = &inbox.settings;
     if settings.is_copy() && may_skip_events(tx, settings, position)? {
-        handler::record_new_position(tx)?;
+        inbox.copier.record_gap(tx, Gap::NewPosition)?;
     }
     let durable = &settings.durable;
     let InboxPosition { stream, stream_created, acked_seq, last_seen } = position;
@@ -61,8 +63,8 @@ pub fn reset(tx: &Transaction<'_>, settings: &InboxSettings, position: &InboxPos
 
 /// Records in a table copy that the stream no longer has the message after its position. Any other inbox only counts
 /// missed messages, when the next one arrives.
-pub fn record_loss(tx: &Transaction<'_>, settings: &InboxSettings) -> Result<()> {
-    if settings.is_copy() { handler::record_loss(tx) } else { Ok(()) }
+pub fn record_loss(tx: &Transaction<'_>, inbox: &Inbox) -> Result<()> {
+    if inbox.settings.is_copy() { inbox.copier.record_gap(tx, Gap::Dropped) } else { Ok(()) }
 }
 
 /// Returns whether an inbox that continues at `next` may never get some of the events that were published.

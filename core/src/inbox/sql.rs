@@ -7,7 +7,6 @@
 //! rejected.
 
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
-use rusqlite::types::ToSql;
 use rusqlite::{Connection, Transaction};
 
 use crate::event::envelope::cloudevent::decode_header;

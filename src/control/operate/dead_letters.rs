@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::{RowOutcome, RowState};
 use crate::control::protocol;
 use outboxd_core::capture;
+use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::messages;
@@ -33,7 +34,12 @@ pub(super) fn retry(
 
 pub(super) fn discard(tx: &Transaction<'_>, actor: &str, ids: &[i64], reason: &str) -> Result<Vec<RowOutcome>> {
     for_each(tx, ids, |id| {
-        audit_discard(tx, actor, RowOutcome::new(id, RowState::Discarded, reason), &messages::discard(tx, id)?)
+        audit_discard(
+            tx,
+            actor,
+            RowOutcome::new(id, RowState::Discarded, reason),
+            &messages::discard(tx, &TableCopier, id)?,
+        )
     })
 }
 

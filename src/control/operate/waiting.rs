@@ -7,6 +7,7 @@ use rusqlite::{Connection, Transaction};
 use super::dead_letters::{audit_discard, audit_retry};
 use super::{RowOutcome, RowState};
 use outboxd_core::capture;
+use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::waiting::browse::WaitingId;
@@ -51,7 +52,7 @@ pub(super) fn discard(
     now: Millis,
 ) -> Result<Vec<RowOutcome>> {
     let discard_one = |id: WaitingId| {
-        let message = operations::discard(tx, inboxes, id, now)?;
+        let message = operations::discard(tx, inboxes, &TableCopier, id, now)?;
         audit_discard(tx, actor, RowOutcome::new(id, RowState::Discarded, reason), &message)
     };
     ids.iter().map(|id| or_left(*id, discard_one(*id))).collect()

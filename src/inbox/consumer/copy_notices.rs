@@ -1,17 +1,17 @@
 //! Writes what the table handlers have noticed to the daemon's log.
 
-use outboxd_core::copy::handler::CopyNotice;
+use outboxd_core::inbox::copier::CopyNotice;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 
 pub(super) fn log(durable: &str, notice: &CopyNotice) {
     match notice {
-        CopyNotice::Diverged { table, source, divergence } => {
-            let (why, status) = (divergence.to_string(), suggest!(Status));
+        CopyNotice::Diverged { table, source, why } => {
+            let status = suggest!(Status);
             tracing::warn!(durable, table, source, why, "copy: a table may differ from its source; see `{status}`");
         }
-        CopyNotice::Conflict(conflict) => {
-            tracing::warn!(durable, what = conflict.to_string(), "copy: sources are not kept apart");
+        CopyNotice::Conflict { what } => {
+            tracing::warn!(durable, what, "copy: sources are not kept apart");
         }
         CopyNotice::ColumnAdded { table, column } => tracing::info!(durable, table, column, "copy: added a column"),
         CopyNotice::Resynced { table, source, removed: Some(removed) } => {

@@ -49,7 +49,7 @@ impl<'a> Arrival<'a> {
         };
         let at = change::occurred_at(event).or_else(|| time::parse(header(context.message, "ce-time")?));
         let aggregate_type = aggregate_type.unwrap_or_default();
-        Self { tx, event, context, session: context.copies, target, aggregate_type, label, at }
+        Self { tx, event, context, session: CopySession::of(context), target, aggregate_type, label, at }
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&'a str> {

@@ -4,12 +4,13 @@
 
 use super::arrival::Arrival;
 use super::change::{Row, RowChange};
-use super::divergence::{CopyNotice, Divergence};
+use super::divergence::Divergence;
 use super::plan::WritePlan;
 use super::session::Effect;
 use super::state::{CopiedTable, Shape, contains};
 use super::target::TargetTable;
 use crate::event::headers::RESYNC;
+use crate::inbox::copier::CopyNotice;
 use crate::inbox::handlers::HandlerError;
 use crate::sqlite::sql_text::quote;
 

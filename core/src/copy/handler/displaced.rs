@@ -14,6 +14,7 @@ use super::cache::PlanCache;
 use super::change::{Row, RowChange};
 use super::plan::{WritePlan, Written};
 use super::relay::Path;
+use super::session::CopySession;
 use crate::event::Millis;
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
@@ -140,7 +141,9 @@ impl Handler for RowRestorer {
     ) -> Result<Disposition, HandlerError> {
         let row = Row { fallback: None, ..RowChange::read(event)?.row };
         let plan = self.0.get(tx, &row)?;
-        match Path::of(event, context, &row.table).relay(tx, context.copies, &plan.table, || plan.write(tx, &row))? {
+        match Path::of(event, context, &row.table)
+            .relay(tx, CopySession::of(context), &plan.table, || plan.write(tx, &row))?
+        {
             Written::Stored => Ok(Disposition::Restored),
             Written::Conflict(reason) => Err(HandlerError::Blocked(reason)),
         }

@@ -1,10 +1,8 @@
-//! The reasons why a copied table may differ from its source, and what the log says about copies.
+//! The reasons why a copied table may differ from its source.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-
-use super::status::SourceConflict;
 
 /// Evidence that a table may differ from its source. It stands until a later resync has finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,25 +87,4 @@ impl fmt::Display for Divergence {
             Self::SweepFailed { reason } => write!(f, "a resync could not remove the extra rows ({reason})"),
         }
     }
-}
-
-/// Something about a copy that the operator should know. `source` is the value of the source column, or else the source.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CopyNotice {
-    Diverged {
-        table: String,
-        source: String,
-        divergence: Divergence,
-    },
-    Conflict(SourceConflict),
-    ColumnAdded {
-        table: String,
-        column: String,
-    },
-    /// A resync has finished. `removed` is `None` if the table has several sources, so that no row was removed.
-    Resynced {
-        table: String,
-        source: String,
-        removed: Option<u64>,
-    },
 }

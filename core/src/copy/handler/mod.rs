@@ -2,6 +2,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
+//! | `copier` | Connect the handlers to the inbox |
 //! | `change`, `value` | Read a row from an event |
 //! | `target`, `plan`, `cache` | Read the receiver's table, and build and keep the statements for it |
 //! | `displaced` | Keep the rows that conflict with another row |
@@ -39,6 +40,7 @@ mod arrival;
 mod cache;
 mod change;
 mod columns;
+mod copier;
 mod displaced;
 mod divergence;
 mod plan;
@@ -51,7 +53,7 @@ mod session;
 pub mod sources;
 mod state;
 pub mod status;
-pub(crate) mod sweep;
+mod sweep;
 mod target;
 mod value;
 mod versions;
@@ -71,15 +73,12 @@ use crate::sqlite::statements::CachedStatements;
 use arrival::Arrival;
 use cache::PlanCache;
 use change::RowChange;
-pub(crate) use displaced::RowRestorer;
-pub use divergence::{CopyNotice, Divergence};
+pub use copier::TableCopier;
+pub use divergence::Divergence;
 use plan::{WritePlan, Written};
 use relay::Path;
-pub(crate) use relay::note_own_event;
-pub(crate) use resync::{MarkerHandler, announced_type};
-pub(crate) use session::CopySession;
 use state::{CopiedTable, Phase};
-pub(crate) use state::{create_tables, has_source, record_discard, record_loss, record_new_position};
+pub(crate) use state::{has_source, record_discard};
 use versions::{RowKey, Stamp, Succession};
 
 /// Applies captured changes to the receiver's tables.

@@ -117,7 +117,8 @@ pub(super) fn set_headers(tx: &Transaction<'_>, relayed: &[RelayedEvents]) -> Re
 pub(crate) fn note_own_event(
     tx: &Transaction<'_>,
     session: &CopySession,
-    (event, message): (&InboundEvent<'_>, &InboundMessage),
+    event: &InboundEvent<'_>,
+    message: &InboundMessage,
     target: &TableTarget,
 ) -> Result<()> {
     let is_own_change = change::verb(event).is_some_and(|verb| verb != "snapshot") && header(message, VIA).is_none();

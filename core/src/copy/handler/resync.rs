@@ -11,7 +11,7 @@ use super::divergence::Divergence;
 use super::session::Effect;
 use super::state::{CopiedTable, Phase, Resync, Shape, WRITE};
 use super::{routing, sweep};
-use crate::capture::markers::{End, FINISHED, MARKER_TYPE, STARTED, Start};
+use crate::capture::markers::{End, STARTED, Start};
 use crate::event::Millis;
 use crate::event::headers::RESYNC;
 use crate::inbound::identity::{EventBody, InboundEvent};
@@ -19,13 +19,6 @@ use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::types::{Disposition, TableTarget};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-
-/// Returns the type of the events that a marker announces, or `None` if the event is no marker.
-pub(crate) fn announced_type(event: &InboundEvent<'_>) -> Option<String> {
-    let is_marker =
-        event.aggregate_type.as_deref() == Some(MARKER_TYPE) && matches!(&*event.event_type, STARTED | FINISHED);
-    event.aggregate_id.as_deref().filter(|_| is_marker).map(|aggregate_type| format!("{aggregate_type}.snapshot"))
-}
 
 /// Applies the markers for the handler of their rows. A marker does not wait for its table, because rows could then be
 /// applied before it.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use foldhash::{HashMap, HashSet};
 use rusqlite::{Connection, Transaction};
 
-use super::divergence::{CopyNotice, Divergence};
+use super::divergence::Divergence;
 use super::relay::{self, RelayedEvents};
 use super::resync;
 use super::routing::AbsentTable;
@@ -15,6 +15,7 @@ use super::status::SourceConflict;
 use super::target::TargetTable;
 use crate::event::Millis;
 use crate::inbound::identity::InboundEvent;
+use crate::inbox::copier::CopyNotice;
 use crate::inbox::handlers::HandlerError;
 use crate::inbox::types::TableTarget;
 use crate::sqlite::error::{Result, Step};
@@ -90,7 +91,7 @@ impl CopySession {
     }
 
     /// Performs what the handlers have left, and returns their notices. `inbox` sweeps the resyncs that are complete.
-    pub(crate) fn finish(&self, tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<Vec<CopyNotice>> {
+    pub(super) fn perform_effects(&self, tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<Vec<CopyNotice>> {
         let (mut notices, mut relayed, mut arrivals) = (Vec::new(), Vec::new(), HashMap::<_, i64>::default());
         for effect in std::mem::take(&mut self.0.borrow_mut().effects) {
             match effect {
@@ -164,9 +165,9 @@ impl CopySession {
         if target.is_some_and(|target| target.table.is_none()) && copy.is_replaced(&copy.rivals(tx)?) {
             self.diverge(tx, &copy, Divergence::ReplacedTable)?;
         }
-        SourceConflict::of(tx, &copy)?
-            .into_iter()
-            .for_each(|found| self.push(Effect::Notice(CopyNotice::Conflict(found))));
+        for conflict in SourceConflict::of(tx, &copy)? {
+            self.push(Effect::Notice(CopyNotice::Conflict { what: conflict.to_string() }));
+        }
         Ok(Rc::new(copy))
     }
 
@@ -179,7 +180,7 @@ impl CopySession {
         copy.set_divergence(tx, &divergence)?;
         self.invalidate();
         let (table, source) = (copy.table.clone(), copy.source_name().to_owned());
-        self.push(Effect::Notice(CopyNotice::Diverged { table, source, divergence }));
+        self.push(Effect::Notice(CopyNotice::Diverged { table, source, why: divergence.to_string() }));
         Ok(())
     }
 
@@ -194,7 +195,7 @@ impl CopySession {
     }
 
     /// Notes an event that no table handler applies. It may have used up a version of a copied row.
-    pub(crate) fn note_other_event(&self, tx: &Transaction<'_>, event: &InboundEvent<'_>) -> Result<()> {
+    pub(super) fn note_shared_versions(&self, tx: &Transaction<'_>, event: &InboundEvent<'_>) -> Result<()> {
         const SQL: &str = "UPDATE outboxd_copy_tables SET shares_versions = 1
             WHERE source = ?1 AND aggregate_type = ?2 AND NOT shares_versions";
         let Some(aggregate_type) = event.aggregate_type.as_deref() else { return Ok(()) };

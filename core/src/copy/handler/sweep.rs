@@ -9,7 +9,7 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use super::displaced;
-use super::divergence::{CopyNotice, Divergence};
+use super::divergence::Divergence;
 use super::relay::Path;
 use super::scan::KeyScan;
 use super::session::{CopySession, Effect};
@@ -17,9 +17,11 @@ use super::state::{CopiedTable, OWN_CHANGES, Phase, READ, Resync, WRITE, parse};
 use super::versions::RowKey;
 use crate::capture::markers::End;
 use crate::event::Millis;
+use crate::inbox::apply::Inbox;
+use crate::inbox::copier::CopyNotice;
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::HandlerError;
-use crate::inbox::types::{InboxSettings, TableTarget};
+use crate::inbox::types::TableTarget;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -66,28 +68,23 @@ enum Outcome {
 /// The sweeps of one inbox during one transaction.
 pub(crate) struct Sweeper<'a> {
     pub(crate) tx: &'a Transaction<'a>,
-    pub(crate) settings: &'a InboxSettings,
+    pub(crate) inbox: &'a Inbox,
     pub(crate) session: &'a CopySession,
     pub(crate) enforcement: &'a EnforcementGuard<'a>,
     pub(crate) now: Millis,
 }
 
 impl Sweeper<'_> {
-    /// Sweeps for a while. `handler_of` returns the table handler for an event type. With the `failure` of the previous
-    /// transaction, the sweep that may have caused it is given up.
-    pub(crate) fn run<'h>(
-        &self,
-        handler_of: impl Fn(&str) -> Option<&'h TableTarget>,
-        failure: Option<&str>,
-    ) -> Result<()> {
+    /// Sweeps for a while. With the `failure` of the previous transaction, the sweep that may have caused it is given up.
+    pub(crate) fn run(&self, failure: Option<&str>) -> Result<()> {
         let (tx, deadline) = (self.tx, Instant::now() + TIME_BUDGET);
-        while let Some(mut progress) = Progress::next(tx, self.settings.stored_name())? {
+        while let Some(mut progress) = Progress::next(tx, self.inbox.name())? {
             let copy = CopiedTable::get(tx, progress.copy)?;
             let resync =
                 copy.as_ref().and_then(|copy| copy.resync.clone()).filter(|resync| resync.phase == Phase::Sweeping);
             // Otherwise another resync has begun, or the source was removed.
             if let Some((copy, resync @ Resync { end: Some(end), .. })) = copy.as_ref().zip(resync.as_ref()) {
-                let target = handler_of(&format!("{}.snapshot", copy.aggregate_type));
+                let target = self.inbox.table_target(&format!("{}.snapshot", copy.aggregate_type));
                 let outcome =
                     match (failure, target.filter(|target| target.source_column.is_some() != copy.label.is_empty())) {
                         (Some(reason), _) => Some(failed(reason)),
@@ -162,7 +159,7 @@ impl Sweeper<'_> {
         let label = target.source_column.as_deref().map(|column| (column, copy.label.as_str()));
         let scan = KeyScan::new(tx, &copy.table, &resync.key, label)?;
         let is_extra = |key: &RowKey| Ok::<_, HandlerError>(key.generation(tx, copy.id)? != Some(copy.generation));
-        let path = Path { via: None, from: (&copy.source, &end.table), own_source: &self.settings.own_source };
+        let path = Path { via: None, from: (&copy.source, &end.table), own_source: &self.inbox.settings.own_source };
         path.relay(tx, self.session, &scan.plan.table, || {
             // A displaced row could otherwise return behind the cursor.
             if is_first {

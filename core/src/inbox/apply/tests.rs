@@ -6,6 +6,7 @@ use bytes::Bytes;
 use rusqlite::Connection;
 
 use super::*;
+use crate::copy::TableCopier;
 use crate::example::assets;
 use crate::inbox::types::{HandlerRetryPolicy, InboxPosition, MAX_RETRY_DELAY};
 use crate::inbox::waiting::operations::RetryState;
@@ -43,7 +44,7 @@ fn sql(text: &str) -> HandlerAction {
 
 impl Fixture {
     fn new(inbox_settings: InboxSettings) -> Self {
-        Self::with(Inbox::new(inbox_settings))
+        Self::with(Inbox::new(inbox_settings, &Handlers::new(), &TableCopier))
     }
 
     fn with(inbox: Inbox) -> Self {
@@ -58,7 +59,7 @@ impl Fixture {
             acked_seq: 0,
             last_seen: MessageMarker::default(),
         };
-        position::reset(&tx, &inbox.settings, &position).unwrap();
+        position::reset(&tx, &inbox, &position).unwrap();
         tx.commit().unwrap();
         conn.execute_batch("CREATE TABLE stock (id TEXT PRIMARY KEY, n INTEGER NOT NULL CHECK (n < 100))").unwrap();
         Self { _dir: dir, conn, inbox, now: NOW }
@@ -221,7 +222,10 @@ fn only_the_assets_handler_compares_versions() {
         Ok(())
     });
     let count = sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)");
-    for inbox in [Inbox::new(inbox_settings(&[("*", count)])), Inbox::with_handlers(inbox_settings(&[]), &own)] {
+    for inbox in [
+        Inbox::new(inbox_settings(&[("*", count)]), &Handlers::new(), &TableCopier),
+        Inbox::new(inbox_settings(&[]), &own, &TableCopier),
+    ] {
         let mut fixture = Fixture::with(inbox);
         // A producer that was restored from a backup continues from an older version.
         assert_eq!(
@@ -343,8 +347,11 @@ fn new_durable_skips_messages_whose_dedupe_record_expired() {
     let empty = "UPDATE inbox_events SET state = 'dead', headers_json = '{}', payload = x'' WHERE stream_seq = 2";
     assert_eq!(fixture.conn.execute(empty, []).unwrap(), 1);
 
-    fixture.inbox =
-        Inbox::new(InboxSettings { durable: "hub-2".into(), dedupe_retention: DAY * 30, ..inbox_settings(&handlers) });
+    fixture.inbox = Inbox::new(
+        InboxSettings { durable: "hub-2".into(), dedupe_retention: DAY * 30, ..inbox_settings(&handlers) },
+        &Handlers::new(),
+        &TableCopier,
+    );
     let begin = InboxPosition {
         stream: "EVENTS".into(),
         stream_created: "t1".into(),
@@ -353,7 +360,7 @@ fn new_durable_skips_messages_whose_dedupe_record_expired() {
     };
     let batch = InboundBatch { previous_seq: 0, ..fixture.batch(messages()) };
     let again = fixture.write(|tx, inbox, now| {
-        position::reset(tx, &inbox.settings, &begin)?;
+        position::reset(tx, &inbox, &begin)?;
         apply(tx, inbox, &batch, 0..4, None, now)
     });
     let expected = [Disposition::Duplicate, Disposition::Stored, Disposition::Duplicate, Disposition::Stored];
@@ -440,10 +447,10 @@ fn dead_letter_blocks_its_aggregate_until_resolved() {
     assert_eq!(fixture.after(MAX_RETRY_DELAY), [], "time does not unblock them");
 
     fixture.conn.execute_batch("DROP TABLE stock; CREATE TABLE stock (id TEXT PRIMARY KEY, n INTEGER)").unwrap();
-    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
+    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
     assert_eq!(messages::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Done);
-    messages::discard(&tx, 2).unwrap();
+    messages::discard(&tx, &TableCopier, 2).unwrap();
     tx.commit().unwrap();
     assert_eq!(fixture.after(Duration::ZERO), [const { Disposition::Applied }; 4]);
     assert_eq!(
@@ -606,8 +613,8 @@ fn key_prefix_survives_removal_of_the_first_inbox() {
     assert_eq!(fixture.apply(vec![event(1, "a", 1)]), [Disposition::Stored]);
     // The inbox is now the only one, and a new filter has given it a new durable consumer.
     let next = InboxSettings { durable: "hub-2".into(), ..inbox_settings(&handlers) };
-    let inboxes = Inboxes::new(&fixture.conn, vec![next], &Handlers::new()).unwrap();
-    fixture.inbox = Inbox::new(inboxes.get("hub-2").unwrap().settings.clone());
+    let inboxes = Inboxes::new(&fixture.conn, vec![next], &Handlers::new(), &TableCopier).unwrap();
+    fixture.inbox = Inbox::new(inboxes.get("hub-2").unwrap().settings.clone(), &Handlers::new(), &TableCopier);
     let begin = InboxPosition {
         stream: "EVENTS".into(),
         stream_created: "t1".into(),
@@ -616,7 +623,7 @@ fn key_prefix_survives_removal_of_the_first_inbox() {
     };
     let batch = InboundBatch { previous_seq: 0, ..fixture.batch(vec![event(1, "a", 1)]) };
     let again = fixture.write(|tx, inbox, now| {
-        position::reset(tx, &inbox.settings, &begin)?;
+        position::reset(tx, &inbox, &begin)?;
         apply(tx, inbox, &batch, 0..1, None, now)
     });
     assert_eq!(again.unwrap(), [Disposition::Duplicate]);
@@ -640,7 +647,7 @@ fn custom_handler_is_used() {
         }
     }
     let own = Handlers::new().with("asset.updated", FailOnSeven);
-    let mut fixture = Fixture::with(Inbox::with_handlers(inbox_settings(&[("*", HandlerAction::Store)]), &own));
+    let mut fixture = Fixture::with(Inbox::new(inbox_settings(&[("*", HandlerAction::Store)]), &own, &TableCopier));
     let dispositions = fixture.apply(vec![event(1, "a", 1), event(2, "b", 7), named(3, "x", "other", "c", 1)]);
     assert!(
         matches!(dispositions[..], [Disposition::Applied, Disposition::Waiting(_), Disposition::Stored]),
@@ -664,7 +671,7 @@ fn dead_letters_are_listed_shown_retried_and_discarded() {
     assert!(matches!(messages::show(&fixture.conn, 99), Err(StoreError::NotFound(_))));
 
     let (first, second) = (rows[0].id, rows[1].id);
-    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
+    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
     let still = messages::retry(&tx, &inboxes, first, NOW).unwrap();
     assert_eq!(still.state, RetryState::Dead);
@@ -672,8 +679,8 @@ fn dead_letters_are_listed_shown_retried_and_discarded() {
     tx.execute_batch("DROP TABLE stock; CREATE TABLE stock (id, n)").unwrap();
     assert_eq!(messages::retry(&tx, &inboxes, first, NOW).unwrap().state, RetryState::Done);
     assert!(matches!(messages::retry(&tx, &inboxes, first, NOW), Err(StoreError::Refused(_))));
-    assert!(matches!(messages::discard(&tx, first), Err(StoreError::Refused(_))));
-    assert_eq!(messages::discard(&tx, second).unwrap().payload, "x");
+    assert!(matches!(messages::discard(&tx, &TableCopier, first), Err(StoreError::Refused(_))));
+    assert_eq!(messages::discard(&tx, &TableCopier, second).unwrap().payload, "x");
     tx.commit().unwrap();
     assert_eq!(fixture.text("SELECT group_concat(id) FROM stock"), "e-a-100", "the retry applied the event");
     assert_eq!(fixture.int("SELECT processed FROM outboxd_inbox_position"), 2, "the retry is counted");
@@ -690,7 +697,7 @@ fn stale_dead_letter_stays_dead_after_a_retry() {
     broken.payload = String::from_utf8(broken.payload.to_vec()).unwrap().replace("material", "matter").into();
     assert!(matches!(fixture.apply(vec![broken, event(2, "a", 2)])[..], [Disposition::Dead(_), Disposition::Applied]));
     fixture.conn.execute("UPDATE inbox_events SET payload = ?1", [event(1, "a", 1).payload.to_vec()]).unwrap();
-    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
+    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
     let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
     assert_eq!(
@@ -706,7 +713,7 @@ fn resolving_a_dead_letter_does_not_retry_the_next_one() {
     let mut fixture = Fixture::new(held);
     assert!(fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]).iter().all(|v| matches!(v, Disposition::Dead(_))));
     let tx = fixture.conn.transaction().unwrap();
-    messages::discard(&tx, 1).unwrap();
+    messages::discard(&tx, &TableCopier, 1).unwrap();
     tx.commit().unwrap();
     assert_eq!(fixture.after(MAX_RETRY_DELAY), [], "the second dead letter needs an operator too");
     assert_eq!(fixture.text("SELECT group_concat(id || state) FROM inbox_events"), "2dead");
@@ -743,7 +750,7 @@ fn retry_that_changes_nothing_is_done() {
     let broken = InboundMessage { payload: Bytes::from_static(b"no JSON"), ..event(1, "a", 1) };
     assert!(matches!(fixture.apply(vec![broken])[..], [Disposition::Dead(_)]));
     fixture.conn.execute("UPDATE inbox_events SET payload = ?1", [event(1, "a", 1).payload.to_vec()]).unwrap();
-    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
+    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
     let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
     assert_eq!((retried.state, retried.detail.as_str()), (RetryState::Done, "applied; there was nothing to change"));
@@ -856,7 +863,7 @@ fn retried_dead_letter_is_delivered_before_the_events_it_blocked() {
     fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]);
     fixture.complete_delivery("e-a-1", Err("it answered 500"));
     assert_eq!(fixture.events_to_post(), "");
-    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
+    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
     let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
     tx.commit().unwrap();
@@ -874,15 +881,18 @@ fn dead_letter_of_a_removed_inbox_moves_with_its_blocked_events() {
     let mut fixture = Fixture::posting(true);
     let left = fixture.inbox.settings.clone();
     let retry = HandlerRetryPolicy::new(1);
-    fixture.inbox =
-        Inbox::new(InboxSettings { name: "gone".into(), has_unprefixed_keys: false, retry, ..left.clone() });
+    fixture.inbox = Inbox::new(
+        InboxSettings { name: "gone".into(), has_unprefixed_keys: false, retry, ..left.clone() },
+        &Handlers::new(),
+        &TableCopier,
+    );
     fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]);
     fixture.complete_delivery("e-a-1", Err("it answered 500"));
     fixture.conn.execute("UPDATE inbox_events SET durable = 'gone'", []).unwrap();
 
-    fixture.inbox = Inbox::new(left.clone());
+    fixture.inbox = Inbox::new(left.clone(), &Handlers::new(), &TableCopier);
     fixture.apply(vec![event(3, "a", 3)]);
-    let inboxes = Inboxes(vec![Arc::new(Inbox::new(left))]);
+    let inboxes = Inboxes(vec![Arc::new(Inbox::new(left, &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
     assert_eq!(messages::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Done);
     tx.commit().unwrap();
@@ -897,7 +907,11 @@ fn event_uses_its_new_handler_after_the_http_handler_is_removed() {
     let mut fixture = Fixture::posting(false);
     fixture.apply(vec![event(1, "a", 1)]);
     let [(id, _)] = fixture.to_post()[..] else { panic!("one") };
-    fixture.inbox = Inbox::new(inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, 1)"))]));
+    fixture.inbox = Inbox::new(
+        inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, 1)"))]),
+        &Handlers::new(),
+        &TableCopier,
+    );
     let posted = [CompletedDelivery { id, result: None }, CompletedDelivery { id: 99, result: Some(Ok(())) }];
     let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
     assert_eq!((dispositions, fixture.int("SELECT count(*) FROM stock")), (vec![Disposition::Applied], 1));
@@ -907,7 +921,7 @@ fn event_uses_its_new_handler_after_the_http_handler_is_removed() {
 fn empty_message_is_not_mistaken_for_an_emptied_dead_letter() {
     let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     assert!(matches!(fixture.apply(vec![raw(1, b"")])[..], [Disposition::Dead(_)]));
-    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
+    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let retried = messages::retry(&fixture.conn.transaction().unwrap(), &inboxes, 1, NOW).unwrap();
     assert_eq!(retried.state, RetryState::Dead);
     assert!(retried.detail.starts_with("no identity"), "{retried:?}");
@@ -934,7 +948,7 @@ fn dead_letters_are_limited_in_size_and_number() {
     let row = &messages::list(&fixture.conn, "dead", 0, 9).unwrap()[2];
     assert_eq!((row.subject.as_str(), row.stream_seq), ("events.x", Some(2)));
     assert!(row.reason.as_ref().unwrap().starts_with("no identity"), "{row:?}");
-    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone()))]);
+    let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let retried = messages::retry(&fixture.conn.transaction().unwrap(), &inboxes, row.id, NOW).unwrap();
     assert_eq!(retried.detail, "its content was not stored; it was message 2 of stream EVENTS");
 

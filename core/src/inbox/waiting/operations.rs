@@ -4,9 +4,9 @@
 use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
-use crate::copy::handler;
 use crate::event::Millis;
 use crate::inbox::apply::{self, Inboxes};
+use crate::inbox::copier::{Copier, Gap};
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::browse::{self, WaitingDetails, WaitingId};
 use crate::inbox::waiting::{self};
@@ -78,7 +78,13 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Millis
 ///
 /// # Errors
 /// Returns `NotFound` if no such event is waiting.
-pub fn discard(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Millis) -> Result<WaitingDetails> {
+pub fn discard(
+    tx: &Transaction<'_>,
+    inboxes: &Inboxes,
+    copier: &dyn Copier,
+    id: WaitingId,
+    now: Millis,
+) -> Result<WaitingDetails> {
     let details = browse::show(tx, inboxes, id, now)?;
     if details.row.behind.is_some() {
         // The head of the aggregate keeps its retry time, or its place in the queue for HTTP delivery.
@@ -86,7 +92,8 @@ pub fn discard(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Mill
     } else {
         waiting::remove(tx, id.0)?;
     }
-    handler::record_discard(tx, details.row.source.as_deref(), details.row.aggregate_type.as_deref())?;
+    let source = details.row.source.as_deref();
+    copier.record_gap(tx, Gap::Discarded { source, aggregate_type: details.row.aggregate_type.as_deref() })?;
     Ok(details)
 }
 

@@ -19,6 +19,7 @@ use std::time::Duration;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::inline::backfill;
 use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_core::copy::TableCopier;
 use outboxd_core::copy::handler::status::CopyStatus;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, Inbox, Inboxes};
@@ -184,8 +185,9 @@ impl Receiver {
         let (stream, stream_created) = ("EVENTS".into(), "t".into());
         let start = InboxPosition { stream, stream_created, acked_seq: 0, last_seen: MessageMarker::default() };
         let site = Site::new(source, tables);
-        site.write(|tx| position::reset(tx, &settings, &start));
-        Self { site, inbox: Inbox::new(settings), seq: 0, now: 1_790_000_000_000 }
+        let inbox = Inbox::new(settings, &Handlers::new(), &TableCopier);
+        site.write(|tx| position::reset(tx, &inbox, &start));
+        Self { site, inbox, seq: 0, now: 1_790_000_000_000 }
     }
 
     fn write(&self, work: impl FnOnce(&Transaction<'_>) -> Result<ApplyResult>) -> Vec<Disposition> {
@@ -232,15 +234,19 @@ impl Receiver {
     }
 
     fn discard_waiting(&self) {
-        let inboxes = Inboxes::new(&self.site.conn, vec![self.inbox.settings.clone()], &Handlers::default()).unwrap();
+        let inboxes =
+            Inboxes::new(&self.site.conn, vec![self.inbox.settings.clone()], &Handlers::default(), &TableCopier)
+                .unwrap();
         for id in self.site.texts("SELECT id || '' FROM outboxd_inbox_waiting") {
-            self.site.write(|tx| waiting::operations::discard(tx, &inboxes, WaitingId(id.parse().unwrap()), self.now));
+            self.site.write(|tx| {
+                waiting::operations::discard(tx, &inboxes, &TableCopier, WaitingId(id.parse().unwrap()), self.now)
+            });
         }
     }
 
     /// Forgets what the inbox has cached, and continues after the stream sequence `seq`.
     fn restart(&mut self, seq: u64) {
-        (self.inbox, self.seq) = (Inbox::new(self.inbox.settings.clone()), seq);
+        (self.inbox, self.seq) = (Inbox::new(self.inbox.settings.clone(), &Handlers::new(), &TableCopier), seq);
     }
 
     fn status(&self) -> CopyStatus {
