@@ -11,21 +11,13 @@ use crate::sqlite::affinity::Affinity;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{mentions, quote};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::table_info::{self, ColumnInfo, IndexInfo, TableInfo};
 use crate::suggestion::spelling::did_you_mean;
 
 const STEP: &str = "read the table to capture";
 
 /// The number of key columns in `outboxd_capture_rows`.
 const KEY_MAX: usize = 8;
-
-struct Column {
-    name: String,
-    declared: String,
-    /// Position in the primary key from 1, or 0.
-    pk: i64,
-    is_not_null: bool,
-    is_generated: bool,
-}
 
 /// Returns the plan for a table.
 ///
@@ -37,12 +29,13 @@ pub(crate) fn trigger_plan(conn: &Connection, table: &str, spec: &CaptureSpec) -
 
 /// Like [`trigger_plan`], and also returns the record with the key that was chosen.
 pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<(CaptureSpec, TriggerPlan)> {
-    let kind = kind(conn, table)?;
-    let table = kind.name.as_str();
+    let info = capturable(conn, table)?;
+    let table = info.name.as_str();
     let columns = columns(conn, table)?;
     let names: Vec<String> = columns.iter().map(|column| column.name.clone()).collect();
-    let rowid = rowid_name(&columns).filter(|_| !kind.without_rowid);
-    let indexes = indexes(conn, table, &names)?;
+    let rowid = rowid_name(&columns).filter(|_| !info.is_without_rowid);
+    let all_indexes = table_info::indexes(conn, table).step(STEP)?;
+    let indexes = unique_constraints(conn, table, &all_indexes, &names)?;
     let mut uniques = Vec::from_iter(rowid.map(UniqueConstraint::Rowid));
     uniques.extend(indexes.iter().map(|(_, unique)| unique.clone()));
     let key = key(table, &spec.key, &columns, &uniques)?;
@@ -51,11 +44,10 @@ pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         key_is_primary: columns.iter().all(|column| (column.pk > 0) == key.iter().any(|k| k.name == column.name)),
         ..spec.clone()
     };
-    // Any other primary key has an index.
-    let has_rowid_key = !conn.exists("SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'", [table]).step(STEP)?;
+    let has_rowid_key = table_info::rowid_alias(&columns, &all_indexes).is_some();
     let key_index = key_index(&spec.key, &uniques).unwrap_or_default();
-    let key_column = |column: &Column| {
-        check_key_type(table, column, kind.strict, spec.is_logged)?;
+    let key_column = |column: &ColumnInfo| {
+        check_key_type(table, column, info.is_strict, spec.is_logged)?;
         let is_rowid = column.pk > 0 && has_rowid_key;
         let collation = key_index.iter().find(|(name, _)| *name == column.name).map_or("BINARY", |(_, name)| name);
         let is_nullable = !is_rowid && !column.is_not_null;
@@ -69,7 +61,7 @@ pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
     let is_generated = |name: &String| columns.iter().any(|column| column.is_generated && column.name == *name);
     let uses_generated = uniques.iter().flat_map(UniqueConstraint::columns).any(is_generated);
     let is_real =
-        |column: &&Column| column.is_generated && Affinity::of(&column.declared, kind.strict) == Affinity::Real;
+        |column: &&ColumnInfo| column.is_generated && Affinity::of(&column.declared, info.is_strict) == Affinity::Real;
     let mut plan = TriggerPlan {
         table: table.to_owned(),
         aggregate_type: spec.aggregate_type.clone(),
@@ -101,7 +93,7 @@ fn updates_itself(conn: &Connection, table: &str) -> Result<bool> {
 
 /// Returns the names of a table's columns, if it is of a kind that can be captured.
 pub(crate) fn column_names(conn: &Connection, table: &str) -> Result<Vec<String>> {
-    schema::columns(conn, &kind(conn, table)?.name).step(STEP)
+    schema::columns(conn, &capturable(conn, table)?.name).step(STEP)
 }
 
 /// Returns the application's tables, including those that cannot be captured.
@@ -151,20 +143,9 @@ fn refused<T>(reason: String) -> Result<T> {
     Err(StoreError::Refused(reason))
 }
 
-struct TableKind {
-    /// The name as spelled in the schema.
-    name: String,
-    without_rowid: bool,
-    strict: bool,
-}
-
-fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
-    const SQL: &str =
-        "SELECT name, type, wr, strict FROM pragma_table_list WHERE schema = 'main' AND lower(name) = lower(?1)";
-    let read = |r: &rusqlite::Row<'_>| {
-        Ok((r.get::<_, String>(1)?, TableKind { name: r.get(0)?, without_rowid: r.get(2)?, strict: r.get(3)? }))
-    };
-    let Some((kind, found)) = conn.fetch_optional(SQL, [table], read).step(STEP)? else {
+/// Reads a table, and rejects it if it is of a kind that cannot be captured.
+fn capturable(conn: &Connection, table: &str) -> Result<TableInfo> {
+    let Some(found) = TableInfo::read(conn, table).step(STEP)? else {
         return refused(format!(
             "there is no table {table}; give its name without a schema, and check that this is the application's \
              database{}",
@@ -172,7 +153,7 @@ fn kind(conn: &Connection, table: &str) -> Result<TableKind> {
         ));
     };
     let name = &found.name;
-    match kind.as_str() {
+    match found.kind.as_str() {
         "table" => {}
         "view" => {
             return refused(format!("{name} is a view, which has no rows of its own; capture its underlying tables"));
@@ -211,60 +192,49 @@ pub(crate) fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<Str
     Ok(names.into_iter().find(|name| owns(name) && unknown(name)))
 }
 
-fn columns(conn: &Connection, table: &str) -> Result<Vec<Column>> {
-    const SQL: &str =
-        "SELECT name, type, pk, \"notnull\", hidden > 1 FROM pragma_table_xinfo(?1) WHERE hidden <> 1 ORDER BY cid";
-    let read = |r: &rusqlite::Row<'_>| {
-        Ok(Column {
-            name: r.get(0)?,
-            declared: r.get(1)?,
-            pk: r.get(2)?,
-            is_not_null: r.get(3)?,
-            is_generated: r.get(4)?,
-        })
-    };
-    conn.fetch_all(SQL, [table], read).step(STEP)
+fn columns(conn: &Connection, table: &str) -> Result<Vec<ColumnInfo>> {
+    table_info::columns(conn, table).step(STEP)
 }
 
-/// Returns the name and the constraint of each unique index.
-fn indexes(conn: &Connection, table: &str, names: &[String]) -> Result<Vec<(String, UniqueConstraint)>> {
-    type Index = (String, bool, Option<String>);
-    const LIST: &str = "SELECT name, partial,
-            (SELECT sql FROM sqlite_master m WHERE m.type = 'index' AND m.name = l.name)
-        FROM pragma_index_list(?1) l WHERE \"unique\" ORDER BY name";
-    const TERMS: &str = "SELECT name, coalesce(coll, 'BINARY') FROM pragma_index_xinfo(?1) WHERE key ORDER BY seqno";
-    let found: Vec<Index> = conn.fetch_all(LIST, [table], |r| r.try_into()).step(STEP)?;
-    let constraint = |(name, is_partial, sql): Index| {
-        // An expression has no column name.
-        let read = |r: &rusqlite::Row<'_>| Ok(r.get::<_, Option<String>>(0)?.zip(r.get(1)?));
-        let columns: Option<Vec<(String, String)>> =
-            conn.fetch_all(TERMS, [&name], read).step(STEP)?.into_iter().collect();
-        match (columns, sql.and_then(|sql| index_sql::parse(&sql, names))) {
-            (Some(columns), _) if !is_partial => Ok((name, UniqueConstraint::Columns(columns))),
-            (_, Some(written)) => Ok((name, written)),
-            _ => refused(format!(
+/// Returns the name and the constraint of each unique index, ordered by name. `names` are the table's columns.
+fn unique_constraints(
+    conn: &Connection,
+    table: &str,
+    indexes: &[IndexInfo],
+    names: &[String],
+) -> Result<Vec<(String, UniqueConstraint)>> {
+    let mut uniques = Vec::from_iter(indexes.iter().filter(|index| index.is_unique));
+    uniques.sort_by_key(|index| &index.name);
+    let constraint = |index: &IndexInfo| {
+        let name = index.name.clone();
+        if let Some(columns) = index.plain_columns(conn).step(STEP)? {
+            return Ok((name, UniqueConstraint::Columns(columns)));
+        }
+        match index.sql.as_ref().and_then(|sql| index_sql::parse(sql, names)) {
+            Some(written) => Ok((name, written)),
+            None => refused(format!(
                 "cannot parse the unique index {name} of {table}, so rows that OR REPLACE removes because of it \
                  would be missed"
             )),
         }
     };
-    found.into_iter().map(constraint).collect()
+    uniques.into_iter().map(constraint).collect()
 }
 
 /// Returns an alias of the rowid that no column shadows.
-fn rowid_name(columns: &[Column]) -> Option<&'static str> {
+fn rowid_name(columns: &[ColumnInfo]) -> Option<&'static str> {
     ["rowid", "_rowid_", "oid"].into_iter().find(|name| !columns.iter().any(|c| c.name.eq_ignore_ascii_case(name)))
 }
 
 fn key<'a>(
     table: &str,
     requested: &[String],
-    columns: &'a [Column],
+    columns: &'a [ColumnInfo],
     uniques: &[UniqueConstraint],
-) -> Result<Vec<&'a Column>> {
-    let mut primary: Vec<&Column> = columns.iter().filter(|c| c.pk > 0).collect();
+) -> Result<Vec<&'a ColumnInfo>> {
+    let mut primary: Vec<&ColumnInfo> = columns.iter().filter(|c| c.pk > 0).collect();
     primary.sort_by_key(|c| c.pk);
-    let mut found: Vec<&Column> = Vec::new();
+    let mut found: Vec<&ColumnInfo> = Vec::new();
     for name in requested {
         let Some(column) = columns.iter().find(|c| c.name.eq_ignore_ascii_case(name)) else {
             let similar = did_you_mean(name, columns.iter().map(|column| &column.name));
@@ -300,7 +270,7 @@ fn key<'a>(
 }
 
 /// Returns the columns of the shortest unique constraint that allows no NULL, or nothing.
-fn unique_key<'a>(columns: &'a [Column], uniques: &[UniqueConstraint]) -> Vec<&'a Column> {
+fn unique_key<'a>(columns: &'a [ColumnInfo], uniques: &[UniqueConstraint]) -> Vec<&'a ColumnInfo> {
     let find = |name: &String| columns.iter().find(|column| column.name == *name && column.is_not_null);
     let plain = uniques.iter().filter(|unique| matches!(unique, UniqueConstraint::Columns(_)));
     let keys = plain.filter_map(|unique| unique.columns().into_iter().map(find).collect::<Option<Vec<_>>>());
@@ -308,16 +278,18 @@ fn unique_key<'a>(columns: &'a [Column], uniques: &[UniqueConstraint]) -> Vec<&'
 }
 
 pub(crate) fn has_primary_key(conn: &Connection, table: &str) -> Result<bool> {
-    conn.exists("SELECT 1 FROM pragma_table_info(?1) WHERE pk", [table]).step(STEP)
+    Ok(columns(conn, table)?.iter().any(|column| column.pk > 0))
 }
 
 /// Returns the columns that identify a row unless others are named, or nothing.
 pub(crate) fn default_key(conn: &Connection, table: &str) -> Result<Vec<String>> {
-    let columns = columns(conn, &kind(conn, table)?.name)?;
+    let columns = columns(conn, &capturable(conn, table)?.name)?;
     let mut key = Vec::from_iter(columns.iter().filter(|column| column.pk > 0));
     if key.is_empty() {
         let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
-        let uniques = Vec::from_iter(indexes(conn, table, &names)?.into_iter().map(|(_, unique)| unique));
+        let indexes = table_info::indexes(conn, table).step(STEP)?;
+        let uniques =
+            Vec::from_iter(unique_constraints(conn, table, &indexes, &names)?.into_iter().map(|(_, unique)| unique));
         key = unique_key(&columns, &uniques);
     }
     Ok(key.into_iter().map(|column| column.name.clone()).collect())
@@ -333,7 +305,7 @@ fn key_index<'a>(key: &[String], uniques: &'a [UniqueConstraint]) -> Option<&'a 
     })
 }
 
-fn check_key_type(table: &str, column: &Column, strict: bool, allows_reals: bool) -> Result<()> {
+fn check_key_type(table: &str, column: &ColumnInfo, strict: bool, allows_reals: bool) -> Result<()> {
     let declared = column.declared.to_ascii_uppercase();
     let name = &column.name;
     if declared.is_empty() || (strict && declared == "ANY") {
@@ -362,15 +334,17 @@ fn check_outbox_triggers(conn: &Connection, table: &str) -> Result<()> {
 }
 
 /// Returns true if one of these columns has another value than its default in some row.
-pub(crate) fn differs_from_defaults(conn: &Connection, table: &str, columns: &[String]) -> Result<bool> {
-    const DEFAULTS: &str = "SELECT name, coalesce(dflt_value, 'NULL') FROM pragma_table_xinfo(?1)";
-    let mut defaults: Vec<(String, String)> = conn.fetch_all(DEFAULTS, [table], |r| r.try_into()).step(STEP)?;
-    defaults.retain(|(name, _)| columns.contains(name));
-    if defaults.is_empty() {
+pub(crate) fn differs_from_defaults(conn: &Connection, table: &str, names: &[String]) -> Result<bool> {
+    let mut columns = columns(conn, table)?;
+    columns.retain(|column| names.contains(&column.name));
+    if columns.is_empty() {
         return Ok(false);
     }
-    let differs = |(name, default): &(String, String)| format!("{} IS NOT ({default}\n) COLLATE BINARY", quote(name));
-    let any: Vec<String> = defaults.iter().map(differs).collect();
+    let differs = |column: &ColumnInfo| {
+        let default = column.default.as_deref().unwrap_or("NULL");
+        format!("{} IS NOT ({default}\n) COLLATE BINARY", quote(&column.name))
+    };
+    let any: Vec<String> = columns.iter().map(differs).collect();
     let sql = |condition: &str| format!("SELECT 1 FROM {} WHERE {condition}", quote(table));
     // A default or a generated column may need a function of the application. Then any row counts.
     let statement = conn.prepare(&sql(&any.join(" OR "))).or_else(|_| conn.prepare(&sql("1")));

@@ -4,7 +4,7 @@ use rusqlite::Connection;
 
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, tokens, unquoted};
-use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::table_info::{self, ColumnInfo, TableInfo};
 
 const STEP: &str = "read the definition of a table";
 
@@ -58,23 +58,21 @@ pub(super) struct IndexDefinition {
 impl TableDefinition {
     /// Returns `None` if there is no such table.
     pub(super) fn read(conn: &Connection, table: &str) -> Result<Option<Self>> {
-        const TABLE: &str = "SELECT m.sql, l.wr, l.strict FROM sqlite_master m, pragma_table_list(m.name) l
-            WHERE m.name = ?1 COLLATE NOCASE AND l.schema = 'main' AND l.type = 'table' AND m.type = 'table'";
-        const COLUMNS: &str = "SELECT name, dflt_value, hidden = 3 FROM pragma_table_xinfo(?1) ORDER BY cid";
-        let found: Option<(String, bool, bool)> = conn.fetch_optional(TABLE, [table], |r| r.try_into()).step(STEP)?;
-        let Some((sql, is_without_rowid, is_strict)) = found else { return Ok(None) };
-        let listed: Vec<(String, Option<String>, bool)> =
-            conn.fetch_all(COLUMNS, [table], |r| r.try_into()).step(STEP)?;
+        let Some(info) = TableInfo::read(conn, table).step(STEP)?.filter(TableInfo::is_ordinary) else {
+            return Ok(None);
+        };
+        let sql = info.sql(conn).step(STEP)?;
+        let listed = table_info::columns(conn, table).step(STEP)?;
+        let indexes = indexes(conn, table, &listed).step(STEP)?;
         let tokens = tokens(&sql);
-        let columns = (listed.into_iter().zip(list_items(&tokens)))
-            .map(|((name, default, is_stored), item)| ColumnDefinition {
-                name,
-                default,
-                is_stored,
-                ..parse_column(&sql, item)
-            })
-            .collect();
-        Ok(Some(Self { columns, indexes: indexes(conn, table)?, is_without_rowid, is_strict }))
+        let define = |(column, item): (ColumnInfo, &[Token<'_>])| ColumnDefinition {
+            name: column.name,
+            default: column.default,
+            is_stored: column.is_stored,
+            ..parse_column(&sql, item)
+        };
+        let columns = listed.into_iter().zip(list_items(&tokens)).map(define).collect();
+        Ok(Some(Self { columns, indexes, is_without_rowid: info.is_without_rowid, is_strict: info.is_strict }))
     }
 
     /// Returns whether it has an `INTEGER PRIMARY KEY`.
@@ -88,31 +86,23 @@ impl TableDefinition {
     }
 }
 
-fn indexes(conn: &Connection, table: &str) -> Result<Vec<IndexDefinition>> {
-    const ROWID_KEY: &str = "SELECT name FROM pragma_table_info(?1)
-        WHERE pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk')";
-    const LIST: &str = "SELECT name, \"unique\", partial,
-            (SELECT sql FROM sqlite_master m WHERE m.type = 'index' AND m.name = l.name)
-        FROM pragma_index_list(?1) l ORDER BY origin <> 'pk', name";
-    const TERMS: &str = "SELECT name, coll FROM pragma_index_xinfo(?1) WHERE key ORDER BY seqno";
-    let rowid_key: Option<String> = conn.fetch_optional(ROWID_KEY, [table], |r| r.get(0)).step(STEP)?;
-    let mut indexes = Vec::from_iter(rowid_key.map(|column| IndexDefinition {
-        name: String::new(),
-        is_unique: true,
-        columns: Some(vec![(column, "BINARY".into())]),
-        terms: None,
-    }));
-    let listed: Vec<(String, bool, bool, Option<String>)> =
-        conn.fetch_all(LIST, [table], |r| r.try_into()).step(STEP)?;
-    for (name, is_unique, is_partial, sql) in listed {
-        let terms: Vec<(Option<String>, String)> = conn.fetch_all(TERMS, [&name], |r| r.try_into()).step(STEP)?;
-        let columns: Option<Vec<_>> = terms.into_iter().map(|(column, collation)| Some((column?, collation))).collect();
-        let terms = sql.and_then(|sql| {
+/// Returns the primary key, and then the other indexes by name.
+fn indexes(conn: &Connection, table: &str, columns: &[ColumnInfo]) -> rusqlite::Result<Vec<IndexDefinition>> {
+    let mut listed = table_info::indexes(conn, table)?;
+    listed.sort_by_key(|index| (!index.is_primary, index.name.clone()));
+    let mut indexes = Vec::new();
+    if let Some(position) = table_info::rowid_alias(columns, &listed) {
+        let key = vec![(columns[position].name.clone(), "BINARY".into())];
+        indexes.push(IndexDefinition { name: String::new(), is_unique: true, columns: Some(key), terms: None });
+    }
+    for index in listed {
+        let columns = index.plain_columns(conn)?;
+        let terms = index.sql.and_then(|sql| {
             let tokens = tokens(&sql);
             let open = tokens.iter().position(|token| token.text == "(")?;
             Some(source_text(&sql, &tokens[open + 1..]).to_owned())
         });
-        indexes.push(IndexDefinition { name, is_unique, columns: columns.filter(|_| !is_partial), terms });
+        indexes.push(IndexDefinition { name: index.name, is_unique: index.is_unique, columns, terms });
     }
     Ok(indexes)
 }

@@ -36,7 +36,7 @@ impl Enforcement {
 }
 
 /// The enforcement of a connection during one transaction. Dropping it restores [`Enforcement::FULL`].
-pub(crate) struct EnforcementGuard<'a> {
+pub struct EnforcementGuard<'a> {
     conn: &'a Connection,
     current: Cell<Enforcement>,
     has_foreign_keys: OnceCell<bool>,

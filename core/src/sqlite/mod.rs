@@ -23,6 +23,7 @@ pub mod sql_text;
 pub(crate) mod sql_value;
 pub mod stamp;
 pub mod statements;
+pub(crate) mod table_info;
 pub(crate) mod values;
 pub mod wal;
 pub mod writes;

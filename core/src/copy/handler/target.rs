@@ -9,6 +9,7 @@ use crate::inbox::handlers::HandlerError;
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::sql_text::count_keyword;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::table_info::{self, ColumnInfo, TableInfo};
 
 /// A column of the receiver's table.
 #[derive(Debug)]
@@ -21,6 +22,20 @@ pub(super) struct TargetColumn {
     pub(super) is_generated: bool,
     /// NOT NULL without a default.
     pub(super) is_required: bool,
+}
+
+impl TargetColumn {
+    fn new(column: ColumnInfo, is_strict: bool) -> Self {
+        let declared = column.declared.to_ascii_uppercase();
+        Self {
+            name: column.name,
+            affinity: Affinity::of(&declared, is_strict),
+            declared,
+            is_primary: column.pk > 0,
+            is_generated: column.is_generated,
+            is_required: column.is_not_null && column.default.is_none(),
+        }
+    }
 }
 
 /// The columns of a primary key or unique index, by position, with their collations. The rowid has no collation.
@@ -47,56 +62,39 @@ pub(super) struct TargetTable {
 impl TargetTable {
     /// Returns `None` if there is no table or view of this name.
     pub(super) fn read(conn: &Connection, name: &str) -> Result<Option<Self>, HandlerError> {
-        const KIND: &str =
-            "SELECT name, type, strict FROM pragma_table_list WHERE schema = 'main' AND name = ?1 COLLATE NOCASE";
-        const COLUMNS: &str = "SELECT name, upper(type), pk > 0, hidden > 1, \"notnull\" AND dflt_value IS NULL
-            FROM pragma_table_xinfo(?1) ORDER BY cid";
-        const INDEXES: &str = "SELECT name, origin = 'pk' FROM pragma_index_list(?1) WHERE \"unique\" AND NOT partial";
-        const TERMS: &str = "SELECT cid, coll FROM pragma_index_xinfo(?1) WHERE key ORDER BY seqno";
-        const SQL: &str = "SELECT sql FROM sqlite_master WHERE type = 'table' AND name = ?1";
         const TRIGGERS: &str =
             "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE";
         let lowercase = name.to_ascii_lowercase();
         if is_outboxd_table(&lowercase) || lowercase.starts_with("sqlite_") {
             return Err(HandlerError::Failed(format!("the table {name:?} belongs to outboxd or SQLite")));
         }
-        let found: Option<(String, String, bool)> = conn.fetch_optional(KIND, [name], |r| r.try_into())?;
-        let Some((name, kind, is_strict)) = found else { return Ok(None) };
-        if kind != "table" || unknown_owner(conn, &lowercase)?.is_some() {
+        let Some(info) = TableInfo::read(conn, name)? else { return Ok(None) };
+        let name = &info.name;
+        if !info.is_ordinary() || unknown_owner(conn, &lowercase)?.is_some() {
             return Err(HandlerError::Blocked(format!(
                 "{name:?} is a view, a virtual table or part of one; name an ordinary table with `table` in the handler"
             )));
         }
-        let columns = conn.fetch_all(COLUMNS, [&name], |r| {
-            let (name, declared, is_primary, is_generated, is_required): (_, String, _, _, _) = r.try_into()?;
-            Ok(TargetColumn {
-                name,
-                affinity: Affinity::of(&declared, is_strict),
-                declared,
-                is_primary,
-                is_generated,
-                is_required,
-            })
-        })?;
-        let indexes: Vec<(String, bool)> = conn.fetch_all(INDEXES, [&name], |r| r.try_into())?;
-        // Any other primary key has an index.
-        let has_primary_index = indexes.iter().any(|(_, is_primary)| *is_primary);
-        let rowid = columns.iter().position(|column| column.is_primary).filter(|_| !has_primary_index);
+        let columns = table_info::columns(conn, name)?;
+        let indexes = table_info::indexes(conn, name)?;
+        let rowid = table_info::rowid_alias(&columns, &indexes);
         let mut uniques = Vec::from_iter(rowid.map(|position| vec![(position, None)]));
-        for (index, _) in indexes {
-            // An expression has a negative position.
-            let term = |r: &rusqlite::Row<'_>| Ok(usize::try_from(r.get::<_, i64>(0)?).ok().zip(Some(r.get(1)?)));
-            uniques.extend(conn.fetch_all(TERMS, [index], term)?.into_iter().collect::<Option<UniqueColumns>>());
+        let locate = |(name, collation): (String, String)| {
+            let position = columns.iter().position(|column| column.name == name)?;
+            Some((position, Some(collation)))
+        };
+        for index in indexes.iter().filter(|index| index.is_unique) {
+            let Some(terms) = index.plain_columns(conn)? else { continue };
+            uniques.extend(terms.into_iter().map(locate).collect::<Option<UniqueColumns>>());
         }
-        let sql: String = conn.fetch_one(SQL, [&name], |r| r.get(0))?;
-        let triggers: Vec<(String, String)> = conn.fetch_all(TRIGGERS, [&name], |r| r.try_into())?;
+        let triggers: Vec<(String, String)> = conn.fetch_all(TRIGGERS, [name], |r| r.try_into())?;
         Ok(Some(Self {
-            name,
-            columns,
+            name: name.clone(),
+            columns: columns.into_iter().map(|column| TargetColumn::new(column, info.is_strict)).collect(),
             uniques,
             rowid,
-            has_conflict_clause: count_keyword(&sql, "conflict") > 0,
-            is_strict,
+            has_conflict_clause: count_keyword(&info.sql(conn)?, "conflict") > 0,
+            is_strict: info.is_strict,
             has_inbound_capture: triggers
                 .iter()
                 .any(|(name, sql)| name.starts_with(PREFIX) && captures_inbound(name, sql)),
