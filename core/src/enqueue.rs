@@ -10,12 +10,11 @@ use rusqlite::Connection;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::event::INSERT;
-use crate::event::Millis;
 use crate::event::envelope::{self, Envelope, NewEvent};
-use crate::event::time;
+use crate::event::{INSERT, Millis, time};
 #[cfg(feature = "rusqlite")]
 use crate::outbox::insert::{self, InsertOptions};
+use crate::outbox::versions;
 #[cfg(feature = "rusqlite")]
 use crate::sqlite::error::StoreError;
 
@@ -220,7 +219,7 @@ impl Event {
             Some(version) => self.insert(transaction, version),
             // The savepoint ensures that a rejected event does not consume a version.
             None => insert::with_savepoint(transaction, || {
-                let version = insert::next_version(transaction, &self.aggregate_type, &self.aggregate_id)?;
+                let version = versions::next(transaction, &self.aggregate_type, &self.aggregate_id)?;
                 self.insert(transaction, version)
             }),
         }

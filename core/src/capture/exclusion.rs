@@ -11,7 +11,7 @@ use super::external::store::State;
 use super::inline::record;
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::event::Seq;
-use crate::outbox::generation;
+use crate::outbox::{generation, versions};
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -95,8 +95,7 @@ pub(crate) fn begin(tx: &Transaction<'_>, old: &CaptureSpec, new: &CaptureSpec) 
 }
 
 fn begin_for(tx: &Transaction<'_>, aggregate_type: &str, mut columns: Vec<String>) -> Result<()> {
-    const HAS_HAD_EVENTS: &str = "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1";
-    if columns.is_empty() || !tx.exists(HAS_HAD_EVENTS, [aggregate_type]).step(STEP)? {
+    if columns.is_empty() || !versions::exist(tx, aggregate_type)? {
         return Ok(());
     }
     if let Some(earlier) = Exclusion::read(tx, aggregate_type)?.filter(|earlier| earlier.remaining.is_some()) {

@@ -5,6 +5,7 @@ use rusqlite::Connection;
 use super::markers::Start;
 use super::plan::{KeyColumn, TriggerPlan};
 use super::{Captures, cursor, inline};
+use crate::outbox::versions;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 
@@ -41,7 +42,6 @@ impl PublishedTable {
     /// database, unless that is captured from outside.
     pub(crate) fn has_rows_without_events(&self, conn: &Connection, outbox: &Connection) -> Result<bool> {
         const STEP: &str = "count the rows that have had an event";
-        const PUBLISHED: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
         let rows = format!("SELECT count(*) FROM {}", quote(&self.name));
         // In this order, a row that gets its event meanwhile is counted at least once.
         let rows: i64 = conn.query_row(&rows, [], |row| row.get(0)).step(STEP)?;
@@ -50,7 +50,7 @@ impl PublishedTable {
             Captures::Inline if inline::declared::is_backfill_owed(conn, &self.name)? => None,
             Captures::Inline => Some(0),
         };
-        let published: i64 = outbox.query_row(PUBLISHED, [&self.aggregate_type], |row| row.get(0)).step(STEP)?;
+        let published = versions::count(outbox, &self.aggregate_type)?;
         Ok(upcoming.is_some_and(|upcoming| rows > published.saturating_add_unsigned(upcoming)))
     }
 

@@ -26,7 +26,7 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use crate::event::{AggregateKey, Seq};
-use crate::outbox::generation;
+use crate::outbox::{generation, versions};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::locks::LockInspector;
@@ -154,7 +154,7 @@ impl EraseStep {
     pub fn run(&self, tx: &Transaction<'_>, actor: &str) -> Result<EraseProgress> {
         secure_delete::with(tx, || match self {
             Self::Begin { aggregates, reason, force } => each(aggregates, |AggregateName(aggregate)| {
-                let version = outbound::secure_version(tx, aggregate, 0)?;
+                let version = versions::secure(tx, aggregate, 0)?;
                 audit_log::record(tx, actor, aggregate, version, reason, *force).map(|()| true)
             }),
             Self::Rows { place, rows, force } => {

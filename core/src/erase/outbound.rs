@@ -150,23 +150,6 @@ pub(super) fn prune(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
     }
 }
 
-/// Raises an aggregate's version counter to the versions of its events and to `at_least`, and returns it.
-pub(super) fn secure_version(tx: &Transaction<'_>, aggregate: &AggregateKey, at_least: i64) -> Result<i64> {
-    const HIGHEST: &str = "SELECT max(?3,
-        coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2), 0),
-        coalesce((SELECT max(aggregate_version) FROM outbox_events
-            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?4), 0))";
-    const SET: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
-        ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version";
-    let (kind, id) = (&*aggregate.kind, &*aggregate.id);
-    let values = (kind, id, at_least, limits::MAX_FOLLOWED_VERSION);
-    let version = tx.fetch_one(HIGHEST, values, |row| row.get(0)).step(ERASE)?;
-    if version > 0 {
-        tx.execute_cached(SET, (kind, id, version)).step(ERASE)?;
-    }
-    Ok(version)
-}
-
 /// What the database knows about the messages of some aggregates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publications {

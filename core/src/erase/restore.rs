@@ -11,8 +11,8 @@ use super::audit_log::{ErasureRecord, VERB};
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, outbound};
 use crate::outbox::audit::{self, AuditEntry};
-use crate::outbox::destinations::Destination;
-use crate::outbox::{destinations, subjects};
+use crate::outbox::destinations::{self, Destination};
+use crate::outbox::{subjects, versions};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::secure_delete;
 use crate::sqlite::statements::CachedStatements;
@@ -82,7 +82,7 @@ fn repeat(tx: &Transaction<'_>, erasures: &[AuditEntry]) -> Result<Aggregates> {
     for AuditEntry { at, actor, verb, target, detail, .. } in erasures {
         let Ok(AggregateName(aggregate)) = target.parse() else { continue };
         let version = serde_json::from_str(detail).map_or(0, |record: ErasureRecord| record.version);
-        outbound::secure_version(tx, &aggregate, version)?;
+        versions::secure(tx, &aggregate, version)?;
         tx.execute_cached(COPY, (at, actor, verb, target, detail)).step(ERASE)?;
         aggregates.insert(aggregate);
     }

@@ -10,7 +10,6 @@ use rusqlite::{Connection, params};
 
 use crate::event::INSERT;
 use crate::event::envelope::NewEvent;
-use crate::limits;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
@@ -108,23 +107,6 @@ fn version_conflict(tx: &Connection, event: &NewEvent) -> Result<InsertResult> {
     let details = known.map(|(id, latest)| format!(": event {id}; the latest is version {latest}")).unwrap_or_default();
     let what = format!("a different event has version {aggregate_version} of {aggregate_type}/{aggregate_id}{details}");
     Ok(InsertResult::VersionConflict { what })
-}
-
-/// Allocates the next version of an aggregate from the counter that `outboxd_emit` uses, which survives the pruning of
-/// old events.
-///
-/// # Errors
-/// Returns a database error.
-pub fn next_version(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -> Result<i64> {
-    const SQL: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version)
-        SELECT ?1, ?2, 1 + coalesce((SELECT max(aggregate_version) FROM outbox_events
-            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3), 0)
-        WHERE TRUE
-        ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
-            SET version = 1 + max(excluded.version - 1, CASE WHEN version < ?4 THEN version ELSE 0 END)
-        RETURNING version";
-    let bound = (aggregate_type, aggregate_id, limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION);
-    tx.fetch_one(SQL, bound, |r| r.get(0)).step("allocate an aggregate version")
 }
 
 /// Runs `work` in a savepoint of the open transaction, and rolls back to it if `work` fails.

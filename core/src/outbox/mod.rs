@@ -2,7 +2,8 @@
 //!
 //! An event is inserted by the application, by [`insert`] or, for HTTP ingest, by [`submit`]. It is read by [`rows`],
 //! then leased and marked as published by [`lease`]. [`generation`] and [`pause`] guard those writes, and [`subjects`]
-//! keeps the subject templates under which an in-doubt event may be stored. `destinations` has the streams and sources.
+//! keeps the subject templates under which an in-doubt event may be stored. `destinations` has the streams and sources,
+//! and [`versions`] the version counters.
 //!
 //! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
 //! that was restored from a backup, and [`stream_history`] tells whether it has ever published to a stream.
@@ -23,3 +24,4 @@ pub mod rows;
 pub mod stream_history;
 pub mod subjects;
 pub mod submit;
+pub mod versions;

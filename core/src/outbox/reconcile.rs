@@ -18,12 +18,11 @@ use std::fmt;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::time;
-use crate::event::{AggregateKey, Millis, Seq};
+use crate::event::{AggregateKey, Millis, Seq, time};
 use crate::jetstream::stored_event::{StoredEvent, StoredEventPage};
 use crate::limits;
 use crate::outbox::lease::{self, Epoch};
-use crate::outbox::{audit, generation};
+use crate::outbox::{audit, generation, versions};
 use crate::schema::webhooks::{SUMMARY_KEY, SUMMARY_MARKER};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
@@ -104,15 +103,12 @@ impl LostEvents {
     /// Counts a lost event. Advances its aggregate's version counter immediately, in case the reconciliation is
     /// interrupted.
     fn add(&mut self, tx: &Transaction<'_>, event: &StoredEvent) -> Result<()> {
-        const ADVANCE: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
-            ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version
-            WHERE version < excluded.version";
         const NEWEST: &str = "SELECT status = 'pending' FROM outbox_events
             WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version <= ?3
             ORDER BY aggregate_version DESC LIMIT 1";
         let version = event.aggregate_version;
         let aggregate = (&*event.key.kind, &*event.key.id, version);
-        tx.execute_cached(ADVANCE, aggregate).step(STEP)?;
+        versions::raise(tx, &*event.key.kind, &*event.key.id, version)?;
         schema::meta_set(tx, &format!("{RESYNC_DUE_KEY}{}", event.key.kind), 1)?;
         if tx.fetch_optional(NEWEST, aggregate, |r| r.get(0)).step(STEP)?.unwrap_or(false) {
             let seen = self.stale_aggregates.entry(event.key.clone()).or_default();
@@ -374,15 +370,11 @@ fn renumber(tx: &Transaction<'_>, key: &AggregateKey, seen: i64, scanned: (&str,
             AND seq NOT IN (SELECT seq FROM outboxd_suspects
                 WHERE replay <> 0 OR subjects <> '' OR stream_created <> ?3 OR floor + 1 < ?4)
             AND json_valid(CAST(payload_json AS TEXT)) ORDER BY seq";
-    const NEXT: &str = "UPDATE outboxd_versions SET version = 1 + max(version, coalesce((SELECT max(aggregate_version)
-            FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3), 0))
-        WHERE aggregate_type = ?1 AND aggregate_id = ?2 RETURNING version";
     // Also updates the envelope, if there is one. The row is updated in place, because application rows may reference
     // it.
     const SET: &str = "UPDATE outbox_events SET aggregate_version = ?3,
         payload_json = CASE WHEN json_extract(CAST(payload_json AS TEXT), '$.aggregate_version') = ?2
             THEN json_set(CAST(payload_json AS TEXT), '$.aggregate_version', ?3) ELSE payload_json END WHERE seq = ?1";
-    let followed = (&*key.kind, &*key.id, limits::MAX_FOLLOWED_VERSION);
     let waiting = (&*key.kind, &*key.id, scanned.0, sql_seq(scanned.1));
     let mut rows: Vec<(Seq, i64)> = tx.fetch_all(PENDING, waiting, |r| r.try_into()).step(STEP)?;
     let leased = lease::leased_rows(tx, Millis::MIN)?;
@@ -391,7 +383,7 @@ fn renumber(tx: &Transaction<'_>, key: &AggregateKey, seen: i64, scanned: (&str,
         return Ok(0);
     }
     for (seq, version) in &rows {
-        let next: i64 = tx.fetch_one(NEXT, followed, |r| r.get(0)).step(STEP)?;
+        let next = versions::next_after_counter(tx, key)?;
         tx.execute_cached(SET, (seq, version, next)).step(STEP)?;
     }
     Ok(rows.len() as u64)

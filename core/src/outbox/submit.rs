@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use crate::event::Millis;
 use crate::event::envelope::cloudevent::CloudEvent;
 use crate::event::envelope::{NewEvent, SubmittedEvent};
-use crate::event::time;
+use crate::event::{Millis, time};
 use crate::jetstream::message;
 use crate::jetstream::subject::{SubjectFields, SubjectTemplate};
 use crate::outbox::insert::{self, InsertOptions, InsertResult};
+use crate::outbox::versions;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
@@ -112,7 +112,7 @@ impl Submission {
         if let Some(version) = event.aggregate_version {
             return insert(version);
         }
-        let counted = || match insert(insert::next_version(tx, &event.aggregate_type, &event.aggregate_id)?)? {
+        let counted = || match insert(versions::next(tx, &event.aggregate_type, &event.aggregate_id)?)? {
             InsertResult::Created => Ok(InsertResult::Created),
             other => Err(Rollback::Rejected(other)),
         };

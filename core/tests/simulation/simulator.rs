@@ -7,14 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outboxd_core::event::Millis;
-use outboxd_core::event::time;
+use outboxd_core::event::{Millis, time};
 use outboxd_core::jetstream::message::WireMessage;
-use outboxd_core::jetstream::types::LookupRequest;
-use outboxd_core::jetstream::types::RequestId;
+use outboxd_core::jetstream::types::{LookupRequest, RequestId};
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::leader::jobs::LeaderJob;
-use outboxd_core::outbox::{insert, operations, pause};
+use outboxd_core::outbox::{operations, pause, versions};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_core::sqlite::error::{Step, StoreError};
 
@@ -636,7 +634,7 @@ fn write_event(
     };
     let padding = if planned.poison == Some(Poison::TooLarge) { 5_000 } else { 0 };
     let payload = format!(r#"{{"id":"{id}","filler":"{}"}}"#, "x".repeat(padding));
-    let version = insert::next_version(tx, "order", &aggregate)?;
+    let version = versions::next(tx, "order", &aggregate)?;
     let due = planned.delay.map(|delay| time::format_stored(now + delay));
     tx.prepare_cached(SQL)
         .and_then(|mut s| s.execute((id, &aggregate, version, &payload, due)))

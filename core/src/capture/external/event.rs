@@ -10,8 +10,8 @@ use super::layout::Layout;
 use super::row::{Row, digest, is_absent, push_hex, text};
 use crate::capture::Image;
 use crate::event::{Millis, time};
-use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
 use crate::outbox::reconcile::RECONCILED_KEY;
+use crate::outbox::versions::Allocator;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
@@ -57,8 +57,7 @@ pub(super) struct Draft<'a> {
 
 /// The statements that insert events in one transaction.
 pub(super) struct EventWriter<'a> {
-    last_version: CachedStatement<'a>,
-    count: CachedStatement<'a>,
+    versions: Allocator<'a>,
     insert: CachedStatement<'a>,
     payload: Vec<u8>,
     /// Changes when a restored outbox is reconciled with the stream. That raises the versions, so the stream would refuse
@@ -68,20 +67,13 @@ pub(super) struct EventWriter<'a> {
 
 impl<'a> EventWriter<'a> {
     pub(super) fn new(tx: &'a Transaction<'_>) -> rusqlite::Result<Self> {
-        const LAST_VERSION: &str = "SELECT max(
-            coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version < ?3), 0),
-            coalesce((SELECT max(aggregate_version) FROM outbox_events
-                WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?4), 0))";
-        const COUNT: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
-            ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version";
         const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
             event_type, schema_version, payload_json, headers_json) VALUES (?1, ?2, ?3, ?4, ?5, 1, ?6, ?7)";
         const RECONCILED: &str = "SELECT value FROM outboxd_meta WHERE key = ?1";
         let reconciled: Option<String> = tx.fetch_optional(RECONCILED, [RECONCILED_KEY], |row| row.get(0))?;
         Ok(Self {
             salt: reconciled.map_or(0, |position| digest(0, position.as_bytes())),
-            last_version: tx.prepare_cached(LAST_VERSION)?,
-            count: tx.prepare_cached(COUNT)?,
+            versions: Allocator::new(tx)?,
             insert: tx.prepare_cached(INSERT)?,
             payload: Vec::new(),
         })
@@ -89,10 +81,7 @@ impl<'a> EventWriter<'a> {
 
     pub(super) fn write(&mut self, event: &Draft<'_>) -> rusqlite::Result<()> {
         let (aggregate_type, id) = (event.layout.aggregate_type(), text(&event.row.id));
-        let version = 1 + self
-            .last_version
-            .query_row((aggregate_type, &id, MAX_VERSION, MAX_FOLLOWED_VERSION), |row| row.get::<_, i64>(0))?;
-        self.count.execute((aggregate_type, &id, version))?;
+        let version = self.versions.next(aggregate_type, &id)?;
         let (event_id, event_type) = (event.id(self.salt), format!("{aggregate_type}.{}", event.kind.as_str()));
         self.payload.clear();
         event.write_envelope(&event_id, &event_type, version, &mut self.payload);

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use rusqlite::{Connection, Transaction};
 
-use super::job::VersionCounters;
 use super::log::{self, Marker};
 use super::row::digest;
 use super::triggers::{self, ESSENTIAL, PREFIX};
@@ -12,7 +11,6 @@ use crate::capture::{split_rejection, trigger_sql};
 use crate::schema::{self, CAPTURE_TRIGGER_PREFIX};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "change the triggers of the captured tables";
@@ -204,27 +202,4 @@ pub(super) fn drop_triggers<'a>(tx: &Transaction<'_>, names: impl IntoIterator<I
     names
         .into_iter()
         .try_for_each(|name| tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {}", quote(name))).step(STEP))
-}
-
-/// Passes on the version counters that an earlier outbox in the application's file has for this type, in pages.
-pub(crate) fn read_versions(
-    conn: &Connection,
-    aggregate_type: &str,
-    mut visit: impl FnMut(VersionCounters) -> Result<()>,
-) -> Result<()> {
-    const SQL: &str =
-        "SELECT aggregate_id, version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id > ?2
-        ORDER BY aggregate_id LIMIT 5000";
-    if schema::stored_sql(conn, "outboxd_versions")?.is_none() {
-        return Ok(());
-    }
-    let mut after = OwnedValue::text(b"");
-    loop {
-        let page =
-            conn.fetch_all(SQL, (aggregate_type, &after), |row| Ok((OwnedValue::from(row.get_ref(0)?), row.get(1)?)));
-        let page: Vec<(OwnedValue, i64)> = page.step("read the version counters")?;
-        let Some((last, _)) = page.last() else { return Ok(()) };
-        after = last.clone();
-        visit(VersionCounters(page))?;
-    }
 }

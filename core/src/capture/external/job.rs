@@ -14,8 +14,8 @@ use super::store::{self, Cursor, HiddenColumns, Record, Source, WRITE};
 use crate::capture::declared::Survey;
 use crate::capture::markers::Scan;
 use crate::event::Millis;
+use crate::outbox::versions::VersionCounters;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
 /// One transaction. It can be run again after a rollback.
@@ -39,20 +39,6 @@ pub(crate) enum Work {
     Revise(Box<Revision>),
     /// Only brings the earlier transactions to disk.
     Sync,
-}
-
-#[derive(Debug)]
-pub(crate) struct VersionCounters(pub(super) Vec<(OwnedValue, i64)>);
-
-impl VersionCounters {
-    fn write(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
-        const SQL: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
-            ON CONFLICT DO UPDATE SET version = max(version, excluded.version)";
-        for (id, version) in &self.0 {
-            tx.execute_cached(SQL, (aggregate_type, id, version)).step(WRITE)?;
-        }
-        Ok(())
-    }
 }
 
 impl Job {

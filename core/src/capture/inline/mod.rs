@@ -41,7 +41,7 @@ use super::report::{CaptureInfo, CaptureResult, CaptureState};
 use super::spec::{CaptureOptions, CaptureSpec};
 use super::warnings::{self, ColumnWarning};
 use super::{secrets, split_rejection, table};
-use crate::outbox::audit;
+use crate::outbox::{audit, versions};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
@@ -308,12 +308,10 @@ pub fn remove(
     forget_versions: bool,
     dry_run: bool,
 ) -> Result<CaptureResult> {
-    const COUNT: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
-    const FORGET: &str = "DELETE FROM outboxd_versions WHERE aggregate_type = ?1";
     const PENDING: &str =
         "SELECT 1 FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending' AND aggregate_type = ?1";
     let (table, spec) = find_even_if_lost(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
-    let counters: i64 = tx.query_row(COUNT, [&spec.aggregate_type], |r| r.get(0)).step(STEP)?;
+    let counters = versions::count(tx, &spec.aggregate_type)?;
     let mut detail = if forget_versions {
         format!("version counters removed: {counters}; a later capture begins at version 1 again")
     } else {
@@ -334,7 +332,7 @@ pub fn remove(
         redefined::forget(tx, &spec.aggregate_type)?;
         record::delete(tx, &table)?;
         if forget_versions {
-            tx.execute(FORGET, [&spec.aggregate_type]).step(STEP)?;
+            versions::forget(tx, &spec.aggregate_type)?;
         }
         audit::write(tx, actor, "capture remove", &table, &detail)?;
         sidecar::save(tx);

@@ -12,16 +12,15 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::restored::Restored;
 use crate::event::Millis;
-use crate::limits;
 use crate::maintenance::direct;
-use crate::outbox::{generation, reconcile};
+use crate::outbox::{generation, reconcile, versions};
 use crate::sqlite::error::{Result, Step, chain};
 use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
 use crate::text::{count, count_with};
 use crate::webhook::removal::{self, UnfinishedCounts};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::store::{self, StoredWebhook};
+use crate::{limits, suggest};
 
 /// Prepares the copy of a backup in `file` to replace a database, and returns messages for the operator. `replaced` may
 /// be corrupt. Nothing is done if neither database has a webhook.
@@ -81,11 +80,8 @@ fn keep_counters(tx: &Transaction<'_>, replaced: &Connection) -> Result<u64> {
     const COUNTERS: &str = "SELECT aggregate_type, aggregate_id, version FROM outboxd_versions v
         WHERE version >= coalesce((SELECT max(aggregate_version) FROM outbox_events e WHERE aggregate_version < ?1
             AND e.aggregate_type = v.aggregate_type AND e.aggregate_id = v.aggregate_id), 0)";
-    const ADVANCE: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) SELECT ?1, ?2, ?3
-        WHERE NOT EXISTS (SELECT 1 FROM outbox_events
-            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version = ?3)
-        ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version
-        WHERE version < excluded.version";
+    const HAS_EVENT: &str =
+        "SELECT 1 FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version = ?3";
     const STEP: &str = "copy the version counters";
     let (mut advanced, captures) = (0, Restored::read(tx, replaced)?);
     for sql in [EVENTS, COUNTERS] {
@@ -94,7 +90,11 @@ fn keep_counters(tx: &Transaction<'_>, replaced: &Connection) -> Result<u64> {
         while let Some(row) = rows.next().step(STEP)? {
             // Copied as stored, because an ID need not be valid UTF-8.
             let column = |index| row.get_ref(index).map(ToSqlOutput::Borrowed).step(STEP);
-            if tx.execute_cached(ADVANCE, (column(0)?, column(1)?, column(2)?)).step(STEP)? == 0 {
+            let aggregate_type = column(0)?;
+            let id = column(1)?;
+            let version = column(2)?;
+            let has_event = tx.exists(HAS_EVENT, (&aggregate_type, &id, &version)).step(STEP)?;
+            if has_event || !versions::raise(tx, aggregate_type, id, version)? {
                 continue;
             }
             advanced += 1;

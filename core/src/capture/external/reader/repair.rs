@@ -10,6 +10,7 @@ use crate::capture::external::job::{Job, Work};
 use crate::capture::external::log::{self, Continuity, Marker, Position};
 use crate::capture::external::plan::{Circumstances, Plan};
 use crate::capture::external::store::{Cursor, State};
+use crate::outbox::versions;
 use crate::schema::{self, migration_tools};
 use crate::sqlite::error::Result;
 use crate::sqlite::writes::guest::Urgency;
@@ -87,7 +88,7 @@ impl LogReader {
             Ok(())
         };
         for aggregate_type in plan.new_types() {
-            install::read_versions(&file.conn, aggregate_type, |page| {
+            versions::read_pages(&file.conn, aggregate_type, |page| {
                 commit(Work::Versions(aggregate_type.into(), page))
             })?;
         }

@@ -1,0 +1,149 @@
+//! `outboxd_versions`, which has the last version of each aggregate and survives the pruning of its events.
+//!
+//! The `outboxd_emit` view and the triggers of inline captures also count versions here, in SQL of their own. An id need
+//! not be valid UTF-8, so most functions take it as any SQL value.
+
+use rusqlite::types::ToSql;
+use rusqlite::{CachedStatement, Connection, Transaction};
+
+use crate::event::AggregateKey;
+use crate::limits;
+use crate::schema;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "update a version counter";
+const READ: &str = "read the version counters";
+
+const SET: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
+    ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version";
+
+/// Allocates the next version of an aggregate from the counter that `outboxd_emit` uses, which survives the pruning of
+/// old events.
+///
+/// # Errors
+/// Returns a database error.
+pub fn next(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -> Result<i64> {
+    const SQL: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version)
+        SELECT ?1, ?2, 1 + coalesce((SELECT max(aggregate_version) FROM outbox_events
+            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3), 0)
+        WHERE TRUE
+        ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE
+            SET version = 1 + max(excluded.version - 1, CASE WHEN version < ?4 THEN version ELSE 0 END)
+        RETURNING version";
+    let bound = (aggregate_type, aggregate_id, limits::MAX_FOLLOWED_VERSION, limits::MAX_VERSION);
+    tx.fetch_one(SQL, bound, |r| r.get(0)).step("allocate an aggregate version")
+}
+
+/// Allocates the versions of many events. It gives the same ones as [`next`], without the cost of `RETURNING`.
+pub(crate) struct Allocator<'a> {
+    last: CachedStatement<'a>,
+    set: CachedStatement<'a>,
+}
+
+impl<'a> Allocator<'a> {
+    pub(crate) fn new(tx: &'a Transaction<'_>) -> rusqlite::Result<Self> {
+        const LAST: &str = "SELECT max(
+            coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version < ?3), 0),
+            coalesce((SELECT max(aggregate_version) FROM outbox_events
+                WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?4), 0))";
+        Ok(Self { last: tx.prepare_cached(LAST)?, set: tx.prepare_cached(SET)? })
+    }
+
+    pub(crate) fn next(&mut self, aggregate_type: &str, id: &impl ToSql) -> rusqlite::Result<i64> {
+        let aggregate = (aggregate_type, id, limits::MAX_VERSION, limits::MAX_FOLLOWED_VERSION);
+        let last: i64 = self.last.query_row(aggregate, |row| row.get(0))?;
+        self.set.execute((aggregate_type, id, last + 1))?;
+        Ok(last + 1)
+    }
+}
+
+/// Allocates a version above the counter, however high that is. The aggregate must have a counter.
+pub(super) fn next_after_counter(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<i64> {
+    const SQL: &str = "UPDATE outboxd_versions SET version = 1 + max(version, coalesce((SELECT max(aggregate_version)
+            FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?3), 0))
+        WHERE aggregate_type = ?1 AND aggregate_id = ?2 RETURNING version";
+    tx.fetch_one(SQL, (&*aggregate.kind, &*aggregate.id, limits::MAX_FOLLOWED_VERSION), |row| row.get(0)).step(STEP)
+}
+
+/// Raises a counter to `version`. Returns whether it was lower, or did not exist.
+pub(crate) fn raise(
+    tx: &Transaction<'_>,
+    aggregate_type: impl ToSql,
+    id: impl ToSql,
+    version: impl ToSql,
+) -> Result<bool> {
+    const SQL: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
+        ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version
+        WHERE version < excluded.version";
+    Ok(tx.execute_cached(SQL, (aggregate_type, id, version)).step(STEP)? > 0)
+}
+
+/// Raises an aggregate's version counter to the versions of its events and to `at_least`, and returns it.
+pub(crate) fn secure(tx: &Transaction<'_>, aggregate: &AggregateKey, at_least: i64) -> Result<i64> {
+    const HIGHEST: &str = "SELECT max(?3,
+        coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2), 0),
+        coalesce((SELECT max(aggregate_version) FROM outbox_events
+            WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?4), 0))";
+    let (kind, id) = (&*aggregate.kind, &*aggregate.id);
+    let values = (kind, id, at_least, limits::MAX_FOLLOWED_VERSION);
+    let version = tx.fetch_one(HIGHEST, values, |row| row.get(0)).step(STEP)?;
+    if version > 0 {
+        tx.execute_cached(SET, (kind, id, version)).step(STEP)?;
+    }
+    Ok(version)
+}
+
+/// Returns the number of aggregates of a type that have had an event.
+pub(crate) fn count(conn: &Connection, aggregate_type: &str) -> Result<i64> {
+    const SQL: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
+    conn.fetch_one(SQL, [aggregate_type], |row| row.get(0)).step(READ)
+}
+
+/// Returns whether any aggregate of a type has had an event.
+pub(crate) fn exist(conn: &Connection, aggregate_type: &str) -> Result<bool> {
+    conn.exists("SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1", [aggregate_type]).step(READ)
+}
+
+/// Deletes the counters of a type, whose versions then begin at 1 again.
+pub(crate) fn forget(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+    tx.execute("DELETE FROM outboxd_versions WHERE aggregate_type = ?1", [aggregate_type]).step(STEP).map(drop)
+}
+
+/// Some counters of one aggregate type, each an id with its version.
+#[derive(Debug)]
+pub(crate) struct VersionCounters(Vec<(OwnedValue, i64)>);
+
+impl VersionCounters {
+    /// Raises the counters of another database to these.
+    pub(crate) fn write(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+        for (id, version) in &self.0 {
+            raise(tx, aggregate_type, id, version)?;
+        }
+        Ok(())
+    }
+}
+
+/// Passes on the counters of a type in pages. A database without an outbox has none.
+pub(crate) fn read_pages(
+    conn: &Connection,
+    aggregate_type: &str,
+    mut visit: impl FnMut(VersionCounters) -> Result<()>,
+) -> Result<()> {
+    const SQL: &str =
+        "SELECT aggregate_id, version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id > ?2
+        ORDER BY aggregate_id LIMIT 5000";
+    if schema::stored_sql(conn, "outboxd_versions")?.is_none() {
+        return Ok(());
+    }
+    let mut after = OwnedValue::text(b"");
+    loop {
+        let page =
+            conn.fetch_all(SQL, (aggregate_type, &after), |row| Ok((OwnedValue::from(row.get_ref(0)?), row.get(1)?)));
+        let page: Vec<(OwnedValue, i64)> = page.step(READ)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        after = last.clone();
+        visit(VersionCounters(page))?;
+    }
+}
