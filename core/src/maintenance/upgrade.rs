@@ -15,6 +15,7 @@ use crate::outbox::audit;
 use crate::schema::versions::{SCHEMA_1B53C8F, missing_columns};
 use crate::schema::{self, SchemaLayout, ddl, migration_tools};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
+use crate::sqlite::disk_space::DiskSpace;
 use crate::sqlite::error::{self, Result, Step, StoreError, chain};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
@@ -183,7 +184,7 @@ fn keep_asset_versions(tx: &Transaction<'_>) -> Result<()> {
 fn save_backup(path: &Path, version: i64) -> Result<PathBuf> {
     let copy = error::upgrade_backup_path(path, version);
     let size = std::fs::metadata(path).map_or(0, |meta| meta.len());
-    let free = rustix::fs::statvfs(path).map_or(0, |s| s.f_bavail.saturating_mul(s.f_frsize));
+    let free = DiskSpace::of(path).map_or(0, |disk| disk.free);
     if free / 2 < size {
         return Err(StoreError::Refused(format!("it needs {size} bytes, and {free} are free")));
     }

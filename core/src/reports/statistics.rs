@@ -8,29 +8,28 @@ mod captures;
 mod disks;
 mod retries;
 mod tables;
-mod webhook_search;
 mod webhooks;
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use rusqlite::types::{ToSql, ValueRef};
+use rusqlite::types::ToSql;
 use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::copy::handler::status::CopyStatus;
-use crate::event::{Millis, Seq, time};
+use crate::event::Millis;
 use crate::inbox::messages;
 use crate::inbox::skipped::{self, SkippedCounts};
 use crate::inbox::waiting::browse::{self as waiting, WaitingTotals};
-use crate::outbox::rows::{StoredText, integer, key, timestamp};
+use crate::outbox::rows::{integer, key, timestamp};
 use crate::outbox::{lease, pause};
 use crate::schema::{self, repair};
 use crate::sqlite::connection;
+use crate::sqlite::disk_space::DiskSpace;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::{optional_text, text};
 use crate::{suggest, webhook};
 pub use application_file::ApplicationFile;
 pub use captures::{CaptureStats, WithheldTable};
@@ -379,12 +378,12 @@ impl FileSizes {
 /// Returns the sizes of the database and its WAL, and the free disk space.
 pub fn sizes(path: &Path) -> FileSizes {
     let size_of_file = |path: &Path| std::fs::metadata(path).map_or(0, |m| m.len());
-    let disk = rustix::fs::statvfs(path).ok();
+    let disk = DiskSpace::of(path);
     FileSizes {
         bytes: size_of_file(path),
         wal_bytes: size_of_file(&connection::sidecar(path, "-wal")),
-        disk_free_bytes: disk.as_ref().map(|s| s.f_bavail.saturating_mul(s.f_frsize)),
-        disk_bytes: disk.as_ref().map(|s| s.f_blocks.saturating_mul(s.f_frsize)),
+        disk_free_bytes: disk.map(|disk| disk.free),
+        disk_bytes: disk.map(|disk| disk.total),
     }
 }
 
@@ -396,244 +395,4 @@ pub fn available_bytes(conn: &Connection, path: &Path) -> Result<Option<u64>> {
     let page = pragma("PRAGMA page_size").step("read the page size")?;
     let FileSizes { wal_bytes, disk_free_bytes, .. } = sizes(path);
     Ok(disk_free_bytes.map(|disk| disk + free * page + wal_bytes))
-}
-
-/// As the status of an [`EventFilter`], selects the pending events that have been refused and wait for a retry.
-pub const RETRYING: &str = "retrying";
-
-/// Selects the events to list. An event must match every field that is set.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EventFilter {
-    /// `pending`, `published`, `failed`, or [`RETRYING`].
-    pub status: Option<String>,
-    /// Type and id.
-    pub aggregate: Option<(String, String)>,
-    pub event_type: Option<String>,
-    /// Created at or after this time.
-    pub created_since: Option<Millis>,
-    /// Created before this time.
-    pub created_before: Option<Millis>,
-    /// Resumes the list after this event.
-    pub after: Option<Seq>,
-    /// Lists the events of this webhook. `status` then refers to the state there.
-    pub webhook: Option<String>,
-}
-
-impl EventFilter {
-    /// Returns whether the events are listed in queue order.
-    fn is_oldest_first(&self) -> bool {
-        matches!(self.status.as_deref(), Some("pending" | "failed" | RETRYING))
-    }
-
-    fn matches(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
-        let status = match self.status.as_deref() {
-            Some(RETRYING) if row.get_ref(LAST_ERROR)? == ValueRef::Null => return Ok(false),
-            Some(RETRYING) => Some("pending"),
-            status => status,
-        };
-        for (expected, column) in [(self.event_type.as_deref(), EVENT_TYPE), (status, STATUS)] {
-            if expected.is_some() && expected != row.get_ref(column)?.as_str().ok() {
-                return Ok(false);
-            }
-        }
-        if self.created_since.is_none() && self.created_before.is_none() {
-            return Ok(true);
-        }
-        // An invalid time must not hide an event.
-        let Some(at) = timestamp(row, CREATED_AT)? else { return Ok(true) };
-        Ok(self.created_since.is_none_or(|since| at >= since) && self.created_before.is_none_or(|before| at < before))
-    }
-}
-
-/// A line of `events list`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct EventSummary {
-    pub seq: Seq,
-    pub event_id: String,
-    pub aggregate_type: String,
-    pub aggregate_id: String,
-    pub aggregate_version: i64,
-    pub event_type: String,
-    pub status: String,
-    pub attempt_count: i64,
-    pub created_at: String,
-    pub available_at: String,
-    pub published_at: Option<String>,
-    pub stream: Option<String>,
-    pub stream_seq: Option<i64>,
-    pub last_error: Option<String>,
-}
-
-/// The position of a search. To resume, pass `seq` as [`EventFilter::after`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct SearchCursor {
-    pub seq: Seq,
-    /// UTC.
-    pub created_at: String,
-}
-
-/// Lists the events that match `filter`. Pending and failed events are listed oldest first, all others newest first.
-pub fn list(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>> {
-    search(conn, filter, limit, || false).map(|(lines, _)| lines)
-}
-
-/// Like [`list`], but `last_error` has the errors of all destinations, unless the filter names a webhook.
-pub fn list_with_all_errors(conn: &Connection, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>> {
-    let mut lines = list(conn, filter, limit)?;
-    if filter.webhook.is_none() {
-        webhook_search::add_errors(conn, &mut lines)?;
-    }
-    Ok(lines)
-}
-
-/// Like [`list`], but stops early when `should_stop` returns true. The cursor is `None` if there are no more events.
-///
-/// Types and times are not indexed, and times need not grow with `seq`, so a search may have to scan every event.
-/// SQLite filters only on indexed columns. The rest is filtered here, row by row, so that the position is always known.
-/// Each call scans at least one event.
-pub(crate) fn search(
-    conn: &Connection,
-    filter: &EventFilter,
-    limit: u32,
-    should_stop: impl Fn() -> bool,
-) -> Result<(Vec<EventSummary>, Option<SearchCursor>)> {
-    const STEP: &str = "list the events";
-    if let Some(webhook) = &filter.webhook {
-        return webhook_search::search(conn, webhook, filter, limit, should_stop);
-    }
-    let status = filter.status.as_deref();
-    let mut from = String::from(match status {
-        // The literal lets SQLite use the partial index.
-        Some("failed") => "outbox_events INDEXED BY outboxd_failed WHERE status = 'failed'",
-        Some("pending" | RETRYING) if filter.aggregate.is_none() => {
-            "outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'"
-        }
-        _ => "outbox_events WHERE 1",
-    });
-    let aggregate = filter.aggregate.as_ref().map(|(kind, id)| StoredText::aggregate(conn, kind, id));
-    let aggregate = aggregate.transpose().step(STEP)?;
-    let mut values: Vec<&dyn ToSql> = Vec::new();
-    if let Some([kind, id]) = &aggregate {
-        from += " AND aggregate_type = ? AND aggregate_id = ?";
-        values.extend([kind as &dyn ToSql, id as &dyn ToSql]);
-    }
-    let (resume, order) = if filter.is_oldest_first() { (" AND seq > ?", "ASC") } else { (" AND seq < ?", "DESC") };
-    if let Some(after) = &filter.after {
-        from += resume;
-        values.push(after);
-    }
-    // Neither index is ordered by `seq`. Sorting only the `seq` values is faster than sorting whole rows.
-    if status == Some("failed") || filter.aggregate.is_some() {
-        from = format!("outbox_events WHERE seq IN (SELECT seq FROM {from})");
-    }
-    let sql = format!("SELECT {SUMMARY_COLUMNS} FROM {from} ORDER BY seq {order}");
-    let mut statement = conn.prepare_cached(&sql).step(STEP)?;
-    let mut rows = statement.query(values.as_slice()).step(STEP)?;
-    let mut lines = Vec::new();
-    while let Some(row) = rows.next().step(STEP)? {
-        if lines.len() < limit as usize && filter.matches(row).step(STEP)? {
-            lines.push(read_summary(row).step(STEP)?);
-        }
-        if lines.len() >= limit as usize || should_stop() {
-            let (seq, created_at) = (row.get(0).step(STEP)?, text(row, CREATED_AT).step(STEP)?.into_owned());
-            return Ok((lines, Some(SearchCursor { seq, created_at })));
-        }
-    }
-    Ok((lines, None))
-}
-
-/// Returns up to `limit` events after `after`, oldest first.
-pub fn list_after(conn: &Connection, after: Seq, limit: u32) -> Result<Vec<EventSummary>> {
-    let sql = format!("SELECT {SUMMARY_COLUMNS} FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2");
-    conn.fetch_all(&sql, (after, limit), read_summary).step("list the new events")
-}
-
-/// The columns that [`read_summary`] reads, in order.
-const SUMMARY_COLUMNS: &str =
-    "seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type, status, attempt_count,
-    created_at, available_at, published_at, stream, stream_seq, last_error";
-
-/// Indexes into [`SUMMARY_COLUMNS`].
-const EVENT_TYPE: usize = 5;
-const STATUS: usize = 6;
-const CREATED_AT: usize = 8;
-const LAST_ERROR: usize = 13;
-
-fn read_summary(row: &Row<'_>) -> rusqlite::Result<EventSummary> {
-    Ok(EventSummary {
-        seq: row.get(0)?,
-        event_id: text(row, 1)?.into_owned(),
-        aggregate_type: text(row, 2)?.into_owned(),
-        aggregate_id: text(row, 3)?.into_owned(),
-        aggregate_version: integer(row, 4)?.unwrap_or(0),
-        event_type: text(row, EVENT_TYPE)?.into_owned(),
-        status: row.get(STATUS)?,
-        attempt_count: integer(row, 7)?.unwrap_or(0),
-        created_at: text(row, CREATED_AT)?.into_owned(),
-        available_at: text(row, 9)?.into_owned(),
-        published_at: optional_text(row, 10)?,
-        stream: optional_text(row, 11)?,
-        stream_seq: integer(row, 12)?,
-        last_error: optional_text(row, LAST_ERROR)?,
-    })
-}
-
-/// A complete event with its delivery state.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct EventDetails {
-    #[serde(flatten)]
-    pub line: EventSummary,
-    pub schema_version: i64,
-    pub headers_json: Option<String>,
-    pub payload_json: String,
-    /// Whether the payload was bound as a BLOB.
-    pub payload_is_blob: bool,
-    #[serde(skip)]
-    pub payload_bytes: i64,
-    /// The time of its first failure, in UTC.
-    pub failing_since: Option<String>,
-    /// Whether the row blocks its aggregate while it is failed.
-    pub holds: bool,
-    /// The token of its current lease.
-    pub lease: Option<i64>,
-    /// When that lease expires, in UTC.
-    pub lease_expires_at: Option<String>,
-    /// The number of crashes during which it was in flight.
-    pub crashes: i64,
-}
-
-/// Looks up an event by its ID.
-pub fn event_details(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventDetails>> {
-    const LEASES: &str = "SELECT token, expires_at, seqs, leased_at FROM outboxd_leases WHERE expires_at > ?1";
-    const STEP: &str = "read the event";
-    let sql = format!(
-        "SELECT {SUMMARY_COLUMNS}, schema_version, headers_json, CASE WHEN octet_length(payload_json) > 67108864
-             THEN 'not shown: the payload is larger than 64 MiB' ELSE payload_json END, failing_since, holds,
-            coalesce((SELECT crashes FROM outboxd_suspects s WHERE s.seq = e.seq), 0), octet_length(payload_json)
-        FROM outbox_events e WHERE event_id = ?1"
-    );
-    let read = |row: &Row<'_>| {
-        Ok(EventDetails {
-            line: read_summary(row)?,
-            schema_version: integer(row, 14)?.unwrap_or(0),
-            headers_json: optional_text(row, 15)?,
-            payload_json: text(row, 16)?.into_owned(),
-            payload_bytes: row.get(20)?,
-            payload_is_blob: matches!(row.get_ref(16)?, ValueRef::Blob(_)),
-            failing_since: integer(row, 17)?.map(time::format_stored),
-            holds: integer(row, 18)? == Some(1),
-            lease: None,
-            lease_expires_at: None,
-            crashes: row.get(19)?,
-        })
-    };
-    let event_id = StoredText::event_id(conn, event_id).step(STEP)?;
-    let Some(mut event) = conn.fetch_optional(&sql, [event_id], read).step(STEP)? else { return Ok(None) };
-    let leases: Vec<(i64, Millis, String, Millis)> = conn.fetch_all(LEASES, [now], |r| r.try_into()).step(STEP)?;
-    for (token, expires_at, seqs, leased_at) in leases {
-        if lease::rows_in_lease(conn, &seqs, leased_at)?.contains(&event.line.seq) {
-            (event.lease, event.lease_expires_at) = (Some(token), Some(time::format_stored(expires_at)));
-        }
-    }
-    Ok(Some(event))
 }

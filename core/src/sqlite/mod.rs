@@ -10,6 +10,7 @@ pub mod claim;
 pub mod connection;
 pub(crate) mod descriptors;
 pub mod disk_forecast;
+pub(crate) mod disk_space;
 pub mod error;
 pub(crate) mod integrity;
 pub mod journal;

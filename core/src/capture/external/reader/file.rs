@@ -9,6 +9,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::sqlite::claim::{FileClaim, has_frames};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
+use crate::sqlite::disk_space::DiskSpace;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::locks::LockInspector;
@@ -144,8 +145,8 @@ impl ApplicationFile {
 
     /// Returns the free space on its disk, which is unlimited if the file system does not report it.
     pub(super) fn free_bytes(&self) -> u64 {
-        let disk = rustix::fs::statvfs(self.path()).ok().filter(|disk| disk.f_blocks > 0);
-        disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+        let disk = DiskSpace::of(self.path()).filter(|disk| disk.total > 0);
+        disk.map_or(u64::MAX, |disk| disk.free)
     }
 
     pub(super) fn ownership(&self) -> Option<Ownership> {
