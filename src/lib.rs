@@ -45,27 +45,7 @@
 //!
 //! Semantic versioning covers only the items documented here. The hidden modules are public for the `outboxd` binary
 //! and the tests, and may change in any release. A semver-incompatible upgrade of `rusqlite` is a breaking change of
-//! this crate.
-//!
-//! # Internal layout
-//!
-//! The state machines and all SQL are in `outboxd-core`. This crate adds the actors and the I/O. Its main modules are
-//! listed from the bottom layer to the top.
-//!
-//! | Module | Contents |
-//! |---|---|
-//! | `ports` | Traits for the broker, inbound messages, time and randomness |
-//! | `config` | Configuration parsing and validation |
-//! | `telemetry` | Logging, metrics, heartbeats and shared status |
-//! | `database` | The writer actor, connection pools, commit watcher, checkpointer and retention worker |
-//! | `nats` | The NATS connection, and publishing to, consuming from and reading streams |
-//! | `http_client` | The HTTP client that posts events, for webhooks and the inbox |
-//! | `relay` | The relay supervisor and publisher actors |
-//! | `inbox` | The consumer actor and HTTP delivery |
-//! | `control` | Status, operator commands and the Unix socket |
-//! | `http` | The HTTP API and the dashboard |
-//! | `daemon` | Startup, reload and shutdown |
-//! | `cli` | The command line |
+//! this crate. `ARCHITECTURE.md` in the repository describes the hidden modules.
 
 #![warn(missing_docs)]
 // The documentation of hidden modules links to their private items.
@@ -87,6 +67,8 @@ pub mod control;
 pub mod daemon;
 #[doc(hidden)]
 pub mod database;
+#[doc(hidden)]
+pub mod exit;
 #[doc(hidden)]
 pub mod http;
 #[doc(hidden)]

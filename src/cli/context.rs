@@ -9,9 +9,8 @@ use rusqlite::Connection;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::cli::error::{CliError, Exit};
-use crate::cli::render;
 use crate::cli::tenants::selection::{self, Presence};
+use crate::cli::{CliError, Exit, render};
 use crate::config::{self, Checkpoint, Config, LoadOptions, LoadedConfig, Problems};
 use crate::control::client::{self, RequestOutcome};
 use crate::control::protocol::{Fault, Reply, Request};
@@ -258,7 +257,7 @@ pub fn now() -> Millis {
 pub fn into_result(reply: Reply) -> Result<(Exit, Value), CliError> {
     match reply.error {
         Some(fault) => Err(fault.into()),
-        None => Ok((Exit::from_code(reply.exit), reply.result)),
+        None => Ok((reply.exit, reply.result)),
     }
 }
 
@@ -269,7 +268,7 @@ pub fn parse_result<T: DeserializeOwned>(result: Value) -> Result<T, CliError> {
 
 impl From<Fault> for CliError {
     fn from(fault: Fault) -> Self {
-        Self { exit: Exit::from_code(fault.exit), message: fault.what, fix: fault.fix }
+        Self { exit: fault.exit, message: fault.what, fix: fault.fix }
     }
 }
 

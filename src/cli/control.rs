@@ -107,7 +107,7 @@ impl FrontEnd for Session<'_> {
     }
 
     fn fault(error: &CliError) -> Fault {
-        Fault { exit: error.exit.code(), what: error.message.clone(), fix: error.fix.clone() }
+        Fault { exit: error.exit, what: error.message.clone(), fix: error.fix.clone() }
     }
 
     fn rest(duration: Duration) -> impl Future<Output = ()> + Send {

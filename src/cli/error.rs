@@ -1,46 +1,9 @@
-//! The exit codes and the error type of the command line.
+//! The error type of the command line.
 
 use std::fmt;
 
+use crate::exit::Exit;
 use outboxd_core::sqlite::error::{StoreError, chain};
-
-/// A process exit code.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Exit {
-    Ok = 0,
-    /// The command failed, or a shutdown had to be forced.
-    Failure = 1,
-    /// The arguments are invalid. clap uses the same code.
-    Usage = 2,
-    /// Partial success: `doctor` has warnings, `verify` found missing events, or only some IDs were changed.
-    Partial = 3,
-    /// The database or the daemon is currently unavailable (`EX_UNAVAILABLE`).
-    Unavailable = 69,
-    /// A bug in outboxd (`EX_SOFTWARE`).
-    Internal = 70,
-    /// An operator must change the configuration or run a command first (`EX_CONFIG`). systemd does not restart.
-    Config = 78,
-}
-
-impl Exit {
-    /// Returns the numeric code.
-    pub fn code(self) -> u8 {
-        self as u8
-    }
-
-    /// Converts a numeric code. Unknown codes map to [`Exit::Failure`].
-    pub fn from_code(code: u8) -> Self {
-        let known = [Exit::Ok, Exit::Usage, Exit::Partial, Exit::Unavailable, Exit::Internal, Exit::Config];
-        known.into_iter().find(|exit| exit.code() == code).unwrap_or(Exit::Failure)
-    }
-}
-
-impl From<Exit> for std::process::ExitCode {
-    fn from(exit: Exit) -> Self {
-        exit.code().into()
-    }
-}
 
 /// The error of a subcommand, with an exit code and an optional fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,50 +77,13 @@ impl From<std::io::Error> for CliError {
 /// Picks the exit code for a database error, whose message already names the file and the fix.
 impl From<StoreError> for CliError {
     fn from(error: StoreError) -> Self {
-        let exit = match error {
-            StoreError::NoFile { .. }
-            | StoreError::NoTables { .. }
-            | StoreError::Replaced { .. }
-            | StoreError::SyncFailed { .. }
-            | StoreError::Busy(_)
-            | StoreError::Full(_)
-            | StoreError::ReadOnly(_)
-            | StoreError::Denied(_)
-            | StoreError::NoAccess { .. }
-            | StoreError::Maintenance { .. }
-            | StoreError::Io(_) => Exit::Unavailable,
-            StoreError::Classic { .. }
-            | StoreError::Captured { .. }
-            | StoreError::Foreign { .. }
-            | StoreError::Older { .. }
-            | StoreError::Newer { .. }
-            | StoreError::NotADatabase { .. }
-            | StoreError::Unsuitable { .. } => Exit::Config,
-            StoreError::Corrupt(_)
-            | StoreError::Constraint(_)
-            | StoreError::Sqlite(_)
-            | StoreError::Refused(_)
-            | StoreError::NotFound(_)
-            | StoreError::Conflict(_) => Exit::Failure,
-            StoreError::Crashed(_) => Exit::Internal,
-        };
-        Self::new(exit, chain(&error))
+        Self::new(Exit::of(&error), chain(&error))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn exit_codes_round_trip() {
-        for exit in
-            [Exit::Ok, Exit::Failure, Exit::Usage, Exit::Partial, Exit::Unavailable, Exit::Internal, Exit::Config]
-        {
-            assert_eq!(Exit::from_code(exit.code()), exit);
-        }
-        assert_eq!(Exit::from_code(137), Exit::Failure);
-    }
 
     #[test]
     fn error_displays_the_message_and_the_fix() {

@@ -16,7 +16,7 @@ use crate::cli::args::{BenchArgs, Benchmark, ServerProfile};
 use crate::cli::{CliError, Exit, render};
 
 pub(super) fn demo(fast: bool, keep: bool) -> Result<Exit, CliError> {
-    Ok(Exit::from_code(demo::run(demo::DemoOptions { fast, keep })))
+    Ok(Exit::from(demo::run(demo::DemoOptions { fast, keep })))
 }
 
 pub(super) fn bench(options: BenchArgs) -> Result<Exit, CliError> {
@@ -37,7 +37,7 @@ pub(super) fn bench(options: BenchArgs) -> Result<Exit, CliError> {
         wakes: options.wakes,
         json: options.json.json,
     });
-    Ok(Exit::from_code(code))
+    Ok(Exit::from(code))
 }
 
 fn measure(measure: Benchmark) -> bench::Benchmark {

@@ -48,9 +48,10 @@ use std::path::PathBuf;
 
 use clap::{Parser, ValueHint};
 
+pub use crate::exit::Exit;
 use args::{Command, ConfigCommand, TenantsCommand};
 use context::Context;
-pub use error::{CliError, Exit};
+pub use error::CliError;
 use tenants::Scope;
 
 use crate::config::LoadOptions;

@@ -51,7 +51,7 @@ impl Report for ReloadResult {
     }
 
     fn exit(&self) -> Exit {
-        Exit::from_code(self.result.exit_code())
+        self.result.exit()
     }
 }
 

@@ -6,8 +6,8 @@ use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cli::error::{CliError, Exit};
 use crate::cli::report::Output;
+use crate::cli::{CliError, Exit};
 use crate::control::protocol::to_json;
 pub use crate::telemetry::humanize::{bytes, duration};
 use crate::telemetry::logging::is_bidi_control;

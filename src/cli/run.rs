@@ -51,7 +51,7 @@ pub fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
     let database = absolute(&load.database).or(is_implied.then(|| loaded.config.database.path.clone()));
     LoadOptions { path: absolute(&load.path), database, ..load.clone() }.target(tenants).install();
     let logging = init_logging(&loaded.config.log.level, loaded.config.log.format)?;
-    Ok(Exit::from_code(daemon::run(loaded, RunOptions { grace, load, handlers: Handlers::default() }, Some(logging))))
+    Ok(daemon::run(loaded, RunOptions { grace, load, handlers: Handlers::default() }, Some(logging)))
 }
 
 pub(super) fn init_logging(level: &str, format: LogFormat) -> Result<logging::LogHandle, CliError> {

@@ -5,9 +5,8 @@ use std::path::Path;
 use clap::CommandFactory;
 use serde::Serialize;
 
-use crate::cli::error::{CliError, Exit};
 use crate::cli::report::{Output, Report};
-use crate::cli::{Cli, render};
+use crate::cli::{Cli, CliError, Exit, render};
 
 /// Prints the completion script of a shell.
 pub(super) fn completions(shell: clap_complete::Shell) -> Result<Exit, CliError> {

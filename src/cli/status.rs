@@ -10,9 +10,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::cli::context::{self, Context};
-use crate::cli::error::{CliError, Exit};
 use crate::cli::render::{self, bytes, duration, escape_control};
 use crate::cli::tenants::{self, TenantSet};
+use crate::cli::{CliError, Exit};
 use crate::config::Config;
 use crate::control::client::RequestOutcome;
 use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};

@@ -30,6 +30,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::config::KeyChange;
 use crate::database::writer::{JobKind, Writer};
+use crate::exit::Exit;
 use crate::limits;
 use crate::ports::{Clock, StreamEraser};
 use crate::telemetry::metrics::Metrics;
@@ -95,8 +96,8 @@ pub enum ReloadOutcome {
 }
 
 impl ReloadOutcome {
-    pub fn exit_code(self) -> u8 {
-        if self == Self::Rejected { 78 } else { 0 }
+    pub fn exit(self) -> Exit {
+        if self == Self::Rejected { Exit::Config } else { Exit::Ok }
     }
 }
 

@@ -16,6 +16,7 @@ use crate::control::ControlMsg;
 use crate::control::protocol::{Fault, Request};
 use crate::control::status::PauseEnd;
 use crate::database::writer::JobKind;
+use crate::exit::Exit;
 use outboxd_core::capture;
 use outboxd_core::erase::columns;
 use outboxd_core::event::Millis;
@@ -185,11 +186,5 @@ pub fn after_rollback(request: &Request, error: StoreError) -> Result<Outcome> {
 
 /// Converts a store error to the error that the CLI reports.
 pub fn to_fault(error: &StoreError) -> Fault {
-    let exit = match error {
-        StoreError::Busy(_) | StoreError::Replaced { .. } | StoreError::SyncFailed { .. } => 69,
-        outage if outage.is_outage() => 69,
-        StoreError::Crashed(_) => 70,
-        _ => 1,
-    };
-    Fault { exit, what: chain(error), fix: None }
+    Fault { exit: Exit::of(error), what: chain(error), fix: None }
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::control::webhook_test::TestEvent;
+use crate::exit::Exit;
 use crate::telemetry::request_log::RequestFilter;
 use outboxd_core::capture;
 use outboxd_core::erase::EraseStep;
@@ -275,7 +276,7 @@ impl Request {
 pub struct Reply {
     pub v: u32,
     /// Exit code of the command.
-    pub exit: u8,
+    pub exit: Exit,
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub result: Value,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -292,36 +293,36 @@ pub struct DashboardAccess {
 /// An error for the user: what went wrong and, optionally, how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    pub exit: u8,
+    pub exit: Exit,
     pub what: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
 }
 
 impl Fault {
-    pub fn new(exit: u8, what: impl Into<String>, fix: impl Into<String>) -> Self {
+    pub fn new(exit: Exit, what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { exit, what: what.into(), fix: Some(fix.into()) }
     }
 
     /// Creates a fault for a resource that is unavailable, temporarily or to this user (`EX_UNAVAILABLE`).
     pub fn unavailable(what: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self::new(69, what, fix)
+        Self::new(Exit::Unavailable, what, fix)
     }
 
     /// Returns whether the request itself was at fault, so that others may still succeed.
     pub fn is_rejection(&self) -> bool {
-        self.exit == 1
+        self.exit == Exit::Failure
     }
 }
 
 impl Reply {
     /// Creates a successful reply.
     pub fn ok(result: impl Serialize) -> Self {
-        Self::with_exit(0, result)
+        Self::with_exit(Exit::Ok, result)
     }
 
     /// Creates a reply with a result and an explicit exit code, for example after a partial success.
-    pub fn with_exit(exit: u8, result: impl Serialize) -> Self {
+    pub fn with_exit(exit: Exit, result: impl Serialize) -> Self {
         Self { v: VERSION, exit, result: to_json(&result), error: None }
     }
 

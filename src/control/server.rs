@@ -20,6 +20,7 @@ use crate::control::socket::{self, RequestHandler, SocketListener};
 use crate::control::tenants::unknown_tenant;
 use crate::control::webhook_test::{self, TestEvent, TestOutcome, WebhookTester};
 use crate::control::{ControlMsg, Services};
+use crate::exit::Exit;
 use crate::limits;
 use outboxd_core::event::{Millis, PendingEvent};
 use outboxd_core::outbox::rows;
@@ -150,7 +151,7 @@ impl ControlHandler {
                 Reply::ok(())
             }
             _ if self.services.tenants.is_some() => Reply::failed(Fault::new(
-                1,
+                Exit::Failure,
                 "this daemon serves one file per tenant, and the request names none; nothing was written",
                 "run the command with the daemon's configuration and --tenant NAME",
             )),
@@ -165,7 +166,7 @@ impl ControlHandler {
             return Reply::failed(busy());
         }
         match tokio::time::timeout(RELOAD_TIMEOUT, reloaded_rx).await {
-            Ok(Ok(reloaded)) => Reply::with_exit(reloaded.result.exit_code(), reloaded),
+            Ok(Ok(reloaded)) => Reply::with_exit(reloaded.result.exit(), reloaded),
             Ok(Err(_)) => Reply::failed(busy()),
             Err(_) => Reply::failed(Fault::unavailable(
                 format!("the reload is still in progress after {} s", RELOAD_TIMEOUT.as_secs()),
@@ -193,7 +194,7 @@ impl ControlHandler {
         match self.services.keys.issue(actor) {
             Ok(key) => Reply::ok(DashboardAccess { address: dashboard_url(&status.http.listen), key }),
             Err(error) => Reply::failed(Fault::new(
-                70,
+                Exit::Internal,
                 format!("cannot generate a dashboard key: {error}"),
                 "check the kernel log",
             )),
@@ -245,7 +246,7 @@ impl ControlHandler {
             _ => front.execute(request).await,
         };
         match outcome {
-            Ok(outcome) => Reply::with_exit(outcome.exit_code(), outcome),
+            Ok(outcome) => Reply::with_exit(outcome.exit(), outcome),
             Err(error) => Reply::failed(operate::to_fault(&error)),
         }
     }

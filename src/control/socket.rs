@@ -23,6 +23,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use crate::control::client;
 use crate::control::protocol::{self, Fault, Greeting, MAX_LINE_BYTES, Reply, RequestEnvelope};
+use crate::exit::Exit;
 use crate::limits::SOCKET_PATH;
 use crate::platform;
 use outboxd_core::event::fnv1a;
@@ -349,7 +350,7 @@ async fn serve_connection(
 
 fn malformed(why: &str) -> Fault {
     Fault::new(
-        70,
+        Exit::Internal,
         format!("the daemon did not understand the request: {why}"),
         "check with `outboxd version` that the command and the daemon match",
     )

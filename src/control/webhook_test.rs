@@ -12,6 +12,7 @@ use serde_json::value::RawValue;
 
 use crate::config::Webhook;
 use crate::control::protocol::Fault;
+use crate::exit::Exit;
 use crate::ports::{EndpointOutline, WebhookEndpoint};
 use crate::telemetry::request_log::RequestResult;
 use outboxd_core::event::envelope::Envelope;
@@ -167,24 +168,29 @@ impl WebhookTester {
 
     /// Builds the request for a sample, which bypasses `event_types` and `filter`.
     fn sample_request(&self, sample: &TestEvent, now: Millis) -> Result<WebhookRequest, Fault> {
-        let data: &RawValue = serde_json::from_str(&sample.data)
-            .map_err(|error| Fault::new(2, format!("the data is invalid JSON: {error}"), "pass a JSON object"))?;
+        let data: &RawValue = serde_json::from_str(&sample.data).map_err(|error| {
+            Fault::new(Exit::Usage, format!("the data is invalid JSON: {error}"), "pass a JSON object")
+        })?;
         let settings =
             WebhookSettings { event_types: vec![EVENT_TYPE.into()], filter: None, ..self.webhook.settings() };
         match builder(settings, sample).prepare(&sample_event(data, now)) {
             Prepared::Send(request) => Ok(request),
-            Prepared::Invalid(reason) if sample.tenant.is_none() && self.reads_tenant() => {
-                Err(Fault::new(1, format!("nothing was sent: {reason}"), "give :tenant a value with --tenant NAME"))
-            }
+            Prepared::Invalid(reason) if sample.tenant.is_none() && self.reads_tenant() => Err(Fault::new(
+                Exit::Failure,
+                format!("nothing was sent: {reason}"),
+                "give :tenant a value with --tenant NAME",
+            )),
             Prepared::Invalid(reason) => Err(Fault::new(
-                1,
+                Exit::Failure,
                 format!("nothing was sent: {reason}"),
                 "correct the expression, pass the members that it reads with --data '{\"name\": \"value\"}', or name a \
                  stored event with --event",
             )),
-            Prepared::Skip => {
-                Err(Fault { exit: 70, what: "the sample was skipped although there is no filter".into(), fix: None })
-            }
+            Prepared::Skip => Err(Fault {
+                exit: Exit::Internal,
+                what: "the sample was skipped although there is no filter".into(),
+                fix: None,
+            }),
         }
     }
 
@@ -210,7 +216,7 @@ impl WebhookTester {
                 Some("choose another event, or change event_types"),
             ),
         };
-        Err(Fault { exit: 1, what: format!("nothing was sent: {what}"), fix: fix.map(Into::into) })
+        Err(Fault { exit: Exit::Failure, what: format!("nothing was sent: {what}"), fix: fix.map(Into::into) })
     }
 
     /// Says what the daemon does about a class of results.
@@ -244,7 +250,11 @@ pub fn unknown(name: &str, known: &[&str]) -> Fault {
         [] => "add a [[webhook]] table, or name the configuration file with --config".into(),
         _ => format!("use one of: {}", known.join(", ")),
     };
-    Fault::new(1, format!("the configuration has no webhook named {name:?}{}", did_you_mean(name, known)), fix)
+    Fault::new(
+        Exit::Failure,
+        format!("the configuration has no webhook named {name:?}{}", did_you_mean(name, known)),
+        fix,
+    )
 }
 
 /// Returns the likely remedy for a status. The other results have theirs in their text.

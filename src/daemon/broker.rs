@@ -10,8 +10,9 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, ReloadPlan};
 use crate::daemon::restore_gate::{RestoreGate, TenantLink};
 use crate::daemon::settings::broker_settings;
-use crate::daemon::{StartError, duplicate_source, exit, fail};
+use crate::daemon::{StartError, duplicate_source, fail};
 use crate::database::DatabaseContext;
+use crate::exit::Exit;
 use crate::nats::JetStream;
 use crate::ports::{Broker, Clock, ConnectionState, StreamEraser};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus};
@@ -38,7 +39,7 @@ impl BrokerLink {
             return Ok(Self { broker: None, tenant: TenantLink::default() });
         }
         let broker = JetStream::start(broker_settings(config), clock.clone())
-            .map_err(|error| fail(exit::INTERNAL, "cannot start the connection to NATS", &error))?;
+            .map_err(|error| fail(Exit::Internal, "cannot start the connection to NATS", &error))?;
         tokio::spawn(track_connection(broker.connection_state(), status.clone(), clock.clone()));
         Ok(Self { broker: Some(Arc::new(broker)), tenant: TenantLink::default() })
     }

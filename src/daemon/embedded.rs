@@ -12,6 +12,7 @@ use crate::config::LoadedConfig;
 use crate::control::Services;
 use crate::control::status::Status;
 use crate::daemon::{Daemon, DaemonUser, Environment, RunOptions, run_on_runtimes, work_threads};
+use crate::exit::Exit;
 use crate::signals::{Signal, Signals};
 use crate::telemetry::sd_notify::Notifier;
 use outboxd_core::sqlite::error::{StoreError, chain};
@@ -23,7 +24,7 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 pub struct EmbeddedDaemon {
     signals: mpsc::UnboundedSender<Signal>,
     status_requests: mpsc::UnboundedSender<StatusRequest>,
-    thread: JoinHandle<u8>,
+    thread: JoinHandle<Exit>,
 }
 
 /// The channel on which a caller waits for the status.
@@ -84,9 +85,9 @@ impl EmbeddedDaemon {
     }
 
     /// Shuts the daemon down gracefully and returns the exit code it would have as a process.
-    pub fn stop(self) -> u8 {
+    pub fn stop(self) -> Exit {
         // The send fails if the daemon has already exited.
         let _ = self.signals.send(Signal::Stop);
-        self.thread.join().unwrap_or(crate::daemon::exit::INTERNAL)
+        self.thread.join().unwrap_or(Exit::Internal)
     }
 }

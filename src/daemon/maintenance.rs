@@ -16,16 +16,16 @@ use crate::control::ControlMsg;
 use crate::daemon::database::{Database, Destinations};
 use crate::daemon::shutdown::locked_out;
 use crate::daemon::start::{commit_source, reload_before_takeover, store_failure};
-use crate::daemon::{Daemon, StartError, exit, fail, reload};
+use crate::daemon::{Daemon, StartError, fail, reload};
 use crate::database::DatabaseContext;
 use crate::database::pool::{Store, StoreOptions};
+use crate::exit::Exit;
 use crate::limits;
 use crate::signals::Signal;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
-use outboxd_core::maintenance;
 use outboxd_core::maintenance::lock::{self, SharedLock};
-use outboxd_core::maintenance::session::Maintenance;
-use outboxd_core::maintenance::session::Observer;
+use outboxd_core::maintenance::session::{Maintenance, Observer};
+use outboxd_core::maintenance::{self};
 use outboxd_core::sqlite::connection::ConnectionSettings;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::tenants;
@@ -151,7 +151,7 @@ async fn reopen(
 impl Daemon {
     /// Closes the database, waits for maintenance to finish and resumes. Breaks with an exit code if the daemon must
     /// exit.
-    pub(super) async fn yield_to_maintenance(&mut self, pid: Option<i32>) -> ControlFlow<u8> {
+    pub(super) async fn yield_to_maintenance(&mut self, pid: Option<i32>) -> ControlFlow<Exit> {
         tracing::info!(requested_by = pid, "closing the database for maintenance");
         self.database.status.update(|status| status.phase = DatabasePhase::Maintenance);
         self.store.set(None);
@@ -244,11 +244,11 @@ impl Daemon {
         let (reload, commits) = (reload_before_takeover(services.control.clone()), commit_source(&self.signals));
         let started =
             self.work.spawn(Database::start(context, config, handlers, destinations, reload, Some(commits))).await;
-        let mut database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
+        let mut database = started.map_err(|error| fail(Exit::Internal, "cannot start the actors", &error))??;
         if database.source != self.database.source {
             database.close(true).await;
             return Err(fail(
-                exit::UNAVAILABLE,
+                Exit::Unavailable,
                 "the database was replaced by one with a different source",
                 &database.source,
             ));
@@ -260,9 +260,9 @@ impl Daemon {
     }
 
     /// Stops a daemon that has nothing in flight.
-    async fn stop_closed(&mut self) -> u8 {
+    async fn stop_closed(&mut self) -> Exit {
         self.notifier.stopping("stopping");
-        self.stop_serving(exit::OK).await;
-        self.finish_shutdown(exit::OK)
+        self.stop_serving(Exit::Ok).await;
+        self.finish_shutdown(Exit::Ok)
     }
 }

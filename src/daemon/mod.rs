@@ -52,6 +52,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Http, LoadOptions, LoadedConfig};
 use crate::control::{ControlMsg, Services};
 use crate::database::current_store::CurrentStore;
+use crate::exit::Exit;
 use crate::ports::Clock;
 use crate::signals::{Signal, Signals};
 use crate::telemetry::heartbeat::Heartbeat;
@@ -85,15 +86,6 @@ pub struct RunOptions {
     pub handlers: Handlers,
 }
 
-/// Exit codes of the daemon, as documented in `docs/reference/codes.md`.
-mod exit {
-    pub(super) const OK: u8 = 0;
-    pub(super) const FORCED: u8 = 1;
-    pub(super) const UNAVAILABLE: u8 = 69;
-    pub(super) const INTERNAL: u8 = 70;
-    pub(super) const CONFIGURATION: u8 = 78;
-}
-
 /// The system clock.
 #[derive(Debug)]
 pub struct SystemClock;
@@ -108,24 +100,24 @@ impl Clock for SystemClock {
 /// Runs the daemon until it stops, and returns the process exit code.
 ///
 /// The caller initializes logging and passes the handle so that a reload can change the level.
-pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>) -> u8 {
+pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>) -> Exit {
     crate::platform::disable_huge_pages();
     // The user must be switched before any thread is spawned.
     let user = match DaemonUser::drop_privileges(&loaded.config) {
         Ok(user) => user,
         Err(error) => {
             let what = "cannot switch to the owner of the database; start outboxd as that user";
-            return fail(exit::UNAVAILABLE, what, &error).code;
+            return fail(Exit::Unavailable, what, &error).code;
         }
     };
     if let Err(error) = trace::start(&loaded.config.log.otlp, &loaded.config.source) {
-        return fail(exit::CONFIGURATION, "cannot export traces to log.otlp", &error).code;
+        return fail(Exit::Config, "cannot export traces to log.otlp", &error).code;
     }
     let threads = work_threads(&loaded);
     let daemon = async |work| {
         // Install the handlers before any slow step, so that a signal during startup is not lost.
         let signals =
-            Signals::install().map_err(|error| fail(exit::INTERNAL, "cannot install signal handlers", &error))?;
+            Signals::install().map_err(|error| fail(Exit::Internal, "cannot install signal handlers", &error))?;
         let environment = Environment { signals, notifier: Notifier::from_env(), logging, user, work };
         Ok(match loaded.config.tenant_pattern() {
             Some(pattern) => Daemon::start_tenants(pattern, loaded, options, environment)?.run_tenants().await,
@@ -172,7 +164,7 @@ fn run_on_runtimes<T>(
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(threads.workers).max_blocking_threads(threads.max_blocking);
         let built = builder.thread_name(name).enable_all().build();
-        built.map_err(|error| fail(exit::INTERNAL, "cannot start a runtime", &error))
+        built.map_err(|error| fail(Exit::Internal, "cannot start a runtime", &error))
     };
     let (work, control) = (
         runtime(threads, "outboxd-work")?,
@@ -197,11 +189,11 @@ struct Environment {
 
 /// A startup failure that has already been logged.
 struct StartError {
-    code: u8,
+    code: Exit,
     message: String,
 }
 
-fn fail(code: u8, what: &str, error: &dyn std::fmt::Display) -> StartError {
+fn fail(code: Exit, what: &str, error: &dyn std::fmt::Display) -> StartError {
     tracing::error!(%error, "{what}");
     StartError { code, message: format!("{what}: {error}") }
 }
@@ -236,7 +228,7 @@ struct Daemon<D = Database> {
 
 impl Daemon {
     /// Runs the main loop, which handles signals and control messages, and returns the exit code.
-    async fn run(mut self) -> u8 {
+    async fn run(mut self) -> Exit {
         let mut maintenance_poll = tokio::time::interval(maintenance::POLL_INTERVAL);
         maintenance_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -246,14 +238,14 @@ impl Daemon {
                 signal = self.signals.next() => match signal {
                     Signal::Reload => drop(self.reload().await),
                     Signal::Stop => return self.stop().await,
-                    Signal::StopNow => return exit::FORCED,
+                    Signal::StopNow => return Exit::Failure,
                 },
                 error = self.database.store.fatal_error() => {
                     return if error.is_corruption() { self.halt(&error).await } else { self.abort(&error).await };
                 }
                 () = self.database.actors.stopped() => {
                     tracing::error!("actors crashed too often; exiting so that the service manager can restart the daemon");
-                    return exit::INTERNAL;
+                    return Exit::Internal;
                 }
                 Some(control) = self.control.recv() => {
                     self.heartbeat.beat();
@@ -285,18 +277,18 @@ impl Daemon {
     /// Exits because the database file was replaced or removed, or the disk is failing.
     ///
     /// No further results are recorded and no leases are released. The next process opens whatever file is there.
-    async fn abort(self, error: &StoreError) -> u8 {
+    async fn abort(self, error: &StoreError) -> Exit {
         self.database.actors.stop(true).await;
         tracing::error!(error = %chain(error), "the database is no longer usable; stopping");
         self.notifier.stopping("the database is no longer usable");
-        exit::UNAVAILABLE
+        Exit::Unavailable
     }
 
     /// Stops all publishing and writing because the database is corrupt.
     ///
     /// The process stays up in the `halted` state, so that it is neither restarted in a loop nor mistaken for healthy.
     /// An operator must restore the database and restart the daemon.
-    async fn halt(mut self, error: &StoreError) -> u8 {
+    async fn halt(mut self, error: &StoreError) -> Exit {
         const LOG_INTERVAL: Duration = Duration::from_secs(600);
         self.database.actors.stop(true).await;
         self.broker.close();
@@ -320,7 +312,7 @@ impl Daemon {
                     Signal::Reload => tracing::error!(why = reason, "reload rejected"),
                     Signal::Stop | Signal::StopNow => {
                         self.notifier.stopping("stopping");
-                        return exit::FORCED;
+                        return Exit::Failure;
                     }
                 },
                 Some(control) = self.control.recv() => if let ControlMsg::Reload { reply } = control {

@@ -19,8 +19,9 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 
 use crate::control::ControlMsg;
-use crate::daemon::{Daemon, exit, reload};
+use crate::daemon::{Daemon, reload};
 use crate::database::pool::Store;
+use crate::exit::Exit;
 use crate::signals::Signal;
 
 use outboxd_core::sqlite::error::chain;
@@ -36,14 +37,14 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Daemon {
     /// Shuts down gracefully and returns the exit code.
-    pub(super) async fn stop(mut self) -> u8 {
+    pub(super) async fn stop(mut self) -> Exit {
         self.begin_shutdown();
         self.database.stop_capture().await;
         let (ingest, store) = (self.services.database.ingest.clone(), self.database.store.clone());
         let actors = self.database.actors.drain();
         let drain = async {
             tokio::select! {
-                () = ingest.close().then(|()| actors) => return exit::OK,
+                () = ingest.close().then(|()| actors) => return Exit::Ok,
                 by = locked_out(&store) => {
                     tracing::warn!(by, "the database is still locked; events in flight will be recovered at the next start");
                 }
@@ -51,15 +52,15 @@ impl Daemon {
                     tracing::error!(error = %chain(&error), "the database is no longer usable; stopping immediately");
                 }
             }
-            exit::FORCED
+            Exit::Failure
         };
         let code = self.wait_for_drain(drain).await;
         self.stop_serving(code).await;
-        if code == exit::OK {
+        if code == Exit::Ok {
             // After a checkpoint the main file holds the whole database, so it can be copied while nothing is running.
             let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, store.truncate_wal()).await;
         }
-        self.database.actors.stop(code != exit::OK).await;
+        self.database.actors.stop(code != Exit::Ok).await;
         self.finish_shutdown(code)
     }
 }
@@ -75,7 +76,7 @@ impl<D> Daemon<D> {
     }
 
     /// Returns the exit code of `drain`, unless the grace period or a second signal ends it.
-    pub(super) async fn wait_for_drain(&mut self, drain: impl Future<Output = u8>) -> u8 {
+    pub(super) async fn wait_for_drain(&mut self, drain: impl Future<Output = Exit>) -> Exit {
         let (mut drain, mut deadline) = (pin!(drain), pin!(tokio::time::sleep(self.options.grace)));
         let reject_reload = || reload::reject_while_stopping(&self.services.process_status, self.services.clock.now());
         loop {
@@ -83,7 +84,7 @@ impl<D> Daemon<D> {
                 code = &mut drain => return code,
                 () = &mut deadline => {
                     tracing::warn!("the grace period ended with events in flight; the next leader will recover them");
-                    return exit::FORCED;
+                    return Exit::Failure;
                 }
                 Some(control) = self.control.recv() => {
                     // The other messages announce changes in the database, which the next start reads anyway.
@@ -95,7 +96,7 @@ impl<D> Daemon<D> {
                     Signal::Reload => drop(reject_reload()),
                     Signal::Stop | Signal::StopNow => {
                         tracing::warn!("received another stop request; stopping immediately");
-                        return exit::FORCED;
+                        return Exit::Failure;
                     }
                 },
             }
@@ -103,16 +104,16 @@ impl<D> Daemon<D> {
     }
 
     /// Closes the listeners. After a graceful shutdown, HTTP clients get a moment to read their last responses.
-    pub(super) async fn stop_serving(&mut self, code: u8) {
+    pub(super) async fn stop_serving(&mut self, code: Exit) {
         self.stop_listeners.cancel();
-        if code == exit::OK && tokio::time::timeout(HTTP_DRAIN_TIMEOUT, &mut self.http).await.is_err() {
+        if code == Exit::Ok && tokio::time::timeout(HTTP_DRAIN_TIMEOUT, &mut self.http).await.is_err() {
             tracing::debug!("closed HTTP connections that were still active");
         }
     }
 
-    pub(super) fn finish_shutdown(&self, code: u8) -> u8 {
+    pub(super) fn finish_shutdown(&self, code: Exit) -> Exit {
         self.broker.close();
-        tracing::info!(code, "stopped");
+        tracing::info!(code = code.code(), "stopped");
         code
     }
 }

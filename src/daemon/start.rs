@@ -17,20 +17,20 @@ use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::{Database, Destinations};
 use crate::daemon::settings::http_settings;
 use crate::daemon::webhooks::{WebhookClients, refuse_to_abandon_stream};
-use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, exit, fail, maintenance};
+use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, fail, maintenance};
 use crate::database::DatabaseContext;
 use crate::database::commit_watcher::CommitSource;
 use crate::database::current_store::CurrentStore;
 use crate::database::pool::Store;
 use crate::database::writer::Writer;
-use crate::http;
-use crate::limits;
+use crate::exit::Exit;
 use crate::ports::Clock;
 use crate::relay::ReloadFn;
 use crate::signals::Signals;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::sd_notify::Notifier;
 use crate::telemetry::shared_status::SharedStatus;
+use crate::{http, limits};
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -153,7 +153,7 @@ impl Daemon {
             notifier.with_extended_timeout("opening the database", open(config, signals, notifier)).await?;
         if loaded.is_nats_implicitly_disabled {
             refuse_to_abandon_stream(&store).await.map_err(|error| match error {
-                StoreError::Refused(why) => fail(exit::CONFIGURATION, "cannot start", &why),
+                StoreError::Refused(why) => fail(Exit::Config, "cannot start", &why),
                 other => store_failure(other),
             })?;
         }
@@ -176,7 +176,7 @@ impl Daemon {
             Some(commit_source(signals)),
         );
         let started = work.spawn(start).await;
-        let database = started.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))??;
+        let database = started.map_err(|error| fail(Exit::Internal, "cannot start the actors", &error))??;
         let current = CurrentStore::from(store.clone());
         let ingest = Ingest::new(current.clone(), context.writer.clone());
         let services = database_services(&context, &database, current.clone(), config, ingest);
@@ -222,17 +222,7 @@ pub(super) fn configure_ingest(ingest: &Ingest, config: &Config, source: &str) {
 
 /// Logs a database error that prevents startup and chooses the exit code.
 pub(super) fn store_failure(error: StoreError) -> StartError {
-    let code = match &error {
-        StoreError::Classic { .. }
-        | StoreError::Newer { .. }
-        | StoreError::Foreign { .. }
-        | StoreError::Captured { .. } => exit::CONFIGURATION,
-        // Restarting would not repair a corrupt database.
-        error if error.is_corruption() => exit::CONFIGURATION,
-        StoreError::Crashed(_) => exit::INTERNAL,
-        _ => exit::UNAVAILABLE,
-    };
-    fail(code, "cannot start", &chain(&error))
+    fail(Exit::of_startup(&error), "cannot start", &chain(&error))
 }
 
 /// Opens the database, waiting for maintenance or another program's lock as a running daemon would.
@@ -273,7 +263,7 @@ async fn open(
         () = signals.stop_requested() => {
             const STOPPED: &str = "stopped during startup";
             tracing::info!("{STOPPED}");
-            Err(StartError { code: exit::OK, message: STOPPED.into() })
+            Err(StartError { code: Exit::Ok, message: STOPPED.into() })
         }
     }
 }

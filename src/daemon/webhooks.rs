@@ -13,8 +13,9 @@ use tokio::sync::watch;
 
 use crate::config::{Config, ReloadPlan, Webhook};
 use crate::control::webhook_test::WebhookTester;
-use crate::daemon::{StartError, exit, fail};
+use crate::daemon::{StartError, fail};
 use crate::database::pool::Store;
+use crate::exit::Exit;
 use crate::http_client::{ClientOptions, HttpClient};
 use crate::ports::{WebhookEndpoint, WebhookEndpoints};
 use crate::telemetry::shared_status::SharedStatus;
@@ -50,7 +51,7 @@ impl WebhookClients {
             status,
         };
         let prepared = this.prepare(config, &ReloadPlan::default());
-        this.install(prepared.map_err(|why| fail(exit::CONFIGURATION, "cannot start", &why))?);
+        this.install(prepared.map_err(|why| fail(Exit::Config, "cannot start", &why))?);
         Ok(this)
     }
 

@@ -9,6 +9,7 @@ use rusqlite::Transaction;
 use crate::config::{self, LoadOptions};
 use crate::daemon::RunOptions;
 use crate::daemon::embedded::{self, EmbeddedDaemon};
+use crate::exit::Exit;
 use crate::library::inbound::{self, Inbound};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::suggest;
@@ -144,11 +145,12 @@ impl Daemon {
     /// Returns [`Error::Forced`] if the grace period expired, and [`Error::Ended`] if the daemon had already stopped
     /// because of an error.
     pub fn stop(mut self) -> Result<(), Error> {
-        match self.0.take().map_or(0, EmbeddedDaemon::stop) {
-            0 => Ok(()),
-            1 => Err(Error::Forced),
-            code => Err(Error::Ended(format!(
-                "the daemon had already stopped with exit code {code}; see its log for the reason"
+        match self.0.take().map_or(Exit::Ok, EmbeddedDaemon::stop) {
+            Exit::Ok => Ok(()),
+            Exit::Failure => Err(Error::Forced),
+            exit => Err(Error::Ended(format!(
+                "the daemon had already stopped with exit code {}; see its log for the reason",
+                exit.code()
             ))),
         }
     }

@@ -42,7 +42,7 @@ impl Report for CaptureReport {
     }
 
     fn exit(&self) -> Exit {
-        if self.covers_all { Exit::Ok } else { Exit::from_code(Tally::of_captures(&self.tables).exit_code()) }
+        if self.covers_all { Exit::Ok } else { Tally::of_captures(&self.tables).exit() }
     }
 }
 

@@ -4,10 +4,10 @@ use serde::Serialize;
 
 use super::PacedSession;
 use crate::cli::context::Context;
-use crate::cli::error::{CliError, Exit};
 use crate::cli::progress::Progress;
 use crate::cli::render::{self, Listing, cells};
 use crate::cli::report::{self, Output, Report};
+use crate::cli::{CliError, Exit};
 use crate::control::operate::{RowOutcome, RowState, Tally};
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::count_with;
@@ -211,7 +211,7 @@ impl Report for RowsReport {
     }
 
     fn exit(&self) -> Exit {
-        Exit::from_code(Tally::of_states(self.states.iter().copied()).exit_code())
+        Tally::of_states(self.states.iter().copied()).exit()
     }
 }
 

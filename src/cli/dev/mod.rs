@@ -194,7 +194,7 @@ async fn drain(daemon: EmbeddedDaemon, signals: &mut Signals) -> Option<Exit> {
     let (sender, stopped) = oneshot::channel();
     std::thread::spawn(move || sender.send(daemon.stop()));
     tokio::select! {
-        code = stopped => Some(code.map_or(Exit::Internal, Exit::from_code)),
+        code = stopped => Some(code.unwrap_or(Exit::Internal)),
         () = async { while signals.next().await != Signal::StopNow {} } => None,
     }
 }

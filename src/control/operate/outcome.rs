@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::control::status::PauseEnd;
+use crate::exit::Exit;
 use outboxd_core::capture::backfill::BackfillProgress;
 use outboxd_core::capture::exclusion::Exclusion;
 use outboxd_core::capture::{CaptureResult, CaptureState};
@@ -58,12 +59,12 @@ outcomes! {
 }
 
 impl Outcome {
-    pub fn exit_code(&self) -> u8 {
+    pub fn exit(&self) -> Exit {
         match self {
-            Self::Rows(rows) => Tally::of_rows(rows).exit_code(),
-            Self::Captures(tables) => Tally::of_captures(tables).exit_code(),
-            Self::Backfill(_) | Self::Resync(_) | Self::Paused(_) | Self::Resumed(_) | Self::Removal(_) => 0,
-            Self::Exclusion(_) | Self::Erase(_) => 0,
+            Self::Rows(rows) => Tally::of_rows(rows).exit(),
+            Self::Captures(tables) => Tally::of_captures(tables).exit(),
+            Self::Backfill(_) | Self::Resync(_) | Self::Paused(_) | Self::Resumed(_) | Self::Removal(_) => Exit::Ok,
+            Self::Exclusion(_) | Self::Erase(_) => Exit::Ok,
         }
     }
 }
@@ -94,12 +95,12 @@ impl Tally {
         Self { changed: tables.len() - unchanged, unchanged }
     }
 
-    /// Returns 0 if all items were changed, 3 if some were and 1 if none was.
-    pub fn exit_code(self) -> u8 {
+    /// Returns whether all items were changed, some, or none.
+    pub fn exit(self) -> Exit {
         match (self.changed, self.unchanged) {
-            (_, 0) => 0,
-            (0, _) => 1,
-            _ => 3,
+            (_, 0) => Exit::Ok,
+            (0, _) => Exit::Failure,
+            _ => Exit::Partial,
         }
     }
 }
@@ -300,13 +301,13 @@ mod tests {
     #[test]
     fn exit_code_distinguishes_all_some_and_none() {
         let exit = |states: &[RowState]| {
-            Outcome::Rows(states.iter().map(|state| RowOutcome::new(1, *state, "")).collect()).exit_code()
+            Outcome::Rows(states.iter().map(|state| RowOutcome::new(1, *state, "")).collect()).exit()
         };
-        assert_eq!(exit(&[Pending, Pending]), 0);
-        assert_eq!(exit(&[Pending, Left]), 3);
-        assert_eq!(exit(&[Left, Dead]), 1);
-        assert_eq!(exit(&[]), 0);
-        assert_eq!(Outcome::Paused(Paused { paused_until: PauseEnd::OnResume, obeyed: true }).exit_code(), 0);
+        assert_eq!(exit(&[Pending, Pending]), Exit::Ok);
+        assert_eq!(exit(&[Pending, Left]), Exit::Partial);
+        assert_eq!(exit(&[Left, Dead]), Exit::Failure);
+        assert_eq!(exit(&[]), Exit::Ok);
+        assert_eq!(Outcome::Paused(Paused { paused_until: PauseEnd::OnResume, obeyed: true }).exit(), Exit::Ok);
     }
 
     #[test]

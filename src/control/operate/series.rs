@@ -133,6 +133,7 @@ mod tests {
 
     use super::*;
     use crate::control::operate::{Outcome, RowState};
+    use crate::exit::Exit;
 
     /// Expects certain requests, and has a result for each.
     struct Script(VecDeque<(Request, Result<Outcome, Fault>)>);
@@ -155,7 +156,7 @@ mod tests {
     async fn rejected_transaction_is_repeated_event_by_event() {
         let request = |ids: &[i64]| Request::WaitingRetry { ids: ids.iter().copied().map(WaitingId).collect() };
         let done = |id| RowOutcome::new(WaitingId(id), RowState::Done, "");
-        let rejected = || Err(Fault::new(1, "rolled back", ""));
+        let rejected = || Err(Fault::new(Exit::Failure, "rolled back", ""));
         let mut script = Script(VecDeque::from([
             // The transaction runs out of time.
             (request(&[1, 2, 3]), Ok(Outcome::Rows(vec![done(1)]))),

@@ -7,8 +7,7 @@ use std::sync::Mutex;
 use serde_json::json;
 
 use super::*;
-use crate::control::client;
-use crate::control::client::{RequestOutcome, send_request};
+use crate::control::client::{self, RequestOutcome, send_request};
 use crate::control::protocol::{Request, VERSION};
 
 struct RecordingHandler {
@@ -57,7 +56,7 @@ async fn request_is_handled_with_the_peer_uid() {
     let RequestOutcome::Replied(reply) = send_to(&server.path, Request::Pause { for_ms: Some(5) }).await else {
         panic!()
     };
-    assert_eq!(reply.exit, 0);
+    assert_eq!(reply.exit, Exit::Ok);
     let requests = server.recorder.requests.lock().unwrap().clone();
     let uid = rustix::process::geteuid().as_raw();
     assert_eq!(requests, [(uid, Request::Pause { for_ms: Some(5) })]);
@@ -122,7 +121,7 @@ fn no_request_is_sent_without_a_greeting() {
     // The kernel completes the connection but the process never accepts it, as with a suspended daemon.
     let listener = StdListener::bind(&path).unwrap();
     let RequestOutcome::Unresponsive(fault) = send_request(&[path], None, &Request::Resume, 0) else { panic!() };
-    assert_eq!(fault.exit, 69);
+    assert_eq!(fault.exit, Exit::Unavailable);
     assert!(fault.what.contains("nothing was written"), "{}", fault.what);
     let (mut stream, _) = listener.accept().unwrap();
     let mut received = Vec::new();
@@ -176,7 +175,7 @@ async fn connection_limit_rejects_further_connections_without_blocking() {
     }
     // The rejection is immediate, because the accept loop does not wait for idle connections.
     let refused = greeting(connect()).await.0.refused.unwrap();
-    assert!(refused.exit == 69 && refused.what.contains("64 connections"), "{refused:?}");
+    assert!(refused.exit == Exit::Unavailable && refused.what.contains("64 connections"), "{refused:?}");
     idle.clear();
     let served_again =
         async { while !matches!(send_to(&server.path, Request::Status).await, RequestOutcome::Replied(_)) {} };

@@ -25,15 +25,15 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, LoadedConfig, ReloadPlan, Watch};
-use crate::control::ControlMsg;
-use crate::control::Services;
 use crate::control::tenants::{OpenTenant, TenantServices, TenantTable};
+use crate::control::{ControlMsg, Services};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::describe_rate_limit;
 use crate::daemon::reload::Reconfigurable;
 use crate::daemon::start::Startup;
-use crate::daemon::{Daemon, Environment, RunOptions, StartError, exit, fail};
+use crate::daemon::{Daemon, Environment, RunOptions, StartError, fail};
 use crate::database::directory_watcher::{self, DirectoryWatcher};
+use crate::exit::Exit;
 use crate::limits;
 use crate::signals::Signal;
 use crate::telemetry::shared_status::{DatabasePhase, RelayRole};
@@ -122,7 +122,7 @@ impl Daemon<Tenants> {
         let notices = runner.clone();
         let report = move |batch| drop(notices.send(RunnerMsg::Notices(batch)));
         let watcher = directory_watcher::spawn(pattern.clone(), config.database.watch == Watch::Poll, report)
-            .map_err(|error| fail(exit::INTERNAL, "cannot watch the tenants' directory", &error))?;
+            .map_err(|error| fail(Exit::Internal, "cannot watch the tenants' directory", &error))?;
         table.set_watcher(watcher.status());
         let path = config.database.path.clone();
         let tenants = Tenants { pattern, runner, ended, shutdown, _watcher: watcher };
@@ -130,7 +130,7 @@ impl Daemon<Tenants> {
     }
 
     /// Runs the main loop, which handles signals and control messages, and returns the exit code.
-    pub(super) async fn run_tenants(mut self) -> u8 {
+    pub(super) async fn run_tenants(mut self) -> Exit {
         loop {
             self.heartbeat.set_idle();
             tokio::select! {
@@ -138,11 +138,11 @@ impl Daemon<Tenants> {
                 signal = self.signals.next() => match signal {
                     Signal::Reload => drop(self.reload().await),
                     Signal::Stop => return self.stop_tenants().await,
-                    Signal::StopNow => return exit::FORCED,
+                    Signal::StopNow => return Exit::Failure,
                 },
                 () = self.database.ended.cancelled() => {
                     tracing::error!("the tenants' scheduler crashed; exiting so that the service manager can restart the daemon");
-                    return exit::INTERNAL;
+                    return Exit::Internal;
                 }
                 // An open file notices a pause by itself, and there is no inbox.
                 Some(control) = self.control.recv() => if let ControlMsg::Reload { reply } = control {
@@ -154,7 +154,7 @@ impl Daemon<Tenants> {
     }
 
     /// Closes all files gracefully and returns the exit code. A file that cannot be drained does not affect the code.
-    async fn stop_tenants(mut self) -> u8 {
+    async fn stop_tenants(mut self) -> Exit {
         self.begin_shutdown();
         let (ingest, runner) = (self.services.database.ingest.clone(), self.database.runner.clone());
         self.database.shutdown.started.cancel();
@@ -164,11 +164,11 @@ impl Daemon<Tenants> {
                 ingest.close().await;
                 let _ = runner.send(RunnerMsg::Drain);
                 ended.cancelled().await;
-                exit::OK
+                Exit::Ok
             })
             .await;
         self.stop_serving(code).await;
-        if code == exit::FORCED {
+        if code == Exit::Failure {
             self.database.shutdown.forced.cancel();
             let _ = tokio::time::timeout(FORCED_STOP_TIMEOUT, ended.cancelled()).await;
         }
