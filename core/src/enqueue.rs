@@ -14,6 +14,7 @@ use crate::event::envelope::{self, Envelope, NewEvent};
 use crate::event::{INSERT, Millis, time};
 #[cfg(feature = "rusqlite")]
 use crate::outbox::insert::{self, InsertOptions};
+#[cfg(feature = "rusqlite")]
 use crate::outbox::versions;
 #[cfg(feature = "rusqlite")]
 use crate::sqlite::error::StoreError;

@@ -32,67 +32,31 @@
 //! # Feature flags
 //!
 //! - `rusqlite` (default): enables `init` and `Event::enqueue`, and re-exports `rusqlite`.
+//! - `daemon`: the rest of the daemon's logic, for the `outboxd` crate. It adds nothing to the documented API.
 //!
 //! # Stability
 //!
 //! Semantic versioning covers only the items documented here. The hidden modules contain the daemon's logic and SQL.
-//! They are public for the `outboxd` crate and the tests, and may change in any release.
-//!
-//! # Internal layout
-//!
-//! The crate does no network I/O, and its state machines take the time as an argument. The main modules are listed from
-//! the bottom layer to the top.
-//!
-//! | Module | Contents |
-//! |---|---|
-//! | `event` | Events, envelopes, custom headers and time formats |
-//! | `jetstream` | Subjects, the wire format, ack validation and error codes |
-//! | `sqlite` | Connections, errors, the WAL and file locks |
-//! | `schema` | Table definitions, schema versions and the meta table |
-//! | `outbox` | SQL to insert, read, lease, retry and discard events and to record publish results |
-//! | `capture` | Triggers that turn changes to application tables into events |
-//! | `example` | The `assets` example domain |
-//! | `inbox` | Identification, deduplication and handling of inbound messages |
-//! | `publisher` | The publisher state machine |
-//! | `leader` | Leader election between daemons |
-//! | `maintenance` | Operations on the whole database, such as migration, backup and restore |
+//! They are public for the `outboxd` crate and the tests, and may change in any release. `ARCHITECTURE.md` in the
+//! repository describes them.
 
 #![warn(missing_docs)]
+// The modules that `init` needs also have code that only the daemon calls.
+#![cfg_attr(not(feature = "daemon"), allow(dead_code, unused_imports))]
 
 mod enqueue;
 
 #[doc(hidden)]
-pub mod backoff;
+pub mod event;
+#[doc(hidden)]
+pub mod limits;
+
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod capture;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
-pub mod copy;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod dev;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod erase;
-#[doc(hidden)]
-pub mod event;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod example;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod inbound;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod inbox;
-#[doc(hidden)]
 pub mod jetstream;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod leader;
-#[doc(hidden)]
-pub mod limits;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod maintenance;
@@ -104,15 +68,6 @@ pub mod outbox;
 pub mod platform;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
-pub mod publisher;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod rate_limiter;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod reports;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
 pub mod schema;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
@@ -122,10 +77,45 @@ pub mod sqlite;
 pub mod suggestion;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
-pub mod tenants;
-#[doc(hidden)]
 pub mod text;
-#[cfg(feature = "rusqlite")]
+
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod backoff;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod copy;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod dev;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod erase;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod example;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod inbound;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod inbox;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod leader;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod publisher;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod rate_limiter;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod reports;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
+pub mod tenants;
+#[cfg(feature = "daemon")]
 #[doc(hidden)]
 pub mod webhook;
 

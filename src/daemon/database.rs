@@ -16,10 +16,11 @@ use crate::daemon::monitors::Monitors;
 use crate::daemon::pause::follow_pause;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
-use crate::daemon::{StartError, exclusions, exit, fail, store_failure};
+use crate::daemon::{StartError, exclusions, fail, store_failure};
 use crate::database::commit_watcher::{self, CommitSource, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
+use crate::exit::Exit;
 use crate::limits;
 use crate::ports::{Broker, ConnectionState, WebhookEndpoints};
 use crate::relay::{RelayArgs, RelayMsg, ReloadFn};
@@ -75,7 +76,7 @@ impl Database {
         let (inboxes, problems) = inboxes::load(&config, &source, &handlers, store).await.map_err(store_failure)?;
         for HandlerProblem { text, is_transient } in problems {
             if !is_transient {
-                return Err(fail(exit::CONFIGURATION, "invalid inbox handler", &text));
+                return Err(fail(Exit::Config, "invalid inbox handler", &text));
             }
             // Not fatal: a running daemon also tolerates this while a migration changes the schema.
             tracing::error!(reason = text, "an inbox handler does not match the schema; its events wait until it does");
@@ -107,7 +108,7 @@ impl Database {
             consumers,
         };
         let actors =
-            ActorTree::start(args).await.map_err(|error| fail(exit::INTERNAL, "cannot start the actors", &error))?;
+            ActorTree::start(args).await.map_err(|error| fail(Exit::Internal, "cannot start the actors", &error))?;
         let pause_changed = Arc::new(Notify::new());
         let mut tasks = JoinSet::new();
         if let Some(gate) = gate {
@@ -207,11 +208,7 @@ async fn resolve_source(config: &Config, store: &Store) -> Result<String, StartE
     }
     let stored = store.read(|conn| outboxd_core::schema::meta_get(conn, "source")).await.map_err(store_failure)?;
     stored.filter(|source| !source.is_empty()).ok_or_else(|| {
-        fail(
-            exit::CONFIGURATION,
-            "no source name",
-            &"the database does not store one; set `source` in the configuration",
-        )
+        fail(Exit::Config, "no source name", &"the database does not store one; set `source` in the configuration")
     })
 }
 

@@ -19,6 +19,7 @@
 pub mod backfill;
 mod columns;
 mod conflicts;
+#[cfg(feature = "daemon")]
 pub mod connection_cost;
 mod cursor;
 pub mod declared;

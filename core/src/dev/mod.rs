@@ -43,11 +43,6 @@ pub struct Survey {
     pub webhooks: Vec<String>,
 }
 
-/// Returns whether a daemon relays the database, whichever control socket it has.
-pub fn has_relay(database: &Path) -> bool {
-    lock_file::is_locked(&session::resolve(database))
-}
-
 /// Inspects a database, and tries to capture `tables` in a transaction that is rolled back.
 ///
 /// # Errors

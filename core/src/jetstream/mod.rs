@@ -11,15 +11,22 @@
 //! - [`stored_event`] parses events that are read back from a stream.
 //! - [`in_flight`] tracks the requests that are waiting for a reply.
 
+#[cfg(feature = "daemon")]
 pub mod ack;
+#[cfg(feature = "daemon")]
 pub mod ack_validation;
+#[cfg(feature = "daemon")]
 pub mod error_codes;
 pub mod head;
+#[cfg(feature = "daemon")]
 pub mod in_flight;
 pub mod inbound;
 pub mod message;
+#[cfg(feature = "daemon")]
 pub mod protocol_limits;
+#[cfg(feature = "daemon")]
 pub mod search;
 pub mod stored_event;
 pub mod subject;
+#[cfg(feature = "daemon")]
 pub mod types;

@@ -10,7 +10,7 @@ use crate::maintenance::{dropped_tables, upgrade};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
-use crate::{dev, schema, suggest};
+use crate::{schema, suggest};
 
 /// What [`init`] did.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
         }
         Err(StoreError::NoTables { .. }) => {
             // A daemon that has outlived a reset goes on publishing under its source.
-            let running = lock_file::last_source(path).filter(|_| source.is_empty() && dev::has_relay(path));
+            let running = lock_file::last_source(path).filter(|_| source.is_empty() && lock_file::has_relay(path));
             schema::create(&tx, running.as_deref().unwrap_or(source))?;
             (true, Vec::new())
         }

@@ -14,16 +14,24 @@
 //! | The `outboxd dev` command | [`dev`], [`feed`] |
 
 pub mod backup;
+#[cfg(feature = "daemon")]
 pub mod check;
+#[cfg(feature = "daemon")]
 pub mod classic;
 pub mod direct;
 pub mod dropped_tables;
 mod init;
+#[cfg(feature = "daemon")]
 pub mod lock;
+#[cfg(feature = "daemon")]
 pub mod migrate;
+#[cfg(feature = "daemon")]
 pub mod restore;
+#[cfg(feature = "daemon")]
 pub mod retention;
+#[cfg(feature = "daemon")]
 pub mod session;
+#[cfg(feature = "daemon")]
 pub mod uninstall;
 pub mod upgrade;
 

@@ -10,18 +10,26 @@
 //! [`private_stream`] tells whether that was the stream of `outboxd dev`.
 
 pub mod audit;
+#[cfg(feature = "daemon")]
 pub(crate) mod destinations;
 pub mod generation;
 pub mod insert;
 pub mod lease;
+#[cfg(feature = "daemon")]
 pub mod operations;
+#[cfg(feature = "daemon")]
 pub(crate) mod origin;
 pub mod pause;
+#[cfg(feature = "daemon")]
 pub mod private_stream;
 pub mod reconcile;
+#[cfg(feature = "daemon")]
 pub mod replay;
 pub mod rows;
+#[cfg(feature = "daemon")]
 pub mod stream_history;
+#[cfg(feature = "daemon")]
 pub mod subjects;
+#[cfg(feature = "daemon")]
 pub mod submit;
 pub mod versions;

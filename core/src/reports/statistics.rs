@@ -13,7 +13,6 @@ mod webhooks;
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use rusqlite::types::ToSql;
 use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

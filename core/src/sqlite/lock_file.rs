@@ -149,6 +149,11 @@ pub(crate) fn is_locked(database: &Path) -> bool {
     }
 }
 
+/// Returns whether a daemon relays the database, whichever control socket it has.
+pub fn has_relay(database: &Path) -> bool {
+    is_locked(&database.canonicalize().unwrap_or_else(|_| database.to_owned()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,9 +6,11 @@
 
 pub mod accounts;
 pub(crate) mod affinity;
+#[cfg(feature = "daemon")]
 pub mod claim;
 pub mod connection;
 pub(crate) mod descriptors;
+#[cfg(feature = "daemon")]
 pub mod disk_forecast;
 pub(crate) mod disk_space;
 pub mod error;
@@ -18,10 +20,12 @@ pub mod lock_file;
 pub mod locks;
 pub mod math;
 pub mod permissions;
+#[cfg(feature = "daemon")]
 pub(crate) mod secure_delete;
 pub mod span;
 pub mod sql_text;
 pub(crate) mod sql_value;
+#[cfg(feature = "daemon")]
 pub mod stamp;
 pub mod statements;
 pub(crate) mod table_info;

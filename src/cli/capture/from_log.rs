@@ -16,10 +16,11 @@ use outboxd_core::capture::Captures;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
-use outboxd_core::capture::external::report::{self};
+use outboxd_core::capture::external::report;
 use outboxd_core::dev;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::lock_file;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -37,7 +38,7 @@ pub(super) fn backfill(
         Captures::External(report) => report.backfilled_rows(table),
     };
     let (conn, mut reader, mut shown) = (direct::open(database)?, None, 0);
-    let mut has_daemon = dev::has_relay(database);
+    let mut has_daemon = lock_file::has_relay(database);
     while let Some(done) = rows(&conn)? {
         progress.advance(done.saturating_sub(std::mem::replace(&mut shown, done)));
         let status: Option<Status> = if has_daemon { context.ask(&Request::Status)? } else { None };
@@ -61,7 +62,7 @@ pub(super) fn backfill(
             Err(StoreError::Busy(_)) => std::thread::sleep(POLL_INTERVAL),
             Err(error) => return Err(error.into()),
         }
-        has_daemon = dev::has_relay(database);
+        has_daemon = lock_file::has_relay(database);
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ use crate::telemetry::humanize::count;
 use outboxd_core::capture::Captures;
 use outboxd_core::copy::resync::{self, ResyncProgress, StartState};
 use outboxd_core::maintenance::direct;
+use outboxd_core::sqlite::lock_file;
 use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::{dev, suggest};
 
@@ -54,7 +55,7 @@ pub(super) fn resync(context: &Context, tables: &[String]) -> Result<ResyncRepor
         return Err(CliError::failure(format!("no table of {} is captured", context.database().display()))
             .fix("run this command at the source, and not at the copy"));
     }
-    if !dev::has_relay(context.database()) && matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
+    if !lock_file::has_relay(context.database()) && matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
         return Err(CliError::unavailable("no daemon is running on this database; nothing was sent")
             .fix("start it and try again"));
     }
@@ -176,10 +177,10 @@ impl<'a> Resync<'a> {
 
     fn has_relay_soon(&self) -> bool {
         let (started, mut interval) = (Instant::now(), POLL_INTERVALS[0]);
-        while !dev::has_relay(self.context.database()) && started.elapsed() < STALL_TIMEOUT {
+        while !lock_file::has_relay(self.context.database()) && started.elapsed() < STALL_TIMEOUT {
             wait(&mut interval);
         }
-        dev::has_relay(self.context.database())
+        lock_file::has_relay(self.context.database())
     }
 }
 

@@ -14,6 +14,7 @@ use outboxd_core::maintenance::{direct, lock};
 use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::pattern::TenantPattern;
@@ -100,7 +101,7 @@ impl<'a> Sources<'a> {
         };
         loop {
             let tables = copy::outdated(source.tables(), &source.outbox).unwrap_or_default();
-            if tables.is_empty() || started.elapsed() > TIMEOUT || !dev::has_relay(&outbox_path(self.path)) {
+            if tables.is_empty() || started.elapsed() > TIMEOUT || !lock_file::has_relay(&outbox_path(self.path)) {
                 return tables;
             }
             std::thread::sleep(POLL_INTERVAL);

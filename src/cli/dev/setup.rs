@@ -14,6 +14,7 @@ use outboxd_core::capture::external::report as external;
 use outboxd_core::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_core::sqlite::connection::Access;
+use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggest;
 
 /// Makes every check that can refuse the database, without changing anything.
@@ -32,7 +33,7 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
         )));
     }
     if database.is_file()
-        && (!matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) || dev::has_relay(database))
+        && (!matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) || lock_file::has_relay(database))
     {
         return Err(already_running(database));
     }

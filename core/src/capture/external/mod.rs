@@ -30,17 +30,23 @@
 
 pub(crate) mod changes;
 pub(crate) mod compare;
+#[cfg(feature = "daemon")]
 pub mod erase;
 mod event;
+#[cfg(feature = "daemon")]
 pub mod inspection;
 pub(crate) mod install;
+#[cfg(feature = "daemon")]
 pub mod job;
 mod layout;
 pub(crate) mod log;
 pub(crate) mod plan;
+#[cfg(feature = "daemon")]
 pub mod prune;
+#[cfg(feature = "daemon")]
 pub mod reader;
 pub mod report;
+#[cfg(feature = "daemon")]
 pub(crate) mod restored;
 mod row;
 pub(crate) mod store;

@@ -24,6 +24,7 @@ mod emit;
 pub mod health;
 pub(crate) mod install;
 mod installed;
+#[cfg(feature = "daemon")]
 pub(crate) mod reconcile;
 pub(super) mod record;
 mod recover;
