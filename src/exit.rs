@@ -25,12 +25,12 @@ pub enum Exit {
 
 impl Exit {
     /// Returns the numeric code.
-    pub fn code(self) -> u8 {
+    pub(crate) fn code(self) -> u8 {
         self as u8
     }
 
     /// Returns the code of a command that has met this error, whether it has used the daemon or the database.
-    pub fn of(error: &StoreError) -> Self {
+    pub(crate) fn of(error: &StoreError) -> Self {
         match error {
             StoreError::NoFile { .. }
             | StoreError::NoTables { .. }
@@ -61,7 +61,7 @@ impl Exit {
     }
 
     /// Returns the code of a daemon that cannot start. It only decides whether systemd tries again.
-    pub fn of_startup(error: &StoreError) -> Self {
+    pub(crate) fn of_startup(error: &StoreError) -> Self {
         match error {
             StoreError::Classic { .. }
             | StoreError::Newer { .. }

@@ -33,7 +33,7 @@ pub use outboxd_core::jetstream::types::{
 pub type CompletionSink = Arc<dyn Fn(Vec<PublishCompletion>) + Send + Sync>;
 
 /// The latest measurements of a connection that the relays of several databases share.
-pub type SharedTuning = watch::Sender<Option<Tuning>>;
+pub(crate) type SharedTuning = watch::Sender<Option<Tuning>>;
 
 /// The broker that the relay publishes to.
 pub trait Broker: Send + Sync + 'static {
@@ -77,7 +77,7 @@ pub trait PublishSender: Send + 'static {
 }
 
 /// Removes the messages of aggregates from streams. An error is a message for the operator.
-pub trait StreamEraser: Send + Sync + 'static {
+pub(crate) trait StreamEraser: Send + Sync + 'static {
     /// Returns the name of the configured stream.
     fn stream(&self) -> String;
 
@@ -89,7 +89,7 @@ pub trait StreamEraser: Send + Sync + 'static {
 
 /// Where to look for the messages that one source has published for some aggregates.
 #[derive(Clone, Debug)]
-pub struct MessageSearch {
+pub(crate) struct MessageSearch {
     pub stream: String,
     pub source: String,
     /// Messages of these sources are reported, because they may be the database's too.
@@ -102,7 +102,7 @@ pub struct MessageSearch {
 
 /// The result of a [`MessageSearch`].
 #[derive(Clone, Debug, Default)]
-pub struct FoundMessages {
+pub(crate) struct FoundMessages {
     pub stream: String,
     pub stream_created: String,
     /// The `seq` of each message's event, by stream sequence.
@@ -119,7 +119,7 @@ pub struct FoundMessages {
 
 /// How many messages were deleted, and why the others were not.
 #[derive(Clone, Debug, Default)]
-pub struct DeletedMessages {
+pub(crate) struct DeletedMessages {
     pub count: u64,
     pub error: Option<String>,
 }
@@ -137,7 +137,7 @@ pub trait WebhookEndpoint: Send + Sync + 'static {
 
 /// What may be shown of an endpoint. The path and the query of its URL and the values of its headers may be secrets.
 #[derive(Clone, Debug, Default)]
-pub struct EndpointOutline {
+pub(crate) struct EndpointOutline {
     /// The scheme, host and port.
     pub origin: String,
     pub has_path: bool,
@@ -159,10 +159,10 @@ pub trait EndpointShare {
 }
 
 /// The permission to post one request, which is to be called with the result.
-pub type EndpointTurn = Box<dyn FnOnce(&PostResult) + Send>;
+pub(crate) type EndpointTurn = Box<dyn FnOnce(&PostResult) + Send>;
 
 /// The endpoints of the configured webhooks, by name.
-pub type WebhookEndpoints = BTreeMap<String, Arc<dyn WebhookEndpoint>>;
+pub(crate) type WebhookEndpoints = BTreeMap<String, Arc<dyn WebhookEndpoint>>;
 
 /// The system clock, in milliseconds. Timers use Tokio's clock, so that tests can pause it.
 pub trait Clock: Send + Sync + 'static {
@@ -170,7 +170,7 @@ pub trait Clock: Send + Sync + 'static {
 }
 
 /// A source of random numbers, uniform in `[0, 1)`.
-pub type RandomFn = fn() -> f64;
+pub(crate) type RandomFn = fn() -> f64;
 
 /// A group of messages from a durable consumer, to be applied by the inbox.
 #[derive(Debug)]
@@ -205,7 +205,7 @@ impl DeliveryReceipt {
     }
 
     /// Sends the dispositions. Call this only after the transaction has committed.
-    pub fn complete(mut self, dispositions: Vec<AckAction>) {
+    pub(crate) fn complete(mut self, dispositions: Vec<AckAction>) {
         self.dispositions = Some(dispositions);
     }
 }

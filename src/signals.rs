@@ -29,7 +29,7 @@ pub enum Signal {
 
 /// A receiver of [`Signal`]s. As in the kernel, unread process signals of the same kind are coalesced.
 #[derive(Debug)]
-pub struct Signals {
+pub(crate) struct Signals {
     source: SignalSource,
     /// Received by [`Signals::stop_requested`] but not yet returned by [`Signals::next`].
     pending: Option<Signal>,
@@ -45,7 +45,7 @@ enum SignalSource {
 
 impl Signals {
     /// Installs the signal handlers. Requires a Tokio runtime with I/O enabled.
-    pub fn install() -> io::Result<Self> {
+    pub(crate) fn install() -> io::Result<Self> {
         let source = SignalSource::Process {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -56,19 +56,19 @@ impl Signals {
 
     /// Creates a receiver that an embedding program controls through the returned sender. No signal handlers are
     /// installed.
-    pub fn from_channel() -> (mpsc::UnboundedSender<Signal>, Self) {
+    pub(crate) fn from_channel() -> (mpsc::UnboundedSender<Signal>, Self) {
         let (sender, receiver) = mpsc::unbounded_channel();
         (sender, Self { source: SignalSource::Channel(receiver), pending: None, first_stop_at: None })
     }
 
     /// Returns whether this receives process signals, which means that the daemon is not embedded.
-    pub fn is_from_process(&self) -> bool {
+    pub(crate) fn is_from_process(&self) -> bool {
         matches!(self.source, SignalSource::Process { .. })
     }
 
     /// Waits for a stop request without consuming it, so that long-running work can be cancelled. [`Signals::next`]
     /// still returns the request.
-    pub async fn stop_requested(&mut self) {
+    pub(crate) async fn stop_requested(&mut self) {
         while !matches!(self.pending, Some(Signal::Stop | Signal::StopNow)) {
             // A reload received in the meantime stays pending, unless a stop replaces it.
             self.pending = Some(self.receive().await);
@@ -76,7 +76,7 @@ impl Signals {
     }
 
     /// Returns the next signal. A stop takes precedence over a reload. This method is cancel safe.
-    pub async fn next(&mut self) -> Signal {
+    pub(crate) async fn next(&mut self) -> Signal {
         loop {
             let signal = match self.pending.take() {
                 Some(signal) => signal,

@@ -38,7 +38,7 @@ pub enum BackoffError {
 
 impl Backoff {
     /// The lower bound of a randomized delay.
-    pub const MIN_DELAY: Duration = Duration::from_millis(1);
+    pub(crate) const MIN_DELAY: Duration = Duration::from_millis(1);
 
     /// Creates a policy. Requires `0 < initial <= cap` and `factor >= 1`.
     pub fn new(initial: Duration, factor: f64, cap: Duration, jitter: Jitter) -> Result<Self, BackoffError> {
@@ -64,7 +64,7 @@ impl Backoff {
     }
 
     /// Returns the delay after `attempt`. `random` must be uniformly distributed in `[0, 1)`.
-    pub fn delay(&self, attempt: u32, random: f64) -> Duration {
+    pub(crate) fn delay(&self, attempt: u32, random: f64) -> Duration {
         let max = self.max_delay(attempt);
         let min = Self::MIN_DELAY.min(max);
         match self.jitter {

@@ -191,7 +191,7 @@ impl Application {
     }
 
     /// Commits `count` events, one per transaction and `interval`. Returns the CPU time spent in the commits.
-    pub fn commit_at_interval(
+    pub(crate) fn commit_at_interval(
         &mut self,
         events: &mut EventGenerator,
         interval: Duration,
@@ -306,15 +306,15 @@ pub fn count_by_status(database: &Path, status: &str) -> Result<i64, LabError> {
 
 /// A connection for polling an outbox. Checking for pending rows is cheap regardless of the backlog's size.
 #[derive(Debug)]
-pub struct OutboxProbe(Connection);
+pub(crate) struct OutboxProbe(Connection);
 
 impl OutboxProbe {
-    pub fn open(database: &Path) -> Result<Self, LabError> {
+    pub(crate) fn open(database: &Path) -> Result<Self, LabError> {
         open(database).map(Self)
     }
 
     /// Returns whether no row after `seq` is pending.
-    pub fn is_drained_after(&self, seq: i64) -> Result<bool, LabError> {
+    pub(crate) fn is_drained_after(&self, seq: i64) -> Result<bool, LabError> {
         const NONE: &str = "SELECT NOT EXISTS (SELECT 1 FROM outbox_events WHERE status = 'pending' AND seq > ?1)";
         let result = self.0.prepare_cached(NONE).and_then(|mut s| s.query_row([seq], |row| row.get(0)));
         result.map_err(cannot("poll the outbox"))
@@ -324,7 +324,7 @@ impl OutboxProbe {
     ///
     /// Polling takes CPU time from the daemon being measured, so this sleeps for as long as the remaining rows must
     /// take.
-    pub fn wait_until_drained(&self, seq: i64, timeout: Duration) -> Result<(), LabError> {
+    pub(crate) fn wait_until_drained(&self, seq: i64, timeout: Duration) -> Result<(), LabError> {
         const FIRST: &str = "SELECT min(seq) FROM outbox_events WHERE status = 'pending' AND seq > ?1";
         // Assume a million rows per second, which is faster than any real drain.
         let least_time = |rows: i64| Duration::from_micros(rows.unsigned_abs().clamp(1_000, 100_000));
@@ -339,14 +339,14 @@ impl OutboxProbe {
     }
 
     /// Returns the number of published rows.
-    pub fn published_count(&self) -> Result<usize, LabError> {
+    pub(crate) fn published_count(&self) -> Result<usize, LabError> {
         const COUNT: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published'";
         let counted = self.0.query_row(COUNT, [], |row| row.get::<_, i64>(0));
         counted.map(|n| usize::try_from(n).unwrap_or(0)).map_err(cannot("poll the outbox"))
     }
 
     /// Returns the highest sequence number, or 0 if the outbox is empty.
-    pub fn max_seq(&self) -> Result<i64, LabError> {
+    pub(crate) fn max_seq(&self) -> Result<i64, LabError> {
         const NEWEST: &str = "SELECT coalesce(max(seq), 0) FROM outbox_events";
         self.0.query_row(NEWEST, [], |row| row.get(0)).map_err(cannot("poll the outbox"))
     }

@@ -21,7 +21,7 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The cost of a baseline run.
 #[derive(Clone, Copy, Debug)]
-pub struct BaselineTiming {
+pub(crate) struct BaselineTiming {
     /// Time from the first publish to the last ack.
     pub elapsed: Duration,
     /// CPU seconds used by this process, excluding the preparation of the messages.
@@ -31,7 +31,7 @@ pub struct BaselineTiming {
 type PreparedMessage = (String, HeaderMap, Bytes);
 
 /// Publishes `messages` with up to `in_flight` outstanding acks. Calls `on_start` when the measurement starts.
-pub fn publish_pipelined(
+pub(crate) fn publish_pipelined(
     url: &str,
     messages: &[StoredMessage],
     in_flight: usize,
@@ -62,7 +62,7 @@ pub fn publish_pipelined(
 
 /// Publishes `messages` as atomic batches of `size`, with up to `in_flight` batches outstanding. Requires nats-server
 /// 2.12 or later and `allow_atomic_publish`.
-pub fn publish_batches(
+pub(crate) fn publish_batches(
     url: &str,
     messages: &[StoredMessage],
     size: usize,
@@ -93,7 +93,7 @@ pub fn publish_batches(
 
 /// Pulls and acks `messages` messages through a new durable consumer, without processing them. Each request asks for
 /// `batch` messages and is sent before the previous one is exhausted.
-pub fn pull(url: &str, stream: &str, messages: usize, batch: usize) -> Result<BaselineTiming, LabError> {
+pub(crate) fn pull(url: &str, stream: &str, messages: usize, batch: usize) -> Result<BaselineTiming, LabError> {
     block_on(async {
         let client = async_nats::connect(url).await.map_err(client_error)?;
         let stream = jetstream::new(client).get_stream(stream).await.map_err(client_error)?;
@@ -142,7 +142,11 @@ async fn send_batch(client: Client, number: usize, batch: Vec<PreparedMessage>) 
 }
 
 /// Publishes `messages` one at a time, one per `interval`. Returns the sorted times from publish to ack.
-pub fn round_trips(url: &str, messages: &[StoredMessage], interval: Duration) -> Result<Vec<Duration>, LabError> {
+pub(crate) fn round_trips(
+    url: &str,
+    messages: &[StoredMessage],
+    interval: Duration,
+) -> Result<Vec<Duration>, LabError> {
     block_on(async {
         let (client, ready) = connect_and_prepare(url, messages).await?;
         let context = jetstream::ContextBuilder::new().timeout(ACK_TIMEOUT).ack_timeout(ACK_TIMEOUT).build(client);

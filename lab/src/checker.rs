@@ -135,7 +135,7 @@ impl fmt::Display for DeliveryReport {
 }
 
 /// Returns the value at `quantile` (0 to 1) of a sorted slice, by the nearest-rank method.
-pub fn percentile(sorted: &[Duration], quantile: f64) -> Duration {
+pub(crate) fn percentile(sorted: &[Duration], quantile: f64) -> Duration {
     let rank = (quantile.clamp(0.0, 1.0) * sorted.len() as f64).ceil() as usize;
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or_default()
 }

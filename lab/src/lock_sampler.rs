@@ -27,11 +27,11 @@ const BUFFER_SIZE: usize = 64 * 1_024;
 
 /// Samples `/proc/locks` in a background thread until it is finished or dropped.
 #[derive(Debug)]
-pub struct LockSampler(BackgroundThread<(u64, u64)>);
+pub(crate) struct LockSampler(BackgroundThread<(u64, u64)>);
 
 impl LockSampler {
     /// Starts sampling whether `process` holds the write lock of `database`.
-    pub fn start(database: &Path, process: u32) -> Result<Self, LabError> {
+    pub(crate) fn start(database: &Path, process: u32) -> Result<Self, LabError> {
         let mut shm = database.as_os_str().to_owned();
         shm.push("-shm");
         let inode = std::fs::metadata(&shm).map_err(cannot("stat the database's -shm file"))?.ino();
@@ -52,7 +52,7 @@ impl LockSampler {
     }
 
     /// Stops sampling and returns the fraction of samples, from 0 to 1, in which the process held the lock.
-    pub fn finish(mut self) -> Result<f64, LabError> {
+    pub(crate) fn finish(mut self) -> Result<f64, LabError> {
         match self.0.stop() {
             Some((samples, held)) if samples > 0 => Ok(held as f64 / samples as f64),
             _ => Err(LabError::failed("the write lock could not be sampled")),

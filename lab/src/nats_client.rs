@@ -72,7 +72,7 @@ impl Client {
     }
 
     /// Returns the messages of a stream that match any of `subjects`, or all if there are none, oldest first.
-    pub fn messages_on(&self, stream: &str, subjects: &[String]) -> Result<Vec<StoredMessage>, LabError> {
+    pub(crate) fn messages_on(&self, stream: &str, subjects: &[String]) -> Result<Vec<StoredMessage>, LabError> {
         let stream = self.stream(stream)?;
         self.runtime.block_on(async {
             let config = consumer::pull::Config {

@@ -14,9 +14,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-pub use crate::platform::procfs::{
-    ResourceUsage, cpu_seconds, resident_bytes, resident_bytes_without_code, resource_usage, wakeups,
-};
+pub use crate::platform::procfs::resident_bytes_without_code;
+pub(crate) use crate::platform::procfs::{ResourceUsage, cpu_seconds, resident_bytes, resource_usage, wakeups};
 use crate::{LabError, cannot, platform, wait};
 
 /// A running child and its guard.

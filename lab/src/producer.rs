@@ -52,7 +52,7 @@ impl Producer {
     }
 
     /// Stops after the current transaction and returns the sorted durations of all transactions.
-    pub fn stop_timed(mut self) -> Result<Vec<Duration>, LabError> {
+    pub(crate) fn stop_timed(mut self) -> Result<Vec<Duration>, LabError> {
         self.thread.stop().unwrap_or_else(|| Err(LabError::failed("a producer panicked")))
     }
 }

@@ -34,7 +34,7 @@ use crate::{LabError, cannot, ensure, wait};
 
 use message::{Action, ResponseBody};
 pub use message::{Request, Response};
-pub use signature::SigningSecret;
+pub(crate) use signature::SigningSecret;
 
 /// How long to try to bind the port. A child process that is being spawned holds a copy of a closed listener briefly.
 const BIND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -140,7 +140,7 @@ impl Receiver {
     }
 
     /// Stops keeping requests, for runs that are too large for that. The script still sees them.
-    pub fn stop_recording(&self) {
+    pub(crate) fn stop_recording(&self) {
         self.shared.state().is_recording = false;
     }
 

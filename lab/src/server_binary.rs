@@ -97,7 +97,7 @@ fn installed_servers() -> Vec<PathBuf> {
 }
 
 /// Returns a nats-server's version for display.
-pub fn version_string(executable: &Path) -> String {
+pub(crate) fn version_string(executable: &Path) -> String {
     version(executable).map_or("unknown".to_owned(), |(major, minor, patch)| format!("{major}.{minor}.{patch}"))
 }
 

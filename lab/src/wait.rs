@@ -32,7 +32,7 @@ pub(crate) fn install_signal_handlers() {
 }
 
 /// Returns an error if Ctrl-C or SIGTERM was received. Call it in loops that do not wait.
-pub fn check_interrupted() -> Result<(), LabError> {
+pub(crate) fn check_interrupted() -> Result<(), LabError> {
     ensure(!INTERRUPTED.load(Ordering::Relaxed), || "interrupted")
 }
 

@@ -66,7 +66,7 @@ impl Drop for Workdir {
 }
 
 /// Flushes the file system that contains `dir`, so that writes from the setup do not affect a measurement.
-pub fn sync_filesystem(dir: &Path) -> Result<(), LabError> {
+pub(crate) fn sync_filesystem(dir: &Path) -> Result<(), LabError> {
     crate::platform::sync_filesystem(dir).map_err(cannot(format!("sync the file system of {}", dir.display())))
 }
 

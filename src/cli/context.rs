@@ -28,7 +28,7 @@ use outboxd_core::webhook::store::is_summarizing;
 ///
 /// With `--tenant`, the configuration is that of the tenant's file, and the sockets are those of the pattern's daemon.
 #[derive(Clone, Debug)]
-pub struct Context {
+pub(crate) struct Context {
     config: Config,
     /// The configuration's errors, if any. The daemon may still be running with an earlier version.
     problems: Option<Problems>,
@@ -46,7 +46,7 @@ impl Context {
     ///
     /// # Errors
     /// Prints the problems and fails with exit code 78 if the configuration is invalid.
-    pub fn load(options: &LoadOptions) -> Result<Self, CliError> {
+    pub(crate) fn load(options: &LoadOptions) -> Result<Self, CliError> {
         Self::load_lenient(options)?.valid()
     }
 
@@ -57,7 +57,7 @@ impl Context {
     /// # Errors
     /// Prints the problems and fails with exit code 78 if the database cannot be determined. Also fails if the path is
     /// a pattern and `--tenant` names none of its files.
-    pub fn load_lenient(options: &LoadOptions) -> Result<Self, CliError> {
+    pub(crate) fn load_lenient(options: &LoadOptions) -> Result<Self, CliError> {
         Self::load_any(options)?.require_file()
     }
 
@@ -65,7 +65,7 @@ impl Context {
     ///
     /// # Errors
     /// See [`Context::load_lenient`].
-    pub fn load_any(options: &LoadOptions) -> Result<Self, CliError> {
+    pub(crate) fn load_any(options: &LoadOptions) -> Result<Self, CliError> {
         Self::load_with(options, Presence::Required)
     }
 
@@ -111,7 +111,7 @@ impl Context {
     ///
     /// # Errors
     /// Returns the problems if the database cannot be determined.
-    pub fn load_quietly(options: &LoadOptions) -> Result<Self, Problems> {
+    pub(crate) fn load_quietly(options: &LoadOptions) -> Result<Self, Problems> {
         let (decides_nats, mut config, problems) = match load_without_relay(options) {
             Ok(loaded) => (decides_nats(&loaded), loaded.config, None),
             Err(problems) => match config::load_lenient(options) {
@@ -148,7 +148,7 @@ impl Context {
     ///
     /// # Errors
     /// Prints the problems and fails with exit code 78 if the configuration is invalid.
-    pub fn require_valid(&self) -> Result<(), CliError> {
+    pub(crate) fn require_valid(&self) -> Result<(), CliError> {
         self.problems.as_ref().map_or(Ok(()), |problems| Err(report_problems(problems)))
     }
 
@@ -157,22 +157,22 @@ impl Context {
         self.require_valid().map(|()| self)
     }
 
-    pub fn config(&self) -> &Config {
+    pub(crate) fn config(&self) -> &Config {
         &self.config
     }
 
     /// Returns whether the configuration names the server of a running `outboxd dev`.
-    pub fn has_private_broker(&self) -> bool {
+    pub(crate) fn has_private_broker(&self) -> bool {
         self.has_private_broker
     }
 
     /// Returns the path of the database.
-    pub fn database(&self) -> &Path {
+    pub(crate) fn database(&self) -> &Path {
         &self.config.database.path
     }
 
     /// Returns whether there is a broker to talk to.
-    pub fn uses_nats(&self) -> bool {
+    pub(crate) fn uses_nats(&self) -> bool {
         self.uses_nats_with(&[self.database()])
     }
 
@@ -180,13 +180,13 @@ impl Context {
     ///
     /// A daemon started with `--webhook` has no broker, although the configuration does not say so. The first readable
     /// file shows whether the last leader was such a daemon.
-    pub fn uses_nats_with(&self, files: &[&Path]) -> bool {
+    pub(crate) fn uses_nats_with(&self, files: &[&Path]) -> bool {
         let was_without_stream = || files.iter().find_map(|file| direct::read(file, is_summarizing).ok());
         self.config.nats.enabled && (self.decides_nats || was_without_stream() != Some(true))
     }
 
     /// Returns the configured source, or the one stored in the database if none is configured.
-    pub fn source(&self, conn: &Connection) -> Result<String, StoreError> {
+    pub(crate) fn source(&self, conn: &Connection) -> Result<String, StoreError> {
         if self.config.source.is_empty() {
             return Ok(schema::meta_get(conn, "source")?.unwrap_or_default());
         }
@@ -194,7 +194,7 @@ impl Context {
     }
 
     /// Sends a request to the daemon, if one is running.
-    pub fn send(&self, request: &Request) -> RequestOutcome {
+    pub(crate) fn send(&self, request: &Request) -> RequestOutcome {
         client::send_request(&self.sockets, socket::owner(self.config.configured_path()), request, now())
     }
 
@@ -208,7 +208,7 @@ impl Context {
     /// # Errors
     /// Fails if the daemon rejects the request, does not respond, or denies this user access. Callers must not fall
     /// back to the database in these cases.
-    pub fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<Option<T>, CliError> {
+    pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<Option<T>, CliError> {
         self.call_daemon(request)?.map(|(_, result)| parse_result(result)).transpose()
     }
 
@@ -216,7 +216,7 @@ impl Context {
     ///
     /// # Errors
     /// See [`Context::ask`].
-    pub fn call_daemon(&self, request: &Request) -> Result<Option<(Exit, Value)>, CliError> {
+    pub(crate) fn call_daemon(&self, request: &Request) -> Result<Option<(Exit, Value)>, CliError> {
         match self.send(request) {
             RequestOutcome::Replied(reply) => into_result(reply).map(Some),
             RequestOutcome::NoDaemon => Ok(None),
@@ -243,18 +243,18 @@ pub(super) fn report_problems(problems: &Problems) -> CliError {
 }
 
 /// Returns the user name to record in the audit log for a change made without the daemon.
-pub fn actor() -> String {
+pub(crate) fn actor() -> String {
     socket::actor(rustix::process::geteuid().as_raw(), std::env::var("SUDO_USER").ok().as_deref())
 }
 
 /// Returns the current system time.
-pub fn now() -> Millis {
+pub(crate) fn now() -> Millis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Millis::try_from(since.as_millis()).unwrap_or(Millis::MAX)
 }
 
 /// Converts a reply from the daemon to a subcommand's result.
-pub fn into_result(reply: Reply) -> Result<(Exit, Value), CliError> {
+pub(crate) fn into_result(reply: Reply) -> Result<(Exit, Value), CliError> {
     match reply.error {
         Some(fault) => Err(fault.into()),
         None => Ok((reply.exit, reply.result)),
@@ -262,7 +262,7 @@ pub fn into_result(reply: Reply) -> Result<(Exit, Value), CliError> {
 }
 
 /// Deserializes the result of a reply.
-pub fn parse_result<T: DeserializeOwned>(result: Value) -> Result<T, CliError> {
+pub(crate) fn parse_result<T: DeserializeOwned>(result: Value) -> Result<T, CliError> {
     serde_json::from_value(result).map_err(|e| CliError::internal(format!("cannot parse the daemon's reply: {e}")))
 }
 

@@ -7,7 +7,7 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 
 /// The error of a subcommand, with an exit code and an optional fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CliError {
+pub(crate) struct CliError {
     pub exit: Exit,
     /// What happened, and to which file, key or row. Lower case, without a final period.
     pub message: String,
@@ -16,37 +16,37 @@ pub struct CliError {
 }
 
 impl CliError {
-    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
+    pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self { exit, message: message.into(), fix: None }
     }
 
     /// Creates an error with exit code 1.
-    pub fn failure(message: impl Into<String>) -> Self {
+    pub(crate) fn failure(message: impl Into<String>) -> Self {
         Self::new(Exit::Failure, message)
     }
 
     /// Creates an error with exit code 2.
-    pub fn usage(message: impl Into<String>) -> Self {
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
 
     /// Creates an error with exit code 69.
-    pub fn unavailable(message: impl Into<String>) -> Self {
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(Exit::Unavailable, message)
     }
 
     /// Creates an error with exit code 70.
-    pub fn internal(message: impl Into<String>) -> Self {
+    pub(crate) fn internal(message: impl Into<String>) -> Self {
         Self::new(Exit::Internal, message)
     }
 
     /// Creates an error with exit code 78.
-    pub fn config(message: impl Into<String>) -> Self {
+    pub(crate) fn config(message: impl Into<String>) -> Self {
         Self::new(Exit::Config, message)
     }
 
     /// Adds a suggested fix.
-    pub fn fix(mut self, fix: impl Into<String>) -> Self {
+    pub(crate) fn fix(mut self, fix: impl Into<String>) -> Self {
         self.fix = Some(fix.into());
         self
     }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::cli::report::Output;
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::to_json;
-pub use crate::telemetry::humanize::{bytes, duration};
+pub(crate) use crate::telemetry::humanize::{bytes, duration};
 use crate::telemetry::logging::is_bidi_control;
 
 /// The minimum width of the last column, in characters.
@@ -25,20 +25,20 @@ pub(super) use cells;
 
 /// A table with named columns.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Listing {
+pub(crate) struct Listing {
     columns: Vec<&'static str>,
     rows: Vec<Vec<String>>,
 }
 
 impl Listing {
     /// Builds a table. Control characters in the cells are escaped.
-    pub fn of<const N: usize>(columns: [&'static str; N], rows: impl IntoIterator<Item = [String; N]>) -> Self {
+    pub(crate) fn of<const N: usize>(columns: [&'static str; N], rows: impl IntoIterator<Item = [String; N]>) -> Self {
         let escape = |row: [String; N]| row.iter().map(|cell| escape_control(cell)).collect();
         Self { columns: columns.into(), rows: rows.into_iter().map(escape).collect() }
     }
 
     /// Adds a first column that names the tenant of each row, unless there are no tenants.
-    pub fn with_tenants<'a>(mut self, tenants: impl IntoIterator<Item = &'a str>) -> Self {
+    pub(crate) fn with_tenants<'a>(mut self, tenants: impl IntoIterator<Item = &'a str>) -> Self {
         let mut tenants = tenants.into_iter().peekable();
         if tenants.peek().is_some() {
             self.columns.insert(0, "tenant");
@@ -47,12 +47,12 @@ impl Listing {
         self
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
     /// Formats the rows as aligned columns, wrapped to `width` if it is given.
-    pub fn to_table(&self, width: Option<u16>) -> String {
+    pub(crate) fn to_table(&self, width: Option<u16>) -> String {
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
         table.set_header(self.columns.iter().map(|c| c.to_uppercase()));
@@ -79,7 +79,7 @@ impl Listing {
 
 /// Formats a value for a table cell. Strings are unquoted and escaped, arrays are joined with commas, and null is
 /// empty.
-pub fn cell(value: &(impl Serialize + ?Sized)) -> String {
+pub(crate) fn cell(value: &(impl Serialize + ?Sized)) -> String {
     fn format(value: &Value) -> String {
         match value {
             Value::Null => String::new(),
@@ -92,7 +92,7 @@ pub fn cell(value: &(impl Serialize + ?Sized)) -> String {
 }
 
 /// Escapes control and bidirectional formatting characters, so that event data cannot manipulate the terminal.
-pub fn escape_control(text: &str) -> String {
+pub(crate) fn escape_control(text: &str) -> String {
     escaped(text, |_| false)
 }
 
@@ -111,7 +111,7 @@ fn escaped(text: &str, is_kept: impl Fn(char) -> bool) -> String {
 }
 
 /// Writes a table to standard output.
-pub fn table(listing: &Listing) -> Result<Exit, CliError> {
+pub(crate) fn table(listing: &Listing) -> Result<Exit, CliError> {
     let mut out = Output::default();
     out.table(listing);
     out.print()
@@ -123,14 +123,14 @@ pub(super) fn pretty(value: &(impl Serialize + ?Sized)) -> String {
 }
 
 /// Writes a value to standard output as indented JSON.
-pub fn json(value: &impl Serialize) -> Result<Exit, CliError> {
+pub(crate) fn json(value: &impl Serialize) -> Result<Exit, CliError> {
     text(&pretty(value))
 }
 
 /// Writes text to standard output verbatim. Unlike `println!`, it does not panic on a closed pipe.
 ///
 /// Like the other writers in this module, it returns [`Exit::Ok`], because most subcommands end by printing.
-pub fn text(text: &str) -> Result<Exit, CliError> {
+pub(crate) fn text(text: &str) -> Result<Exit, CliError> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes())?;
     out.flush()?;
@@ -138,13 +138,13 @@ pub fn text(text: &str) -> Result<Exit, CliError> {
 }
 
 /// Returns `exit` unless writing the output failed. A closed pipe does not count as a failure.
-pub fn with_exit(written: Result<Exit, CliError>, exit: Exit) -> Result<Exit, CliError> {
+pub(crate) fn with_exit(written: Result<Exit, CliError>, exit: Exit) -> Result<Exit, CliError> {
     written.map_or_else(|error| if error.exit == Exit::Ok { Ok(exit) } else { Err(error) }, |_| Ok(exit))
 }
 
 /// Writes a line to standard error, escaping control characters other than newline and tab. Write errors are ignored,
 /// since there is nowhere to report them.
-pub fn stderr(text: &str) {
+pub(crate) fn stderr(text: &str) {
     let text = escape_note(text);
     if cfg!(test) {
         // The test harness captures only the macro, which would panic on a closed pipe in production.

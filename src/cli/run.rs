@@ -15,7 +15,7 @@ use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::suggestion::Tenants;
 
 #[derive(Debug, clap::Args)]
-pub struct RunArgs {
+pub(crate) struct RunArgs {
     /// Maximum time for a graceful shutdown after SIGTERM or SIGINT
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
     grace: Duration,
@@ -40,7 +40,7 @@ pub struct RunArgs {
 }
 
 /// Loads the configuration, initializes logging and runs the daemon until it exits.
-pub fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
+pub(crate) fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
     let RunArgs { grace, webhook, webhook_secret_file, capture_from, capture, copy, source_column } = args;
     let load = LoadOptions { webhook, webhook_secret_file, capture_from, capture, copy, source_column, ..load };
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;

@@ -31,7 +31,7 @@ use outboxd_core::suggest;
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Prints the status once or, with `watch`, repeatedly until interrupted. The exit code is 0 in every state.
-pub fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliError> {
+pub(crate) fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliError> {
     loop {
         let (status, raw) = read(context)?;
         if watch && !json && std::io::stdout().is_terminal() {
@@ -51,7 +51,7 @@ pub fn status(context: &Context, json: bool, watch: bool) -> Result<Exit, CliErr
 }
 
 /// Prints one line for a liveness probe: what the daemon is doing, or why it should be restarted. Exits with 0 or 69.
-pub fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
+pub(crate) fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
     let not_alive = |doing: String| Health { alive: false, doing, stuck: vec![] };
     let health = match context.send(&Request::Health) {
         RequestOutcome::Replied(reply) => context::parse_result(context::into_result(reply)?.1)?,
@@ -68,7 +68,7 @@ pub fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
 }
 
 /// Returns the status together with its raw JSON, which may have more fields if the daemon is a different version.
-pub fn read(context: &Context) -> Result<(Status, Value), CliError> {
+pub(crate) fn read(context: &Context) -> Result<(Status, Value), CliError> {
     let (state, why) = match context.send(&context.status_request()) {
         RequestOutcome::Replied(reply) if reply.error.is_some() && context.config().tenant.is_some() => {
             (DaemonState::Running, "the daemon has not found this file yet".to_owned())
@@ -147,7 +147,7 @@ fn stopped(config: &Config, stats: &DatabaseStats) -> Status {
 }
 
 /// Renders the status as text.
-pub fn text(status: &Status) -> String {
+pub(crate) fn text(status: &Status) -> String {
     let Status { outbox, relay, inbox, config, database, .. } = status;
     let mut lines = vec![headline(status)];
     // Some values come from other programs, so control characters are escaped to protect the terminal.

@@ -19,7 +19,7 @@ use outboxd_core::webhook::settings::WebhookSettings;
 
 impl MaxRate {
     /// Describes the limit for `status`. Returns an empty string if there is none.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let events = (self.events > 0).then(|| format!("{} events", self.events));
         let bytes = (self.bytes > 0).then(|| format!("{} bytes", self.bytes));
         let limits: Vec<String> = events.into_iter().chain(bytes).collect();
@@ -166,7 +166,7 @@ impl Inbox {
 
 impl Handler {
     /// Returns `host:port` of the application that an HTTP handler posts to, or `None` for other handlers.
-    pub fn http_authority(&self) -> Option<String> {
+    pub(crate) fn http_authority(&self) -> Option<String> {
         endpoint_url::host_and_port(&self.url).filter(|_| self.apply == Apply::Http)
     }
 }

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use reqwest::Url;
 
 /// The value of `proxy` that selects the proxy named by `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`.
-pub const PROXY_FROM_ENVIRONMENT: &str = "env";
+pub(crate) const PROXY_FROM_ENVIRONMENT: &str = "env";
 
 /// The maximum length of a URL, which is also what common servers accept.
 const MAX_BYTES: usize = 8 * 1_024;
@@ -17,7 +17,7 @@ const MAX_BYTES: usize = 8 * 1_024;
 ///
 /// # Errors
 /// The text is not an HTTP or HTTPS URL, or its host is a link-local address.
-pub fn parse(text: &str) -> Result<Url, String> {
+pub(crate) fn parse(text: &str) -> Result<Url, String> {
     let has_scheme = |scheme: &str| text.get(..scheme.len()).is_some_and(|start| start.eq_ignore_ascii_case(scheme));
     if !has_scheme("https://") && !has_scheme("http://") {
         return Err("the URL must start with https:// or http://".into());
@@ -42,12 +42,12 @@ pub fn parse(text: &str) -> Result<Url, String> {
 ///
 /// # Errors
 /// As for [`parse`].
-pub fn check_proxy(text: &str) -> Result<(), String> {
+pub(crate) fn check_proxy(text: &str) -> Result<(), String> {
     if text == PROXY_FROM_ENVIRONMENT { Ok(()) } else { parse(text).map(drop) }
 }
 
 /// Returns the scheme, the host and any port other than the default.
-pub fn origin(url: &Url) -> String {
+pub(crate) fn origin(url: &Url) -> String {
     url.origin().ascii_serialization()
 }
 
@@ -70,7 +70,7 @@ pub(super) fn host_and_port(text: &str) -> Option<String> {
 }
 
 /// Returns whether requests to this URL leave the machine unencrypted.
-pub fn is_plaintext_remote(url: &Url) -> bool {
+pub(crate) fn is_plaintext_remote(url: &Url) -> bool {
     let is_loopback = literal_address(url).is_some_and(|address| address.to_canonical().is_loopback());
     url.scheme() == "http" && !is_loopback && url.host_str() != Some("localhost")
 }
@@ -81,7 +81,7 @@ fn literal_address(url: &Url) -> Option<IpAddr> {
 }
 
 /// Returns whether an address is link-local, in IPv4, in IPv6, or as IPv4 embedded in IPv6.
-pub fn is_link_local(address: IpAddr) -> bool {
+pub(crate) fn is_link_local(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => {
@@ -91,7 +91,7 @@ pub fn is_link_local(address: IpAddr) -> bool {
 }
 
 /// Explains why a link-local address is refused.
-pub fn link_local_error(address: IpAddr) -> String {
+pub(crate) fn link_local_error(address: IpAddr) -> String {
     format!(
         "{address} is a link-local address, which is refused because cloud metadata services use that range; give the \
          endpoint another address"

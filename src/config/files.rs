@@ -23,14 +23,14 @@ fn named_file<'a, T>(key: &Key<T>, value: &'a Value) -> Option<&'a Path> {
 
 impl Config {
     /// Returns the files of every inbox handler and webhook.
-    pub fn endpoint_files(&self) -> impl Iterator<Item = EndpointFiles<'_>> {
+    pub(crate) fn endpoint_files(&self) -> impl Iterator<Item = EndpointFiles<'_>> {
         let handlers = self.inboxes().flat_map(|inbox| &inbox.handler);
         handlers.map(EndpointFiles::from).chain(self.webhooks.iter().map(EndpointFiles::from))
     }
 
     /// Calls `visit` with the key and path of each file except the databases. A returned path replaces the configured
     /// one.
-    pub fn visit_files(&mut self, mut visit: impl FnMut(&str, &Path) -> Option<PathBuf>) {
+    pub(crate) fn visit_files(&mut self, mut visit: impl FnMut(&str, &Path) -> Option<PathBuf>) {
         let mut replace = |name: &str, path: &Path| Some(Value::Text(visit(name, path)?.display().to_string()));
         for entry in entries(self) {
             let field = (entry.key.field)(self, entry.index);
@@ -53,7 +53,7 @@ impl Config {
 
 /// The files of an HTTP endpoint, which is a webhook or the application of an inbox handler.
 #[derive(Clone, Copy, Debug)]
-pub struct EndpointFiles<'a> {
+pub(crate) struct EndpointFiles<'a> {
     url: Option<&'a Path>,
     secret: Option<&'a Path>,
     headers: Option<&'a Path>,
@@ -64,11 +64,11 @@ pub struct EndpointFiles<'a> {
 
 impl<'a> EndpointFiles<'a> {
     /// Returns the files that other users must not be able to read.
-    pub fn secrets(self) -> impl Iterator<Item = &'a Path> {
+    pub(crate) fn secrets(self) -> impl Iterator<Item = &'a Path> {
         [self.url, self.secret, self.headers, self.key].into_iter().flatten()
     }
 
-    pub fn certificates(self) -> impl Iterator<Item = &'a Path> {
+    pub(crate) fn certificates(self) -> impl Iterator<Item = &'a Path> {
         [self.ca, self.cert].into_iter().flatten()
     }
 }

@@ -146,7 +146,7 @@ pub struct Key<T = Config> {
 
 impl<T> Key<T> {
     /// Formats a value of this key as TOML, without its secrets.
-    pub fn masked(&self, value: &Value) -> String {
+    pub(crate) fn masked(&self, value: &Value) -> String {
         match (self.attribute, value) {
             (Attribute::Secret, Value::Text(text)) if !text.is_empty() => Value::Text("***".into()).to_string(),
             (Attribute::Url, Value::Text(text)) if !text.is_empty() => {
@@ -173,10 +173,10 @@ pub(super) fn env_var(path: &str) -> String {
 }
 
 /// The prefix of outboxd's environment variables.
-pub const ENV_PREFIX: &str = "OUTBOXD_";
+pub(crate) const ENV_PREFIX: &str = "OUTBOXD_";
 
 /// Variables that have the prefix but do not correspond to a key.
-pub const RESERVED_ENV_VARS: [&str; 2] = ["OUTBOXD_CONFIG", "OUTBOXD_NATS_SERVER"];
+pub(crate) const RESERVED_ENV_VARS: [&str; 2] = ["OUTBOXD_CONFIG", "OUTBOXD_NATS_SERVER"];
 
 /// Returns the key with the given dotted path.
 pub fn find(path: &str) -> Option<&'static Key> {

@@ -58,7 +58,7 @@ pub struct LoadOptions {
 
 impl LoadOptions {
     /// Returns options with this process's environment and the default search paths.
-    pub fn from_process(path: Option<PathBuf>, database: Option<PathBuf>) -> Self {
+    pub(crate) fn from_process(path: Option<PathBuf>, database: Option<PathBuf>) -> Self {
         let utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
         };
@@ -131,7 +131,7 @@ impl LoadedConfig {
     }
 
     /// Returns the file's path for display.
-    pub fn display_path(&self) -> String {
+    pub(crate) fn display_path(&self) -> String {
         if self.is_without_file() { NO_FILE.into() } else { self.path.display().to_string() }
     }
 

@@ -7,7 +7,7 @@
 mod coerce;
 mod connection_string;
 mod convert;
-pub mod endpoint_url;
+pub(crate) mod endpoint_url;
 mod files;
 mod generate;
 pub mod keys;
@@ -25,15 +25,18 @@ mod tenants;
 mod validate;
 pub mod value;
 
-pub use files::EndpointFiles;
+pub(crate) use files::EndpointFiles;
 pub use generate::{default_file, schema};
 pub use keys::{Config, Handler, Http, Inbox, Nats, Stream, Webhook};
-pub use load::{EffectiveValue, LoadOptions, LoadedConfig, MAX_FILE_BYTES, load, load_lenient, parse};
+pub(crate) use load::EffectiveValue;
+pub use load::{LoadOptions, LoadedConfig, MAX_FILE_BYTES, load, load_lenient, parse};
 pub use outboxd_core::sqlite::connection::Synchronous;
-pub use overrides::DEFAULT_WEBHOOK;
+pub(crate) use overrides::DEFAULT_WEBHOOK;
 pub use problem::{Location, MAX_PROBLEMS, Problem, Problems};
-pub use reload::{KeyChange, ReloadPlan, diff, plan};
-pub use value::{Apply, Checkpoint, Deliver, LogFormat, Manage, OnFailed, Ordering, Watch};
+pub(crate) use reload::KeyChange;
+pub use reload::{ReloadPlan, diff, plan};
+pub use value::{Apply, Deliver, Manage, Ordering};
+pub(crate) use value::{Checkpoint, LogFormat, OnFailed, Watch};
 
 /// The prefix of an `http.listen` value that names a Unix socket.
-pub const UNIX_PREFIX: &str = "unix:";
+pub(crate) const UNIX_PREFIX: &str = "unix:";

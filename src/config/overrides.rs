@@ -13,7 +13,7 @@ use crate::config::value::Apply;
 use crate::config::{normalize, tenants};
 
 /// The name of the webhook that `--webhook` adds.
-pub const DEFAULT_WEBHOOK: &str = "default";
+pub(crate) const DEFAULT_WEBHOOK: &str = "default";
 
 /// How long the stream of `outboxd dev` keeps messages, unless `stream.max_age` is set.
 const PRIVATE_MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3_600);
@@ -33,7 +33,7 @@ fn describes_server(path: &str) -> bool {
 
 impl Config {
     /// Replaces the configured server with the single, local one of `outboxd dev`.
-    pub fn use_private_broker(&mut self, port: u16) {
+    pub(crate) fn use_private_broker(&mut self, port: u16) {
         let default = Self::default();
         self.nats = Nats { enabled: self.nats.enabled, urls: vec![format!("nats://127.0.0.1:{port}")], ..default.nats };
         let Stream { domain, manage, replicas, .. } = default.stream;

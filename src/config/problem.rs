@@ -64,7 +64,7 @@ pub struct Problems(pub Vec<Problem>);
 
 impl Problems {
     /// Creates a list with a single problem.
-    pub fn single(location: Location, message: impl Into<String>) -> Self {
+    pub(crate) fn single(location: Location, message: impl Into<String>) -> Self {
         Self(vec![Problem { location, message: message.into() }])
     }
 }

@@ -58,11 +58,6 @@ impl ReloadPlan {
         self.changed.iter().any(|change| change.key == key || (key.ends_with('.') && change.key.starts_with(key)))
     }
 
-    /// Returns whether any webhook was added, changed or removed.
-    pub fn affects_webhooks(&self) -> bool {
-        self.changed.iter().any(|change| change.key.starts_with(WEBHOOK.name))
-    }
-
     /// Returns whether this webhook was added or removed, or one of its keys or files has changed.
     pub fn affects_webhook(&self, name: &str) -> bool {
         let table = format!("{}[{name}]", WEBHOOK.name);

@@ -23,7 +23,7 @@ pub struct RepeatedTable {
 }
 
 /// There is always at least one inbox, which is disabled by default.
-pub const INBOX: RepeatedTable = RepeatedTable {
+pub(crate) const INBOX: RepeatedTable = RepeatedTable {
     name: "inbox",
     max: usize::MAX,
     len: |config| config.inboxes().count(),
@@ -39,7 +39,7 @@ pub const WEBHOOK: RepeatedTable = RepeatedTable {
     label: Some(|config, index| &config.webhooks[index].name),
 };
 
-pub const CAPTURE_TABLE: RepeatedTable = RepeatedTable {
+pub(crate) const CAPTURE_TABLE: RepeatedTable = RepeatedTable {
     name: "capture.table",
     max: 4_096,
     len: |config| config.capture.table.len(),
@@ -47,7 +47,7 @@ pub const CAPTURE_TABLE: RepeatedTable = RepeatedTable {
     label: Some(|config, index| &config.capture.table[index].name),
 };
 
-pub const REPEATED_TABLES: [&RepeatedTable; 3] = [&INBOX, &WEBHOOK, &CAPTURE_TABLE];
+pub(crate) const REPEATED_TABLES: [&RepeatedTable; 3] = [&INBOX, &WEBHOOK, &CAPTURE_TABLE];
 
 pub(super) fn inbox(config: &mut Config, index: usize) -> &mut Inbox {
     match index {
@@ -62,13 +62,13 @@ pub(super) fn webhook(config: &mut Config, index: usize) -> &mut Webhook {
 
 impl RepeatedTable {
     /// Returns the repeated table that a dotted path names or lies in.
-    pub fn of(path: &str) -> Option<&'static Self> {
+    pub(crate) fn of(path: &str) -> Option<&'static Self> {
         let is_inside = |rest: &str| rest.is_empty() || rest.starts_with('.');
         REPEATED_TABLES.into_iter().find(|table| path.strip_prefix(table.name).is_some_and(is_inside))
     }
 
     /// Returns whether the default configuration has no such table.
-    pub fn is_optional(&self) -> bool {
+    pub(crate) fn is_optional(&self) -> bool {
         (self.len)(&Config::default()) == 0
     }
 

@@ -78,7 +78,7 @@ impl Handler {
 }
 
 /// Quotes text as a TOML basic string.
-pub fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
     for c in text.chars() {
@@ -97,7 +97,7 @@ pub fn quoted(text: &str) -> String {
 }
 
 /// Formats a duration exactly, in the largest unit that divides it, such as `90s`, `2m` or `7d`.
-pub fn format_duration(duration: Duration) -> String {
+pub(crate) fn format_duration(duration: Duration) -> String {
     const UNITS: [(u128, &str); 7] = [
         (86_400_000_000_000, "d"),
         (3_600_000_000_000, "h"),
@@ -117,7 +117,7 @@ pub fn format_duration(duration: Duration) -> String {
 }
 
 /// The longest duration that a key accepts. Ten years cannot overflow a millisecond timestamp.
-pub const MAX_DURATION: Duration = Duration::from_secs(10 * 366 * 86_400);
+pub(crate) const MAX_DURATION: Duration = Duration::from_secs(10 * 366 * 86_400);
 
 /// Splits a duration such as `1h 30m` into its units.
 fn duration_units(text: &str) -> impl Iterator<Item = &str> {
@@ -125,7 +125,7 @@ fn duration_units(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Parses a duration of any length in humantime's form. Units are case-insensitive, except that `M` means months.
-pub fn parse_any_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_any_duration(text: &str) -> Result<Duration, String> {
     let has_months = duration_units(text).any(|unit| unit == "M");
     if has_months && duration_units(text).any(|unit| unit != "M" && unit.contains(|c: char| c.is_ascii_uppercase())) {
         return Err(format!("M is ambiguous in {text:?}: write m for minutes, or months"));
@@ -135,7 +135,7 @@ pub fn parse_any_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Returns a warning if a duration uses `M`, which is easily mistaken for minutes.
-pub fn months_warning(text: &str) -> Option<String> {
+pub(crate) fn months_warning(text: &str) -> Option<String> {
     let text = text.trim();
     duration_units(text).any(|unit| unit == "M").then(|| {
         let (minutes, months) = (text.replace('M', "m"), text.replace('M', "months"));
@@ -144,7 +144,7 @@ pub fn months_warning(text: &str) -> Option<String> {
 }
 
 /// Parses the duration of a key, from one millisecond to [`MAX_DURATION`], or zero if that is allowed.
-pub fn parse_duration(text: &str, allow_zero: bool) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str, allow_zero: bool) -> Result<Duration, String> {
     let duration = parse_any_duration(text)?;
     if duration.is_zero() && !allow_zero {
         return Err("it is zero".into());
@@ -180,7 +180,7 @@ fn format_size(bytes: u64) -> String {
 /// Parses a size such as `4096`, `4MiB`, `500 kB` or `1.5G`, rounded down to whole bytes.
 ///
 /// Units are case-insensitive and their `B` is optional: `1G` is 1 GB and `1Gi` is 1 GiB.
-pub fn parse_size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let invalid = || format!("{text:?} is not a size; use a number with B, kB, MB, GB, TB, KiB, MiB, GiB or TiB");
     let trimmed = text.trim();
     let (number, unit) = trimmed.split_at(trimmed.bytes().take_while(|b| b.is_ascii_digit() || *b == b'.').count());
@@ -244,12 +244,12 @@ field!(Vec<u16>, Statuses, v => v, this => this.clone());
 field!(Vec<Handler>, Handlers, v => v, this => this.clone());
 
 /// An enum whose variants have names in the configuration file.
-pub trait Choice: Sized + Copy + 'static {
+pub(crate) trait Choice: Sized + Copy + 'static {
     const CHOICES: &'static [(&'static str, Self)];
 }
 
 /// Returns the names of a [`Choice`] in declaration order.
-pub fn names<T: Choice>() -> Vec<&'static str> {
+pub(crate) fn names<T: Choice>() -> Vec<&'static str> {
     T::CHOICES.iter().map(|(name, _)| *name).collect()
 }
 

@@ -23,7 +23,7 @@ use outboxd_core::suggestion::Target;
 
 /// The outcome of a request to the daemon.
 #[derive(Debug)]
-pub enum RequestOutcome {
+pub(crate) enum RequestOutcome {
     /// The daemon replied.
     Replied(Reply),
     /// The socket does not exist or has no listener. The request was not sent.
@@ -39,7 +39,7 @@ pub enum RequestOutcome {
 /// Sends `request` to the first of `sockets` that has a listener.
 ///
 /// `owner` is the user ID that owns the database, and `now` is the system time.
-pub fn send_request(sockets: &[PathBuf], owner: Option<u32>, request: &Request, now: Millis) -> RequestOutcome {
+pub(crate) fn send_request(sockets: &[PathBuf], owner: Option<u32>, request: &Request, now: Millis) -> RequestOutcome {
     let mut outcomes = sockets.iter().map(|path| exchange(path, owner, request, now));
     outcomes.find(|outcome| !matches!(outcome, RequestOutcome::NoDaemon)).unwrap_or(RequestOutcome::NoDaemon)
 }

@@ -16,7 +16,7 @@ use crate::limits;
 
 /// The set of valid keys. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct DashboardKeys(Arc<Mutex<Vec<DashboardKey>>>);
+pub(crate) struct DashboardKeys(Arc<Mutex<Vec<DashboardKey>>>);
 
 struct DashboardKey {
     secret: String,
@@ -29,7 +29,7 @@ impl DashboardKeys {
     ///
     /// # Errors
     /// Fails if the kernel cannot provide random bytes.
-    pub fn issue(&self, actor: &str) -> io::Result<String> {
+    pub(crate) fn issue(&self, actor: &str) -> io::Result<String> {
         let secret = random_hex()?;
         let mut keys = self.0.lock();
         let now = Instant::now();
@@ -46,7 +46,7 @@ impl DashboardKeys {
     }
 
     /// Returns the actor of the unexpired key for which `matches` returns true.
-    pub fn find_actor(&self, matches: impl Fn(&[u8]) -> bool) -> Option<String> {
+    pub(crate) fn find_actor(&self, matches: impl Fn(&[u8]) -> bool) -> Option<String> {
         let keys = self.0.lock();
         let now = Instant::now();
         keys.iter().find(|key| key.expires_at > now && matches(key.secret.as_bytes())).map(|key| key.actor.clone())

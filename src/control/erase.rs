@@ -21,7 +21,8 @@ use outboxd_core::outbox::generation;
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::wal::TruncateResult;
-pub use report::{CHANGE_LOG, Erasure, STREAM};
+pub use report::STREAM;
+pub(crate) use report::{CHANGE_LOG, Erasure};
 use report::{Failure, Remainder};
 
 /// The items that a request carries. A transaction takes as many as it has time for.
@@ -33,7 +34,7 @@ const ATTEMPTS: u32 = 40;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// What an erasure needs besides transactions.
-pub trait EraseFrontEnd: FrontEnd {
+pub(crate) trait EraseFrontEnd: FrontEnd {
     /// Runs `job` on a read connection.
     fn read<T: Send + 'static>(
         &mut self,
@@ -46,7 +47,7 @@ pub trait EraseFrontEnd: FrontEnd {
 
 /// What an operator asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EraseOrder {
+pub(crate) struct EraseOrder {
     aggregates: Arc<Aggregates>,
     reason: String,
     /// Whether to erase events that have not been delivered.
@@ -57,7 +58,12 @@ pub struct EraseOrder {
 impl EraseOrder {
     /// # Errors
     /// Returns a message if there are no or too many aggregates, or the reason is blank or too long.
-    pub fn new(aggregates: Vec<AggregateName>, reason: String, force: bool, dry_run: bool) -> Result<Self, String> {
+    pub(crate) fn new(
+        aggregates: Vec<AggregateName>,
+        reason: String,
+        force: bool,
+        dry_run: bool,
+    ) -> Result<Self, String> {
         let (most, longest) = (limits::ERASE_AGGREGATES, limits::ERASE_REASON_CHARS);
         if !(1..=most).contains(&aggregates.len()) {
             return Err(format!("an erasure takes between 1 and {most} aggregates, not {}", aggregates.len()));
@@ -75,7 +81,7 @@ impl EraseOrder {
 
 /// How to reach the messages of a database.
 #[derive(Clone)]
-pub struct Publishing {
+pub(crate) struct Publishing {
     pub subjects: Arc<SubjectRule>,
     pub streams: Arc<dyn StreamEraser>,
 }
@@ -85,7 +91,7 @@ pub struct Publishing {
 ///
 /// # Errors
 /// Returns the first error of outboxd's own database. The erasure can be repeated.
-pub async fn erase<F: EraseFrontEnd>(
+pub(crate) async fn erase<F: EraseFrontEnd>(
     front: &mut F,
     order: &EraseOrder,
     publishing: Option<&Publishing>,

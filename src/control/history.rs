@@ -26,7 +26,7 @@ const COST_FACTOR: u32 = 200;
 
 /// The state at one point in time, or the worst of several merged samples.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, JsonSchema)]
-pub struct Sample {
+pub(crate) struct Sample {
     /// Milliseconds since the Unix epoch.
     pub at: Millis,
     /// The pending events of the outbox. Null if the database could not be read, like `failed` and
@@ -56,7 +56,7 @@ pub struct Sample {
 
 /// The configured webhooks together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, JsonSchema)]
-pub struct WebhookSample {
+pub(crate) struct WebhookSample {
     /// The pending events of the webhook that has the most.
     pub pending: u64,
     /// The age of the oldest event that is due at any webhook.
@@ -136,7 +136,7 @@ pub struct History(Arc<Mutex<Rings>>);
 /// The time range of a history request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum HistoryRange {
+pub(crate) enum HistoryRange {
     #[default]
     Hour,
     Day,
@@ -153,7 +153,7 @@ struct Rings {
 
 impl History {
     /// Returns the samples taken after `since`, oldest first.
-    pub fn samples(&self, range: HistoryRange, since: Millis) -> Vec<Sample> {
+    pub(crate) fn samples(&self, range: HistoryRange, since: Millis) -> Vec<Sample> {
         let rings = self.0.lock();
         let ring = match range {
             HistoryRange::Hour => &rings.hour,
@@ -197,7 +197,7 @@ impl CounterSnapshot {
 }
 
 /// Takes samples until the future is dropped.
-pub async fn run(services: Services, store: CurrentStore) {
+pub(crate) async fn run(services: Services, store: CurrentStore) {
     let mut last = CounterSnapshot::read(&services);
     let mut last_cost = Duration::ZERO;
     loop {

@@ -23,11 +23,11 @@ use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
 
 /// A permit that counts the bytes of a request body against [`limits::HTTP_BUFFERED_BYTES`] until it is dropped.
-pub type BytesPermit = OwnedSemaphorePermit;
+pub(crate) type BytesPermit = OwnedSemaphorePermit;
 
 /// An error from an [`Ingest`] operation.
 #[derive(Debug, thiserror::Error)]
-pub enum IngestError {
+pub(crate) enum IngestError {
     /// Too many jobs are waiting for the writer.
     #[error("too many requests are waiting for the database")]
     Busy,
@@ -42,7 +42,7 @@ pub enum IngestError {
 
 /// What a write does when no permit is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WhenBusy {
+pub(crate) enum WhenBusy {
     /// Fail immediately, so that the client retries later.
     Reject,
     /// Wait for a permit. This applies backpressure to a streaming request.
@@ -51,7 +51,7 @@ pub enum WhenBusy {
 
 /// The handle through which HTTP requests access the database. Cheap to clone.
 #[derive(Clone)]
-pub struct Ingest {
+pub(crate) struct Ingest {
     store: CurrentStore,
     writer: Writer,
     permits: Arc<Semaphore>,
@@ -63,7 +63,7 @@ pub struct Ingest {
 }
 
 impl Ingest {
-    pub fn new(store: impl Into<CurrentStore>, writer: Writer) -> Self {
+    pub(crate) fn new(store: impl Into<CurrentStore>, writer: Writer) -> Self {
         Self {
             store: store.into(),
             writer,
@@ -79,32 +79,32 @@ impl Ingest {
     /// Returns a handle for one tenant's file, which shares the limit on buffered bytes and is closed with this one.
     ///
     /// It has its own permits, so that a locked file cannot use up those of the others.
-    pub fn for_tenant(&self, store: impl Into<CurrentStore>, writer: Writer) -> Self {
+    pub(crate) fn for_tenant(&self, store: impl Into<CurrentStore>, writer: Writer) -> Self {
         Self { bytes: self.bytes.clone(), closing: self.closing.child_token(), ..Self::new(store, writer) }
     }
 
     /// Sets the source name of this database.
-    pub fn set_source(&self, source: &str) {
+    pub(crate) fn set_source(&self, source: &str) {
         self.source.send_replace(source.to_owned());
     }
 
     /// Sets the source and how the relay derives subjects, so that events with an oversized subject can be rejected.
-    pub fn set_subject_rule(&self, template: SubjectTemplate, source: &str) {
+    pub(crate) fn set_subject_rule(&self, template: SubjectTemplate, source: &str) {
         self.set_source(source);
         self.subject_rule.send_replace(Some(Arc::new(SubjectRule { template, source: source.to_owned() })));
     }
 
-    pub fn subject_rule(&self) -> Option<Arc<SubjectRule>> {
+    pub(crate) fn subject_rule(&self) -> Option<Arc<SubjectRule>> {
         self.subject_rule.borrow().clone()
     }
 
     /// Returns the source name of this database. Empty until it has been set.
-    pub fn source(&self) -> String {
+    pub(crate) fn source(&self) -> String {
         self.source.borrow().clone()
     }
 
     /// Reserves memory for a request body. Returns `None` if that would exceed the limit.
-    pub fn reserve_bytes(&self, bytes: usize) -> Option<BytesPermit> {
+    pub(crate) fn reserve_bytes(&self, bytes: usize) -> Option<BytesPermit> {
         self.bytes.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
     }
 
@@ -112,7 +112,7 @@ impl Ingest {
     ///
     /// # Errors
     /// Returns [`IngestError::Timeout`] or the error of the job.
-    pub async fn read<T: Send + 'static>(
+    pub(crate) async fn read<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
@@ -123,7 +123,7 @@ impl Ingest {
     ///
     /// # Errors
     /// Returns [`IngestError::Timeout`] or the error of the job.
-    pub async fn read_for_monitoring<T: Send + 'static>(
+    pub(crate) async fn read_for_monitoring<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
@@ -135,7 +135,7 @@ impl Ingest {
     ///
     /// # Errors
     /// See [`IngestError`]. After [`IngestError::Timeout`], the job may still have been committed.
-    pub async fn write<T: Send + 'static>(
+    pub(crate) async fn write<T: Send + 'static>(
         &self,
         kind: JobKind,
         reserved: Option<BytesPermit>,
@@ -171,7 +171,7 @@ impl Ingest {
     ///
     /// # Errors
     /// Returns [`StoreError::Maintenance`] while it is closed for maintenance.
-    pub fn check_available(&self) -> Result<(), StoreError> {
+    pub(crate) fn check_available(&self) -> Result<(), StoreError> {
         self.store.get().map(drop)
     }
 
@@ -179,26 +179,26 @@ impl Ingest {
     ///
     /// # Errors
     /// See [`check_available`](Self::check_available).
-    pub fn store(&self) -> Result<Store, StoreError> {
+    pub(crate) fn store(&self) -> Result<Store, StoreError> {
         self.store.get()
     }
 
     /// Waits until all jobs accepted so far have finished.
-    pub async fn wait_idle(&self) {
+    pub(crate) async fn wait_idle(&self) {
         let _ = self.permits.acquire_many(u32::try_from(limits::WRITER_PERMITS).unwrap_or(u32::MAX)).await;
     }
 
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         !self.closing.is_cancelled()
     }
 
     /// Completes when [`close`](Self::close) has been called.
-    pub async fn closing(&self) {
+    pub(crate) async fn closing(&self) {
         self.closing.cancelled().await;
     }
 
     /// Rejects new jobs and waits until the accepted ones have finished.
-    pub async fn close(&self) {
+    pub(crate) async fn close(&self) {
         self.closing.cancel();
         let all = u32::try_from(limits::WRITER_PERMITS).unwrap_or(u32::MAX);
         // An error means that the semaphore is already closed.
@@ -212,12 +212,12 @@ impl Ingest {
 #[cfg(test)]
 impl Ingest {
     /// Replaces the default timeout of [`limits::HTTP_COMMIT_TIMEOUT`].
-    pub fn with_timeout(self, timeout: Duration) -> Self {
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
     /// Returns the number of jobs that are queued or running.
-    pub fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         limits::WRITER_PERMITS.saturating_sub(self.permits.available_permits())
     }
 }

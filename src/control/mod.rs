@@ -3,21 +3,21 @@
 //! The daemon builds one [`Services`] value at startup and shares it between the control socket and HTTP.
 
 pub mod client;
-pub mod dashboard_keys;
+pub(crate) mod dashboard_keys;
 pub mod erase;
 pub mod history;
-pub mod ingest;
-pub mod operate;
+pub(crate) mod ingest;
+pub(crate) mod operate;
 pub mod problems;
-pub mod protocol;
-pub mod rates;
+pub(crate) mod protocol;
+pub(crate) mod rates;
 pub mod server;
-pub mod socket;
-pub mod stats;
-pub mod status;
+pub(crate) mod socket;
+pub(crate) mod stats;
+pub(crate) mod status;
 pub mod tenants;
-pub mod timeline;
-pub mod webhook_test;
+pub(crate) mod timeline;
+pub(crate) mod webhook_test;
 
 use std::fmt;
 use std::sync::Arc;
@@ -51,13 +51,13 @@ use status::Status;
 type OperatorJob = Box<dyn FnMut(&Transaction<'_>) -> Result<Outcome, StoreError> + Send>;
 
 /// Reads the database statistics on a read connection.
-pub type StatsReader = Arc<dyn Fn() -> BoxFuture<'static, Result<DatabaseStats, StoreError>> + Send + Sync>;
+pub(crate) type StatsReader = Arc<dyn Fn() -> BoxFuture<'static, Result<DatabaseStats, StoreError>> + Send + Sync>;
 
 /// A message to the daemon's main loop.
 ///
 /// Changes to outbox events need no message, because the WAL watcher detects them.
 #[derive(Debug)]
-pub enum ControlMsg {
+pub(crate) enum ControlMsg {
     /// Reloads the configuration and replies with the result.
     Reload { reply: oneshot::Sender<ReloadResult> },
     /// The pause in `outboxd_meta` has changed. The WAL watcher also detects this, but the very next status should show
@@ -69,7 +69,7 @@ pub enum ControlMsg {
 
 /// The result of a reload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReloadResult {
+pub(crate) struct ReloadResult {
     pub result: ReloadOutcome,
     /// The generation in effect after the reload.
     pub generation: u64,
@@ -82,7 +82,7 @@ pub struct ReloadResult {
 /// Whether a reload was applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ReloadOutcome {
+pub(crate) enum ReloadOutcome {
     /// The new configuration is in effect.
     Ok,
     /// The configuration is valid and equal to the running one.
@@ -96,7 +96,7 @@ pub enum ReloadOutcome {
 }
 
 impl ReloadOutcome {
-    pub fn exit(self) -> Exit {
+    pub(crate) fn exit(self) -> Exit {
         if self == Self::Rejected { Exit::Config } else { Exit::Ok }
     }
 }
@@ -112,7 +112,7 @@ impl fmt::Display for ReloadOutcome {
 /// A failed probe restarts the daemon, so problems that a restart cannot fix, such as those of NATS or the database,
 /// are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Health {
+pub(crate) struct Health {
     pub alive: bool,
     /// A description of what the daemon is doing or waiting for.
     pub doing: String,
@@ -122,7 +122,7 @@ pub struct Health {
 
 /// The parts of the daemon that request handlers use. Cheap to clone.
 #[derive(Clone)]
-pub struct Services {
+pub(crate) struct Services {
     pub process_status: SharedProcessStatus,
     pub metrics: Metrics,
     pub clock: Arc<dyn Clock>,
@@ -140,7 +140,7 @@ pub struct Services {
 /// The part of [`Services`] that belongs to one database. It stays valid when maintenance closes and reopens the
 /// database. Cheap to clone.
 #[derive(Clone)]
-pub struct DatabaseServices {
+pub(crate) struct DatabaseServices {
     pub status: SharedDatabaseStatus,
     pub stats: StatsReader,
     /// Used by commands from the control socket. HTTP writes go through `ingest`, which limits them.
@@ -154,12 +154,12 @@ pub struct DatabaseServices {
 
 impl Services {
     /// Returns the handles to the live status of the process and the database.
-    pub fn shared_status(&self) -> SharedStatus {
+    pub(crate) fn shared_status(&self) -> SharedStatus {
         SharedStatus { process: self.process_status.clone(), database: self.database.status.clone() }
     }
 
     /// Returns the current status of the daemon.
-    pub async fn status(&self) -> Result<Status, StoreError> {
+    pub(crate) async fn status(&self) -> Result<Status, StoreError> {
         let stats = match (self.database.stats)().await {
             // The statistics of a corrupt database are meaningless, but a halted daemon must still report its state.
             Err(error) if error.is_corruption() => DatabaseStats::default(),
@@ -169,14 +169,14 @@ impl Services {
     }
 
     /// Returns a status for when the database cannot be read, with the in-memory state and `error` but no statistics.
-    pub fn status_without_stats(&self, error: &StoreError) -> Status {
+    pub(crate) fn status_without_stats(&self, error: &StoreError) -> Status {
         let why = chain(error);
         let status = self.status_with(&DatabaseStats::default());
         Status { doing: format!("{}; statistics are unavailable: {why}", status.doing), last_error: why, ..status }
     }
 
     /// Returns the liveness reported by `/livez` and `status --check`.
-    pub fn health(&self) -> Health {
+    pub(crate) fn health(&self) -> Health {
         let stuck = self.stuck_loops();
         Health { alive: stuck.is_empty(), doing: self.shared_status().snapshot().summary(), stuck }
     }
@@ -185,7 +185,11 @@ impl Services {
     ///
     /// # Errors
     /// Returns [`StoreError::NotFound`] if the daemon has no such webhook.
-    pub fn webhook_requests(&self, name: &str, filter: &RequestFilter) -> Result<Vec<LoggedRequest>, StoreError> {
+    pub(crate) fn webhook_requests(
+        &self,
+        name: &str,
+        filter: &RequestFilter,
+    ) -> Result<Vec<LoggedRequest>, StoreError> {
         let logs = self.process_status.requests();
         logs.get(name).map(|log| log.list(filter)).ok_or_else(|| {
             let hint = did_you_mean(name, logs.names().iter().map(String::as_str));

@@ -4,10 +4,10 @@
 //! and its audit row are written in the same transaction.
 
 mod captures;
-pub mod dead_letters;
+pub(crate) mod dead_letters;
 mod outcome;
-pub mod series;
-pub mod waiting;
+pub(crate) mod series;
+pub(crate) mod waiting;
 mod webhooks;
 
 use rusqlite::{Connection, Transaction};
@@ -25,8 +25,9 @@ use outboxd_core::outbox::pause;
 use outboxd_core::outbox::replay::{self, ReplaySettings};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_core::webhook::{operations as webhook_operations, store};
-pub use outcome::{
-    BackfillStep, Outcome, OutcomeKind, Paused, Resumed, ResyncStep, RowId, RowOutcome, RowState, Tally, WebhookRemoved,
+pub(crate) use outcome::Paused;
+pub(crate) use outcome::{
+    BackfillStep, Outcome, OutcomeKind, Resumed, ResyncStep, RowOutcome, RowState, Tally, WebhookRemoved,
 };
 
 /// Returns the message for the main loop after `request`, if the daemon would otherwise notice the change late.
@@ -51,7 +52,7 @@ pub(crate) fn job_kind(request: &Request) -> JobKind {
 ///
 /// # Errors
 /// Fails if the database cannot be read.
-pub fn pause_has_taken_effect(conn: &Connection, request: &Request, now: Millis) -> Result<bool> {
+pub(crate) fn pause_has_taken_effect(conn: &Connection, request: &Request, now: Millis) -> Result<bool> {
     match request {
         Request::Webhook { name, .. } => webhook_operations::pause_has_taken_effect(conn, name, now),
         _ => pause::has_taken_effect(conn),
@@ -63,7 +64,7 @@ pub fn pause_has_taken_effect(conn: &Connection, request: &Request, now: Millis)
 /// # Errors
 /// Returns [`StoreError::Refused`] or [`StoreError::NotFound`] with a message for the operator. Nothing is written in
 /// that case.
-pub fn execute(
+pub(crate) fn execute(
     tx: &Transaction<'_>,
     request: &Request,
     inboxes: &Inboxes,
@@ -175,7 +176,7 @@ fn paused(until: Millis) -> Outcome {
 ///
 /// # Errors
 /// Returns any other error unchanged.
-pub fn after_rollback(request: &Request, error: StoreError) -> Result<Outcome> {
+pub(crate) fn after_rollback(request: &Request, error: StoreError) -> Result<Outcome> {
     match (request, &error) {
         (Request::InboxRetry { ids }, StoreError::Refused(_)) => {
             Ok(Outcome::Rows(ids.iter().map(|id| RowOutcome::left(*id, chain(&error))).collect()))
@@ -185,6 +186,6 @@ pub fn after_rollback(request: &Request, error: StoreError) -> Result<Outcome> {
 }
 
 /// Converts a store error to the error that the CLI reports.
-pub fn to_fault(error: &StoreError) -> Fault {
+pub(crate) fn to_fault(error: &StoreError) -> Fault {
     Fault { exit: Exit::of(error), what: chain(error), fix: None }
 }

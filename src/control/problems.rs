@@ -19,18 +19,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::Services;
 use crate::control::status::Status;
-pub use catalog::{LATE_SECONDS, LONG_LOG_ROWS, ProblemKind, STARTUP_SECONDS, backlog, finish_maintenance};
+pub(crate) use catalog::{LATE_SECONDS, LONG_LOG_ROWS, ProblemKind, STARTUP_SECONDS, backlog, finish_maintenance};
 pub(super) use catalog::{Problem, find};
 use description::Description;
-pub use diagnosis::{Diagnosis, merge};
+pub(crate) use diagnosis::{Diagnosis, merge};
 pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
-pub use kind::{Check, Policy};
+pub use kind::Check;
 use outboxd_core::reports::statistics::DatabaseStats;
 
 /// The severity of a problem, with the same names as in `doctor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum ProblemLevel {
+pub(crate) enum ProblemLevel {
     /// An operator must act, or nothing is published until the problem ends.
     Fail,
     /// Every other problem. The CLI also reads a level that it does not know as a warning.
@@ -42,7 +42,7 @@ pub enum ProblemLevel {
 /// What a problem is about.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum ProblemTopic {
+pub(crate) enum ProblemTopic {
     /// A loop has missed its heartbeat.
     Stuck,
     /// outboxd's tables were dropped.
@@ -81,7 +81,7 @@ pub enum ProblemTopic {
 
 /// A problem that an operator should know about.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct StatusProblem {
+pub(crate) struct StatusProblem {
     /// Identifies the problem. Only the status of an earlier release lacks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<ProblemKind>,
@@ -112,7 +112,7 @@ impl StatusProblem {
 }
 
 /// Returns the problems of a status, most severe first.
-pub fn list(status: &Status) -> Vec<StatusProblem> {
+pub(crate) fn list(status: &Status) -> Vec<StatusProblem> {
     list_of(&Facts::from(status))
 }
 
@@ -123,11 +123,11 @@ pub(super) fn list_of(facts: &Facts<'_>) -> Vec<StatusProblem> {
 }
 
 /// The kind, the level and the value of a series of `outboxd_problems`.
-pub type Gauge = (&'static str, &'static str, u64);
+pub(crate) type Gauge = (&'static str, &'static str, u64);
 
 /// Returns a series for every kind. It counts the entries of `troubles`, or the `tenants` that have the problem if they
 /// are more.
-pub fn gauges(troubles: &[StatusProblem], tenants: &BTreeMap<ProblemKind, u64>) -> Vec<Gauge> {
+pub(crate) fn gauges(troubles: &[StatusProblem], tenants: &BTreeMap<ProblemKind, u64>) -> Vec<Gauge> {
     let gauge = |kind: &ProblemKind| {
         let level = match kind.policy().status? {
             ProblemLevel::Fail => "fail",
@@ -141,7 +141,7 @@ pub fn gauges(troubles: &[StatusProblem], tenants: &BTreeMap<ProblemKind, u64>) 
 
 impl Services {
     /// Returns the series of `outboxd_problems` for the status that these statistics give.
-    pub fn problem_gauges(&self, stats: &DatabaseStats) -> Vec<Gauge> {
+    pub(crate) fn problem_gauges(&self, stats: &DatabaseStats) -> Vec<Gauge> {
         let now = self.clock.now();
         let status = Status::running(&self.shared_status().snapshot(), stats, self.stuck_loops(), now);
         match self.tenants.as_ref().map(|tenants| &tenants.table) {

@@ -21,17 +21,17 @@ use outboxd_core::suggestion::Target;
 use outboxd_core::webhook::removal::RemovalStep;
 
 /// The protocol version. Both sides reject any other.
-pub const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 
 /// The maximum length of a line, which is enough for tens of thousands of IDs.
-pub const MAX_LINE_BYTES: usize = 4 * 1024 * 1024;
+pub(crate) const MAX_LINE_BYTES: usize = 4 * 1024 * 1024;
 
 /// How long the client waits for the greeting after connecting.
-pub const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The first line that the daemon sends on a connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Greeting {
+pub(crate) struct Greeting {
     pub outboxd: u32,
     pub version: String,
     pub pid: u32,
@@ -42,7 +42,7 @@ pub struct Greeting {
 
 /// A request with its protocol version and deadline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RequestEnvelope {
+pub(crate) struct RequestEnvelope {
     pub v: u32,
     /// The system time after which the daemon no longer starts the change.
     pub expires_at: Millis,
@@ -58,7 +58,7 @@ pub struct RequestEnvelope {
 /// A command for a running daemon.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Request {
+pub(crate) enum Request {
     Status,
     /// Returns the status of one tenant without opening its file.
     TenantStatus {
@@ -188,7 +188,7 @@ pub enum Request {
 /// What a [`Request::Webhook`] does.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum WebhookAction {
+pub(crate) enum WebhookAction {
     Retry {
         ids: Vec<String>,
         dry_run: bool,
@@ -214,14 +214,14 @@ pub enum WebhookAction {
 
 impl WebhookAction {
     /// Returns the request that applies this action to a webhook.
-    pub fn at(self, webhook: &str) -> Request {
+    pub(crate) fn at(self, webhook: &str) -> Request {
         Request::Webhook { name: webhook.to_owned(), action: self }
     }
 }
 
 impl Request {
     /// Narrows a command for events or for the pause to one webhook, if one is given. Other requests are unchanged.
-    pub fn narrowed(self, webhook: Option<&str>) -> Self {
+    pub(crate) fn narrowed(self, webhook: Option<&str>) -> Self {
         let Some(webhook) = webhook else { return self };
         let action = match self {
             Request::EventsRetry { ids, dry_run } => WebhookAction::Retry { ids, dry_run },
@@ -238,7 +238,7 @@ impl Request {
 
     /// Returns how long the client waits for the reply. A write may wait for other processes' locks, and a reload for
     /// NATS.
-    pub fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         match self {
             // A liveness probe has its own timeout, and the command must report the reason before that expires.
             Request::Health => Duration::from_secs(3),
@@ -273,7 +273,7 @@ impl Request {
 
 /// The reply to a request: an exit code with either a result or an error.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Reply {
+pub(crate) struct Reply {
     pub v: u32,
     /// Exit code of the command.
     pub exit: Exit,
@@ -285,14 +285,14 @@ pub struct Reply {
 
 /// The result of [`Request::Dashboard`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DashboardAccess {
+pub(crate) struct DashboardAccess {
     pub address: String,
     pub key: String,
 }
 
 /// An error for the user: what went wrong and, optionally, how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fault {
+pub(crate) struct Fault {
     pub exit: Exit,
     pub what: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -300,45 +300,45 @@ pub struct Fault {
 }
 
 impl Fault {
-    pub fn new(exit: Exit, what: impl Into<String>, fix: impl Into<String>) -> Self {
+    pub(crate) fn new(exit: Exit, what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { exit, what: what.into(), fix: Some(fix.into()) }
     }
 
     /// Creates a fault for a resource that is unavailable, temporarily or to this user (`EX_UNAVAILABLE`).
-    pub fn unavailable(what: impl Into<String>, fix: impl Into<String>) -> Self {
+    pub(crate) fn unavailable(what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self::new(Exit::Unavailable, what, fix)
     }
 
     /// Returns whether the request itself was at fault, so that others may still succeed.
-    pub fn is_rejection(&self) -> bool {
+    pub(crate) fn is_rejection(&self) -> bool {
         self.exit == Exit::Failure
     }
 }
 
 impl Reply {
     /// Creates a successful reply.
-    pub fn ok(result: impl Serialize) -> Self {
+    pub(crate) fn ok(result: impl Serialize) -> Self {
         Self::with_exit(Exit::Ok, result)
     }
 
     /// Creates a reply with a result and an explicit exit code, for example after a partial success.
-    pub fn with_exit(exit: Exit, result: impl Serialize) -> Self {
+    pub(crate) fn with_exit(exit: Exit, result: impl Serialize) -> Self {
         Self { v: VERSION, exit, result: to_json(&result), error: None }
     }
 
     /// Creates an error reply.
-    pub fn failed(fault: Fault) -> Self {
+    pub(crate) fn failed(fault: Fault) -> Self {
         Self { v: VERSION, exit: fault.exit, result: Value::Null, error: Some(fault) }
     }
 }
 
 /// Serializes one of our own types. The keys of its objects come out sorted.
-pub fn to_json(value: &(impl Serialize + ?Sized)) -> Value {
+pub(crate) fn to_json(value: &(impl Serialize + ?Sized)) -> Value {
     serde_json::to_value(value).expect("our types have string keys and infallible serializers")
 }
 
 /// Serializes a value as one line of JSON, including the newline.
-pub fn encode_line(value: &impl Serialize) -> String {
+pub(crate) fn encode_line(value: &impl Serialize) -> String {
     let mut text = serde_json::to_string(value).expect("protocol types have string keys and infallible serializers");
     text.push('\n');
     text

@@ -18,11 +18,11 @@ const SAMPLES: usize = 7;
 
 /// A sliding window of counter samples. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct RateMeter(Arc<Mutex<VecDeque<(Instant, Totals)>>>);
+pub(crate) struct RateMeter(Arc<Mutex<VecDeque<(Instant, Totals)>>>);
 
 impl RateMeter {
     /// Takes samples until the future is dropped.
-    pub async fn run(&self, metrics: &Metrics) {
+    pub(crate) async fn run(&self, metrics: &Metrics) {
         loop {
             let sample = (Instant::now(), metrics.totals());
             recent_log::push_bounded(&mut self.0.lock(), sample, SAMPLES);
@@ -31,7 +31,7 @@ impl RateMeter {
     }
 
     /// Returns the average rates between the oldest sample and `totals`, which were read at `now`.
-    pub fn per_second(&self, now: Instant, totals: Totals) -> status::Rates {
+    pub(crate) fn per_second(&self, now: Instant, totals: Totals) -> status::Rates {
         let samples = self.0.lock();
         let Some((since, before)) = samples.front() else { return status::Rates::default() };
         let seconds = now.saturating_duration_since(*since).as_secs_f64();

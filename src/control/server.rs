@@ -36,7 +36,7 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// Serves the control socket until `stop` is cancelled. A failure to bind is shown in the status and retried every
 /// second.
-pub async fn run(
+pub(crate) async fn run(
     services: Services,
     webhooks: watch::Receiver<Vec<WebhookTester>>,
     candidates: Vec<PathBuf>,
@@ -82,7 +82,7 @@ pub async fn run(
 /// Returns the file mode for the socket.
 ///
 /// The group may connect if it may write to the database. The peer's user ID still decides whether it is served.
-pub fn socket_mode(database: &std::path::Path) -> u32 {
+pub(crate) fn socket_mode(database: &std::path::Path) -> u32 {
     let group = socket::metadata(database).is_some_and(|m| m.permissions().mode() & 0o020 != 0);
     if group { 0o660 } else { 0o600 }
 }

@@ -51,7 +51,7 @@ pub(crate) const OVERFLOW_UID: u32 = 65_534;
 ///
 /// A configured path is the only candidate. Otherwise the socket is next to the database or, if that path is too long,
 /// has a short name in `/run/outboxd` or `/tmp`. The socket of a pattern is a hidden file in the tenants' directory.
-pub fn candidates(configured: Option<&Path>, database: &Path) -> Vec<PathBuf> {
+pub(crate) fn candidates(configured: Option<&Path>, database: &Path) -> Vec<PathBuf> {
     if let Some(path) = configured {
         return vec![path.to_path_buf()];
     }
@@ -75,7 +75,7 @@ pub fn candidates(configured: Option<&Path>, database: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the first candidate in a writable directory, or else the first candidate.
-pub fn choose(candidates: &[PathBuf]) -> &Path {
+pub(crate) fn choose(candidates: &[PathBuf]) -> &Path {
     let writable = |path: &&PathBuf| {
         path.parent().is_some_and(|dir| rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_ok())
     };
@@ -126,13 +126,13 @@ impl BoundSocket {
 
 /// Sockets that were bound as root, for a daemon user who cannot create files in their directories. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct PreboundSockets(Arc<Vec<BoundSocket>>);
+pub(crate) struct PreboundSockets(Arc<Vec<BoundSocket>>);
 
 impl PreboundSockets {
     /// Binds each socket with the given mode and gives it to `owner`, a user and group.
     ///
     /// Failures are ignored here. The daemon binds those sockets again later and reports the error then.
-    pub fn bind(sockets: &[(PathBuf, u32)], owner: (u32, u32)) -> Self {
+    pub(crate) fn bind(sockets: &[(PathBuf, u32)], owner: (u32, u32)) -> Self {
         let bind = |(path, mode): &(PathBuf, u32)| BoundSocket::new(path, *mode, Some(owner)).ok();
         Self(Arc::new(sockets.iter().filter_map(bind).collect()))
     }
@@ -144,14 +144,14 @@ impl PreboundSockets {
 
 /// A listening socket. Dropping it removes the socket file, unless another file has replaced it.
 #[derive(Debug)]
-pub struct SocketListener {
+pub(crate) struct SocketListener {
     listener: UnixListener,
     socket: BoundSocket,
 }
 
 impl SocketListener {
     /// Listens on `path`, using the prebound socket for it if there is one, and otherwise a new socket with `mode`.
-    pub fn bind(path: &Path, mode: u32, prebound: &PreboundSockets) -> io::Result<Self> {
+    pub(crate) fn bind(path: &Path, mode: u32, prebound: &PreboundSockets) -> io::Result<Self> {
         let bound = match prebound.find(path) {
             Some(BoundSocket { socket, path, inode }) => {
                 BoundSocket { socket: socket.try_clone()?, path: path.clone(), inode: *inode }
@@ -163,19 +163,19 @@ impl SocketListener {
         Ok(Self { listener, socket: bound })
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.socket.path
     }
 
     /// Accepts a connection and returns it with the peer's user ID.
-    pub async fn accept(&self) -> io::Result<(UnixStream, u32)> {
+    pub(crate) async fn accept(&self) -> io::Result<(UnixStream, u32)> {
         let (stream, _) = self.listener.accept().await?;
         let uid = stream.peer_cred()?.uid();
         Ok((stream, uid))
     }
 
     /// Completes when the socket file has been removed or replaced, for example by a cleanup of temporary files.
-    pub async fn replaced(&self) {
+    pub(crate) async fn replaced(&self) {
         while self.socket.is_in_place() {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -191,7 +191,7 @@ impl Drop for SocketListener {
 }
 
 /// Returns the user ID that owns the database or, for a pattern, the tenants' directory, if it exists.
-pub fn owner(database: &Path) -> Option<u32> {
+pub(crate) fn owner(database: &Path) -> Option<u32> {
     metadata(database).map(|file| file.uid())
 }
 
@@ -236,7 +236,7 @@ fn may_operate(uid: u32, daemon: u32, owner: u32) -> bool {
 }
 
 /// Returns the actor name for the audit log: the user ID and, for root, the user who invoked `sudo`.
-pub fn actor(uid: u32, sudo_user: Option<&str>) -> String {
+pub(crate) fn actor(uid: u32, sudo_user: Option<&str>) -> String {
     match sudo_user {
         Some(login) if uid == 0 && !login.is_empty() => {
             let login: String = login.chars().filter(|c| !c.is_control()).take(64).collect();
@@ -247,7 +247,7 @@ pub fn actor(uid: u32, sudo_user: Option<&str>) -> String {
 }
 
 /// Handles control socket requests. Methods may be called concurrently.
-pub trait RequestHandler: Send + Sync + 'static {
+pub(crate) trait RequestHandler: Send + Sync + 'static {
     /// Handles one request from an authorized user. `uid` is reported by the kernel.
     fn handle(&self, uid: u32, envelope: RequestEnvelope) -> impl Future<Output = Reply> + Send;
 
@@ -256,7 +256,7 @@ pub trait RequestHandler: Send + Sync + 'static {
 }
 
 /// Accepts and serves connections until the future is dropped. Returns only if the listener fails permanently.
-pub async fn serve(listener: &SocketListener, handler: Arc<impl RequestHandler>) -> io::Result<()> {
+pub(crate) async fn serve(listener: &SocketListener, handler: Arc<impl RequestHandler>) -> io::Result<()> {
     // Each connection holds a clone of its user's `Arc`, so the strong count tracks that user's connections.
     let mut users: HashMap<u32, Arc<()>> = HashMap::new();
     loop {

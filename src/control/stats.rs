@@ -25,7 +25,7 @@ const MAX_CACHE_AGE: Duration = Duration::from_secs(60);
 const CACHE_COST_FACTOR: u32 = 100;
 
 /// Returns a reader that uses the daemon's monitoring connections. `source` is the source name in effect.
-pub fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>) -> StatsReader {
+pub(crate) fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>) -> StatsReader {
     let cache = Arc::new(CachedCount::default());
     Arc::new(move || {
         let (store, cache, source, now) = (store.clone(), cache.clone(), source.clone(), clock.now());
@@ -43,7 +43,7 @@ pub fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>) -> Sta
 }
 
 /// Reads the statistics directly from the database at `path`, for use when no daemon is running.
-pub fn from_file(path: &Path, now: Millis) -> Result<DatabaseStats> {
+pub(crate) fn from_file(path: &Path, now: Millis) -> Result<DatabaseStats> {
     direct::read(path, |conn| DatabaseStats::read(conn, path, now, || statistics::count_published(conn)))
 }
 

@@ -19,7 +19,7 @@ use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveDatabaseStatus, LiveStatus,
     NatsStatus, RelayRole,
 };
-pub use capture::{CaptureStatus, WithheldColumns};
+pub(crate) use capture::{CaptureStatus, WithheldColumns};
 use outboxd_core::copy::handler::status::CopyStatus;
 use outboxd_core::event::{Millis, time};
 use outboxd_core::inbox::waiting::browse::WaitingTotals;
@@ -28,12 +28,12 @@ use outboxd_core::reports::statistics::{
     ApplicationFile, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };
 use outboxd_core::suggestion::{Target, Tenants};
-pub use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantWebhook, TenantsStatus};
-pub use webhook::WebhookStatus;
+pub(crate) use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantWebhook, TenantsStatus};
+pub(crate) use webhook::WebhookStatus;
 
 /// The status of a daemon and its database.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct Status {
+pub(crate) struct Status {
     /// What the daemon is doing, in one word.
     pub state: DaemonState,
     /// A description of what the daemon is doing or waiting for.
@@ -90,7 +90,7 @@ pub struct Status {
 
 /// When a pause ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub enum PauseEnd {
+pub(crate) enum PauseEnd {
     /// The pause lasts until `outboxd resume`.
     #[serde(rename = "until resume")]
     OnResume,
@@ -101,12 +101,12 @@ pub enum PauseEnd {
 
 impl PauseEnd {
     /// Converts the stored end of a pause, which is `Millis::MAX` if it has no time limit.
-    pub fn new(end: Millis) -> Self {
+    pub(crate) fn new(end: Millis) -> Self {
         if end == Millis::MAX { Self::OnResume } else { Self::At(time::rfc3339(end)) }
     }
 
     /// Reverses [`new`](Self::new).
-    pub fn millis(&self) -> Millis {
+    pub(crate) fn millis(&self) -> Millis {
         match self {
             Self::OnResume => Millis::MAX,
             Self::At(timestamp) => time::parse(timestamp).unwrap_or(Millis::MAX),
@@ -125,7 +125,7 @@ impl fmt::Display for PauseEnd {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct OutboxStatus {
+pub(crate) struct OutboxStatus {
     #[serde(flatten)]
     pub counts: OutboxCounts,
     /// Published events that retention has not deleted yet. May be up to a minute old.
@@ -141,7 +141,7 @@ pub struct OutboxStatus {
 
 /// An aggregate that is waiting to retry because its subject was rejected or got no reply.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct ParkedStatus {
+pub(crate) struct ParkedStatus {
     /// Its type and ID.
     pub aggregate: String,
     /// When it was parked (RFC 3339).
@@ -151,7 +151,7 @@ pub struct ParkedStatus {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct RelayStatus {
+pub(crate) struct RelayStatus {
     pub role: RelayRole,
     /// Events that may be in flight.
     pub leased: u64,
@@ -167,7 +167,7 @@ pub struct RelayStatus {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct InboxStatus {
+pub(crate) struct InboxStatus {
     /// There is an inbox, and all its consumers are pulling.
     pub connected: bool,
     /// Why a consumer is not pulling. Empty if all are.
@@ -186,7 +186,7 @@ pub struct InboxStatus {
 
 /// The stored statistics and the live state of one durable consumer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct DurableStatus {
+pub(crate) struct DurableStatus {
     #[serde(flatten)]
     pub counts: DurableCounts,
     #[serde(flatten)]
@@ -194,7 +194,7 @@ pub struct DurableStatus {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct Rates {
+pub(crate) struct Rates {
     /// Events recorded as published.
     pub published_per_second: f64,
     /// Inbound events applied.
@@ -207,7 +207,7 @@ pub struct Rates {
 /// The status of the database. Fields that an older daemon does not send get their default values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct DatabaseStatus {
+pub(crate) struct DatabaseStatus {
     /// The file, or the pattern of the tenants' files.
     pub path: String,
     #[serde(flatten)]
@@ -236,12 +236,12 @@ pub struct DatabaseStatus {
 
 impl DatabaseStatus {
     /// Returns the disk of the database, and then the application's if that is another one.
-    pub fn disks(&self) -> Vec<Disk<'_>> {
+    pub(crate) fn disks(&self) -> Vec<Disk<'_>> {
         Disk::all(&self.path, self.sizes, self.application.as_deref())
     }
 
     /// Returns the estimated seconds until one of the [`disks`](Self::disks) is full.
-    pub fn full_in(&self, disk: Disk<'_>) -> Option<f64> {
+    pub(crate) fn full_in(&self, disk: Disk<'_>) -> Option<f64> {
         match disk {
             Disk::Outbox { .. } => self.disk_full_in_seconds,
             Disk::Application(_) => self.application_disk_full_in_seconds,
@@ -251,7 +251,7 @@ impl DatabaseStatus {
 
 impl Status {
     /// Builds the status of a running daemon.
-    pub fn running(live: &LiveStatus, stats: &DatabaseStats, stuck: Vec<String>, now: Millis) -> Self {
+    pub(crate) fn running(live: &LiveStatus, stats: &DatabaseStats, stuck: Vec<String>, now: Millis) -> Self {
         let LiveStatus { process, database } = live;
         let age = |since: Millis| (now - since).max(0) as f64 / 1000.0;
         let parked = database.parked.iter().flatten().take(100).map(|parked| ParkedStatus {
@@ -307,14 +307,15 @@ impl Status {
         status
     }
 
-    /// Builds the status of a database that has no running daemon.
-    pub fn stopped(stats: &DatabaseStats, http_listen: &str) -> Self {
+    /// Like [`Self::stopped_with_config`], for a daemon with a stream and no webhooks.
+    #[cfg(test)]
+    pub(crate) fn stopped(stats: &DatabaseStats, http_listen: &str) -> Self {
         Self::stopped_with_config(stats, http_listen, true, BTreeMap::new())
     }
 
-    /// Like [`stopped`](Self::stopped), but also considers `nats.enabled` and the configured webhooks, of which the
-    /// database knows nothing before the first start.
-    pub fn stopped_with_config(
+    /// Builds the status of a database that has no running daemon. It takes `nats.enabled` and the configured webhooks,
+    /// of which the database knows nothing before the first start.
+    pub(crate) fn stopped_with_config(
         stats: &DatabaseStats,
         http_listen: &str,
         is_nats_enabled: bool,
@@ -333,14 +334,14 @@ impl Status {
     }
 
     /// Adds the summary of the tenants, and their problems, to a status that was built from their totals.
-    pub fn with_tenants(mut self, tenants: TenantsStatus) -> Self {
+    pub(crate) fn with_tenants(mut self, tenants: TenantsStatus) -> Self {
         self.tenants = Some(tenants);
         self.troubles = Target::for_tenants(Tenants::All).enter(|| problems::list(&self));
         self
     }
 
     /// Returns whether publishing is paused, or will be when a daemon starts.
-    pub fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         self.state == DaemonState::Paused || self.state == DaemonState::Stopped && self.paused_until.is_some()
     }
 
@@ -384,7 +385,7 @@ impl Status {
 /// Returns advice if every event that has ever arrived was skipped.
 ///
 /// It is a hint and not a problem, because the first event for this database may simply not have been sent yet.
-pub fn skipped_hint(counts: &InboxCounts, waiting: u64) -> Option<String> {
+pub(crate) fn skipped_hint(counts: &InboxCounts, waiting: u64) -> Option<String> {
     const OWN: &str = "this database's own events are skipped unless inbox.own_events = \"apply\"";
     const UNMATCHED: &str = "events are skipped unless the event_type of an [[inbox.handler]] matches their type";
     let InboxCounts { processed, duplicates, stale, dead, skipped, .. } = *counts;

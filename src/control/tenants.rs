@@ -25,35 +25,36 @@ use crate::database::current_store::CurrentStore;
 use crate::database::writer::Writer;
 use crate::ports::Clock;
 use crate::telemetry::shared_status::{LiveStatus, SharedDatabaseStatus};
-pub use entry::SETUP_TIME;
+pub(crate) use entry::SETUP_TIME;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
-pub use table::TenantTable;
+pub(crate) use table::TenantTable;
 
 /// Opens a tenant's file. Fails with [`StoreError::NotFound`] for an unknown name, and with [`StoreError::Refused`] if
 /// the file cannot be used.
-pub type OpenTenant = Arc<dyn Fn(TenantName) -> BoxFuture<'static, Result<TenantHandle, StoreError>> + Send + Sync>;
+pub(crate) type OpenTenant =
+    Arc<dyn Fn(TenantName) -> BoxFuture<'static, Result<TenantHandle, StoreError>> + Send + Sync>;
 
 /// The part of [`Services`] that exists only if the database path is a pattern. Cheap to clone.
 #[derive(Clone)]
-pub struct TenantServices {
+pub(crate) struct TenantServices {
     pub pattern: TenantPattern,
     pub table: TenantTable,
     pub open: OpenTenant,
 }
 
 /// An open file of a tenant.
-pub struct TenantHandle {
+pub(crate) struct TenantHandle {
     pub database: DatabaseServices,
     /// Keeps the file open.
-    pub guard: Box<dyn Send + Sync>,
+    pub _guard: Box<dyn Send + Sync>,
 }
 
 impl TenantServices {
     /// Returns the services that represent all files together. They have no store and no writer, and their statistics
     /// are totals. From now on, `status` also includes the state of the tenants.
-    pub fn totals(&self, status: SharedDatabaseStatus, clock: Arc<dyn Clock>) -> DatabaseServices {
+    pub(crate) fn totals(&self, status: SharedDatabaseStatus, clock: Arc<dyn Clock>) -> DatabaseServices {
         let stats = self.table.stats_reader(clock.clone(), &self.pattern);
         let table = self.table.clone();
         status.include_tenants(move |live| table.add_live_totals(live, clock.now()));
@@ -71,7 +72,7 @@ impl TenantServices {
 
 impl Services {
     /// Returns services that work on one tenant's file, for as long as `handle` lives.
-    pub fn for_tenant(&self, handle: &TenantHandle) -> Self {
+    pub(crate) fn for_tenant(&self, handle: &TenantHandle) -> Self {
         Self { database: handle.database.clone(), tenants: None, ..self.clone() }
     }
 
@@ -79,7 +80,7 @@ impl Services {
     ///
     /// # Errors
     /// Returns [`StoreError::NotFound`] if the daemon serves a single database.
-    pub fn require_tenants(&self) -> Result<&TenantServices, StoreError> {
+    pub(crate) fn require_tenants(&self) -> Result<&TenantServices, StoreError> {
         let why = "this daemon serves a single database, because its database.path does not contain {tenant}";
         self.tenants.as_ref().ok_or_else(|| StoreError::NotFound(why.into()))
     }
@@ -88,7 +89,7 @@ impl Services {
     ///
     /// # Errors
     /// Returns [`StoreError::NotFound`] if there is no such tenant.
-    pub fn tenant_status(&self, name: &str) -> Result<Status, StoreError> {
+    pub(crate) fn tenant_status(&self, name: &str) -> Result<Status, StoreError> {
         let TenantServices { pattern, table, .. } = self.require_tenants()?;
         let daemon = LiveStatus { process: self.process_status.snapshot(), database: self.database.status.snapshot() };
         table.status_of(name, pattern, daemon, self.clock.now()).ok_or_else(|| unknown_tenant(name, pattern))
@@ -96,7 +97,7 @@ impl Services {
 }
 
 /// Returns the error for a name that is not in the table.
-pub fn unknown_tenant(name: &str, pattern: &TenantPattern) -> StoreError {
+pub(crate) fn unknown_tenant(name: &str, pattern: &TenantPattern) -> StoreError {
     let name: String = name.chars().take(255).collect();
     StoreError::NotFound(format!("there is no tenant {name:?}: no file with that name matches {pattern}"))
 }

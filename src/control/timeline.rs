@@ -2,7 +2,7 @@
 //!
 //! The functions in this module perform no I/O.
 
-pub mod webhooks;
+pub(crate) mod webhooks;
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -18,7 +18,7 @@ const COMMITTED: &str = "by the application, in its own transaction";
 /// One entry in the timeline of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[schemars(rename = "Moment")]
-pub struct TimelineEntry {
+pub(crate) struct TimelineEntry {
     /// An RFC 3339 time, or null if unknown.
     pub at: Option<String>,
     pub what: String,
@@ -26,7 +26,7 @@ pub struct TimelineEntry {
 }
 
 /// Returns what has happened to an event, oldest first, followed by what it is waiting for if it is pending.
-pub fn timeline(
+pub(crate) fn timeline(
     event: &EventOverview,
     attempts: &[FailedAttempt],
     status: &LiveStatus,
@@ -83,7 +83,7 @@ pub fn timeline(
 ///
 /// A condition that blocks all events takes precedence over the event's position in the queue, because an operator can
 /// act on it.
-pub fn waits_for(
+pub(crate) fn waits_for(
     line: &EventSummary,
     behind: Option<&BlockingEvent>,
     is_leased: bool,

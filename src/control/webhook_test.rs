@@ -25,11 +25,11 @@ use outboxd_core::webhook::settings::{WebhookSettings, matches_event_type};
 use outboxd_core::webhook::types::{PostResult, Prepared, ResultClass, WebhookRequest};
 
 /// The type of the sample, by which a receiver can tell it from real events.
-pub const EVENT_TYPE: &str = "outboxd.test";
+pub(crate) const EVENT_TYPE: &str = "outboxd.test";
 
 /// The content and the sender of a sample event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TestEvent {
+pub(crate) struct TestEvent {
     /// A JSON object, as the operator wrote it.
     pub data: String,
     pub source: String,
@@ -39,14 +39,14 @@ pub struct TestEvent {
 /// The result of a test.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum TestOutcome {
+pub(crate) enum TestOutcome {
     Sent(WebhookTest),
     DryRun(RequestPreview),
 }
 
 /// A request as it would be sent, with `***` for the secrets in its URL and headers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RequestPreview {
+pub(crate) struct RequestPreview {
     pub name: String,
     pub method: String,
     pub url: String,
@@ -58,11 +58,11 @@ pub struct RequestPreview {
 }
 
 /// How much of a body a dry run shows. Even escaped, this fits into a reply of the daemon.
-pub const PREVIEW_BYTES: usize = 512 * 1_024;
+pub(crate) const PREVIEW_BYTES: usize = 512 * 1_024;
 
 /// What the endpoint did with a sample.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct WebhookTest {
+pub(crate) struct WebhookTest {
     pub name: String,
     /// The scheme, host and port, because the rest of a URL may be a secret.
     pub url: String,
@@ -83,18 +83,18 @@ pub struct WebhookTest {
 
 /// A configured webhook with its client.
 #[derive(Clone)]
-pub struct WebhookTester {
+pub(crate) struct WebhookTester {
     webhook: Webhook,
     outline: EndpointOutline,
     endpoint: Arc<dyn WebhookEndpoint>,
 }
 
 impl WebhookTester {
-    pub fn new(webhook: &Webhook, outline: EndpointOutline, endpoint: Arc<dyn WebhookEndpoint>) -> Self {
+    pub(crate) fn new(webhook: &Webhook, outline: EndpointOutline, endpoint: Arc<dyn WebhookEndpoint>) -> Self {
         Self { webhook: webhook.clone(), outline, endpoint }
     }
 
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.webhook.name
     }
 
@@ -102,7 +102,7 @@ impl WebhookTester {
     ///
     /// # Errors
     /// Fails if no request can be built from the event.
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         sample: &TestEvent,
         stored: Option<&PendingEvent>,
@@ -245,7 +245,7 @@ fn builder(settings: WebhookSettings, sender: &TestEvent) -> RequestBuilder {
 }
 
 /// Returns the error for a name that is not among the `known` webhooks.
-pub fn unknown(name: &str, known: &[&str]) -> Fault {
+pub(crate) fn unknown(name: &str, known: &[&str]) -> Fault {
     let fix = match known {
         [] => "add a [[webhook]] table, or name the configuration file with --config".into(),
         _ => format!("use one of: {}", known.join(", ")),

@@ -21,7 +21,7 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 ///
 /// It holds only channels, because anything that owns connections must be dropped inside the daemon's runtime.
 #[derive(Debug)]
-pub struct EmbeddedDaemon {
+pub(crate) struct EmbeddedDaemon {
     signals: mpsc::UnboundedSender<Signal>,
     status_requests: mpsc::UnboundedSender<StatusRequest>,
     thread: JoinHandle<Exit>,
@@ -34,7 +34,7 @@ type StatusRequest = blocking::SyncSender<Result<Status, StoreError>>;
 ///
 /// # Errors
 /// Returns a description of why the daemon cannot start.
-pub fn start(loaded: LoadedConfig, options: RunOptions) -> Result<EmbeddedDaemon, String> {
+pub(crate) fn start(loaded: LoadedConfig, options: RunOptions) -> Result<EmbeddedDaemon, String> {
     let (result_tx, result_rx) = blocking::sync_channel(1);
     let (signal_tx, signals) = Signals::from_channel();
     let (status_requests, requests) = mpsc::unbounded_channel();
@@ -72,7 +72,7 @@ impl EmbeddedDaemon {
     ///
     /// # Errors
     /// Returns a description of why the database cannot be read.
-    pub fn status(&self) -> Result<Option<Status>, String> {
+    pub(crate) fn status(&self) -> Result<Option<Status>, String> {
         let (reply_tx, reply_rx) = blocking::sync_channel(1);
         // If the daemon has exited, the request is dropped and `recv` fails below.
         let _ = self.status_requests.send(reply_tx);
@@ -80,12 +80,12 @@ impl EmbeddedDaemon {
     }
 
     /// Returns whether the daemon has exited by itself.
-    pub fn has_exited(&self) -> bool {
+    pub(crate) fn has_exited(&self) -> bool {
         self.thread.is_finished()
     }
 
     /// Shuts the daemon down gracefully and returns the exit code it would have as a process.
-    pub fn stop(self) -> Exit {
+    pub(crate) fn stop(self) -> Exit {
         // The send fails if the daemon has already exited.
         let _ = self.signals.send(Signal::Stop);
         self.thread.join().unwrap_or(Exit::Internal)

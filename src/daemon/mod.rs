@@ -20,7 +20,7 @@ mod capture_monitor;
 mod database;
 mod declared_captures;
 mod duplicate_source;
-pub mod embedded;
+pub(crate) mod embedded;
 mod exclusions;
 mod inboxes;
 mod log_capture;
@@ -30,7 +30,7 @@ mod pause;
 mod privileges;
 mod reload;
 mod reported_connection;
-pub mod restore_gate;
+pub(crate) mod restore_gate;
 mod schema_repair;
 mod settings;
 mod shutdown;
@@ -68,7 +68,7 @@ use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::tenants::scheduler::INSPECTIONS;
 use privileges::DaemonUser;
-pub use settings::{broker_settings, retention_policy};
+pub(crate) use settings::{broker_settings, retention_policy};
 use start::store_failure;
 use webhooks::WebhookClients;
 
@@ -77,7 +77,7 @@ const MAIN_LOOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for starting the daemon.
 #[derive(Clone, Debug)]
-pub struct RunOptions {
+pub(crate) struct RunOptions {
     /// The time limit for a graceful shutdown.
     pub grace: Duration,
     /// How the configuration was located. A reload uses the same options.
@@ -100,7 +100,7 @@ impl Clock for SystemClock {
 /// Runs the daemon until it stops, and returns the process exit code.
 ///
 /// The caller initializes logging and passes the handle so that a reload can change the level.
-pub fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>) -> Exit {
+pub(crate) fn run(loaded: LoadedConfig, options: RunOptions, logging: Option<LogHandle>) -> Exit {
     crate::platform::disable_huge_pages();
     // The user must be switched before any thread is spawned.
     let user = match DaemonUser::drop_privileges(&loaded.config) {

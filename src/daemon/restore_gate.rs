@@ -34,7 +34,7 @@ use outboxd_core::outbox::reconcile::{LostEvents, Reconciliation};
 use outboxd_core::outbox::subjects;
 use outboxd_core::rate_limiter::SharedRateLimiter;
 use outboxd_core::sqlite::error::{StoreError, chain};
-pub use outboxd_core::tenants::compared::ComparedMarker;
+pub(crate) use outboxd_core::tenants::compared::ComparedMarker;
 use outboxd_core::tenants::types::TenantName;
 
 /// How long to scan the stream for evidence of a restore when nothing else suggests one.
@@ -213,7 +213,7 @@ impl Broker for RestoreGate {
 ///
 /// # Errors
 /// Returns a description of why the comparison failed. The next daemon to publish from the database then performs it.
-pub async fn compare_file(
+pub(crate) async fn compare_file(
     config: &Config,
     file: &Path,
     source: &str,

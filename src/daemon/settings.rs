@@ -64,7 +64,7 @@ pub(super) fn relay_settings(config: &Config, source: &str) -> RelaySettings {
 }
 
 /// Returns the retention periods, for the retention worker and `db prune`.
-pub fn retention_policy(config: &Config) -> RetentionPeriods {
+pub(crate) fn retention_policy(config: &Config) -> RetentionPeriods {
     let retention = &config.retention;
     [
         (RetentionClass::Published, retention.published),
@@ -81,7 +81,7 @@ pub(super) fn http_settings(config: &Config) -> Http {
 }
 
 /// Returns the settings of the relay's NATS connection. `doctor` connects with the same settings.
-pub fn broker_settings(config: &Config) -> PublishSettings {
+pub(crate) fn broker_settings(config: &Config) -> PublishSettings {
     let (template, source) = (config.relay.template(), config.source.clone());
     PublishSettings {
         nats: config.nats.clone(),

@@ -78,7 +78,7 @@ pub enum SettingsUpdate {
 
 /// Messages handled by [`RootSupervisor`].
 #[derive(Debug)]
-pub enum RootMsg {
+pub(crate) enum RootMsg {
     /// Restarts a child.
     Respawn(Child),
     /// Stores an update and forwards it to the child that it affects.
@@ -90,10 +90,10 @@ pub enum RootMsg {
 }
 
 /// The root supervisor actor.
-pub struct RootSupervisor;
+pub(crate) struct RootSupervisor;
 
 /// State of [`RootSupervisor`].
-pub struct RootState {
+pub(crate) struct RootState {
     args: RootArgs,
     retention: ActorSlot<RetentionMsg>,
     children: Vec<(Child, ActorCell)>,
@@ -271,7 +271,7 @@ impl ActorTree {
     }
 
     /// Returns a closure that calls [`ActorTree::reconfigure`] without borrowing `self`.
-    pub fn reconfigure_fn(&self) -> impl Fn(SettingsUpdate) + Send + 'static {
+    pub(crate) fn reconfigure_fn(&self) -> impl Fn(SettingsUpdate) + Send + 'static {
         let root = self.root.clone();
         move |update| {
             // The cast fails only if the supervisor has stopped, in which case the daemon is exiting.
@@ -280,12 +280,12 @@ impl ActorTree {
     }
 
     /// Notifies the consumers that an operator has retried or discarded inbox messages.
-    pub fn inbox_changed(&self) {
+    pub(crate) fn inbox_changed(&self) {
         self.consumers.iter().for_each(|consumer| consumer.cast(ConsumerMsg::WaitingChanged));
     }
 
     /// Waits until all earlier updates have been forwarded. They apply to everything that is committed afterwards.
-    pub async fn flush(&self) {
+    pub(crate) async fn flush(&self) {
         let _ = self.root.call(RootMsg::Flush, None).await;
     }
 

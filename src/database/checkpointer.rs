@@ -26,7 +26,7 @@ use outboxd_core::sqlite::wal::TruncateResult;
 use outboxd_core::sqlite::wal::idle::{Commits, IdleDetector};
 
 /// Messages handled by the [`Checkpointer`].
-pub enum CheckpointerMsg {
+pub(crate) enum CheckpointerMsg {
     /// The periodic check is due.
     Tick,
     /// The WAL is large and has grown.
@@ -34,10 +34,10 @@ pub enum CheckpointerMsg {
 }
 
 /// The checkpointer actor.
-pub struct Checkpointer;
+pub(crate) struct Checkpointer;
 
 /// The state of the [`Checkpointer`].
-pub struct CheckpointerState {
+pub(crate) struct CheckpointerState {
     context: DatabaseContext,
     next_tick: tokio::time::Instant,
     /// When the ticks last did more than check for idleness.

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use crate::database::pool::Store;
-pub use crate::database::wal_watcher::CommitSignal;
+pub(crate) use crate::database::wal_watcher::CommitSignal;
 use crate::database::wal_watcher::WalWatcher;
 use crate::limits;
 use outboxd_core::event::Seq;
@@ -50,7 +50,7 @@ const MIGRATION_QUIET_PERIOD: Duration = Duration::from_secs(30);
 
 /// A notification from the commit watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WatchEvent {
+pub(crate) enum WatchEvent {
     /// Rows were inserted since the last report or, if `touched`, modified behind the read position.
     Work { touched: bool },
     /// The database was restored or migrated. The marker identifies the current end of its outbox.
@@ -65,7 +65,7 @@ pub enum WatchEvent {
 
 /// How the watcher learns of commits.
 #[derive(Clone, Debug)]
-pub enum CommitSource {
+pub(crate) enum CommitSource {
     /// It watches the WAL for the writes of other processes.
     OtherProcesses,
     /// The same, but other connections in this process may write too.
@@ -76,7 +76,7 @@ pub enum CommitSource {
 
 /// A handle to the watcher thread. Dropping it stops and joins the thread.
 #[derive(Debug)]
-pub struct CommitWatcher {
+pub(crate) struct CommitWatcher {
     stop: Arc<AtomicBool>,
     wal_watcher: Arc<WalWatcher>,
     thread: Option<JoinHandle<()>>,
@@ -98,7 +98,7 @@ struct OutboxMarkers {
 /// Starts the watcher thread.
 ///
 /// `must_poll` rules out notifications. `report` is called on the thread and must not block.
-pub fn spawn(
+pub(crate) fn spawn(
     store: &Store,
     source: CommitSource,
     must_poll: bool,

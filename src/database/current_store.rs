@@ -9,18 +9,18 @@ use outboxd_core::sqlite::error::{Result, StoreError};
 
 /// The open store, if there is one. Clones share the same slot.
 #[derive(Clone, Debug, Default)]
-pub struct CurrentStore(Arc<RwLock<Option<Store>>>);
+pub(crate) struct CurrentStore(Arc<RwLock<Option<Store>>>);
 
 impl CurrentStore {
     /// Returns the open store.
     ///
     /// # Errors
     /// Returns [`StoreError::Maintenance`] while the database is closed.
-    pub fn get(&self) -> Result<Store> {
+    pub(crate) fn get(&self) -> Result<Store> {
         self.0.read().clone().ok_or(StoreError::Maintenance { pid: None })
     }
 
-    pub fn set(&self, store: Option<Store>) {
+    pub(crate) fn set(&self, store: Option<Store>) {
         *self.0.write() = store;
     }
 }

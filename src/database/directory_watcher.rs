@@ -46,14 +46,14 @@ const FILES_PER_STEP: usize = 128;
 
 /// The watcher's thread. Dropping it stops and joins the thread.
 #[derive(Debug)]
-pub struct DirectoryWatcher {
+pub(crate) struct DirectoryWatcher {
     status: WatcherStatus,
     /// The thread ends when this end of the pipe is closed.
     running: Option<(PipeWriter, JoinHandle<()>)>,
 }
 
 impl DirectoryWatcher {
-    pub fn status(&self) -> WatcherStatus {
+    pub(crate) fn status(&self) -> WatcherStatus {
         self.status.clone()
     }
 }
@@ -69,7 +69,7 @@ impl Drop for DirectoryWatcher {
 
 /// How well changes are being noticed. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct WatcherStatus(Arc<Mutex<Coverage>>);
+pub(crate) struct WatcherStatus(Arc<Mutex<Coverage>>);
 
 #[derive(Debug, Default)]
 struct Coverage {
@@ -79,12 +79,12 @@ struct Coverage {
 
 impl WatcherStatus {
     /// Says why changes are noticed late or not at all, and what to do. Empty if there is no problem.
-    pub fn problem(&self) -> String {
+    pub(crate) fn problem(&self) -> String {
         self.lock().problem.clone()
     }
 
     /// Returns the number of tenants that are polled rather than watched.
-    pub fn polled(&self) -> u64 {
+    pub(crate) fn polled(&self) -> u64 {
         self.lock().polled
     }
 
@@ -108,7 +108,7 @@ impl WatcherStatus {
 ///
 /// `report` runs on the watcher's thread and must not block. It first receives [`FileNotice::Listed`] for the existing
 /// files and then [`FileNotice::ListingComplete`], with changes in between.
-pub fn spawn(
+pub(crate) fn spawn(
     pattern: TenantPattern,
     must_poll: bool,
     report: impl Fn(Vec<FileNotice>) + Send + 'static,

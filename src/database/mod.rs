@@ -3,14 +3,14 @@
 //!
 //! Reads go through [`Store`]. Every write transaction goes through [`Writer`].
 
-pub mod checkpointer;
-pub mod commit_watcher;
-pub mod current_store;
-pub mod directory_watcher;
+pub(crate) mod checkpointer;
+pub(crate) mod commit_watcher;
+pub(crate) mod current_store;
+pub(crate) mod directory_watcher;
 mod disk_monitor;
 mod pinned_snapshot;
 pub mod pool;
-pub mod retention_worker;
+pub(crate) mod retention_worker;
 mod wal_watcher;
 pub mod writer;
 
@@ -28,7 +28,7 @@ use pool::Store;
 use writer::Writer;
 
 /// The result of an actor's handler. An error stops the actor.
-pub type ActorResult<T = ()> = Result<T, ActorProcessingErr>;
+pub(crate) type ActorResult<T = ()> = Result<T, ActorProcessingErr>;
 
 /// The handles shared by every component that works on the database. Cheap to clone.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ impl<M: Message> ActorSlot<M> {
 }
 
 /// Sends the current value of a watch channel to `actor`, and then every change, until either side is gone.
-pub async fn forward_changes<T, M: Message>(
+pub(crate) async fn forward_changes<T, M: Message>(
     mut receiver: Receiver<T>,
     actor: ActorRef<M>,
     to_message: impl Fn(&T) -> M,

@@ -152,13 +152,13 @@ impl Store {
     }
 
     /// Waits for running jobs and closes every connection. Later jobs fail.
-    pub async fn close(&self) {
+    pub(crate) async fn close(&self) {
         self.close_with(|_, last| drop(last)).await;
     }
 
     /// Closes the file of a tenant and ends its claim. The WAL is left empty if `may_checkpoint` is set, the file is
     /// intact and no other process has it open.
-    pub async fn close_cleanly(&self, claim: FileClaim, may_checkpoint: bool) {
+    pub(crate) async fn close_cleanly(&self, claim: FileClaim, may_checkpoint: bool) {
         self.close_with(move |store, last| {
             let inner = &*store.0;
             let is_intact = inner.corruption_error.get().is_none() && inner.loss_error.get().is_none();
@@ -193,12 +193,12 @@ impl Store {
     }
 
     /// Returns how long a statement waits for another process's lock.
-    pub fn busy_timeout(&self) -> Duration {
+    pub(crate) fn busy_timeout(&self) -> Duration {
         self.0.writer.settings.busy_timeout
     }
 
     /// Returns log messages that describe the changes made to the database when it was opened.
-    pub fn notes(&self) -> &[String] {
+    pub(crate) fn notes(&self) -> &[String] {
         &self.0.notes
     }
 
@@ -213,7 +213,7 @@ impl Store {
     /// Like [`read`](Self::read), but on the connections reserved for metrics, status and the dashboard.
     ///
     /// Monitoring therefore never delays the relay or the inbox, and keeps working when one of them is stuck.
-    pub async fn read_for_monitoring<T: Send + 'static>(
+    pub(crate) async fn read_for_monitoring<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -223,7 +223,7 @@ impl Store {
     /// Runs `job` on the write connection, on a blocking thread. Dropping the future does not stop the job.
     ///
     /// Only the writer actor may call this. Other components send their jobs to it.
-    pub async fn with_writer<T: Send + 'static>(
+    pub(crate) async fn with_writer<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -231,7 +231,7 @@ impl Store {
     }
 
     /// Records `error` if it means that the database can no longer be trusted. Nothing is written after that.
-    pub fn record_if_fatal(&self, error: &StoreError) {
+    pub(crate) fn record_if_fatal(&self, error: &StoreError) {
         if error.is_fatal() {
             let slot = if error.is_corruption() { &self.0.corruption_error } else { &self.0.loss_error };
             let _ = slot.set(error.clone());
@@ -292,7 +292,7 @@ impl Store {
     }
 
     /// Checkpoints the WAL and truncates it, unless a reader still needs it.
-    pub async fn truncate_wal(&self) -> Result<TruncateResult> {
+    pub(crate) async fn truncate_wal(&self) -> Result<TruncateResult> {
         let Some(timeout) = self.0.truncate_timeout else { return Ok(TruncateResult::Disabled) };
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
@@ -346,7 +346,7 @@ impl Store {
     }
 
     /// Returns the view of the locks held by other processes.
-    pub fn holders(&self) -> &LockInspector {
+    pub(crate) fn holders(&self) -> &LockInspector {
         &self.0.holders
     }
 
@@ -358,7 +358,7 @@ impl Store {
     /// # Errors
     /// Returns the recorded fatal error if there is one. Otherwise returns [`StoreError::Replaced`] if further writes
     /// would go to a file that no other process sees.
-    pub fn ensure_not_replaced(&self) -> Result<()> {
+    pub(crate) fn ensure_not_replaced(&self) -> Result<()> {
         let inner = &*self.0;
         if let Some(error) = inner.corruption_error.get().or_else(|| inner.loss_error.get()) {
             return Err(error.clone());
@@ -385,7 +385,7 @@ impl Store {
     /// Returns [`StoreError::SyncFailed`] or [`StoreError::Replaced`]. Both are fatal: the commits stay visible
     /// although they may never reach the disk, and a later fsync would not reveal that, because Linux reports a failed
     /// write only once.
-    pub fn sync_wal(&self) -> Result<()> {
+    pub(crate) fn sync_wal(&self) -> Result<()> {
         let path = connection::sidecar(&self.0.path, "-wal");
         let mut wal_file = self.0.wal_file.lock();
         let current =
@@ -403,7 +403,7 @@ impl Store {
     }
 
     /// Returns the size of the WAL file, or 0 if there is none.
-    pub fn wal_bytes(&self) -> u64 {
+    pub(crate) fn wal_bytes(&self) -> u64 {
         std::fs::metadata(connection::sidecar(&self.0.path, "-wal")).map_or(0, |m| m.len())
     }
 }

@@ -23,11 +23,11 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::writes::pacer::Pacer;
 
 /// The retention period of each class of rows, in the order in which they are scanned. Zero keeps rows forever.
-pub type RetentionPeriods = [(RetentionClass, Duration); 4];
+pub(crate) type RetentionPeriods = [(RetentionClass, Duration); 4];
 
 /// Messages handled by the [`RetentionWorker`].
 #[derive(Debug)]
-pub enum RetentionMsg {
+pub(crate) enum RetentionMsg {
     /// Runs the next step.
     Sweep,
     /// Replaces the retention periods.
@@ -38,7 +38,7 @@ pub enum RetentionMsg {
 const SAVE_TIME_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The state of the [`RetentionWorker`], including its position in the current round.
-pub struct RetentionWorkerState {
+pub(crate) struct RetentionWorkerState {
     context: DatabaseContext,
     periods: RetentionPeriods,
     /// `None` until the first scan.
@@ -56,7 +56,7 @@ pub struct RetentionWorkerState {
 }
 
 /// The retention worker actor.
-pub struct RetentionWorker;
+pub(crate) struct RetentionWorker;
 
 /// The pause between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);

@@ -28,11 +28,11 @@ pub(super) enum WalWatcher {
 /// Passes the notices of the directory watcher to the commit watcher of one file, which then needs no inotify instance
 /// of its own. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct CommitSignal(Arc<(Mutex<bool>, Condvar)>);
+pub(crate) struct CommitSignal(Arc<(Mutex<bool>, Condvar)>);
 
 impl CommitSignal {
     /// Reports that the file or its WAL was written.
-    pub fn notify(&self) {
+    pub(crate) fn notify(&self) {
         let (is_set, changed) = &*self.0;
         *is_set.lock() = true;
         changed.notify_one();

@@ -19,7 +19,7 @@ const SOCKET_MODE: u32 = 0o666;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns the path and file mode of the socket if `listen` names a Unix socket.
-pub fn unix_socket(listen: &str) -> Option<(PathBuf, u32)> {
+pub(crate) fn unix_socket(listen: &str) -> Option<(PathBuf, u32)> {
     listen.strip_prefix(UNIX_PREFIX).map(|path| (path.into(), SOCKET_MODE))
 }
 

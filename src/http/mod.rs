@@ -53,9 +53,9 @@ use problem::Problem;
 use response::json_response;
 use token::Tokens;
 
-pub use listener::unix_socket;
-pub use routes::Role;
-pub use token::issue;
+pub(crate) use listener::unix_socket;
+pub(crate) use routes::Role;
+pub(crate) use token::issue;
 
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -82,7 +82,7 @@ struct AppState {
 /// Serves HTTP until `stop` is cancelled, and restarts the listener whenever the configuration changes.
 ///
 /// The configured `hosts` must be in lower case. A failure to bind is shown in the status and retried every second.
-pub async fn run(services: Services, mut config: watch::Receiver<Http>, stop: CancellationToken) {
+pub(crate) async fn run(services: Services, mut config: watch::Receiver<Http>, stop: CancellationToken) {
     while !stop.is_cancelled() {
         let current = config.borrow_and_update().clone();
         let end = stop.child_token();

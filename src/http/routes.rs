@@ -43,7 +43,7 @@ pub(super) enum Access {
 
 /// The role of a named token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub(crate) enum Role {
     Produce,
     Read,
     /// Includes `Read`.
@@ -104,9 +104,9 @@ impl Access {
 }
 
 impl Role {
-    pub const NAMES: [&str; 3] = ["produce", "read", "operate"];
+    pub(crate) const NAMES: [&str; 3] = ["produce", "read", "operate"];
 
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Role::Produce => "produce",
             Role::Read => "read",
@@ -115,7 +115,7 @@ impl Role {
     }
 
     /// Parses a role name.
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         [Role::Produce, Role::Read, Role::Operate].into_iter().find(|role| role.name() == name)
     }
 }

@@ -183,7 +183,7 @@ fn parse_line(line: &str) -> Option<NamedToken> {
 ///
 /// # Errors
 /// Fails if the file cannot be written, in which case no token was issued.
-pub fn issue(path: &Path, name: &str, role: Role) -> io::Result<String> {
+pub(crate) fn issue(path: &Path, name: &str, role: Role) -> io::Result<String> {
     let token = dashboard_keys::random_hex()?;
     let hash = Sha256::digest(token.as_bytes());
     let existing = std::fs::read(path).unwrap_or_default();

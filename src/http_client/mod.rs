@@ -34,7 +34,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::webhook::route::Route;
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 
-pub use failure::Failure;
+pub(crate) use failure::Failure;
 pub use options::{ClientOptions, UrlSource};
 pub use response::Response;
 
@@ -74,11 +74,11 @@ impl HttpClient {
     }
 
     /// Creates a client that reads its files for the first request. Requests fail until they are usable.
-    pub fn lazy(options: ClientOptions) -> Self {
+    pub(crate) fn lazy(options: ClientOptions) -> Self {
         Self(Arc::new(Shared { options, loaded: Mutex::default(), reading: Arc::default() }))
     }
 
-    pub fn options(&self) -> &ClientOptions {
+    pub(crate) fn options(&self) -> &ClientOptions {
         &self.0.options
     }
 
@@ -88,12 +88,12 @@ impl HttpClient {
     }
 
     /// Returns what may be shown of the URL and the credentials, which is nothing while a file is unusable.
-    pub fn outline(&self) -> EndpointOutline {
+    pub(crate) fn outline(&self) -> EndpointOutline {
         self.0.current().map(|destination| destination.outline()).unwrap_or_default()
     }
 
     /// Returns whether requests leave this machine unencrypted.
-    pub fn is_plaintext_remote(&self) -> bool {
+    pub(crate) fn is_plaintext_remote(&self) -> bool {
         self.0.current().is_some_and(|destination| endpoint_url::is_plaintext_remote(&destination.url))
     }
 

@@ -37,7 +37,7 @@ use crate::limits;
 use crate::ports::{Delivery, DeliveryReceipt, DeliverySink, InboxSubscription, MessageSource};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::ConsumerStatus;
-pub use http_delivery::DeliveryAttempt;
+pub(crate) use http_delivery::DeliveryAttempt;
 use http_delivery::HttpDeliveries;
 use outboxd_core::event::Millis;
 use outboxd_core::inbound::identity::DeadLetterCause;

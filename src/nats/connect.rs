@@ -41,14 +41,14 @@ const CLIENT_CAPACITY: usize = 4_096;
 /// A failed connection attempt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub struct DialError {
+pub(crate) struct DialError {
     pub rejected: Option<Rejected>,
     pub reason: String,
 }
 
 /// What one side has rejected. Frequent retries would be useless and look like an attack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rejected {
+pub(crate) enum Rejected {
     Credentials,
     Certificate,
 }

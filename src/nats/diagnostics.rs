@@ -32,7 +32,7 @@ const TRACE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of the stream that the relay publishes to.
 #[derive(Clone, Debug)]
-pub struct StreamDiagnostics {
+pub(crate) struct StreamDiagnostics {
     /// The result of the relay's own stream check.
     pub view: StreamView,
     /// The used fraction of the tightest limit, from 0 to 1. `None` if the stream never rejects messages for being
@@ -48,7 +48,7 @@ pub struct StreamDiagnostics {
 
 /// What would have happened to a trace-only message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TraceResult {
+pub(crate) enum TraceResult {
     /// Whether our stream would have stored it, and the other domains in which a stream of the same name would have.
     Stored { here: bool, copies: Vec<String> },
     /// Our stream would have acked and dropped it, because retention is by interest and no consumer matches the
@@ -66,7 +66,7 @@ pub enum TraceResult {
 
 /// The state of the inbox's durable consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ConsumerDiagnostics {
+pub(crate) enum ConsumerDiagnostics {
     NoStream,
     /// The consumer conflicts with the settings. The message names the field and both values.
     Incompatible(String),
@@ -101,7 +101,7 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if JetStream is unavailable, a permission is missing, or the stream has no leader.
-    pub async fn diagnose_stream(
+    pub(crate) async fn diagnose_stream(
         &self,
         settings: &PublishSettings,
     ) -> Result<Option<StreamDiagnostics>, StreamReadError> {
@@ -123,7 +123,7 @@ impl Inspector {
     }
 
     /// Publishes a message to `subject` that the server traces but neither stores nor delivers.
-    pub async fn trace_publish(&self, settings: &PublishSettings, subject: &str) -> TraceResult {
+    pub(crate) async fn trace_publish(&self, settings: &PublishSettings, subject: &str) -> TraceResult {
         let version = self.server_info().version;
         if !stream_setup::version_at_least(&version, [2, 11, 0]) {
             return TraceResult::Skipped(format!(
@@ -186,7 +186,7 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if the stream or the consumer cannot be read.
-    pub async fn diagnose_consumer(
+    pub(crate) async fn diagnose_consumer(
         &self,
         settings: PullSettings,
         position: Option<&InboxPosition>,
@@ -227,7 +227,7 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if the stream cannot be read.
-    pub async fn newest_ids(
+    pub(crate) async fn newest_ids(
         &self,
         settings: &PublishSettings,
         last_seq: u64,

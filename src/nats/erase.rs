@@ -29,7 +29,7 @@ const NAMED_SOURCES: usize = 5;
 
 /// Erases over a connection of its own, which lasts for one call.
 #[derive(Clone, Debug)]
-pub struct Eraser {
+pub(crate) struct Eraser {
     pub nats: Nats,
     pub stream: Stream,
 }

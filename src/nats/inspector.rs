@@ -7,7 +7,7 @@ use crate::nats::api::RequestError;
 use crate::nats::connect::{self, DialError, PermissionErrors};
 
 /// A connection for inspecting the server and its streams. It does not reconnect.
-pub struct Inspector {
+pub(crate) struct Inspector {
     pub(super) client: Client,
     pub(super) nats: Nats,
     pub(super) permission_errors: PermissionErrors,
@@ -16,7 +16,7 @@ pub struct Inspector {
 /// The stream could not be read. Holds a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct StreamReadError(pub String);
+pub(crate) struct StreamReadError(pub String);
 
 impl From<RequestError> for StreamReadError {
     fn from(error: RequestError) -> Self {
@@ -26,18 +26,18 @@ impl From<RequestError> for StreamReadError {
 
 impl Inspector {
     /// Connects to the first address that responds.
-    pub async fn connect(nats: &Nats) -> Result<Self, DialError> {
+    pub(crate) async fn connect(nats: &Nats) -> Result<Self, DialError> {
         let (client, events) = connect::dial(nats, "outboxd (command)").await?;
         Ok(Self { client, nats: nats.clone(), permission_errors: events.permission_errors })
     }
 
     /// Returns the INFO of the connected server.
-    pub fn server_info(&self) -> ServerInfo {
+    pub(crate) fn server_info(&self) -> ServerInfo {
         self.client.server_info()
     }
 
     /// Returns whether the server has reported a permissions violation on this connection.
-    pub fn has_permission_errors(&self) -> bool {
+    pub(crate) fn has_permission_errors(&self) -> bool {
         self.permission_errors.any()
     }
 }

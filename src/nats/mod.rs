@@ -18,16 +18,16 @@
 //! | `inspector`, `diagnostics` | the read-only connection that CLI commands use |
 
 mod api;
-pub mod connect;
+pub(crate) mod connect;
 pub mod consume;
-pub mod diagnostics;
+pub(crate) mod diagnostics;
 pub mod erase;
-pub mod inspector;
+pub(crate) mod inspector;
 mod permissions;
 pub mod publish;
 pub mod read;
 mod reconnect;
-pub mod stream_setup;
+pub(crate) mod stream_setup;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,10 +46,10 @@ use publish::pipeline::Submission;
 use publish::session::SessionCommand;
 use publish::worker::{BrokerState, PublishWorker};
 use read::ReadContext;
-pub use stream_setup::{Severity, StreamFinding};
+pub(crate) use stream_setup::{Severity, StreamFinding};
 
 /// Returns whether a set of stream subjects covers every subject that the relay may publish to.
-pub type SubjectCoverage = Arc<dyn Fn(&[String]) -> bool + Send + Sync>;
+pub(crate) type SubjectCoverage = Arc<dyn Fn(&[String]) -> bool + Send + Sync>;
 
 /// Settings of the publishing connection.
 #[derive(Clone)]
@@ -132,7 +132,7 @@ impl JetStream {
     }
 
     /// Slows backlogs down for a moment, because an urgent message is about to be published.
-    pub fn throttle_backlogs(&self) {
+    pub(crate) fn throttle_backlogs(&self) {
         // Without a session, nothing is in flight.
         let _ = self.shared.send(SessionCommand::ThrottleBacklogs);
     }
@@ -150,7 +150,7 @@ impl JetStream {
     }
 
     /// Closes the connection once nothing is in flight, or after `ack_wait` at the latest.
-    pub fn drain(&self) {
+    pub(crate) fn drain(&self) {
         self.worker.lock().drain();
     }
 

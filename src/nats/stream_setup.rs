@@ -43,7 +43,7 @@ impl StreamFinding {
     }
 
     /// Describes the problem without the fix.
-    pub fn problem(&self) -> String {
+    pub(crate) fn problem(&self) -> String {
         match self.expected.as_str() {
             "" => format!("{} is {}", self.field, self.actual),
             should => format!("{} is {}, should be {should}", self.field, self.actual),
@@ -59,7 +59,7 @@ impl fmt::Display for StreamFinding {
 
 /// The result of a successful stream check.
 #[derive(Clone, Debug)]
-pub struct StreamView {
+pub(crate) struct StreamView {
     pub capabilities: StreamCapabilities,
     pub findings: Vec<StreamFinding>,
     /// Why the stream cannot store messages at the moment, if its state shows that.
@@ -74,7 +74,7 @@ pub struct StreamView {
 
 /// The size and the limits of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StreamSize {
+pub(crate) struct StreamSize {
     pub messages: u64,
     pub bytes: u64,
     pub(super) max_msgs: i64,
@@ -274,7 +274,7 @@ fn missing_leader_finding(cluster: &Cluster) -> Option<StreamFinding> {
 }
 
 /// Advice on separating sites that are connected through leaf nodes.
-pub const LEAF_NODE_ADVICE: &str = "leaf nodes share subjects: give each site its own with relay.subject = \
+pub(crate) const LEAF_NODE_ADVICE: &str = "leaf nodes share subjects: give each site its own with relay.subject = \
                          \"events.{source}.{aggregate_type}.{aggregate_id}.{event}\" and stream.subjects = \
                          [\"events.NAME.>\"], or let all publish to the hub's stream with stream.domain \
                          (docs/leaf-nodes.md)";
@@ -287,7 +287,7 @@ pub(super) fn remote_copy_finding(ours: &str, other: &str) -> StreamFinding {
 }
 
 /// Describes a domain for messages.
-pub fn describe_domain(domain: &str) -> String {
+pub(crate) fn describe_domain(domain: &str) -> String {
     if domain.is_empty() { "the JetStream without a domain".into() } else { format!("domain {domain}") }
 }
 

@@ -10,8 +10,9 @@
 //! `webhook` modules of `outboxd_core`.
 
 pub mod publisher;
-pub mod reporter;
+pub(crate) mod reporter;
 mod supervisor;
 mod webhook;
 
-pub use supervisor::{RelayArgs, RelayMsg, RelaySupervisor, ReloadFn, SupervisorState};
+pub use supervisor::{RelayArgs, RelayMsg};
+pub(crate) use supervisor::{RelaySupervisor, ReloadFn};

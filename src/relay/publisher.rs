@@ -32,7 +32,7 @@ use outboxd_core::sqlite::error::Result;
 
 /// A message to a publisher.
 #[derive(Debug)]
-pub enum PublisherMsg {
+pub(crate) enum PublisherMsg {
     /// An input for the state machine.
     Input(PublisherInput),
     /// Finishes the requests in flight, releases all leases and then replies.
@@ -41,10 +41,10 @@ pub enum PublisherMsg {
 
 /// When any publisher of the relay last received an ack, in milliseconds on the system clock.
 #[derive(Debug, Default)]
-pub struct LastAck(AtomicI64);
+pub(crate) struct LastAck(AtomicI64);
 
 /// The dependencies of a publisher.
-pub struct PublisherArgs {
+pub(crate) struct PublisherArgs {
     pub machine: PublisherStateMachine,
     pub broker: Arc<dyn Broker>,
     pub epoch: Epoch,
@@ -57,10 +57,10 @@ pub struct PublisherArgs {
 }
 
 /// The actor that drives one [`PublisherStateMachine`].
-pub struct Publisher;
+pub(crate) struct Publisher;
 
 /// The state of a [`Publisher`].
-pub struct PublisherState {
+pub(crate) struct PublisherState {
     args: PublisherArgs,
     started_at: Instant,
     myself: ActorRef<PublisherMsg>,

@@ -15,7 +15,7 @@ use outboxd_core::sqlite::error::chain;
 use outboxd_core::text::sanitize_reason;
 
 /// Reports the telemetry of one publisher.
-pub struct TelemetryReporter {
+pub(crate) struct TelemetryReporter {
     publisher: usize,
     status: SharedDatabaseStatus,
     metrics: Metrics,
@@ -26,11 +26,11 @@ pub struct TelemetryReporter {
 }
 
 impl TelemetryReporter {
-    pub fn new(publisher: usize, status: SharedDatabaseStatus, metrics: Metrics) -> Self {
+    pub(crate) fn new(publisher: usize, status: SharedDatabaseStatus, metrics: Metrics) -> Self {
         Self { publisher, status, metrics, stored_span: PublishSpan::default(), error_spans: Vec::new() }
     }
 
-    pub fn report(&mut self, event: TelemetryEvent, now: Millis) {
+    pub(crate) fn report(&mut self, event: TelemetryEvent, now: Millis) {
         let (publisher, tenant) = (self.publisher, self.status.tenant());
         match event {
             TelemetryEvent::RequestCompleted { result, events, sent_at, rows } => {
@@ -128,7 +128,7 @@ impl TelemetryReporter {
     }
 
     /// Ends the spans of the current step. `destination` is the subject template.
-    pub fn end_spans(&mut self, destination: &str, now: Millis) {
+    pub(crate) fn end_spans(&mut self, destination: &str, now: Millis) {
         for span in self.error_spans.drain(..).chain([std::mem::take(&mut self.stored_span)]) {
             span.end(destination, now);
         }

@@ -41,7 +41,7 @@ pub enum RelayMsg {
 }
 
 /// Reloads the daemon's configuration. The future completes when the reload is applied or rejected.
-pub type ReloadFn = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
+pub(crate) type ReloadFn = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The dependencies and settings of the relay supervisor.
 #[derive(Clone)]
@@ -62,10 +62,10 @@ pub struct RelayArgs {
 }
 
 /// The actor that runs the leader election and supervises the publishers.
-pub struct RelaySupervisor;
+pub(crate) struct RelaySupervisor;
 
 /// The state of a [`RelaySupervisor`].
-pub struct SupervisorState {
+pub(crate) struct SupervisorState {
     args: RelayArgs,
     myself: ActorRef<RelayMsg>,
     election: LeaderElection,

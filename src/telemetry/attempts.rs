@@ -16,7 +16,7 @@ use outboxd_core::publisher::next_action::NextAction;
 
 /// An attempt that did not publish its event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FailedAttempt {
+pub(crate) struct FailedAttempt {
     pub seq: Seq,
     pub at: Millis,
     pub reason: String,
@@ -25,7 +25,7 @@ pub struct FailedAttempt {
 
 /// What happens to the event after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextStep {
+pub(crate) enum NextStep {
     /// The event is retried at `at`. `counted` is true if the attempt counts towards the retry limit.
     Retry { at: Millis, counted: bool },
     /// The event has failed permanently.
@@ -34,11 +34,11 @@ pub enum NextStep {
 
 /// The most recent failed attempts. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct AttemptLog(Arc<Mutex<VecDeque<FailedAttempt>>>);
+pub(crate) struct AttemptLog(Arc<Mutex<VecDeque<FailedAttempt>>>);
 
 impl AttemptLog {
     /// Records an attempt if it failed for a reason specific to the event or its subject.
-    pub fn record(&self, seq: Seq, at: Millis, decision: &NextAction) {
+    pub(crate) fn record(&self, seq: Seq, at: Millis, decision: &NextAction) {
         let (reason, then) = match decision {
             NextAction::Record(RowUpdate::RetryAt { available_at, reason }) => {
                 (reason, NextStep::Retry { at: *available_at, counted: true })
@@ -62,7 +62,7 @@ impl AttemptLog {
     }
 
     /// Returns the recorded attempts of one event, oldest first.
-    pub fn for_event(&self, seq: Seq) -> Vec<FailedAttempt> {
+    pub(crate) fn for_event(&self, seq: Seq) -> Vec<FailedAttempt> {
         let attempts = self.0.lock();
         attempts.iter().filter(|attempt| attempt.seq == seq).cloned().collect()
     }

@@ -49,7 +49,7 @@ struct LoopEntry {
 ///
 /// Dropping it without calling [`Heartbeat::deregister`] marks the loop as exited.
 #[derive(Debug)]
-pub struct Heartbeat {
+pub(crate) struct Heartbeat {
     registry: Arc<LoopRegistry>,
     entry: Arc<LoopEntry>,
 }
@@ -82,7 +82,7 @@ impl Default for LoopMonitor {
 
 impl LoopMonitor {
     /// Registers a loop, replacing any with the same name. Registration counts as the first beat.
-    pub fn register(&self, name: &str, timeout: Duration) -> Heartbeat {
+    pub(crate) fn register(&self, name: &str, timeout: Duration) -> Heartbeat {
         let entry = Arc::new(LoopEntry {
             name: name.to_string(),
             timeout,
@@ -97,7 +97,7 @@ impl LoopMonitor {
     }
 
     /// Returns the loops that have exceeded their timeout.
-    pub fn stuck(&self) -> Vec<LoopStatus> {
+    pub(crate) fn stuck(&self) -> Vec<LoopStatus> {
         self.stuck_at(self.0.now())
     }
 
@@ -106,7 +106,7 @@ impl LoopMonitor {
     }
 
     /// Deregisters all loops after they were stopped deliberately.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.0.entries.lock().clear();
     }
 
@@ -139,22 +139,22 @@ fn millis(duration: Duration) -> u64 {
 
 impl Heartbeat {
     /// Reports progress. The next beat is due within the loop's timeout.
-    pub fn beat(&self) {
+    pub(crate) fn beat(&self) {
         self.set(WORKING, self.entry.timeout);
     }
 
     /// Reports that the loop is waiting for a reply that will arrive or time out `within` this time.
-    pub fn expect_within(&self, within: Duration) {
+    pub(crate) fn expect_within(&self, within: Duration) {
         self.set(WORKING, within);
     }
 
     /// Reports that the loop is waiting for work. It may stay idle indefinitely, and must beat when work arrives.
-    pub fn set_idle(&self) {
+    pub(crate) fn set_idle(&self) {
         self.set(IDLE, self.entry.timeout);
     }
 
     /// Beats periodically on behalf of a thread that only runs a runtime, which is alive as long as it polls its tasks.
-    pub async fn beat_forever(&self) -> Infallible {
+    pub(crate) async fn beat_forever(&self) -> Infallible {
         loop {
             self.beat();
             tokio::time::sleep(BEAT_INTERVAL).await;
@@ -162,7 +162,7 @@ impl Heartbeat {
     }
 
     /// Removes the loop from the monitor when it stops deliberately.
-    pub fn deregister(&self) {
+    pub(crate) fn deregister(&self) {
         let mut entries = self.registry.entries.lock();
         entries.retain(|e| !Arc::ptr_eq(e, &self.entry));
     }

@@ -1,9 +1,9 @@
 //! Human-readable formatting of sizes, durations and counts.
 
-pub use outboxd_core::text::{count, count_with};
+pub(crate) use outboxd_core::text::{count, count_with};
 
 /// Formats a size, for example `1.5 MiB`.
-pub fn bytes(count: u64) -> String {
+pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;
     let mut unit = 0;
@@ -15,12 +15,12 @@ pub fn bytes(count: u64) -> String {
 }
 
 /// Formats files with their sizes, for example `app.db (1.5 MiB), app.db-wal (8.0 KiB)`.
-pub fn file_sizes(files: &[(String, u64)]) -> String {
+pub(crate) fn file_sizes(files: &[(String, u64)]) -> String {
     Vec::from_iter(files.iter().map(|(path, size)| format!("{path} ({})", bytes(*size)))).join(", ")
 }
 
 /// Formats a duration with at most two units, for example `250ms`, `12s`, `3m 20s`, `2h 5m` or `4d 1h`.
-pub fn duration(seconds: f64) -> String {
+pub(crate) fn duration(seconds: f64) -> String {
     if !seconds.is_finite() || seconds < 0.0 {
         return "0s".into();
     }
@@ -41,14 +41,14 @@ pub fn duration(seconds: f64) -> String {
 }
 
 /// Formats up to three names and counts the rest, for example `a, b, c and 37 more`.
-pub fn abridged(names: &[impl AsRef<str>]) -> String {
+pub(crate) fn abridged(names: &[impl AsRef<str>]) -> String {
     const SHOWN: usize = 3;
     let shown = names.iter().take(SHOWN).map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
     if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
 }
 
 /// Returns up to five lines, followed by one that counts the rest.
-pub fn shortlist(lines: impl Iterator<Item = impl Into<String>>) -> Vec<String> {
+pub(crate) fn shortlist(lines: impl Iterator<Item = impl Into<String>>) -> Vec<String> {
     const SHOWN: usize = 5;
     let mut lines = lines.fuse();
     let mut shown: Vec<String> = lines.by_ref().take(SHOWN).map(Into::into).collect();

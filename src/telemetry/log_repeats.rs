@@ -83,7 +83,7 @@ fn take_expired(tracked: &mut HashMap<u64, Repetition>, all: bool, now: Instant)
 }
 
 /// Logs a summary for each window that has ended. Pass `all` at exit to include the open windows.
-pub fn flush(all: bool) {
+pub(crate) fn flush(all: bool) {
     let expired = take_expired(&mut REPETITIONS.lock(), all, Instant::now());
     for Repetition { since, lines, level, text } in expired {
         let (times, seconds) = (lines - BURST, since.elapsed().as_secs());

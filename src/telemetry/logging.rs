@@ -20,7 +20,7 @@ use crate::telemetry::recent_log::RecentLogLayer;
 
 /// The log output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     Text,
     Json,
     Journald,
@@ -45,12 +45,12 @@ pub enum LogError {
 
 /// A handle for changing the log level.
 #[derive(Debug)]
-pub struct LogHandle(reload::Handle<EnvFilter, Registry>);
+pub(crate) struct LogHandle(reload::Handle<EnvFilter, Registry>);
 
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the number of log lines that could not be written since the process started.
-pub fn dropped_lines() -> u64 {
+pub(crate) fn dropped_lines() -> u64 {
     DROPPED.load(Ordering::Relaxed)
 }
 
@@ -60,7 +60,7 @@ pub(super) fn count_dropped() {
 }
 
 /// Installs the global subscriber. Fails if one is already installed.
-pub fn init(level: &str, format: LogFormat) -> Result<LogHandle, LogError> {
+pub(crate) fn init(level: &str, format: LogFormat) -> Result<LogHandle, LogError> {
     let (filter, handle) = reload::Layer::new(filter(level)?);
     let format = if format == LogFormat::Auto && stderr_is_journal() { LogFormat::Journald } else { format };
     // Internal errors are reported with `eprintln!`, which would panic on the closed pipe that caused them.
@@ -79,7 +79,7 @@ pub fn init(level: &str, format: LogFormat) -> Result<LogHandle, LogError> {
 
 impl LogHandle {
     /// Changes the level with immediate effect.
-    pub fn set_level(&self, level: &str) -> Result<(), LogError> {
+    pub(crate) fn set_level(&self, level: &str) -> Result<(), LogError> {
         let new = filter(level)?;
         // This fails only if the subscriber has been dropped, and then there is nothing to change.
         let _ = self.0.reload(new);
@@ -125,7 +125,7 @@ fn needs_escape(c: char) -> bool {
 }
 
 /// Returns whether `c` is a Unicode bidirectional control, which can make a line display as different text.
-pub fn is_bidi_control(c: char) -> bool {
+pub(crate) fn is_bidi_control(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 

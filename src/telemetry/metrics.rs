@@ -36,7 +36,7 @@ use scraped::ScrapedMetrics;
 use webhooks::WebhookMetrics;
 
 /// The media type of the output of [`Metrics::render`].
-pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 type FloatGauge = Gauge<f64, AtomicU64>;
 
@@ -51,7 +51,7 @@ macro_rules! values {
         }
 
         impl $name {
-            pub const ALL: &[Self] = &[$(Self::$value),*];
+            pub(crate) const ALL: &[Self] = &[$(Self::$value),*];
         }
     };
 }
@@ -221,7 +221,7 @@ counters! {
 
 /// Event counts since the daemon started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
+pub(crate) struct Totals {
     pub published: u64,
     pub applied: u64,
     /// Events that were received over HTTP and are in the outbox.
@@ -230,11 +230,11 @@ pub struct Totals {
 
 /// A snapshot of the delivery latency histogram: the number of events per bucket, from commit to acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LatencyCounts([u64; DELIVERY_BUCKETS.len() + 1]);
+pub(crate) struct LatencyCounts([u64; DELIVERY_BUCKETS.len() + 1]);
 
 impl LatencyCounts {
     /// Returns the number of events.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.0.iter().sum()
     }
 
@@ -242,7 +242,7 @@ impl LatencyCounts {
     ///
     /// Values are interpolated linearly within a bucket. A quantile above the last bucket is reported as that bucket's
     /// bound.
-    pub fn quantile_since(&self, before: &Self, quantile: f64) -> Option<f64> {
+    pub(crate) fn quantile_since(&self, before: &Self, quantile: f64) -> Option<f64> {
         let counts: Vec<u64> = self.0.iter().zip(before.0).map(|(now, before)| now.saturating_sub(before)).collect();
         let total: u64 = counts.iter().sum();
         if total == 0 {
@@ -379,7 +379,7 @@ impl Metrics {
     }
 
     /// Records the result of a publish request that carried `events` events.
-    pub fn attempted(&self, outcome: &PublishResult, events: u64, elapsed: Duration) {
+    pub(crate) fn attempted(&self, outcome: &PublishResult, events: u64, elapsed: Duration) {
         let result = AttemptResult::from(outcome);
         self.0.attempts.add(result, events);
         // These results have no duration, because nothing was sent or no reply arrived.
@@ -389,42 +389,42 @@ impl Metrics {
     }
 
     /// Records the latency of an event that was committed at `created` and acknowledged at `acked`.
-    pub fn delivered(&self, created: Millis, acked: Millis) {
+    pub(crate) fn delivered(&self, created: Millis, acked: Millis) {
         self.0.delivered.observe(&self.0.delivery_latency, created, acked);
     }
 
     /// Returns the delivery latency histogram since the daemon started.
-    pub fn latency_counts(&self) -> LatencyCounts {
+    pub(crate) fn latency_counts(&self) -> LatencyCounts {
         self.0.delivered.snapshot()
     }
 
     /// Counts an event that failed permanently.
-    pub fn failed(&self, reason: FailReason) {
+    pub(crate) fn failed(&self, reason: FailReason) {
         self.0.failed.add(reason, 1);
     }
 
     /// Counts a dead letter. `reason` must be a fixed label value, not an error message.
-    pub fn inbox_dead(&self, reason: &'static str) {
+    pub(crate) fn inbox_dead(&self, reason: &'static str) {
         self.0.inbox_dead.add(reason, 1);
     }
 
     /// Counts events received over HTTP.
-    pub fn ingested(&self, result: IngestResult, events: u64) {
+    pub(crate) fn ingested(&self, result: IngestResult, events: u64) {
         self.0.ingested.add(result, events);
     }
 
     /// Records the time from reading events or assets over HTTP to committing them.
-    pub fn ingest_committed(&self, elapsed: Duration) {
+    pub(crate) fn ingest_committed(&self, elapsed: Duration) {
         self.0.ingest_commit.observe(elapsed.as_secs_f64());
     }
 
     /// Counts a rejected HTTP write request.
-    pub fn http_rejected(&self, reason: RejectReason) {
+    pub(crate) fn http_rejected(&self, reason: RejectReason) {
         self.0.http_rejected.add(reason, 1);
     }
 
     /// Records how long a transaction held the write lock.
-    pub fn lock_held(&self, holder: WriteLockHolder, elapsed: Duration) {
+    pub(crate) fn lock_held(&self, holder: WriteLockHolder, elapsed: Duration) {
         let (seconds, label) = (elapsed.as_secs_f64(), [("holder", holder)]);
         self.0.write_lock.get_or_create(&label).observe(seconds);
         let longest = self.0.write_lock_longest.get_or_create(&label);
@@ -435,17 +435,17 @@ impl Metrics {
     }
 
     /// Counts rows that retention deleted from `table`.
-    pub fn pruned(&self, table: &'static str, rows: u64) {
+    pub(crate) fn pruned(&self, table: &'static str, rows: u64) {
         self.0.pruned.add(table, rows);
     }
 
     /// Counts the restart of a crashed actor. `actor` is its kind, without an index.
-    pub fn actor_restarted(&self, actor: &'static str) {
+    pub(crate) fn actor_restarted(&self, actor: &'static str) {
         self.0.actor_restarts.add(actor, 1);
     }
 
     /// Returns the counters from which rates are computed.
-    pub fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> Totals {
         Totals {
             published: self.0.counters.published.get(),
             applied: self.0.counters.inbox_applied.get(),
@@ -454,7 +454,7 @@ impl Metrics {
     }
 
     /// Sets the number of problems for each kind and level.
-    pub fn set_problems(&self, gauges: &[(&'static str, &'static str, u64)]) {
+    pub(crate) fn set_problems(&self, gauges: &[(&'static str, &'static str, u64)]) {
         for (kind, level, count) in gauges {
             self.0.problems.get_or_create(&[("kind", *kind), ("level", *level)]).set(count.cast_signed());
         }

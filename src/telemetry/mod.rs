@@ -1,17 +1,17 @@
 //! Observability: the shared status, heartbeats, metrics, logs, traces and service manager notifications.
 
-pub mod attempts;
-pub mod heartbeat;
-pub mod humanize;
+pub(crate) mod attempts;
+pub(crate) mod heartbeat;
+pub(crate) mod humanize;
 mod journal;
-pub mod log_repeats;
+pub(crate) mod log_repeats;
 pub mod logging;
 pub mod metrics;
-pub mod recent_log;
-pub mod request_log;
-pub mod sd_notify;
+pub(crate) mod recent_log;
+pub(crate) mod request_log;
+pub(crate) mod sd_notify;
 pub mod shared_status;
-pub mod trace;
+pub(crate) mod trace;
 
 /// Logs something that happens whenever a database is opened. The first argument is the tenant, if any.
 ///

@@ -16,7 +16,7 @@ use outboxd_core::event::Millis;
 
 /// A log line and the number of times it occurred.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogLine {
+pub(crate) struct LogLine {
     /// When the line last occurred.
     pub at: Millis,
     pub is_error: bool,
@@ -29,11 +29,11 @@ pub struct LogLine {
 static LINES: LogRing = LogRing(Mutex::new(VecDeque::new()));
 
 /// Returns the recent warnings and errors of this process, newest first.
-pub fn lines() -> Vec<LogLine> {
+pub(crate) fn lines() -> Vec<LogLine> {
     LINES.read()
 }
 
-pub fn clear() {
+pub(crate) fn clear() {
     LINES.0.lock().clear();
 }
 
@@ -74,7 +74,7 @@ impl LogRing {
 }
 
 /// Appends to a ring buffer, evicting the oldest entry if it already holds `limit` entries.
-pub fn push_bounded<T>(ring: &mut VecDeque<T>, entry: T, limit: usize) {
+pub(crate) fn push_bounded<T>(ring: &mut VecDeque<T>, entry: T, limit: usize) {
     if ring.len() == limit {
         ring.pop_front();
     }

@@ -19,7 +19,7 @@ use outboxd_core::webhook::types::{PostResult, ResultClass};
 
 /// A request that has ended.
 #[derive(Debug)]
-pub struct Exchange {
+pub(crate) struct Exchange {
     pub sent_at: Millis,
     pub duration: Duration,
     pub route: Route,
@@ -46,7 +46,7 @@ impl Exchange {
 
 /// A request to a webhook and its result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct LoggedRequest {
+pub(crate) struct LoggedRequest {
     /// When it was sent, as an RFC 3339 time.
     pub at: String,
     /// The tenant of its events, or null without tenants.
@@ -84,7 +84,7 @@ impl From<&Exchange> for LoggedRequest {
 /// What the response to a request, or its absence, means for the delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum RequestResult {
+pub(crate) enum RequestResult {
     Delivered,
     /// The endpoint is unreachable, or has answered 429 or 503.
     Outage,
@@ -111,7 +111,7 @@ impl From<ResultClass> for RequestResult {
 /// Selects requests, which must match all of its conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RequestFilter {
+pub(crate) struct RequestFilter {
     pub event: Option<String>,
     pub tenant: Option<String>,
     pub only_failed: bool,
@@ -152,10 +152,10 @@ struct Rings {
 
 /// The log of one webhook. Clones share it.
 #[derive(Clone, Default)]
-pub struct RequestLog(Arc<Mutex<Rings>>);
+pub(crate) struct RequestLog(Arc<Mutex<Rings>>);
 
 impl RequestLog {
-    pub fn record(&self, exchange: Exchange) {
+    pub(crate) fn record(&self, exchange: Exchange) {
         let (exchange, rings) = (Arc::new(exchange), &mut *self.0.lock());
         rings.count += 1;
         if exchange.class != ResultClass::Delivered {
@@ -165,7 +165,7 @@ impl RequestLog {
     }
 
     /// Returns the matching requests that ended last, newest first.
-    pub fn list(&self, filter: &RequestFilter) -> Vec<LoggedRequest> {
+    pub(crate) fn list(&self, filter: &RequestFilter) -> Vec<LoggedRequest> {
         let kept: BTreeMap<u64, Arc<Exchange>> = {
             let rings = self.0.lock();
             rings.failed.entries.iter().chain(&rings.all.entries).cloned().collect()
@@ -177,22 +177,22 @@ impl RequestLog {
 
 /// The logs of the configured webhooks, by name. Clones share them.
 #[derive(Clone, Default)]
-pub struct RequestLogs(Arc<Mutex<BTreeMap<String, RequestLog>>>);
+pub(crate) struct RequestLogs(Arc<Mutex<BTreeMap<String, RequestLog>>>);
 
 impl RequestLogs {
-    pub fn get(&self, webhook: &str) -> Option<RequestLog> {
+    pub(crate) fn get(&self, webhook: &str) -> Option<RequestLog> {
         self.0.lock().get(webhook).cloned()
     }
 
-    pub fn names(&self) -> Vec<String> {
+    pub(crate) fn names(&self) -> Vec<String> {
         self.0.lock().keys().cloned().collect()
     }
 
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.0.lock().values().for_each(|log| *log.0.lock() = Rings::default());
     }
 
-    pub fn replace(&self, logs: BTreeMap<String, RequestLog>) {
+    pub(crate) fn replace(&self, logs: BTreeMap<String, RequestLog>) {
         *self.0.lock() = logs;
     }
 }

@@ -26,20 +26,20 @@ const MAX_EXTENSION: Duration = Duration::from_secs(3_600);
 
 /// A client for the service manager's notification socket. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Notifier {
+pub(crate) struct Notifier {
     target: Option<Arc<(UnixDatagram, SocketAddr)>>,
     watchdog: Option<Duration>,
 }
 
 impl Notifier {
     /// Creates a notifier from `NOTIFY_SOCKET`, `WATCHDOG_USEC` and `WATCHDOG_PID`.
-    pub fn from_env() -> Self {
+    pub(crate) fn from_env() -> Self {
         Self::new(|name| std::env::var_os(name), std::process::id())
     }
 
     /// Creates a notifier from the given environment. The watchdog is enabled only if `WATCHDOG_PID` is unset or equals
     /// `pid`.
-    pub fn new(variable: impl Fn(&str) -> Option<OsString>, pid: u32) -> Self {
+    pub(crate) fn new(variable: impl Fn(&str) -> Option<OsString>, pid: u32) -> Self {
         let target = variable("NOTIFY_SOCKET").and_then(|path| {
             let address = address(&path)?;
             let socket = UnixDatagram::unbound().ok()?;
@@ -54,47 +54,47 @@ impl Notifier {
     }
 
     /// Returns whether the process runs under a service manager.
-    pub fn is_managed(&self) -> bool {
+    pub(crate) fn is_managed(&self) -> bool {
         self.target.is_some()
     }
 
     /// Returns the time after which the manager kills a daemon that has not pinged the watchdog.
-    pub fn watchdog(&self) -> Option<Duration> {
+    pub(crate) fn watchdog(&self) -> Option<Duration> {
         self.watchdog
     }
 
     /// Reports that startup or a reload has finished.
-    pub fn ready(&self, status: &str) {
+    pub(crate) fn ready(&self, status: &str) {
         self.send(&format!("READY=1\nSTATUS={}", one_line(status)));
     }
 
     /// Reports that a reload has started. [`Notifier::ready`] must follow whether or not it succeeds.
     ///
     /// systemd 253 and later require `MONOTONIC_USEC` in the same datagram.
-    pub fn reloading(&self) {
+    pub(crate) fn reloading(&self) {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
         let usec = i128::from(now.tv_sec) * 1_000_000 + i128::from(now.tv_nsec) / 1_000;
         self.send(&format!("RELOADING=1\nMONOTONIC_USEC={usec}\nSTATUS=reloading the configuration"));
     }
 
     /// Reports that shutdown has started.
-    pub fn stopping(&self, status: &str) {
+    pub(crate) fn stopping(&self, status: &str) {
         self.send(&format!("STOPPING=1\nSTATUS={}", one_line(status)));
     }
 
     /// Sets the status line.
-    pub fn status(&self, status: &str) {
+    pub(crate) fn status(&self, status: &str) {
         self.send(&format!("STATUS={}", one_line(status)));
     }
 
     /// Extends the start or stop timeout to `by` from now.
-    pub fn extend_timeout(&self, by: Duration) {
+    pub(crate) fn extend_timeout(&self, by: Duration) {
         self.send(&format!("EXTEND_TIMEOUT_USEC={}", by.as_micros()));
     }
 
     /// Runs slow `work` during startup or shutdown. Sets the status and keeps extending the timeout, for up to
     /// [`MAX_EXTENSION`].
-    pub async fn with_extended_timeout<T>(&self, status: &str, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn with_extended_timeout<T>(&self, status: &str, work: impl Future<Output = T>) -> T {
         self.status(status);
         tokio::pin!(work);
         for _ in 0..MAX_EXTENSION.as_secs() / EXTEND_INTERVAL.as_secs() {
@@ -109,7 +109,7 @@ impl Notifier {
     /// Pings the watchdog and keeps the status line up to date. Never returns.
     ///
     /// Pings are sent at least twice per watchdog period, but only while every loop is making progress.
-    pub async fn run_watchdog(self, shared_status: SharedStatus) {
+    pub(crate) async fn run_watchdog(self, shared_status: SharedStatus) {
         if !self.is_managed() {
             return std::future::pending().await;
         }

@@ -22,20 +22,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::humanize::abridged;
-pub use database::{
+pub(crate) use database::{
     CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus,
-    ParkedAggregate, RelayRole, SharedDatabaseStatus, Verdicts,
+    ParkedAggregate,
 };
+pub use database::{RelayRole, SharedDatabaseStatus};
 use outboxd_core::event::time;
 use outboxd_core::jetstream::types::Outage;
-pub use process::{ConfigStatus, LastReload, ListenerStatus, LiveProcessStatus, NatsStatus, SharedProcessStatus};
-pub use tenants::{LiveTenants, TenantCounts};
-pub use webhook_state::WebhookState;
+pub(crate) use process::{
+    ConfigStatus, LastReload, ListenerStatus, LiveProcessStatus, NatsStatus, SharedProcessStatus,
+};
+pub(crate) use tenants::{LiveTenants, TenantCounts};
+pub(crate) use webhook_state::WebhookState;
 
 /// The state of the daemon, as shown by `status`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum DaemonState {
+pub(crate) enum DaemonState {
     /// No daemon is running.
     Stopped,
     #[default]
@@ -69,31 +72,31 @@ pub struct SharedStatus {
 
 impl SharedStatus {
     /// Returns a copy of the current status.
-    pub fn snapshot(&self) -> LiveStatus {
+    pub(crate) fn snapshot(&self) -> LiveStatus {
         LiveStatus { process: self.process.snapshot(), database: self.database.snapshot_with_tenants() }
     }
 
     /// Returns the state of every loop.
-    pub fn loop_statuses(&self) -> Vec<LoopStatus> {
+    pub(crate) fn loop_statuses(&self) -> Vec<LoopStatus> {
         [self.database.loops().statuses(), self.process.loops().statuses()].concat()
     }
 
     /// Returns the loops that have exceeded their timeout.
-    pub fn stuck_loops(&self) -> Vec<LoopStatus> {
+    pub(crate) fn stuck_loops(&self) -> Vec<LoopStatus> {
         [self.database.loops().stuck(), self.process.loops().stuck()].concat()
     }
 }
 
 /// A snapshot of [`SharedStatus`]. Its methods derive the values that depend on both parts.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct LiveStatus {
+pub(crate) struct LiveStatus {
     pub process: LiveProcessStatus,
     pub database: LiveDatabaseStatus,
 }
 
 impl LiveStatus {
     /// Returns the state of the daemon. Shutdown takes precedence over the phase of the database.
-    pub fn state(&self) -> DaemonState {
+    pub(crate) fn state(&self) -> DaemonState {
         match self.database.phase {
             _ if self.process.is_draining => DaemonState::Draining,
             DatabasePhase::Starting => DaemonState::Starting,
@@ -106,7 +109,7 @@ impl LiveStatus {
 
     /// Returns the state of the NATS connection as it applies to the database, whose relay may be unable to use a
     /// working connection.
-    pub fn nats(&self) -> NatsStatus {
+    pub(crate) fn nats(&self) -> NatsStatus {
         let nats = self.process.nats.clone();
         // Shutdown closes the connection deliberately, which is not an outage.
         let Some(connection) = self.database.connection.as_ref().filter(|_| !self.process.is_draining) else {
@@ -117,7 +120,7 @@ impl LiveStatus {
     }
 
     /// Returns whether the relay has not finished its first attempt to connect.
-    pub fn is_connecting(&self) -> bool {
+    pub(crate) fn is_connecting(&self) -> bool {
         let nats = &self.process.nats;
         match self.database.connection.as_ref().filter(|connection| connection.outage().is_some()) {
             Some(connection) => connection.is_connecting(),
@@ -126,7 +129,7 @@ impl LiveStatus {
     }
 
     /// Describes in one line what the daemon is doing or waiting for. The line starts with the state.
-    pub fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let (state, nats, database) = (self.state(), self.nats(), &self.database);
         let problems = database.described_problems();
         let mut parts = vec![state.to_string(), problems.dropped.clone(), problems.unwritable.clone()];

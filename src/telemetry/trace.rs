@@ -16,25 +16,25 @@ mod otlp;
 /// No-op stubs for builds without the `otel` feature.
 #[cfg(not(feature = "otel"))]
 mod otlp {
-    pub fn is_on() -> bool {
+    pub(crate) fn is_on() -> bool {
         false
     }
 
-    pub fn start(_endpoint: &str, _source: &str) -> Result<(), String> {
+    pub(crate) fn start(_endpoint: &str, _source: &str) -> Result<(), String> {
         Ok(())
     }
 
-    pub fn stop() {}
+    pub(crate) fn stop() {}
 
     pub(super) fn export(_: &super::PublishSpan, _: &str, _: super::Millis) {}
 }
 
 use otlp::export;
-pub use otlp::{is_on, start, stop};
+pub(crate) use otlp::{is_on, start, stop};
 
 /// The creation context of one event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CreationContext {
+pub(crate) struct CreationContext {
     pub event_id: String,
     pub traceparent: String,
     pub tracestate: String,
@@ -42,7 +42,7 @@ pub struct CreationContext {
 
 /// A span for events that were sent together and had the same result.
 #[derive(Clone, Debug, Default)]
-pub struct PublishSpan {
+pub(crate) struct PublishSpan {
     /// The creation contexts of the events that have one.
     pub contexts: Vec<CreationContext>,
     /// The total number of events.
@@ -55,7 +55,7 @@ pub struct PublishSpan {
 
 impl PublishSpan {
     /// Adds an event that was sent at `sent_at`. Returns immediately if export is disabled.
-    pub fn add(&mut self, event_id: &str, headers_json: Option<&str>, sent_at: Millis) {
+    pub(crate) fn add(&mut self, event_id: &str, headers_json: Option<&str>, sent_at: Millis) {
         if !is_on() {
             return;
         }
@@ -73,7 +73,7 @@ impl PublishSpan {
     }
 
     /// Exports the span if any event has a creation context. `destination` is the subject template.
-    pub fn end(self, destination: &str, now: Millis) {
+    pub(crate) fn end(self, destination: &str, now: Millis) {
         if !self.contexts.is_empty() {
             export(&self, destination, now);
         }
@@ -81,7 +81,7 @@ impl PublishSpan {
 }
 
 /// Returns the `error.type` attribute for a publish result, or `None` if the events were stored.
-pub fn error_type(outcome: &PublishResult) -> Option<&'static str> {
+pub(crate) fn error_type(outcome: &PublishResult) -> Option<&'static str> {
     match outcome {
         PublishResult::Stored { .. } => None,
         PublishResult::Collision { .. } => Some("id_collision"),

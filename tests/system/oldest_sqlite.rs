@@ -122,7 +122,9 @@ fn assert_captured(cases: &[Case], outbox: &str, image: &str) {
         events => Err(format!("{events}\n{}", node.log())),
     });
     node.stop(s(30)).expect("stop daemon");
-    let warnings = capture::warnings(&application::open(&outbox).expect("open outbox")).expect("read warnings");
+    let conn = application::open(&outbox).expect("open outbox");
+    let captures = capture::Captures::read(&conn).expect("read the captures");
+    let warnings = captures.warnings(&conn, |_| true).expect("read warnings");
     for Case { table, depth, .. } in cases {
         assert_eq!(history(table, 2), "created updated deleted", "{table}");
         if warnings.iter().any(|(warned, _)| warned == table) {

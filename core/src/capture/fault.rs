@@ -110,7 +110,7 @@ impl Difference {
     }
 
     /// Describes the difference after the capture was updated.
-    pub fn resolved(&self) -> String {
+    pub(crate) fn resolved(&self) -> String {
         match self {
             Self::MissingTriggers => "triggers were missing and are back".into(),
             Self::OutdatedTriggers => "triggers updated".into(),

@@ -45,7 +45,8 @@ mod trigger_sql;
 pub mod warnings;
 
 use crate::sqlite::error::{Result, StoreError};
-pub use fault::{CaptureFault, Difference};
+pub use fault::CaptureFault;
+pub(crate) use fault::Difference;
 pub use kind::{Captures, application_path, list, require_inline};
 pub use plan::Image;
 pub use report::{CaptureInfo, CaptureResult, CaptureState, DriftState};

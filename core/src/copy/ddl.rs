@@ -56,7 +56,7 @@ impl ColumnDdl {
 
 impl TableDdl {
     /// Derives the statements from the source's table.
-    pub fn generate(source: &Connection, copy: &TableCopy) -> Result<Self> {
+    pub(crate) fn generate(source: &Connection, copy: &TableCopy) -> Result<Self> {
         let definition = copy.source_definition(source)?;
         let mut generator = Generator { copy, definition: &definition, notes: Vec::new() };
         let columns = generator.columns()?;

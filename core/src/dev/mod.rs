@@ -10,15 +10,14 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use crate::capture::{self, CaptureOptions};
-use crate::maintenance::{direct, session, upgrade};
+use crate::maintenance::{direct, upgrade};
 use crate::outbox::private_stream;
 use crate::outbox::stream_history::published_stream;
 use crate::schema::{self, SchemaLayout};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::lock_file;
 use crate::webhook::store;
-pub use directory::{DevDirectory, DevLock};
+pub use directory::DevDirectory;
 
 /// Where a database has published so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -36,7 +36,7 @@ use crate::sqlite::wal::{self, TruncateResult};
 use crate::sqlite::writes::pacer::TIME_BUDGET;
 pub use outbound::Publications;
 use places::Eraser;
-pub use places::{PLACES, Place};
+pub use places::PLACES;
 
 const FIND: &str = "find the data of an aggregate";
 const ERASE: &str = "erase the data of an aggregate";

@@ -11,13 +11,13 @@ use crate::limits;
 use percent_encoding::percent_decode_str;
 
 /// The header with the id of the resync that an event belongs to.
-pub const RESYNC: &str = "X-Outboxd-Resync";
+pub(crate) const RESYNC: &str = "X-Outboxd-Resync";
 
 /// The header of the events of a backfill that follows missed changes.
-pub const AFTER_GAP: &str = "X-Outboxd-After-Gap";
+pub(crate) const AFTER_GAP: &str = "X-Outboxd-After-Gap";
 
 /// The header that lists the tables through which a copied change has passed.
-pub const VIA: &str = "X-Outboxd-Via";
+pub(crate) const VIA: &str = "X-Outboxd-Via";
 
 /// The reason `headers_json` is invalid. The message is shown after the prefix `headers_json: `.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

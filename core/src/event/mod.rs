@@ -49,7 +49,7 @@ impl AggregateKey {
 }
 
 /// Like [`AggregateKey::partition`], for callers that only have the two columns.
-pub fn partition(kind: &str, id: &str, publishers: usize) -> usize {
+pub(crate) fn partition(kind: &str, id: &str, publishers: usize) -> usize {
     let hash = fnv1a(kind.bytes().chain([0]).chain(id.bytes()));
     // The low bits of FNV-1a are weak for short keys that differ in the last byte, so fold in the high half.
     (((hash >> 32) ^ hash) % publishers.max(1) as u64) as usize
@@ -145,12 +145,12 @@ impl PendingEvent {
 
     /// Returns whether the application scheduled the event for later and it has never been attempted. Such an event
     /// does not block its aggregate.
-    pub fn is_scheduled(&self, now: Millis) -> bool {
+    pub(crate) fn is_scheduled(&self, now: Millis) -> bool {
         self.attempt_count == 0 && self.due_at.is_some_and(|due| due > now)
     }
 
     /// Returns the approximate size in memory and on the wire, which is what batch limits count.
-    pub fn approx_size(&self) -> usize {
+    pub(crate) fn approx_size(&self) -> usize {
         self.payload.len() + self.headers_json.as_ref().map_or(0, String::len) + 512
     }
 }

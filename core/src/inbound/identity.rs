@@ -26,7 +26,7 @@ use contents::{Contents, Declared};
 pub const MAX_NAME: usize = 1_024;
 
 /// The maximum nesting depth of a JSON body that is passed to a handler.
-pub const MAX_DEPTH: usize = 128;
+pub(crate) const MAX_DEPTH: usize = 128;
 
 /// An inbound message whose identity has been determined.
 #[derive(Clone, Debug, PartialEq)]

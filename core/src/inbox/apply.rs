@@ -112,12 +112,12 @@ impl Inbox {
     }
 
     /// Returns the handler for an event type.
-    pub fn handler(&self, event_type: &str) -> Option<&Arc<dyn Handler>> {
+    pub(crate) fn handler(&self, event_type: &str) -> Option<&Arc<dyn Handler>> {
         self.routes.find(event_type).and_then(|index| self.handlers.get(index))
     }
 
     /// Describes what processes events of this type, such as `sql (order.*)`. Returns `None` if nothing does.
-    pub fn describe_handler(&self, event_type: &str) -> Option<String> {
+    pub(crate) fn describe_handler(&self, event_type: &str) -> Option<String> {
         let Some(index) = self.routes.find(event_type) else {
             return (self.settings.unmatched == UnmatchedPolicy::Store).then(|| "store (unmatched)".into());
         };
@@ -173,7 +173,7 @@ impl Inboxes {
 
     /// Returns the inbox responsible for a message that `durable` stored. A sole inbox is also responsible for the
     /// messages of former durable consumers.
-    pub fn for_stored_message(&self, durable: &str) -> Option<&Arc<Inbox>> {
+    pub(crate) fn for_stored_message(&self, durable: &str) -> Option<&Arc<Inbox>> {
         if let [only] = self.0.as_slice() {
             return Some(only);
         }

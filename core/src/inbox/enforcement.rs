@@ -32,7 +32,7 @@ pub struct Enforcement {
 
 impl Enforcement {
     /// The state of a connection outside the inbox.
-    pub const FULL: Self = Self { foreign_keys: true, triggers: true };
+    pub(crate) const FULL: Self = Self { foreign_keys: true, triggers: true };
 }
 
 /// The enforcement of a connection during one transaction. Dropping it restores [`Enforcement::FULL`].

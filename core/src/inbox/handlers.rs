@@ -206,7 +206,7 @@ impl Handlers {
 
     /// Adds a handler that returns its own disposition.
     #[must_use]
-    pub fn with(mut self, event_type: &str, handler: impl Handler + 'static) -> Self {
+    pub(crate) fn with(mut self, event_type: &str, handler: impl Handler + 'static) -> Self {
         self.0.push((event_type.to_owned(), Arc::new(handler)));
         self
     }

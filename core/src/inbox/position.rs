@@ -32,7 +32,7 @@ pub fn read(conn: &Connection, durable: &str) -> Result<Option<InboxPosition>> {
 ///
 /// `inboxes` must be in configuration order. A new durable consumer inherits the key format of its predecessor, whose
 /// name is the name of the inbox.
-pub fn unprefixed_inbox(conn: &Connection, inboxes: &[InboxSettings]) -> Result<Option<usize>> {
+pub(crate) fn unprefixed_inbox(conn: &Connection, inboxes: &[InboxSettings]) -> Result<Option<usize>> {
     const SQL: &str = "SELECT own_ids FROM outboxd_inbox_position WHERE durable IN (?1, ?2)
         ORDER BY durable = ?1 DESC LIMIT 1";
     let is_prefixed = |settings: &InboxSettings| {

@@ -92,7 +92,7 @@ pub enum HandlerAction {
 
 impl HandlerAction {
     /// Returns the value of `apply` in the configuration.
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Assets => "assets",
             Self::Store => "store",
@@ -194,7 +194,7 @@ pub struct MessageMarker {
 /// even if the configuration is reordered, because it would otherwise mistake another inbox's events for its own
 /// duplicates. `durables` holds the recorded format of each inbox: `Some(true)` if prefixed, `Some(false)` if
 /// unprefixed, and `None` if the inbox is new.
-pub fn unprefixed_index(durables: &[Option<bool>]) -> Option<usize> {
+pub(crate) fn unprefixed_index(durables: &[Option<bool>]) -> Option<usize> {
     let existing = durables.iter().position(|prefixed| *prefixed == Some(false));
     existing.or_else(|| matches!(durables.first(), Some(None)).then_some(0))
 }
@@ -214,7 +214,7 @@ impl HandlerRetryPolicy {
     /// Returns the delay before the next attempt, or the dead letter cause if no attempts are left.
     ///
     /// `previous_failures` does not include the current failure. The delay starts at 500 ms and doubles each time.
-    pub fn after_failure(&self, previous_failures: u32, last: &str) -> Result<Duration, DeadLetterCause> {
+    pub(crate) fn after_failure(&self, previous_failures: u32, last: &str) -> Result<Duration, DeadLetterCause> {
         let failures = previous_failures.saturating_add(1);
         if failures >= self.max_deliver {
             return Err(DeadLetterCause::Failed { failures, last: text::sanitize_reason(last) });

@@ -157,7 +157,7 @@ impl MessageComparison {
 }
 
 /// Describes how a message body differs from an event's payload. Returns `None` if it carries that event.
-pub fn payload_difference(body: &[u8], event: &[u8]) -> Option<String> {
+pub(crate) fn payload_difference(body: &[u8], event: &[u8]) -> Option<String> {
     (!message::contains_payload(body, event)).then(|| match (body.len(), event.len()) {
         (theirs, ours) if theirs == ours => {
             format!("its payload has the same size ({theirs} bytes) but different content")

@@ -84,12 +84,12 @@ impl AckValidator {
     }
 
     /// Returns whether an ack from `domain` cannot be from our stream. An empty string means no domain.
-    pub fn is_foreign_domain(&self, domain: &str) -> bool {
+    pub(crate) fn is_foreign_domain(&self, domain: &str) -> bool {
         self.domain.as_deref().is_some_and(|ours| ours != domain)
     }
 
     /// Returns whether a new message could have been stored at `seq`. `sent` is the total number of messages sent.
-    pub fn is_plausible(&self, seq: u64, sent: u64, now: Instant) -> bool {
+    pub(crate) fn is_plausible(&self, seq: u64, sent: u64, now: Instant) -> bool {
         let ours = sent.saturating_sub(self.completed_when_observed);
         let theirs = self.foreign_rate * BURST_FACTOR * now.duration_since(self.observed_at).as_secs_f64() * 1_000.0;
         seq > self.initial_seq

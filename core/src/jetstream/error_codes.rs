@@ -78,7 +78,7 @@ pub enum PublishErrorKind {
 }
 
 /// Classifies the error reply to a publish. `is_batch` says whether the request was an atomic batch.
-pub fn classify_publish_error(error: &ApiError, is_batch: bool) -> PublishErrorKind {
+pub(crate) fn classify_publish_error(error: &ApiError, is_batch: bool) -> PublishErrorKind {
     match error.err_code {
         // "expected stream does not match". `Nats-Expected-Stream` names our stream, so another one replied.
         10_060 => return PublishErrorKind::OtherStream,

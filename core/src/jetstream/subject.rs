@@ -35,7 +35,7 @@ pub struct SubjectFields<'a> {
 
 impl<'a> SubjectFields<'a> {
     /// Borrows the values from a pending event. `source` identifies this database.
-    pub fn from_event(event: &'a PendingEvent, source: &'a str) -> Self {
+    pub(crate) fn from_event(event: &'a PendingEvent, source: &'a str) -> Self {
         Self {
             aggregate_type: &event.key.kind,
             aggregate_id: &event.key.id,
@@ -123,7 +123,7 @@ pub enum TemplateError {
 }
 
 /// Returns the names of all placeholders in braces, for error messages.
-pub fn placeholder_names() -> String {
+pub(crate) fn placeholder_names() -> String {
     let names: Vec<String> = Placeholder::ALL.iter().map(|(name, _)| format!("{{{name}}}")).collect();
     names.join(" ")
 }
@@ -185,7 +185,7 @@ impl SubjectTemplate {
     }
 
     /// Like [`Self::filter`], for the aggregates with this ID, with a wildcard for their type.
-    pub fn filter_for_id(&self, source: &str, aggregate_id: &str) -> String {
+    pub(crate) fn filter_for_id(&self, source: &str, aggregate_id: &str) -> String {
         let mut tokens = Vec::new();
         for token in self.tokens(source, aggregate_id) {
             if token.is_many {
@@ -282,7 +282,7 @@ impl fmt::Display for SubjectTemplate {
 }
 
 /// Returns the event type without its `{aggregate_type}.` prefix.
-pub fn short_type<'a>(event_type: &'a str, aggregate_type: &str) -> &'a str {
+pub(crate) fn short_type<'a>(event_type: &'a str, aggregate_type: &str) -> &'a str {
     event_type.strip_prefix(aggregate_type).and_then(|rest| rest.strip_prefix('.')).unwrap_or(event_type)
 }
 

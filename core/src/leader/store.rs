@@ -98,7 +98,7 @@ fn next_epoch(known: Epoch, wall: Millis, random: u32) -> Epoch {
 
 /// Makes this daemon the leader if its claim is still valid. `now` and `wall` are the time of the transaction on the
 /// monotonic and the system clock.
-pub fn take_over(
+pub(crate) fn take_over(
     tx: &Transaction<'_>,
     claim: LeadershipClaim,
     settings: &RelaySettings,
@@ -142,7 +142,7 @@ fn record_claim(tx: &Transaction<'_>, claim: LeadershipClaim) -> Result<bool> {
 }
 
 /// Records which webhooks are configured.
-pub fn register_webhooks(tx: &Transaction<'_>, settings: &RelaySettings) -> Result<RegisteredWebhooks> {
+pub(crate) fn register_webhooks(tx: &Transaction<'_>, settings: &RelaySettings) -> Result<RegisteredWebhooks> {
     let has_new_tables = webhook::store::register(tx, &settings.webhooks, settings.has_stream)?;
     let stored = webhook::store::list(tx)?.into_iter();
     let starting = stored.filter(|stored| stored.is_configured && stored.is_starting).map(|stored| stored.name);

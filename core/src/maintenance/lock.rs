@@ -35,12 +35,12 @@ pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 const LEADER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the path of the lock file. It is the same for every symbolic link to the database.
-pub fn path(database: &Path) -> PathBuf {
+pub(crate) fn path(database: &Path) -> PathBuf {
     sidecar(&session::resolve(database), ".outboxd.maintenance")
 }
 
 /// Returns the path of the file that carries the request.
-pub fn request_path(database: &Path) -> PathBuf {
+pub(crate) fn request_path(database: &Path) -> PathBuf {
     sidecar(&path(database), if platform::LOCK_KINDS_ARE_INDEPENDENT { "" } else { "-request" })
 }
 

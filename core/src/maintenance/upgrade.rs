@@ -115,7 +115,7 @@ pub fn prepare_to_write(conn: &mut Connection, path: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Those of [`outdated`].
-pub fn prepare_to_read(conn: &Connection, path: &Path) -> Result<()> {
+pub(crate) fn prepare_to_read(conn: &Connection, path: &Path) -> Result<()> {
     if outdated(conn, path)? != Some(SCHEMA_1B53C8F) {
         return Ok(());
     }

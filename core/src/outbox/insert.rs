@@ -48,7 +48,7 @@ pub enum InsertResult {
 ///
 /// # Errors
 /// Returns a database error, after which the transaction cannot continue. A rejected event is not an error.
-pub fn enqueue(tx: &Connection, event: &NewEvent, extras: &InsertOptions) -> Result<InsertResult> {
+pub(crate) fn enqueue(tx: &Connection, event: &NewEvent, extras: &InsertOptions) -> Result<InsertResult> {
     match insert(tx, event, extras).step("insert an event") {
         Ok(1..) => Ok(InsertResult::Created),
         Ok(0) => Ok(InsertResult::Exists),
@@ -113,7 +113,7 @@ fn version_conflict(tx: &Connection, event: &NewEvent) -> Result<InsertResult> {
 ///
 /// # Errors
 /// Returns the error of `work`, or a database error.
-pub fn with_savepoint<T, E: From<StoreError>>(
+pub(crate) fn with_savepoint<T, E: From<StoreError>>(
     tx: &Connection,
     work: impl FnOnce() -> std::result::Result<T, E>,
 ) -> std::result::Result<T, E> {

@@ -190,7 +190,7 @@ fn revoke_leases(tx: &Transaction<'_>, publisher: Option<usize>, crashed: bool) 
 
 /// Returns whether any lease is unexpired at `now`, in which case a frozen leader could still publish when it resumes.
 /// Leases that expire more than `max_duration` ahead predate a backwards clock jump and are ignored.
-pub fn any_live(conn: &Connection, now: Millis, max_duration: Millis) -> Result<bool> {
+pub(crate) fn any_live(conn: &Connection, now: Millis, max_duration: Millis) -> Result<bool> {
     conn.exists("SELECT 1 FROM outboxd_leases WHERE expires_at > ?1 AND expires_at <= ?1 + ?2", [now, max_duration])
         .step("read the leases")
 }
@@ -239,7 +239,7 @@ fn still_pending(conn: &Connection, seqs: &[Seq]) -> rusqlite::Result<Vec<Seq>> 
 
 /// Calls [`lease`] for several requests of one epoch. Leases nothing if the epoch is stale, and returns `None` if an
 /// operator has paused publishing through any daemon.
-pub fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenced<Option<Vec<LeaseGrant>>>> {
+pub(crate) fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenced<Option<Vec<LeaseGrant>>>> {
     if pause::is_paused(tx)? {
         return Ok(Fenced::Applied(None));
     }

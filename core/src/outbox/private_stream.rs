@@ -20,7 +20,7 @@ const IN_USE: &str = "in use";
 static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
 
 /// Records that this process publishes to the private stream.
-pub fn claim(tx: &Transaction<'_>) -> Result<()> {
+pub(crate) fn claim(tx: &Transaction<'_>) -> Result<()> {
     IS_CLAIMED.store(true, Ordering::Relaxed);
     meta_set(tx, KEY, IN_USE)
 }

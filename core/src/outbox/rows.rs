@@ -153,7 +153,12 @@ pub fn read_ahead(conn: &Connection, scope: ReadScope, after: Seq) -> Result<Rea
 
 /// Reads up to `limit` events of any status after `after`, in commit order, and returns whether there may be more.
 /// Stops once `bytes` is reached.
-pub fn read_after(conn: &Connection, after: Seq, limit: usize, bytes: usize) -> Result<(Vec<Box<PendingEvent>>, bool)> {
+pub(crate) fn read_after(
+    conn: &Connection,
+    after: Seq,
+    limit: usize,
+    bytes: usize,
+) -> Result<(Vec<Box<PendingEvent>>, bool)> {
     const STEP: &str = "read events";
     let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq > ?1 ORDER BY e.seq", columns(false));
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
@@ -183,7 +188,7 @@ pub fn read_event_by_id(conn: &Connection, id: &str) -> Result<Box<PendingEvent>
 }
 
 /// Reads one event of any status.
-pub fn read_event(conn: &Connection, seq: Seq) -> Result<Option<Box<PendingEvent>>> {
+pub(crate) fn read_event(conn: &Connection, seq: Seq) -> Result<Option<Box<PendingEvent>>> {
     static SQL: LazyLock<String> =
         LazyLock::new(|| format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1", columns(false)));
     conn.fetch_optional(&SQL, [seq], |row| Ok(read_pending_row(conn, row, &mut PayloadBuffer::default())?.event))
@@ -212,7 +217,11 @@ pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Ro
 }
 
 /// Returns the `seq` of the first `limit` pending rows of each aggregate.
-pub fn reload_aggregates(conn: &Connection, keys: &[AggregateKey], limit: usize) -> Result<Vec<ReloadedAggregate>> {
+pub(crate) fn reload_aggregates(
+    conn: &Connection,
+    keys: &[AggregateKey],
+    limit: usize,
+) -> Result<Vec<ReloadedAggregate>> {
     const PENDING: &str = "SELECT seq FROM outbox_events
         WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND status = 'pending' ORDER BY seq LIMIT ?3";
     const FAILED: &str = "SELECT min(seq) FROM outbox_events INDEXED BY outboxd_failed

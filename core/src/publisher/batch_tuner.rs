@@ -25,7 +25,7 @@ const INITIAL_BATCH_LEN: usize = 128;
 
 /// The throughput measurements of one publisher.
 #[derive(Clone, Debug, Default)]
-pub struct BatchTuner {
+pub(crate) struct BatchTuner {
     shares_batches: bool,
     /// During a trial, the rate of the previous mode in events per millisecond.
     baseline_rate: Option<f64>,
@@ -60,25 +60,25 @@ impl BatchTuner {
     }
 
     /// Returns whether messages of different aggregates are currently sent in shared batches.
-    pub fn shares_batches(&self) -> bool {
+    pub(crate) fn shares_batches(&self) -> bool {
         self.shares_batches
     }
 
     /// Returns whether nothing has been measured yet. The caller then limits its window, because a full window on a
     /// slow server would delay the first batch.
-    pub fn is_unmeasured(&self) -> bool {
+    pub(crate) fn is_unmeasured(&self) -> bool {
         !self.has_measured
     }
 
     /// Returns the longest batch that is expected to complete within `wait`. A batch is acked only once, when all of it
     /// is stored.
-    pub fn max_batch_len(&self, wait: Millis, now: Millis) -> usize {
+    pub(crate) fn max_batch_len(&self, wait: Millis, now: Millis) -> usize {
         let recent = self.last_batch.filter(|(at, _)| (0..TRIAL_INTERVAL).contains(&(now - at)));
         recent.map_or(INITIAL_BATCH_LEN, |(_, rate)| (rate * wait as f64) as usize)
     }
 
     /// Records that a request with this many messages was acked or timed out.
-    pub fn record_batch(&mut self, messages: usize, sent_at: Millis, now: Millis) {
+    pub(crate) fn record_batch(&mut self, messages: usize, sent_at: Millis, now: Millis) {
         if messages > 1 {
             self.last_batch = Some((now, messages as f64 / (now - sent_at).max(1) as f64));
         }
@@ -88,7 +88,7 @@ impl BatchTuner {
     /// changed.
     ///
     /// `busy` says that enough events were in flight or ready for the broker to be the bottleneck.
-    pub fn record_acks(&mut self, singles: usize, batched: usize, busy: bool, now: Millis) -> bool {
+    pub(crate) fn record_acks(&mut self, singles: usize, batched: usize, busy: bool, now: Millis) -> bool {
         // Count only events sent in the current mode. This excludes late acks from the other mode and events that
         // cannot be batched.
         let events = if self.shares_batches { batched } else { singles };

@@ -43,7 +43,7 @@ impl RetryPolicy {
     ///
     /// If no ack at all arrives within a second of a rejection, the `broker_health` module schedules the retries
     /// instead.
-    pub fn park_delay(&self, times_parked: u32, random: f64) -> Duration {
+    pub(crate) fn park_delay(&self, times_parked: u32, random: f64) -> Duration {
         self.backoff.delay(times_parked.saturating_add(1), random)
     }
 }

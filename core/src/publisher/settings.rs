@@ -95,7 +95,7 @@ impl RelaySettings {
     }
 
     /// Adds templates that events were published with, newest first.
-    pub fn add_previous_templates(&mut self, used: impl IntoIterator<Item = SubjectTemplate>) {
+    pub(crate) fn add_previous_templates(&mut self, used: impl IntoIterator<Item = SubjectTemplate>) {
         for template in used {
             if template != self.template && !self.previous_templates.contains(&template) {
                 self.previous_templates.push(template);
@@ -105,7 +105,7 @@ impl RelaySettings {
     }
 
     /// Returns every subject that an event may have been published to.
-    pub fn possible_subjects(&self, event: &PendingEvent) -> Vec<String> {
+    pub(crate) fn possible_subjects(&self, event: &PendingEvent) -> Vec<String> {
         let fields = SubjectFields::from_event(event, &self.source);
         let templates = std::iter::once(&self.template).chain(&self.previous_templates);
         let recorded =

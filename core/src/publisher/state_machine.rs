@@ -144,7 +144,7 @@ pub struct PublisherEnv<'a> {
 }
 
 /// A source of random numbers, uniform in `[0, 1)`.
-pub type RandomSource<'a> = &'a mut dyn FnMut() -> f64;
+pub(crate) type RandomSource<'a> = &'a mut dyn FnMut() -> f64;
 
 /// The delay before retrying a failed database operation.
 pub(super) const DATABASE_RETRY_DELAY: Millis = 250;

@@ -33,7 +33,7 @@ use crate::sqlite::values;
 pub use crate::webhook::event_state::EventStatus;
 use crate::webhook::operations::find_webhook;
 use crate::webhook::store;
-pub use counts::{EventCounts, StateCount, StateCounts, TypeCount, counts};
+pub use counts::{EventCounts, StateCount, counts};
 pub use details::{EventDetails, EventRef, details};
 pub use filter::{EventFilter, StatusFilter};
 pub use preview::{PayloadPreview, preview};
@@ -165,12 +165,7 @@ pub struct BlockingEvent {
     pub status: EventStatus,
 }
 
-/// Looks up an event by its ID.
-pub fn event(conn: &Connection, event_id: &str, now: Millis) -> Result<Option<EventOverview>> {
-    event_at(conn, event_id, None, now)
-}
-
-/// Like [`event`]. With `webhook`, the result describes the event at that webhook.
+/// Looks up an event. With `webhook`, the result describes the event at that webhook.
 pub fn event_at<'a>(
     conn: &Connection,
     event: impl Into<EventRef<'a>>,

@@ -107,7 +107,7 @@ pub const CLASSIC_COLUMNS: [&str; 13] = [
 /// The payload is last, so that reading other columns does not traverse its overflow pages. The CHECK on `status`
 /// avoids IN, because SQLite would build a temporary table for a list of more than two values on every insert and
 /// update.
-pub const OUTBOX: SchemaObject = table(
+pub(crate) const OUTBOX: SchemaObject = table(
     "CREATE TABLE outbox_events (
     event_id          TEXT NOT NULL UNIQUE,
     aggregate_type    TEXT NOT NULL,
@@ -164,7 +164,7 @@ pub const ASSET_VERSIONS: SchemaObject = table(
 );
 
 /// Responses to requests that carried an `Idempotency-Key`. Created on first use.
-pub const IDEMPOTENCY: SchemaObject = table(
+pub(crate) const IDEMPOTENCY: SchemaObject = table(
     "CREATE TABLE outboxd_idempotency (
     id      INTEGER PRIMARY KEY AUTOINCREMENT,
     key     TEXT NOT NULL UNIQUE,
@@ -175,7 +175,7 @@ pub const IDEMPOTENCY: SchemaObject = table(
 );
 
 /// The state of a capture from another file. Created on first use.
-pub const LOG_TABLES: [SchemaObject; 3] = [
+pub(crate) const LOG_TABLES: [SchemaObject; 3] = [
     table(
         "CREATE TABLE outboxd_log_captures (
     id             INTEGER PRIMARY KEY,
@@ -202,7 +202,7 @@ pub const LOG_TABLES: [SchemaObject; 3] = [
 ///
 /// The first has a row for each table of each source, where `label` is the value of the source column. The second has
 /// the last event of each of their rows, and keeps it after the row is deleted.
-pub const COPY_TABLES: [SchemaObject; 2] = [
+pub(crate) const COPY_TABLES: [SchemaObject; 2] = [
     table(
         "CREATE TABLE outboxd_copy_tables (
     id              INTEGER PRIMARY KEY,
@@ -242,7 +242,7 @@ pub const COPY_TABLES: [SchemaObject; 2] = [
 ];
 
 /// Optional tables. The last two are left over from schema 5, since an upgrade keeps them.
-pub const OPTIONAL_TABLES: [&str; 9] = [
+pub(crate) const OPTIONAL_TABLES: [&str; 9] = [
     IDEMPOTENCY.name,
     ASSET_VERSIONS.name,
     LOG_TABLES[0].name,
@@ -451,7 +451,7 @@ END",
 ///
 /// The content of a pending row cannot change either. The relay may already have read it, and would publish the old
 /// content.
-pub const GUARD_UPDATE: SchemaObject = trigger(
+pub(crate) const GUARD_UPDATE: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_guard_update BEFORE UPDATE OF seq, event_id, aggregate_type, aggregate_id,
     aggregate_version, event_type, schema_version, payload_json, headers_json ON outbox_events
 BEGIN
@@ -482,10 +482,10 @@ pub const TIME_UPDATE: SchemaObject = trigger(time_triggers::UPDATE);
 
 /// Records the aggregate of a row that is modified behind the relay's cursor in `outboxd_touched`. The entry always
 /// gets a new ID, so that a relay that has read the previous entry does not delete the new one with it.
-pub const TOUCH_UPDATE: SchemaObject = trigger(time_triggers::TOUCH_UPDATE);
+pub(crate) const TOUCH_UPDATE: SchemaObject = trigger(time_triggers::TOUCH_UPDATE);
 
 /// Like [`TOUCH_UPDATE`], for the deletion of an unpublished row.
-pub const TOUCH_DELETE: SchemaObject = trigger(
+pub(crate) const TOUCH_DELETE: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_touch_delete AFTER DELETE ON outbox_events
 WHEN OLD.status <> 'published'
 BEGIN
@@ -522,7 +522,7 @@ END",
 /// raised to the highest version in the outbox, ignoring versions from
 /// [`MAX_FOLLOWED_VERSION`](crate::limits::MAX_FOLLOWED_VERSION) up. [`GUARD_INSERT`] rejects a repeated ID, because
 /// its version differs.
-pub const EMIT_INSERT: SchemaObject = trigger(
+pub(crate) const EMIT_INSERT: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_emit_insert INSTEAD OF INSERT ON outboxd_emit
 WHEN NEW.event_id IS NOT NULL
 BEGIN
@@ -561,7 +561,7 @@ SELECT event_id AS id, aggregate_type AS aggregatetype, aggregate_id AS aggregat
 
 /// Inserts the event with the next version from a counter, which survives the pruning of old rows. A repeated ID keeps
 /// its version, so that [`GUARD_INSERT`] can distinguish a retry from a different event.
-pub const DEBEZIUM_INSERT: SchemaObject = trigger(
+pub(crate) const DEBEZIUM_INSERT: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_debezium_insert INSTEAD OF INSERT ON outbox
 BEGIN
     SELECT RAISE(ABORT, 'outboxd: id, aggregatetype and aggregateid must be given')
@@ -584,7 +584,7 @@ END",
 
 /// Ignores deletes. Applications written for Debezium delete their row immediately, but the event must stay until it is
 /// published and pruned.
-pub const DEBEZIUM_DELETE: SchemaObject = trigger(
+pub(crate) const DEBEZIUM_DELETE: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_debezium_delete INSTEAD OF DELETE ON outbox
 BEGIN
     SELECT 1;

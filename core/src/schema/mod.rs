@@ -6,7 +6,7 @@
 //! - Existing rows are never altered here. Only migrations and upgrades do that.
 
 pub mod ddl;
-pub mod dependents;
+pub(crate) mod dependents;
 pub mod frameworks;
 pub mod migration_tools;
 pub mod portable;
@@ -249,7 +249,7 @@ pub fn create_assets(conn: &Connection) -> Result<bool> {
 ///
 /// # Errors
 /// Returns [`StoreError::Refused`] if the application has its own table with that name.
-pub fn has_assets(conn: &Connection) -> Result<bool> {
+pub(crate) fn has_assets(conn: &Connection) -> Result<bool> {
     let found = columns(conn, ddl::ASSETS.name).step("read the schema")?;
     let expected = ["asset_id", "name", "material", "version", "updated_at"];
     if found.is_empty() || expected.iter().all(|c| found.iter().any(|f| f == c)) {

@@ -40,7 +40,7 @@ const ADDED_COLUMNS: &[AddedColumn] = &[
 ];
 
 /// Returns true for the schema version of an earlier release.
-pub fn is_released(version: i64) -> bool {
+pub(crate) fn is_released(version: i64) -> bool {
     RELEASED.contains(&version)
 }
 

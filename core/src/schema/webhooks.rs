@@ -60,7 +60,7 @@ pub const DELIVERIES: SchemaObject = table(
 );
 
 /// The tables and their indexes, in creation order.
-pub static OBJECTS: &[SchemaObject] = &[
+pub(crate) static OBJECTS: &[SchemaObject] = &[
     WEBHOOKS,
     DELIVERIES,
     index(
@@ -184,7 +184,7 @@ pub(crate) fn create(tx: &Transaction<'_>) -> Result<bool> {
 }
 
 /// Tells the leader that an operator has changed something that affects one webhook, or all if `name` is `None`.
-pub fn bump_revision(tx: &Transaction<'_>, name: Option<&str>) -> Result<()> {
+pub(crate) fn bump_revision(tx: &Transaction<'_>, name: Option<&str>) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_webhooks SET revision = revision + 1 WHERE ?1 IS NULL OR name = ?1";
     if exist(tx)? {
         tx.execute_cached(SQL, [name]).step("notify the webhooks")?;

@@ -59,17 +59,17 @@ impl FileClaim {
     }
 
     /// Returns the canonical path that the file had when it was claimed.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.reservation.path
     }
 
     /// Returns whether the path still names the claimed file.
-    pub fn is_in_place(&self) -> bool {
+    pub(crate) fn is_in_place(&self) -> bool {
         FileIdentity::from_path(self.path()) == Some(self.reservation.identity)
     }
 
     /// Returns whether another process has the file open.
-    pub fn is_shared(&self) -> bool {
+    pub(crate) fn is_shared(&self) -> bool {
         self.locks().is_connected()
     }
 

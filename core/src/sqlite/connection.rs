@@ -116,7 +116,7 @@ impl FileIdentity {
         std::fs::metadata(path).ok().map(|metadata| Self::of(&metadata))
     }
 
-    pub fn of(metadata: &std::fs::Metadata) -> Self {
+    pub(crate) fn of(metadata: &std::fs::Metadata) -> Self {
         Self { dev: metadata.dev(), ino: metadata.ino() }
     }
 }
@@ -175,7 +175,11 @@ pub fn wal_conversion_notice(path: &Path) -> Result<Option<String>> {
 }
 
 /// Like [`open`], but leaves the journal mode unchanged.
-pub fn open_without_conversion(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
+pub(crate) fn open_without_conversion(
+    path: &Path,
+    access: Access,
+    settings: &ConnectionSettings,
+) -> Result<Connection> {
     open_suitable(path, access, || connect(path, access, settings))
 }
 
@@ -438,7 +442,7 @@ thread_local! {
 }
 
 /// Returns true while waiting for a lock blocks no other process, and so does not count towards the busy timeout.
-pub type TimeoutExemption = Box<dyn Fn() -> bool>;
+pub(crate) type TimeoutExemption = Box<dyn Fn() -> bool>;
 
 /// Sets the busy timeout for statements that run on this thread.
 ///
@@ -451,7 +455,7 @@ pub fn set_busy_timeout(limit: Duration) {
 
 /// Like [`set_busy_timeout`], but restarts the timeout whenever `exemption` returns true. Applies until the next call
 /// to [`set_busy_timeout`] on this thread.
-pub fn set_busy_timeout_with_exemption(limit: Duration, exemption: TimeoutExemption) {
+pub(crate) fn set_busy_timeout_with_exemption(limit: Duration, exemption: TimeoutExemption) {
     BUSY_TIMEOUT.set(limit);
     EXEMPTION.set(Some(exemption));
 }

@@ -217,7 +217,7 @@ impl StoreError {
 
     /// Returns whether a trigger or constraint of the application rejected a particular row, so that other rows may
     /// still succeed. A statement that fails to compile does not count, because it fails for every row.
-    pub fn is_row_rejection(&self) -> bool {
+    pub(crate) fn is_row_rejection(&self) -> bool {
         match self {
             Self::Constraint(_) | Self::Refused(_) => true,
             Self::Sqlite(fault) => matches!(&*fault.cause, rusqlite::Error::SqliteFailure(..)),
@@ -226,7 +226,7 @@ impl StoreError {
     }
 
     /// Returns the underlying SQLite error, if any.
-    pub fn sqlite_error(&self) -> Option<&SqliteError> {
+    pub(crate) fn sqlite_error(&self) -> Option<&SqliteError> {
         std::error::Error::source(self)?.downcast_ref()
     }
 

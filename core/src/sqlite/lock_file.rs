@@ -38,7 +38,7 @@ pub fn last_source(database: &Path) -> Option<String> {
 }
 
 /// Returns the path of a database's lock file.
-pub fn lock_path(database: &Path) -> PathBuf {
+pub(crate) fn lock_path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.lock")
 }
 

@@ -75,7 +75,7 @@ impl LockInspector {
     }
 
     /// Describes another process that has the database open. The inspected file must be the database, not its -shm.
-    pub fn connected_process(&self) -> Option<String> {
+    pub(crate) fn connected_process(&self) -> Option<String> {
         self.describe_holder(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE)
     }
 

@@ -18,11 +18,11 @@ pub(crate) mod integrity;
 pub mod journal;
 pub mod lock_file;
 pub mod locks;
-pub mod math;
+pub(crate) mod math;
 pub mod permissions;
 #[cfg(feature = "daemon")]
 pub(crate) mod secure_delete;
-pub mod span;
+pub(crate) mod span;
 pub mod sql_text;
 pub(crate) mod sql_value;
 #[cfg(feature = "daemon")]

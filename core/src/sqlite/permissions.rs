@@ -73,7 +73,7 @@ fn create_private_file(file: &Path) -> io::Result<File> {
 
 /// Checks the database's directory, the database and its sidecar files, and explains the first one that this process
 /// cannot access as SQLite requires. Returns `None` if all are accessible.
-pub fn diagnose_permissions(database: &Path) -> Option<String> {
+pub(crate) fn diagnose_permissions(database: &Path) -> Option<String> {
     // A relative path would hide an inaccessible ancestor directory.
     let database = &std::path::absolute(database).unwrap_or_else(|_| database.into());
     let create_files = Access::WRITE_OK | Access::EXEC_OK;
@@ -93,7 +93,7 @@ pub fn diagnose_permissions(database: &Path) -> Option<String> {
 
 /// Explains why this process must not open another user's database: the -wal and -shm files that it creates would make
 /// that user's writes fail. Returns `None` if they would not.
-pub fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
+pub(crate) fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
     let database = database.canonicalize().ok()?;
     let (file, dir) = (database.metadata().ok()?, parent_dir(&database).metadata().ok()?);
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());

@@ -80,11 +80,6 @@ impl FileStamp {
         })
     }
 
-    /// Returns the device and inode of the database.
-    pub fn identity(&self) -> FileIdentity {
-        self.database.identity
-    }
-
     /// Returns it without the ctime. As root, SQLite sets the owner of each journal that it opens, which changes that.
     pub(crate) fn without_ctime(self) -> Self {
         Self { changed: Timestamp(0), ..self }
@@ -128,7 +123,7 @@ mod tests {
         conn.execute_batch("INSERT INTO t VALUES (1)").unwrap();
         let written = FileStamp::read(&path).unwrap();
         assert_ne!(written, closed);
-        assert_eq!(written.identity(), closed.identity());
+        assert_eq!(written.database.identity, closed.database.identity);
         assert_eq!(FileStamp::read(&link), Some(written));
     }
 

@@ -6,7 +6,7 @@
 //! wait for a gap.
 
 pub mod idle;
-pub mod index;
+pub(crate) mod index;
 
 use std::cell::Cell;
 use std::path::Path;
@@ -72,7 +72,7 @@ pub fn sync(database: &Path) -> Result<()> {
 
 /// Installs a WAL hook that records when each commit releases the write lock. The hook replaces SQLite's automatic
 /// checkpoint, so it also checkpoints if `autocheckpoint` is set.
-pub fn install_commit_hook(conn: &Connection, autocheckpoint: bool) {
+pub(crate) fn install_commit_hook(conn: &Connection, autocheckpoint: bool) {
     fn record(_: &Wal, pages: i32) -> rusqlite::Result<()> {
         LAST_COMMIT.set(Some(WalCommit { released: Instant::now(), pages }));
         Ok(())

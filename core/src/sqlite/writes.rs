@@ -8,7 +8,7 @@
 
 pub(crate) mod guest;
 pub mod pacer;
-pub mod policy;
+pub(crate) mod policy;
 pub mod yielder;
 
 use std::time::{Duration, Instant};

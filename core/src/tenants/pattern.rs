@@ -106,12 +106,6 @@ impl TenantPattern {
         }
     }
 
-    /// Returns the tenant whose database is at `path`. Does not access the file system.
-    pub fn name_of(&self, path: &Path) -> Option<TenantName> {
-        let name = self.name_of_entry(path.strip_prefix(&self.root).ok()?.iter().next()?)?;
-        (self.path(&name) == path).then_some(name)
-    }
-
     /// Returns the tenant that an entry of the root belongs to: its file, or its directory if the pattern is nested.
     pub fn name_of_entry(&self, entry: &OsStr) -> Option<TenantName> {
         let name = self.components[0].extract(entry.as_bytes())?;

@@ -37,7 +37,7 @@ impl Undelivered {
         Self::read(&connection::open_without_conversion(database, Access::Read, &ConnectionSettings::default())?)
     }
 
-    pub fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         self == Self::default()
     }
 

@@ -25,7 +25,7 @@ pub struct Queue<'a> {
 }
 
 /// Returns the `seq` of the head of the queue.
-pub fn head(conn: &Connection, queue: Queue<'_>) -> Result<Option<Seq>> {
+pub(crate) fn head(conn: &Connection, queue: Queue<'_>) -> Result<Option<Seq>> {
     const SQL: &str = "SELECT min(seq) FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_queue
         WHERE webhook = ?1 AND aggregate_type = ?2 AND aggregate_id = ?3 AND blocks = 1";
     conn.fetch_one(SQL, (queue.webhook, &*queue.key.kind, &*queue.key.id), |row| row.get(0))
@@ -73,7 +73,7 @@ pub(super) fn end_backoff(tx: &Transaction<'_>, webhook: &str, seq: Seq) -> Resu
 }
 
 /// Resets a delivery to pending, or to scheduled if `scheduled_at` is set, with no attempts.
-pub fn reset(tx: &Transaction<'_>, webhook: &str, seq: Seq, scheduled_at: Option<Millis>) -> Result<()> {
+pub(crate) fn reset(tx: &Transaction<'_>, webhook: &str, seq: Seq, scheduled_at: Option<Millis>) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_webhook_deliveries SET state = iif(?3 IS NULL, 'pending', 'scheduled'),
             blocks = ?3 IS NULL, due_at = ?3, attempts = 0, last_error = NULL, last_error_at = NULL
         WHERE webhook = ?1 AND seq = ?2";

@@ -17,7 +17,7 @@ use crate::webhook::store::StoredWebhook;
 
 /// An unfinished row of `outboxd_webhook_deliveries`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeliveryRow {
+pub(crate) struct DeliveryRow {
     pub key: AggregateKey,
     /// Whether later events of the aggregate wait for this one.
     pub blocks: bool,
@@ -29,7 +29,7 @@ pub struct DeliveryRow {
 
 /// The state of an event at a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum EventState {
+pub(crate) enum EventState {
     /// The event is owed, and the position has not reached it.
     Unread,
     Pending(DeliveryRow),
@@ -45,20 +45,20 @@ pub enum EventState {
 
 impl EventState {
     /// Returns whether the event is owed or has failed.
-    pub fn is_unfinished(&self) -> bool {
+    pub(crate) fn is_unfinished(&self) -> bool {
         matches!(self, Self::Unread | Self::Pending(_) | Self::Scheduled(_) | Self::Failed(_))
     }
 
     /// Returns whether a request for the event has failed, and it is the next of its aggregate to be sent again.
-    pub fn is_retrying(&self) -> bool {
+    pub(crate) fn is_retrying(&self) -> bool {
         matches!(self, Self::Pending(row) if row.last_error.is_some() && row.due_at.is_some())
     }
 
-    pub fn status(&self) -> &'static str {
+    pub(crate) fn status(&self) -> &'static str {
         EventStatus::from(self).as_str()
     }
 
-    pub fn row(&self) -> Option<&DeliveryRow> {
+    pub(crate) fn row(&self) -> Option<&DeliveryRow> {
         match self {
             Self::Pending(row) | Self::Scheduled(row) | Self::Failed(row) => Some(row),
             Self::Unread | Self::Discarded | Self::Done | Self::Unmatched => None,
@@ -131,7 +131,7 @@ impl From<&EventState> for EventStatus {
 }
 
 /// Returns the state of an event. `webhook` should come from the same snapshot.
-pub fn at(conn: &Connection, webhook: &StoredWebhook, seq: Seq, event_type: &str) -> Result<EventState> {
+pub(crate) fn at(conn: &Connection, webhook: &StoredWebhook, seq: Seq, event_type: &str) -> Result<EventState> {
     Ok(of_row(conn, webhook, seq)?.unwrap_or_else(|| without_row(webhook, seq, event_type)))
 }
 

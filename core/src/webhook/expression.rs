@@ -24,7 +24,7 @@ use crate::webhook::route::{Method, NOT_AN_ARRAY, PathSuffix};
 pub const TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// The maximum size of a parameter, an intermediate value or the result.
-pub const VALUE_BYTES: usize = 16 * 1_024 * 1_024;
+pub(crate) const VALUE_BYTES: usize = 16 * 1_024 * 1_024;
 
 /// The number of VM instructions between clock checks. It is low, because one instruction can copy megabytes.
 const INSTRUCTIONS: i32 = 100;

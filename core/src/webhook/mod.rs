@@ -27,7 +27,7 @@
 
 pub mod batch;
 pub mod deliveries;
-pub mod event_state;
+pub(crate) mod event_state;
 pub mod expression;
 pub mod fence;
 mod health;
@@ -41,7 +41,7 @@ pub mod sharing;
 pub mod state_machine;
 pub mod store;
 pub mod summary;
-pub mod sweep;
+pub(crate) mod sweep;
 mod throttle;
 pub mod types;
 mod window;

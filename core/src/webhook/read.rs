@@ -49,7 +49,7 @@ pub struct DueRead {
 pub struct DueTimes(pub [Option<Millis>; 3]);
 
 impl DueTimes {
-    pub const NOW: Self = Self([Some(0); 3]);
+    pub(crate) const NOW: Self = Self([Some(0); 3]);
 
     /// Returns the times of all deliveries of a webhook. The untried ones have a `due_at` of 0.
     pub(super) fn read(conn: &Connection, webhook: &str) -> Result<Self> {

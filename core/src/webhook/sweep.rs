@@ -27,7 +27,7 @@ pub enum SweepCursor {
 }
 
 impl SweepCursor {
-    pub const START: Self = SweepCursor::Deliveries(0);
+    pub(crate) const START: Self = SweepCursor::Deliveries(0);
 }
 
 /// What matters to a webhook about an existing event.

@@ -45,7 +45,7 @@ pub enum Lane {
 }
 
 impl Lane {
-    pub const ALL: [Self; 3] = [Self::Oldest, Self::Newest, Self::Retry];
+    pub(crate) const ALL: [Self; 3] = [Self::Oldest, Self::Newest, Self::Retry];
 }
 
 /// The result of one request. Its text never contains a secret.

@@ -19,7 +19,7 @@ pub(crate) fn first_ephemeral_port() -> Option<u16> {
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Returns a process's user and system CPU time in seconds, with a resolution of 10 ms.
-pub fn cpu_seconds(id: u32) -> Result<f64, LabError> {
+pub(crate) fn cpu_seconds(id: u32) -> Result<f64, LabError> {
     let stat = proc_file(id, "stat")?;
     // Skip the name in parentheses, which may contain spaces. utime and stime are fields 14 and 15 of the line.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
@@ -28,7 +28,7 @@ pub fn cpu_seconds(id: u32) -> Result<f64, LabError> {
 }
 
 /// Returns a process's current and peak resident memory in bytes.
-pub fn resident_bytes(id: u32) -> Result<(u64, u64), LabError> {
+pub(crate) fn resident_bytes(id: u32) -> Result<(u64, u64), LabError> {
     let status = proc_file(id, "status")?;
     let bytes = |name: &str| {
         let kib = status_field(&status, name);
@@ -59,7 +59,7 @@ pub struct ResourceUsage {
     pub resident_bytes: u64,
 }
 
-pub fn resource_usage(id: u32) -> Result<ResourceUsage, LabError> {
+pub(crate) fn resource_usage(id: u32) -> Result<ResourceUsage, LabError> {
     let count = |name: &str| {
         let dir = format!("/proc/{id}/{name}");
         std::fs::read_dir(&dir).map(Iterator::count).map_err(cannot(format!("read {dir}")))
@@ -68,7 +68,7 @@ pub fn resource_usage(id: u32) -> Result<ResourceUsage, LabError> {
 }
 
 /// Returns the number of voluntary context switches of a process's live threads.
-pub fn wakeups(id: u32) -> Result<u64, LabError> {
+pub(crate) fn wakeups(id: u32) -> Result<u64, LabError> {
     Ok(read_thread_files(id, "status")?
         .iter()
         .filter_map(|status| status_field(status, "voluntary_ctxt_switches:"))

@@ -13,22 +13,22 @@ use crate::receiver::Request;
 use crate::{LabError, cannot};
 
 /// The key that a webhook and its receiver share.
-pub struct SigningSecret(Vec<u8>);
+pub(crate) struct SigningSecret(Vec<u8>);
 
 impl SigningSecret {
-    pub fn generate() -> Self {
+    pub(crate) fn generate() -> Self {
         Self(rand::random::<[u8; 32]>().to_vec())
     }
 
     /// Creates a private file for `secret_file`.
-    pub fn write(&self, path: &Path) -> Result<(), LabError> {
+    pub(crate) fn write(&self, path: &Path) -> Result<(), LabError> {
         let file = File::options().write(true).create_new(true).mode(0o600).open(path);
         let written = file.and_then(|mut file| writeln!(file, "whsec_{}", BASE64_STANDARD.encode(&self.0)));
         written.map_err(cannot(format!("write {}", path.display())))
     }
 
     /// Returns whether one of the request's signatures was made with this key.
-    pub fn has_signed(&self, request: &Request) -> bool {
+    pub(crate) fn has_signed(&self, request: &Request) -> bool {
         let prefix = format!("{}.{}.", request.header("webhook-id"), request.header("webhook-timestamp"));
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), &[prefix.as_bytes(), &request.body].concat());
         let expected = format!("v1,{}", BASE64_STANDARD.encode(tag));

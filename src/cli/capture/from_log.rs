@@ -17,7 +17,6 @@ use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
 use outboxd_core::capture::external::report;
-use outboxd_core::dev;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::lock_file;

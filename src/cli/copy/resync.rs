@@ -22,7 +22,7 @@ use outboxd_core::copy::resync::{self, ResyncProgress, StartState};
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::lock_file;
 use outboxd_core::sqlite::writes::pacer::Pacer;
-use outboxd_core::{dev, suggest};
+use outboxd_core::suggest;
 
 /// How long the daemon may be away, or publish nothing, before the command gives up.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);

@@ -18,7 +18,7 @@ use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::{capture, dev, suggest};
+use outboxd_core::{capture, suggest};
 
 /// Opens a database read-only. If it does not exist, `fix` replaces the usual advice to create it with `db init`.
 pub(super) fn open(path: &Path, fix: &str) -> Result<Connection, CliError> {

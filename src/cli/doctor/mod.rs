@@ -37,7 +37,7 @@ use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
-pub fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
+pub(crate) fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
     let (mut found, loaded) = configuration(options);
     // An invalid configuration may still name the database.
     if let Ok(configured) = Context::load_quietly(options) {

@@ -14,12 +14,12 @@ use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 
 /// The keys of [`Erasure::removed`] besides the names of the [`PLACES`].
-pub const CHANGE_LOG: &str = "change_log";
+pub(crate) const CHANGE_LOG: &str = "change_log";
 pub const STREAM: &str = "stream";
 
 /// The result of an erasure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Erasure {
+pub(crate) struct Erasure {
     /// Each as `TYPE/ID`.
     pub aggregates: Vec<String>,
     /// If true, nothing was changed.
@@ -47,12 +47,12 @@ impl Erasure {
         }
     }
 
-    pub fn is_refused(&self) -> bool {
+    pub(crate) fn is_refused(&self) -> bool {
         !self.obstacles.is_empty()
     }
 
     /// Says why nothing was erased.
-    pub fn refusal(&self) -> String {
+    pub(crate) fn refusal(&self) -> String {
         const LISTED: usize = 10;
         let listed = self.obstacles[..self.obstacles.len().min(LISTED)].join("; ");
         let others = self.obstacles.len().saturating_sub(LISTED);

@@ -59,7 +59,7 @@ fn for_each(tx: &Transaction<'_>, ids: &[i64], change: impl Fn(i64) -> Result<Ro
 ///
 /// # Errors
 /// Fails if the database cannot be read.
-pub fn dry_run(conn: &Connection, ids: &[i64], state: RowState) -> Result<Vec<RowOutcome>> {
+pub(crate) fn dry_run(conn: &Connection, ids: &[i64], state: RowState) -> Result<Vec<RowOutcome>> {
     Ok(RowOutcome::list(operations::select_dead_letters(conn, ids)?, state, true))
 }
 

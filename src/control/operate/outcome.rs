@@ -20,7 +20,7 @@ use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::removal::UnfinishedCounts;
 
 /// The content of one variant of [`Outcome`]. The JSON has no tag, so a caller names the kind that it expects.
-pub trait OutcomeKind: DeserializeOwned + Send {
+pub(crate) trait OutcomeKind: DeserializeOwned + Send {
     /// # Errors
     /// Fails if the outcome is of another kind, which is a bug.
     fn from_outcome(outcome: Outcome) -> Result<Self, StoreError>;
@@ -31,7 +31,7 @@ macro_rules! outcomes {
         /// The result of one transaction.
         #[derive(Clone, Debug, PartialEq, Serialize)]
         #[serde(untagged)]
-        pub enum Outcome {
+        pub(crate) enum Outcome {
             $($variant($kind),)*
         }
 
@@ -59,7 +59,7 @@ outcomes! {
 }
 
 impl Outcome {
-    pub fn exit(&self) -> Exit {
+    pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Rows(rows) => Tally::of_rows(rows).exit(),
             Self::Captures(tables) => Tally::of_captures(tables).exit(),
@@ -71,18 +71,18 @@ impl Outcome {
 
 /// How many of the items of a request were changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub(crate) struct Tally {
     pub changed: usize,
     pub unchanged: usize,
 }
 
 impl Tally {
-    pub fn of_rows(rows: &[RowOutcome]) -> Self {
+    pub(crate) fn of_rows(rows: &[RowOutcome]) -> Self {
         Self::of_states(rows.iter().map(|row| (row.state, 1)))
     }
 
     /// Adds up the number of rows in each state.
-    pub fn of_states(states: impl IntoIterator<Item = (RowState, usize)>) -> Self {
+    pub(crate) fn of_states(states: impl IntoIterator<Item = (RowState, usize)>) -> Self {
         let mut tally = Self::default();
         for (state, rows) in states {
             *(if state.is_unchanged() { &mut tally.unchanged } else { &mut tally.changed }) += rows;
@@ -90,13 +90,13 @@ impl Tally {
         tally
     }
 
-    pub fn of_captures(tables: &[CaptureResult]) -> Self {
+    pub(crate) fn of_captures(tables: &[CaptureResult]) -> Self {
         let unchanged = tables.iter().filter(|table| table.state == CaptureState::Skipped).count();
         Self { changed: tables.len() - unchanged, unchanged }
     }
 
     /// Returns whether all items were changed, some, or none.
-    pub fn exit(self) -> Exit {
+    pub(crate) fn exit(self) -> Exit {
         match (self.changed, self.unchanged) {
             (_, 0) => Exit::Ok,
             (0, _) => Exit::Failure,
@@ -107,7 +107,7 @@ impl Tally {
 
 /// What became of one event or inbound message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct RowOutcome {
+pub(crate) struct RowOutcome {
     /// The ID from the request.
     pub id: RowId,
     /// The new state. `left` and `dead` mean that the item is unchanged.
@@ -139,7 +139,7 @@ impl RowOutcome {
 /// A string for an event or a waiting event, and an integer for a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
-pub enum RowId {
+pub(crate) enum RowId {
     Text(String),
     Number(i64),
 }
@@ -174,7 +174,7 @@ impl fmt::Display for RowId {
 /// The state of an item after an operator's command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum RowState {
+pub(crate) enum RowState {
     /// The event will be sent.
     Pending,
     /// It was given up.
@@ -199,7 +199,7 @@ pub enum RowState {
 
 impl RowState {
     /// Returns whether the change that the operator asked for was not made.
-    pub fn is_unchanged(self) -> bool {
+    pub(crate) fn is_unchanged(self) -> bool {
         matches!(self, Self::Left | Self::Dead)
     }
 }
@@ -224,7 +224,7 @@ impl fmt::Display for RowState {
 
 /// One transaction of a backfill, with what the caller needs to choose the delay before the next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackfillStep {
+pub(crate) struct BackfillStep {
     #[serde(flatten)]
     pub progress: BackfillProgress,
     /// Changes when another process commits. Only the commands of earlier releases read it.
@@ -236,7 +236,7 @@ pub struct BackfillStep {
 
 /// One transaction of a resync. The other fields are as in a [`BackfillStep`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ResyncStep {
+pub(crate) struct ResyncStep {
     pub progress: ResyncProgress,
     pub data_version: i64,
     pub alone: bool,
@@ -244,7 +244,7 @@ pub struct ResyncStep {
 
 /// A pause that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Paused {
+pub(crate) struct Paused {
     /// An RFC 3339 timestamp, or `until resume`.
     #[schemars(with = "String")]
     pub paused_until: PauseEnd,
@@ -254,7 +254,7 @@ pub struct Paused {
 
 /// The end of a pause, and the pauses that remain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Resumed {
+pub(crate) struct Resumed {
     /// Whether there was a pause to end.
     pub was_paused: bool,
     /// The webhooks that remain paused by themselves, if any. Only without `webhook`.
@@ -267,14 +267,14 @@ pub struct Resumed {
 
 /// One transaction of the removal of a webhook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemovalProgress {
+pub(crate) struct RemovalProgress {
     /// Whether it was the last.
     pub removed: bool,
 }
 
 /// A removed webhook and the events that were given up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct WebhookRemoved {
+pub(crate) struct WebhookRemoved {
     /// The name of the webhook.
     pub name: String,
     /// The events that it had yet to receive.
@@ -286,7 +286,7 @@ pub struct WebhookRemoved {
 }
 
 impl WebhookRemoved {
-    pub fn new(name: &str, UnfinishedCounts { pending, failed }: UnfinishedCounts, removed: bool) -> Self {
+    pub(crate) fn new(name: &str, UnfinishedCounts { pending, failed }: UnfinishedCounts, removed: bool) -> Self {
         Self { name: name.into(), pending, failed, removed }
     }
 }

@@ -12,7 +12,7 @@ use outboxd_core::webhook::removal::RemovalStep;
 const RETRY_CHUNK: usize = 250;
 
 /// A way to get a transaction executed.
-pub trait FrontEnd: Send {
+pub(crate) trait FrontEnd: Send {
     type Error: Send;
 
     /// Runs a request as one transaction.
@@ -29,7 +29,7 @@ pub trait FrontEnd: Send {
 
 /// Runs transactions one after the other, with the pauses of a [`Pacer`] between them.
 #[derive(Debug, Default)]
-pub struct Series {
+pub(crate) struct Series {
     pacer: Pacer,
     /// When the pause after the previous transaction ends.
     resume_at: Option<Instant>,
@@ -40,7 +40,7 @@ impl Series {
     ///
     /// # Errors
     /// Returns the error of the transaction.
-    pub async fn run_next<F: FrontEnd, T: OutcomeKind>(
+    pub(crate) async fn run_next<F: FrontEnd, T: OutcomeKind>(
         &mut self,
         front: &mut F,
         request: &Request,
@@ -60,7 +60,11 @@ impl Series {
 ///
 /// # Errors
 /// Returns the first error. The removal can be repeated.
-pub async fn remove_webhook<F: FrontEnd>(front: &mut F, name: &str, mut step: RemovalStep) -> Result<(), F::Error> {
+pub(crate) async fn remove_webhook<F: FrontEnd>(
+    front: &mut F,
+    name: &str,
+    mut step: RemovalStep,
+) -> Result<(), F::Error> {
     let mut series = Series::default();
     loop {
         let progress: RemovalProgress = series.run_next(front, &WebhookAction::Remove(step).at(name)).await?;
@@ -76,7 +80,7 @@ pub async fn remove_webhook<F: FrontEnd>(front: &mut F, name: &str, mut step: Re
 /// # Errors
 /// Returns an error of the first transaction. A later one leaves its row unchanged, because the result must still
 /// report what is committed.
-pub async fn retry_dead_letters<F: FrontEnd>(front: &mut F, ids: &[i64]) -> Result<Vec<RowOutcome>, F::Error> {
+pub(crate) async fn retry_dead_letters<F: FrontEnd>(front: &mut F, ids: &[i64]) -> Result<Vec<RowOutcome>, F::Error> {
     let mut rows = Vec::new();
     let mut series = Series::default();
     for &id in ids {
@@ -97,7 +101,7 @@ pub async fn retry_dead_letters<F: FrontEnd>(front: &mut F, ids: &[i64]) -> Resu
 ///
 /// # Errors
 /// Returns the first error that is not such a rejection.
-pub async fn retry_waiting<F: FrontEnd>(
+pub(crate) async fn retry_waiting<F: FrontEnd>(
     front: &mut F,
     mut ids: Vec<WaitingId>,
     mut progress: impl FnMut(usize),

@@ -62,7 +62,7 @@ pub(super) fn discard(
 ///
 /// # Errors
 /// Fails if the database cannot be read.
-pub fn dry_run(conn: &Connection, ids: &[WaitingId], state: RowState) -> Result<Vec<RowOutcome>> {
+pub(crate) fn dry_run(conn: &Connection, ids: &[WaitingId], state: RowState) -> Result<Vec<RowOutcome>> {
     let check = |id| operations::require(conn, id).map(|()| RowOutcome::new(id, state, RowOutcome::DRY_RUN));
     ids.iter().map(|id| or_left(*id, check(*id))).collect()
 }

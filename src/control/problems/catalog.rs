@@ -23,7 +23,7 @@ use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::Condition;
 
 /// An event is late if it has been due for longer than this while nothing prevents publishing.
-pub const LATE_SECONDS: f64 = 60.0;
+pub(crate) const LATE_SECONDS: f64 = 60.0;
 
 /// A write lock is reported after the first of these times. After the second it is no ordinary transaction.
 const LOCKED_SECONDS: f64 = 1.0;
@@ -36,10 +36,10 @@ const DISK_WARNING_SECONDS: f64 = 3.0 * 86_400.0;
 const LARGE_WAL_BYTES: u64 = 256 << 20;
 
 /// The number of unread rows at which a change log is reported.
-pub const LONG_LOG_ROWS: u64 = 100_000;
+pub(crate) const LONG_LOG_ROWS: u64 = 100_000;
 
 /// How long the first attempt to connect may take before it counts as an outage.
-pub const STARTUP_SECONDS: f64 = 10.0;
+pub(crate) const STARTUP_SECONDS: f64 = 10.0;
 
 const FAIL: Option<ProblemLevel> = Some(ProblemLevel::Fail);
 const WARN: Option<ProblemLevel> = Some(ProblemLevel::Warn);
@@ -814,12 +814,12 @@ impl Problem<'_> {
 }
 
 /// Returns the remedy for an interrupted maintenance, which is also that for everything that it has left undone.
-pub fn finish_maintenance() -> String {
+pub(crate) fn finish_maintenance() -> String {
     format!("start the daemon or run `{}`, either of which finishes it", suggest!(Maintenance, "--", "true"))
 }
 
 /// Describes a backlog, whether or not it is a problem.
-pub fn backlog(pending: u64, age_seconds: f64) -> String {
+pub(crate) fn backlog(pending: u64, age_seconds: f64) -> String {
     format!("{pending} pending, the oldest due for {}", duration(age_seconds))
 }
 

@@ -7,7 +7,7 @@ use outboxd_core::suggest;
 
 /// A problem as a finding of `doctor`.
 #[derive(Clone, Debug)]
-pub struct Diagnosis {
+pub(crate) struct Diagnosis {
     pub kind: ProblemKind,
     pub finding: Finding,
     /// The webhook concerned. The check of the others is not affected.
@@ -21,7 +21,7 @@ impl Diagnosis {
     ///
     /// They are found again in its fields, because an older daemon knows fewer problems and names no kinds. What only
     /// the daemon can find is taken from its own list.
-    pub fn of_status(status: &Status) -> Vec<Self> {
+    pub(crate) fn of_status(status: &Status) -> Vec<Self> {
         let facts = Facts::from(status);
         let mut found: Vec<Self> = catalog::find(&facts).iter().map(Self::of_problem).collect();
         let is_new = |kind: ProblemKind| kind == ProblemKind::Unknown || found.iter().all(|known| known.kind != kind);
@@ -35,7 +35,7 @@ impl Diagnosis {
     }
 
     /// Returns the problem that the list of tenants shows.
-    pub fn of_tenant(tenant: &TenantSummary) -> Option<Self> {
+    pub(crate) fn of_tenant(tenant: &TenantSummary) -> Option<Self> {
         use TenantProblem::*;
         let kind = tenant.kind.unwrap_or(ProblemKind::Unknown);
         let (check, level) = match tenant.problem? {
@@ -50,7 +50,7 @@ impl Diagnosis {
     }
 
     /// Returns whether one of `others` reports the same kind of problem at least as severely.
-    pub fn is_in(&self, others: &[Self]) -> bool {
+    pub(crate) fn is_in(&self, others: &[Self]) -> bool {
         others.iter().any(|other| other.kind == self.kind && other.finding.level >= self.finding.level)
     }
 
@@ -80,7 +80,7 @@ fn see_status() -> String {
 }
 
 /// Adds problems to the findings of `doctor`'s own checks. A check that one of them concerns no longer passes.
-pub fn merge(findings: &mut Vec<Finding>, problems: impl IntoIterator<Item = Diagnosis>) {
+pub(crate) fn merge(findings: &mut Vec<Finding>, problems: impl IntoIterator<Item = Diagnosis>) {
     let failing: Vec<&str> = findings.iter().filter(|own| own.level != Level::Ok).map(|own| own.check).collect();
     for Diagnosis { kind, finding, webhook, is_probed } in problems {
         let check = kind.policy().doctor;

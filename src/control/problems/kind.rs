@@ -6,7 +6,7 @@ use outboxd_core::maintenance::check::Level;
 
 /// How the views treat a kind of problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub(crate) struct Policy {
     /// The stable name in JSON and in the metric.
     pub name: &'static str,
     pub topic: ProblemTopic,
@@ -60,7 +60,7 @@ macro_rules! catalog {
         /// The stable name of a problem. Later versions may add names.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
-        pub enum ProblemKind {
+        pub(crate) enum ProblemKind {
             $(#[serde(rename = $name)] $variant,)*
             /// A value from a newer daemon that this version does not know.
             #[serde(rename = "unknown", other)]
@@ -69,9 +69,9 @@ macro_rules! catalog {
 
         impl ProblemKind {
             /// The kinds that this version reports.
-            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+            pub(crate) const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            pub fn policy(self) -> Policy {
+            pub(crate) fn policy(self) -> Policy {
                 use TenantProblem::*;
                 match self {
                     $(Self::$variant => Policy {

@@ -12,7 +12,7 @@ use outboxd_core::suggest;
 /// The captured tables that need an operator's attention.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct CaptureStatus {
+pub(crate) struct CaptureStatus {
     /// Tables whose changes may have had no event, or an incomplete one, since their last backfill.
     pub missed: Vec<String>,
     /// New columns that may hold a secret.
@@ -33,7 +33,7 @@ pub struct CaptureStatus {
 
 /// Columns that are not published until an operator decides.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct WithheldColumns {
+pub(crate) struct WithheldColumns {
     /// The captured table.
     pub table: String,
     /// The names of the columns.
@@ -49,7 +49,7 @@ pub struct WithheldColumns {
 
 /// The two choices for the `[[capture.table]]` of a table with withheld columns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct WithheldSettings {
+pub(crate) struct WithheldSettings {
     /// The value of `include` that publishes them.
     pub include: Vec<String>,
     /// The value of `exclude` that excludes them for good.
@@ -57,7 +57,7 @@ pub struct WithheldSettings {
 }
 
 impl CaptureStatus {
-    pub fn new(captures: &CaptureStats) -> Self {
+    pub(crate) fn new(captures: &CaptureStats) -> Self {
         let CaptureStats { missed, withheld, skipped, external, is_resync_due: resync_due } = captures.clone();
         let withheld = withheld.iter().map(WithheldColumns::new).collect();
         Self { missed: missed.into(), withheld, resync_due, skipped: skipped.into(), external, log: None }

@@ -14,7 +14,7 @@ use outboxd_core::tenants::types::Condition;
 /// The summary of all tenants.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct TenantsStatus {
+pub(crate) struct TenantsStatus {
     #[serde(flatten)]
     pub counts: TenantCounts,
     /// False until all files that existed at startup have been found.
@@ -27,7 +27,7 @@ pub struct TenantsStatus {
 
 /// A page of the list of tenants, worst first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct TenantList {
+pub(crate) struct TenantList {
     /// The number of tenants that match the search, including those on other pages.
     pub matched: u64,
     /// The tenants on this page.
@@ -38,7 +38,7 @@ pub struct TenantList {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "Tenant")]
-pub struct TenantSummary {
+pub(crate) struct TenantSummary {
     /// The part of its path that `{tenant}` stands for.
     pub name: String,
     pub state: TenantState,
@@ -64,7 +64,7 @@ pub struct TenantSummary {
 
 /// The backlog of one tenant at one webhook.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct TenantWebhook {
+pub(crate) struct TenantWebhook {
     /// The name of the webhook.
     pub name: String,
     #[serde(flatten)]
@@ -74,7 +74,7 @@ pub struct TenantWebhook {
 /// What the daemon is doing with a tenant's file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum TenantState {
+pub(crate) enum TenantState {
     #[default]
     Unread,
     Idle,
@@ -113,7 +113,7 @@ impl fmt::Display for TenantState {
 /// The classes of problems that a tenant can have, most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum TenantProblem {
+pub(crate) enum TenantProblem {
     /// The file cannot be used until it changes.
     Unusable,
     Duplicate,
@@ -135,12 +135,12 @@ pub enum TenantProblem {
 
 impl TenantProblem {
     /// Returns whether the tenant counts as `failed`.
-    pub fn is_failure(self) -> bool {
+    pub(crate) fn is_failure(self) -> bool {
         self <= Self::Locked
     }
 
     /// Returns whether the tenant counts as `degraded`.
-    pub fn is_degradation(self) -> bool {
+    pub(crate) fn is_degradation(self) -> bool {
         (Self::Stalled..=Self::Warning).contains(&self)
     }
 }

@@ -11,7 +11,7 @@ use outboxd_core::reports::statistics::{Counts, Retries, WebhookBacklog, Webhook
 /// The stored statistics and the live state of one webhook. Times are RFC 3339 timestamps.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct WebhookStatus {
+pub(crate) struct WebhookStatus {
     /// Its name in the configuration.
     pub name: String,
     /// The scheme, host and port, because the rest of a URL may be a secret. Empty if unknown.

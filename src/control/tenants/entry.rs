@@ -17,7 +17,7 @@ use outboxd_core::tenants::types::Condition;
 const REMEMBERED_PARKED: usize = 3;
 
 /// How long a new file may take to get its tables and captures before it is compared with the others.
-pub const SETUP_TIME: Duration = Duration::from_secs(10);
+pub(crate) const SETUP_TIME: Duration = Duration::from_secs(10);
 
 /// A row of the table. There is one for each file, so what most files lack is boxed.
 #[derive(Debug)]

@@ -38,7 +38,7 @@ const PARKED: usize = 100;
 ///
 /// An update takes logarithmic time, and a query one or two passes over the table.
 #[derive(Clone, Default)]
-pub struct TenantTable(Arc<Mutex<Tenants>>);
+pub(crate) struct TenantTable(Arc<Mutex<Tenants>>);
 
 #[derive(Default)]
 struct Tenants {
@@ -56,7 +56,7 @@ struct Tenants {
 
 impl TenantTable {
     /// Sets a tenant's condition, and adds the tenant if it is new.
-    pub fn set_condition(&self, name: &TenantName, condition: Condition) {
+    pub(crate) fn set_condition(&self, name: &TenantName, condition: Condition) {
         let tenants = &mut *self.lock();
         let entry = tenants.entries.entry(name.clone()).or_default();
         tenants.is_compared &= ![&entry.condition, &condition].contains(&&Condition::Uninitialized);
@@ -66,24 +66,30 @@ impl TenantTable {
         entry.condition = condition;
     }
 
-    pub fn remove(&self, name: &str) {
+    pub(crate) fn remove(&self, name: &str) {
         let mut tenants = self.lock();
         tenants.entries.remove(name);
         tenants.is_compared = false;
     }
 
     /// Records that a tenant's file is older than [`SETUP_TIME`](super::SETUP_TIME), although it was only just added.
-    pub fn set_established(&self, name: &str) {
+    pub(crate) fn set_established(&self, name: &str) {
         self.lock().entries.get_mut(name).into_iter().for_each(|entry| entry.found_at = None);
     }
 
     /// Records that a tenant's maintenance was interrupted, and that no daemon is there to finish it.
-    pub fn set_maintenance_unfinished(&self, name: &str) {
+    pub(crate) fn set_maintenance_unfinished(&self, name: &str) {
         self.lock().entries.get_mut(name).into_iter().for_each(|entry| entry.is_maintenance_unfinished = true);
     }
 
     /// Records the statistics that were read from a tenant's file at `now`, and adds the tenant if it is new.
-    pub fn set_findings(&self, name: &TenantName, mut stats: DatabaseStats, warnings: Vec<SchemaWarning>, now: Millis) {
+    pub(crate) fn set_findings(
+        &self,
+        name: &TenantName,
+        mut stats: DatabaseStats,
+        warnings: Vec<SchemaWarning>,
+        now: Millis,
+    ) {
         // The path follows from the name.
         stats.path = String::new();
         stats.counts.webhooks.shrink_to_fit();
@@ -97,7 +103,7 @@ impl TenantTable {
     /// Returns the webhooks that an operator has resumed between a tenant's last statistics and these.
     ///
     /// The command writes to the files directly, and none is opened for a webhook that has asked for a break.
-    pub fn resumed_webhooks<'a>(&self, name: &TenantName, stats: &'a DatabaseStats) -> Vec<&'a str> {
+    pub(crate) fn resumed_webhooks<'a>(&self, name: &TenantName, stats: &'a DatabaseStats) -> Vec<&'a str> {
         let tenants = self.lock();
         let Some(before) = tenants.entries.get(name).and_then(|entry| entry.reading.as_ref()) else {
             return Vec::new();
@@ -108,7 +114,7 @@ impl TenantTable {
     }
 
     /// Sets the live status of a file that was opened, or records with `None` that it was closed.
-    pub fn set_live(&self, name: &TenantName, status: Option<SharedDatabaseStatus>) {
+    pub(crate) fn set_live(&self, name: &TenantName, status: Option<SharedDatabaseStatus>) {
         let tenants = &mut *self.lock();
         if status.is_some() {
             tenants.entries.entry(name.clone()).or_default();
@@ -122,34 +128,34 @@ impl TenantTable {
         });
     }
 
-    pub fn set_watcher(&self, watcher: WatcherStatus) {
+    pub(crate) fn set_watcher(&self, watcher: WatcherStatus) {
         self.lock().watcher = Some(watcher);
     }
 
     /// Records that every file that existed at startup is in the table.
-    pub fn set_listing_complete(&self) {
+    pub(crate) fn set_listing_complete(&self) {
         self.lock().is_listing_complete = true;
     }
 
     /// Returns the table's own copy of a name, or `None` if there is no such tenant.
-    pub fn find(&self, name: &str) -> Option<TenantName> {
+    pub(crate) fn find(&self, name: &str) -> Option<TenantName> {
         self.lock().entries.get_key_value(name).map(|(name, _)| name.clone())
     }
 
     /// Returns the statistics of all files together.
-    pub fn totals(&self, pattern: &TenantPattern, now: Millis) -> DatabaseStats {
+    pub(crate) fn totals(&self, pattern: &TenantPattern, now: Millis) -> DatabaseStats {
         let stats = totals::sum(self.lock().entries.values().filter_map(|entry| entry.reading.as_deref()), now);
         totals::with_disk(DatabaseStats { path: pattern.to_string(), ..stats }, pattern.root())
     }
 
     /// Returns a reader of [`totals`](Self::totals).
-    pub fn stats_reader(&self, clock: Arc<dyn Clock>, pattern: &TenantPattern) -> StatsReader {
+    pub(crate) fn stats_reader(&self, clock: Arc<dyn Clock>, pattern: &TenantPattern) -> StatsReader {
         let (table, pattern) = (self.clone(), pattern.clone());
         Arc::new(move || Box::pin(std::future::ready(Ok(table.totals(&pattern, clock.now())))))
     }
 
     /// Returns the `tenants` section of the status.
-    pub fn status(&self, now: Millis) -> TenantsStatus {
+    pub(crate) fn status(&self, now: Millis) -> TenantsStatus {
         let tenants = self.compared();
         let is_notable = |row: &Row<'_>| row.entry.backlog() > 0 || row.worst().is_some();
         TenantsStatus {
@@ -161,13 +167,13 @@ impl TenantTable {
     }
 
     /// Lists the tenants whose name contains `search`, ignoring case, worst first.
-    pub fn list(&self, search: &str, offset: usize, limit: usize, now: Millis) -> TenantList {
+    pub(crate) fn list(&self, search: &str, offset: usize, limit: usize, now: Millis) -> TenantList {
         let search = search.to_lowercase();
         self.compared().list(|row| search.is_empty() || row.name.to_lowercase().contains(&search), offset, limit, now)
     }
 
     /// Returns for each kind of problem how many tenants have it.
-    pub fn count_problems(&self, now: Millis) -> BTreeMap<ProblemKind, u64> {
+    pub(crate) fn count_problems(&self, now: Millis) -> BTreeMap<ProblemKind, u64> {
         let (tenants, mut counts) = (self.compared(), BTreeMap::new());
         for mut kinds in tenants.rows(now).map(Row::kinds) {
             kinds.sort_unstable();
@@ -178,7 +184,7 @@ impl TenantTable {
     }
 
     /// Adds what the table knows about a tenant to the status of its file.
-    pub fn complete_status(&self, name: &str, status: Status, now: Millis) -> Status {
+    pub(crate) fn complete_status(&self, name: &str, status: Status, now: Millis) -> Status {
         let tenants = self.compared();
         match tenants.entries.get(name) {
             Some(entry) => Row { name, entry, peers: &tenants.peers, now }.complete(status),

@@ -7,7 +7,7 @@ use outboxd_core::event::time;
 use outboxd_core::reports::browse::{EventOverview, EventStatus, WebhookDelivery};
 
 /// Returns the timeline of an event at the webhooks in `event.webhooks`, leaving out the stream.
-pub fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry> {
+pub(crate) fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry> {
     let entry = |at: Option<&str>, what: String, detail: String| TimelineEntry {
         at: at.and_then(time::to_rfc3339),
         what,
@@ -39,7 +39,7 @@ pub fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry
 }
 
 /// Like [`super::waits_for`], at one webhook.
-pub fn waits_for(delivery: &WebhookDelivery, status: &LiveStatus) -> String {
+pub(crate) fn waits_for(delivery: &WebhookDelivery, status: &LiveStatus) -> String {
     let WebhookDelivery { name, behind, .. } = delivery;
     if delivery.status != EventStatus::Pending {
         return String::new();

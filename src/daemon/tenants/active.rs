@@ -207,7 +207,7 @@ impl Opening {
                     needs_watcher = true;
                     let guard = Box::new((guard, requests.subscribe()));
                     // The client may have disconnected.
-                    let _ = reply.send(Ok(TenantHandle { database: services.clone(), guard }));
+                    let _ = reply.send(Ok(TenantHandle { database: services.clone(), _guard: guard }));
                 }
                 Command::Close => return Ok(()),
             }

@@ -90,7 +90,7 @@ impl JetStreamSource {
     }
 
     /// Restarts open subscriptions even if the settings are unchanged, because a credential file has changed.
-    pub fn force_reconfigure(&self, settings: PullSettings) {
+    pub(crate) fn force_reconfigure(&self, settings: PullSettings) {
         self.settings.send_replace(Arc::new(settings.normalized()));
     }
 }

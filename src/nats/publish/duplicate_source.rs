@@ -42,7 +42,7 @@ struct Forbidden;
 
 /// The message with which an active relay announces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Announcement {
+pub(crate) struct Announcement {
     /// Identifies the process. Generated at startup.
     pub instance: String,
     /// The host name, for display.
@@ -77,7 +77,7 @@ impl Peers {
 
 /// Announces this relay while `active` returns true, and calls `report` with the host of any other relay for `source`.
 /// Runs until `stop` is cancelled.
-pub async fn monitor(
+pub(crate) async fn monitor(
     broker: &JetStream,
     source: &str,
     own: Announcement,

@@ -6,7 +6,7 @@
 //! publishes under the same source.
 
 mod acks;
-pub mod duplicate_source;
+pub(crate) mod duplicate_source;
 mod fair_queue;
 mod header_block;
 pub(crate) mod pipeline;

@@ -19,9 +19,9 @@ mod history;
 mod id_index;
 pub(crate) mod lookup;
 mod page;
-pub mod reverse_scan;
+pub(crate) mod reverse_scan;
 mod route;
-pub mod verify;
+pub(crate) mod verify;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -24,7 +24,7 @@ const MAX_PAGE_LEN: u64 = 256;
 const MAX_FILTERED_PAGE: usize = 1_024;
 
 /// Reads a stream page by page, newest first.
-pub struct ReverseScan {
+pub(crate) struct ReverseScan {
     reader: StreamReader,
     /// The highest sequence that has not been read yet.
     last: u64,
@@ -50,7 +50,7 @@ impl JetStream {
     ///
     /// # Errors
     /// Fails if there is no connection or the stream cannot be read.
-    pub async fn reverse_scan(&self, filters: Vec<String>) -> Result<ReverseScan, StreamReadError> {
+    pub(crate) async fn reverse_scan(&self, filters: Vec<String>) -> Result<ReverseScan, StreamReadError> {
         let context = self.read_context().await.ok_or_else(|| StreamReadError("the connection was lost".into()))?;
         if !filters.is_empty() {
             let reader = StreamReader::open_cached(context.clone()).await?;
@@ -68,7 +68,7 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if the stream cannot be read.
-    pub async fn reverse_scan(
+    pub(crate) async fn reverse_scan(
         &self,
         stream: &str,
         domain: &str,
@@ -90,19 +90,19 @@ impl ReverseScan {
     }
 
     /// Starts a scan of another stream in the same domain. Returns `None` if it does not exist or cannot be read.
-    pub async fn for_stream(&self, name: &str) -> Option<Self> {
+    pub(crate) async fn for_stream(&self, name: &str) -> Option<Self> {
         let ReadContext { api, nats, .. } = &*self.reader.context;
         let reader = StreamReader::open(ReadContext::new(api.for_stream(name), nats.clone())).await.ok()?;
         Some(Self::new(reader, self.filters.clone()))
     }
 
     /// Returns the last sequence of the stream.
-    pub fn last_seq(&self) -> u64 {
+    pub(crate) fn last_seq(&self) -> u64 {
         self.reader.info.state.last_seq
     }
 
     /// Returns the name of the stream.
-    pub fn stream(&self) -> &str {
+    pub(crate) fn stream(&self) -> &str {
         &self.reader.context.api.stream
     }
 
@@ -110,7 +110,7 @@ impl ReverseScan {
     ///
     /// # Errors
     /// Fails if the stream cannot be read. The next call retries the same page.
-    pub async fn next_page(&mut self, source: &str) -> Result<StoredEventPage, StreamReadError> {
+    pub(crate) async fn next_page(&mut self, source: &str) -> Result<StoredEventPage, StreamReadError> {
         let (events, is_last) = match self.stage {
             _ if self.filters.is_empty() => self.unfiltered_page(source).await?,
             Stage::Newest => self.newest_page(source).await?,

@@ -34,7 +34,7 @@ const MAX_CLOCK_SKEW: Millis = 60_000;
 
 /// An event that the outbox records as published.
 #[derive(Clone, Debug)]
-pub struct PublishedEvent {
+pub(crate) struct PublishedEvent {
     pub stream_seq: u64,
     pub event_id: String,
     /// The subjects that it may be stored on, the currently configured one first.
@@ -46,7 +46,7 @@ pub struct PublishedEvent {
 
 /// The result of verifying one event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum VerifyResult {
+pub(crate) enum VerifyResult {
     /// The event is stored at its recorded sequence with the same payload.
     Matches,
     /// The event is stored at another sequence.
@@ -66,7 +66,7 @@ type Misplaced = (usize, String);
 type SequenceCheck = Result<VerifyResult, String>;
 
 /// Compares published events with a stream.
-pub struct StreamVerifier {
+pub(crate) struct StreamVerifier {
     reader: StreamReader,
     /// Present if many sources are verified.
     index: Option<MessageIdIndex>,
@@ -74,19 +74,19 @@ pub struct StreamVerifier {
 
 impl Inspector {
     /// Returns a verifier for a stream, or `None` if the stream does not exist.
-    pub async fn verifier(&self, stream: &str, domain: &str) -> Result<Option<StreamVerifier>, StreamReadError> {
+    pub(crate) async fn verifier(&self, stream: &str, domain: &str) -> Result<Option<StreamVerifier>, StreamReadError> {
         Ok(self.reader(stream, domain).await?.map(|reader| StreamVerifier { reader, index: None }))
     }
 }
 
 impl StreamVerifier {
     /// Prepares for verifying many sources in turn, such that the stream is not read once for each.
-    pub fn for_many_sources(self) -> Self {
+    pub(crate) fn for_many_sources(self) -> Self {
         Self { index: Some(MessageIdIndex::default()), ..self }
     }
 
     /// Returns how long the stream remembers message IDs.
-    pub fn duplicate_window(&self) -> Duration {
+    pub(crate) fn duplicate_window(&self) -> Duration {
         stream_setup::duration_from_nanos(self.reader.info.config.duplicate_window)
     }
 
@@ -94,7 +94,7 @@ impl StreamVerifier {
     ///
     /// # Errors
     /// Fails without partial results if the stream cannot be read.
-    pub async fn verify(&mut self, events: &[PublishedEvent]) -> Result<Vec<VerifyResult>, StreamReadError> {
+    pub(crate) async fn verify(&mut self, events: &[PublishedEvent]) -> Result<Vec<VerifyResult>, StreamReadError> {
         self.reader.info = self.reader.context.api.stream_info().await?;
         let mut results: Vec<Option<VerifyResult>> = vec![None; events.len()];
         let mut misplaced = Vec::new();

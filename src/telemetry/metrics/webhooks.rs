@@ -146,7 +146,7 @@ impl WebhookMetrics {
 
 impl Metrics {
     /// Records the result of a request to a webhook.
-    pub fn webhook_request(&self, webhook: &str, class: ResultClass, elapsed: Duration) {
+    pub(crate) fn webhook_request(&self, webhook: &str, class: ResultClass, elapsed: Duration) {
         self.0.webhooks.record(webhook, |series| {
             if let Some((_, counter)) = series.requests.iter().find(|(known, _)| *known == class) {
                 counter.inc();
@@ -156,20 +156,20 @@ impl Metrics {
     }
 
     /// Records the latency of an event that was committed at `created` and that a webhook accepted at `now`.
-    pub fn webhook_delivered(&self, webhook: &str, created: Millis, now: Millis) {
+    pub(crate) fn webhook_delivered(&self, webhook: &str, created: Millis, now: Millis) {
         let metrics = &self.0.webhooks;
         metrics.record(webhook, |series| metrics.delivered.observe(&series.latency, created, now));
     }
 
     /// Counts an event that failed permanently at a webhook.
-    pub fn webhook_failed(&self, webhook: &str) {
+    pub(crate) fn webhook_failed(&self, webhook: &str) {
         self.0.webhooks.record(webhook, |series| {
             series.failed.inc();
         });
     }
 
     /// Removes the counters and histograms of a webhook that is no longer configured.
-    pub fn forget_webhook(&self, webhook: &str) {
+    pub(crate) fn forget_webhook(&self, webhook: &str) {
         let metrics = &self.0.webhooks;
         let mut all = metrics.series.write();
         all.remove(webhook);
@@ -182,7 +182,7 @@ impl Metrics {
     }
 
     /// Returns the delivery latency histogram of all webhooks since the daemon started.
-    pub fn webhook_latency_counts(&self) -> LatencyCounts {
+    pub(crate) fn webhook_latency_counts(&self) -> LatencyCounts {
         self.0.webhooks.delivered.snapshot()
     }
 }

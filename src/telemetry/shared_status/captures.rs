@@ -9,7 +9,7 @@ use outboxd_core::suggest;
 
 impl DatabaseProblems {
     /// Describes the captures that are broken, have recently missed changes, or are out of date, if there are any.
-    pub fn describe_captures(
+    pub(crate) fn describe_captures(
         &mut self,
         CaptureHealth { broken, drifted, .. }: &CaptureHealth,
         missed: &[MissedChanges],

@@ -89,11 +89,11 @@ pub struct ConsumerStatus {
 }
 
 impl ConsumerStatus {
-    pub fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         (self.state, self.reason) = (ConsumerState::Starting, "not connected yet".into());
     }
 
-    pub fn stand_by(&mut self) {
+    pub(crate) fn stand_by(&mut self) {
         (self.state, self.reason) = (ConsumerState::Standby, "standing by: this daemon is not the leader".into());
     }
 }
@@ -140,20 +140,20 @@ pub struct Verdicts {
 
 impl Verdicts {
     /// The number of rejections in a row that point to the endpoint rather than to the events.
-    pub const STREAK: usize = 3;
+    pub(crate) const STREAK: usize = 3;
 
-    pub fn accept(&mut self, now: Millis) {
+    pub(crate) fn accept(&mut self, now: Millis) {
         self.accepted_at = Some(now);
         self.rejected_at.clear();
     }
 
-    pub fn reject(&mut self, now: Millis) {
+    pub(crate) fn reject(&mut self, now: Millis) {
         self.rejected_at.push(now);
         self.keep_latest();
     }
 
     /// Adds the verdicts on the events of another tenant.
-    pub fn merge(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         self.accepted_at = self.accepted_at.max(other.accepted_at);
         self.rejected_at.extend(&other.rejected_at);
         self.rejected_at.retain(|at| Some(*at) >= self.accepted_at);
@@ -167,7 +167,7 @@ impl Verdicts {
 
     /// Returns whether the endpoint rejects events and accepts none. Until it has accepted one in this process, what
     /// the database records is enough.
-    pub fn is_rejecting(&self, retries: &Retries) -> bool {
+    pub(crate) fn is_rejecting(&self, retries: &Retries) -> bool {
         let is_streak = |events: u64| events >= Self::STREAK as u64;
         let is_recorded = self.accepted_at.is_none() && is_streak(retries.since_accepted);
         retries.lasting && is_streak(retries.events) && (is_recorded || self.rejected_at.len() == Self::STREAK)
@@ -262,7 +262,7 @@ pub struct LiveDatabaseStatus {
 
 impl LiveDatabaseStatus {
     /// Returns all problems as text, whose suggested commands are those for the current target.
-    pub fn described_problems(&self) -> DatabaseProblems {
+    pub(crate) fn described_problems(&self) -> DatabaseProblems {
         let mut problems = self.problems.clone();
         problems.describe_captures(&self.captures, &self.missed_changes);
         if !self.dropped_tables.is_empty() {
@@ -289,7 +289,7 @@ impl LiveDatabaseStatus {
     }
 
     /// Records a change of the connection state that the relay sees.
-    pub fn record_connection_state(&mut self, state: ConnectionState) {
+    pub(crate) fn record_connection_state(&mut self, state: ConnectionState) {
         if let Some(capabilities) = state.capabilities() {
             self.publish_mode = Some(PublishMode::new(capabilities.atomic_batches, false));
         }
@@ -297,12 +297,12 @@ impl LiveDatabaseStatus {
     }
 
     /// Returns the estimated seconds until the disk is full, or `None` if it is not filling up.
-    pub fn disk_full_in(&self, now: Millis) -> Option<f64> {
+    pub(crate) fn disk_full_in(&self, now: Millis) -> Option<f64> {
         self.disk_full_at.map(|at| seconds_until(at, now))
     }
 
     /// Like [`Self::disk_full_in`], for the application's disk if that is another one.
-    pub fn application_disk_full_in(&self, now: Millis) -> Option<f64> {
+    pub(crate) fn application_disk_full_in(&self, now: Millis) -> Option<f64> {
         self.application_disk_full_at.map(|at| seconds_until(at, now))
     }
 }
@@ -333,27 +333,27 @@ impl fmt::Debug for AddTenants {
 
 impl SharedDatabaseStatus {
     /// Creates the status of a tenant's open file.
-    pub fn for_tenant(name: impl Into<TenantName>) -> Self {
+    pub(crate) fn for_tenant(name: impl Into<TenantName>) -> Self {
         Self { tenant: Some(name.into()), ..Self::default() }
     }
 
     /// Returns the tenant's name, which is the `tenant` field of every log line about its file.
-    pub fn tenant(&self) -> Option<&str> {
+    pub(crate) fn tenant(&self) -> Option<&str> {
         self.tenant.as_deref()
     }
 
     /// Records that an event was finished, retried or pruned.
-    pub fn record_progress(&self) {
+    pub(crate) fn record_progress(&self) {
         self.progress.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns a number that grows with each [`record_progress`](Self::record_progress).
-    pub fn progress(&self) -> u64 {
+    pub(crate) fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
     }
 
     /// Makes this the status of all tenants together. `add` adds their state to a snapshot. Only the first call counts.
-    pub fn include_tenants(&self, add: impl Fn(&mut LiveDatabaseStatus) + Send + Sync + 'static) {
+    pub(crate) fn include_tenants(&self, add: impl Fn(&mut LiveDatabaseStatus) + Send + Sync + 'static) {
         self.add_tenants.get_or_init(|| AddTenants(Box::new(add)));
     }
 
@@ -383,7 +383,7 @@ impl SharedDatabaseStatus {
     }
 
     /// Updates the status of one durable consumer, adding it if necessary.
-    pub fn update_inbox<T>(&self, durable: &str, change: impl FnOnce(&mut ConsumerStatus) -> T) -> T {
+    pub(crate) fn update_inbox<T>(&self, durable: &str, change: impl FnOnce(&mut ConsumerStatus) -> T) -> T {
         self.update(|status| {
             let index = status.inboxes.iter().position(|inbox| inbox.durable == durable).unwrap_or_else(|| {
                 status.inboxes.push(ConsumerStatus { durable: durable.to_owned(), ..ConsumerStatus::default() });
@@ -394,7 +394,7 @@ impl SharedDatabaseStatus {
     }
 
     /// Returns the log of recent failed publish attempts.
-    pub fn attempts(&self) -> &AttemptLog {
+    pub(crate) fn attempts(&self) -> &AttemptLog {
         &self.attempts
     }
 
@@ -402,7 +402,7 @@ impl SharedDatabaseStatus {
     ///
     /// What does not depend on the open database is kept: the configured inboxes, webhooks and rate limit, the
     /// duplicate source, and past errors and attempts.
-    pub fn reset(&self, phase: DatabasePhase) {
+    pub(crate) fn reset(&self, phase: DatabasePhase) {
         self.loops.clear();
         self.update(|status| {
             let LiveDatabaseStatus { inboxes, webhook_urls, rate_limit, duplicate_source_host, last_error, .. } =

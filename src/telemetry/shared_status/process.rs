@@ -15,7 +15,7 @@ use outboxd_core::jetstream::types::{ConnectionState, Outage};
 /// The state of the relay's NATS connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct NatsStatus {
+pub(crate) struct NatsStatus {
     /// False if the daemon runs without a broker. The other fields then keep their defaults.
     pub enabled: bool,
     /// There is a connection, even if publishing is not possible.
@@ -33,7 +33,7 @@ pub struct NatsStatus {
 }
 
 impl NatsStatus {
-    pub fn can_publish(&self) -> bool {
+    pub(crate) fn can_publish(&self) -> bool {
         self.connected && self.reason.is_empty()
     }
 }
@@ -48,7 +48,7 @@ impl Default for NatsStatus {
 
 /// The running configuration and the result of the last reload.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct ConfigStatus {
+pub(crate) struct ConfigStatus {
     /// Starts at 1. It is 0 if no daemon is running.
     pub generation: u64,
     /// A hash of the effective values, including those from variables and flags.
@@ -66,7 +66,7 @@ pub struct ConfigStatus {
 
 /// The state of the HTTP listener or the control socket.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct ListenerStatus {
+pub(crate) struct ListenerStatus {
     /// The address or path. Empty if not listening.
     pub listen: String,
     /// Why listening failed. Empty if it did not.
@@ -76,7 +76,7 @@ pub struct ListenerStatus {
 /// The result of the last configuration reload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum LastReload {
+pub(crate) enum LastReload {
     /// The configuration has not been reloaded.
     #[default]
     None,
@@ -96,7 +96,7 @@ impl fmt::Display for LastReload {
 
 /// The current state of the process. Every status request clones it, so it must stay small.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct LiveProcessStatus {
+pub(crate) struct LiveProcessStatus {
     pub started_at: Millis,
     /// A graceful shutdown has begun.
     pub is_draining: bool,
@@ -116,7 +116,7 @@ pub struct LiveProcessStatus {
 
 impl LiveProcessStatus {
     /// Updates the NATS fields from a connection state observed at `now`.
-    pub fn record_connection_state(&mut self, state: &ConnectionState, now: Millis) {
+    pub(crate) fn record_connection_state(&mut self, state: &ConnectionState, now: Millis) {
         self.nats.connected = state.is_connected();
         self.is_connecting = state.is_connecting();
         let mut is_new = self.nats.since.is_none();
@@ -148,22 +148,22 @@ pub struct SharedProcessStatus {
 
 impl SharedProcessStatus {
     /// Returns a copy of the current status.
-    pub fn snapshot(&self) -> LiveProcessStatus {
+    pub(crate) fn snapshot(&self) -> LiveProcessStatus {
         self.update(|status| status.clone())
     }
 
     /// Updates the status under the lock. `change` must be short and must not block.
-    pub fn update<T>(&self, change: impl FnOnce(&mut LiveProcessStatus) -> T) -> T {
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut LiveProcessStatus) -> T) -> T {
         change(&mut self.status.lock())
     }
 
     /// Returns the monitor with which loops register their heartbeats.
-    pub fn loops(&self) -> &LoopMonitor {
+    pub(crate) fn loops(&self) -> &LoopMonitor {
         &self.loops
     }
 
     /// Returns the recent requests of the webhooks, which all tenants share.
-    pub fn requests(&self) -> &RequestLogs {
+    pub(crate) fn requests(&self) -> &RequestLogs {
         &self.requests
     }
 }

@@ -11,7 +11,7 @@ use outboxd_core::reports::statistics::{Counts, WebhookCounts};
 /// Whether events are sent to a webhook, or why they are not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum WebhookState {
+pub(crate) enum WebhookState {
     Active,
     /// The endpoint takes no events, and is probed until it does.
     Outage,
@@ -31,11 +31,12 @@ pub enum WebhookState {
 
 impl WebhookState {
     /// The states that this version reports.
-    pub const ALL: [Self; 6] = [Self::Active, Self::Outage, Self::Paused, Self::Standby, Self::Stopped, Self::Removed];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Active, Self::Outage, Self::Paused, Self::Standby, Self::Stopped, Self::Removed];
 
     /// Derives the state of one of the webhooks in `counts`. What the database records holds for every daemon, and
     /// therefore takes precedence.
-    pub fn new(webhook: &WebhookCounts, counts: &Counts, live: &LiveDatabaseStatus) -> Self {
+    pub(crate) fn new(webhook: &WebhookCounts, counts: &Counts, live: &LiveDatabaseStatus) -> Self {
         let has_outage = live.webhooks.get(&webhook.name).is_some_and(|live| live.outage.is_some());
         match live.relay_role {
             _ if !webhook.is_configured => Self::Removed,

@@ -29,7 +29,7 @@ static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 static PROVIDER: Mutex<Option<SdkTracerProvider>> = Mutex::new(None);
 
 /// Returns whether spans are exported.
-pub fn is_on() -> bool {
+pub(crate) fn is_on() -> bool {
     TRACER.get().is_some()
 }
 
@@ -39,7 +39,7 @@ pub fn is_on() -> bool {
 ///
 /// # Errors
 /// Returns the exporter's message if it rejects the endpoint.
-pub fn start(endpoint: &str, source: &str) -> Result<(), String> {
+pub(crate) fn start(endpoint: &str, source: &str) -> Result<(), String> {
     if endpoint.is_empty() {
         return Ok(());
     }
@@ -82,7 +82,7 @@ fn http_client() -> Result<reqwest::blocking::Client, String> {
 }
 
 /// Flushes the remaining spans, waiting at most [`SHUTDOWN_TIMEOUT`].
-pub fn stop() {
+pub(crate) fn stop() {
     let Some(provider) = PROVIDER.lock().take() else { return };
     let (result_tx, result_rx) = mpsc::channel();
     // If the shutdown hangs, this thread is abandoned and ends with the process.

@@ -288,7 +288,7 @@ impl Report {
 
     /// Returns whether the log in the application's file is this outbox's, or nobody's. A copy of the outbox does not own
     /// the log of the original.
-    pub fn owns(&self, own: &Connection, application: &Connection) -> Result<bool> {
+    pub(crate) fn owns(&self, own: &Connection, application: &Connection) -> Result<bool> {
         let is_elsewhere =
             |outbox: &Path| FileIdentity::from_path(outbox).is_some_and(|file| Some(file) != file_of(own));
         let marker = log::marker(application)?;
@@ -349,7 +349,7 @@ pub(crate) fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -
 }
 
 /// Returns the kind and the name of each of our objects in the application's file, in the order of their removal.
-pub fn objects(application: &Connection) -> Result<Vec<(&'static str, String)>> {
+pub(crate) fn objects(application: &Connection) -> Result<Vec<(&'static str, String)>> {
     let triggers = Schema::read(application)?.log_triggers().into_iter().map(|name| ("trigger", name));
     Ok(triggers.chain(log::exists(application)?.then(|| ("table", log::TABLE.into()))).collect())
 }
@@ -360,7 +360,7 @@ pub fn drop_triggers(tx: &Transaction<'_>) -> Result<()> {
 }
 
 /// Removes the triggers and the log from the application's file.
-pub fn uninstall(tx: &Transaction<'_>) -> Result<()> {
+pub(crate) fn uninstall(tx: &Transaction<'_>) -> Result<()> {
     drop_triggers(tx)?;
     tx.execute_batch("DROP TABLE IF EXISTS outboxd_changes").step("remove the change log")
 }

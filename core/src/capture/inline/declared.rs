@@ -89,7 +89,7 @@ impl Differences {
 }
 
 /// Returns whether the daemon has anything to do for the declarations.
-pub fn has_work(conn: &Connection, declarations: &Declarations) -> Result<bool> {
+pub(crate) fn has_work(conn: &Connection, declarations: &Declarations) -> Result<bool> {
     let mut differences = Differences::read(conn, declarations)?;
     // Only an attempt shows that a table does not take the triggers. It is not repeated for as long as that is reported.
     let stored = Survey::read(conn)?.unwrap_or_default();

@@ -30,7 +30,7 @@ pub(super) mod record;
 mod recover;
 mod redefined;
 pub mod sidecar;
-pub mod triggers;
+pub(crate) mod triggers;
 pub(super) mod views;
 
 use rusqlite::{Connection, Transaction};

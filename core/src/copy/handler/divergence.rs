@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Evidence that a table may differ from its source. It stands until a later resync has finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Divergence {
+pub(crate) enum Divergence {
     MissedEvents,
     DiscardedEvents,
     RestartedVersions,
@@ -42,7 +42,7 @@ pub enum Divergence {
 
 impl Divergence {
     /// Returns whether a resync helps only after the table was brought in line.
-    pub fn needs_alter(&self) -> bool {
+    pub(crate) fn needs_alter(&self) -> bool {
         matches!(self, Self::ChangedType { .. } | Self::ReplacedTable | Self::Unswept)
     }
 

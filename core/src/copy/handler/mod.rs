@@ -74,7 +74,7 @@ use arrival::Arrival;
 use cache::PlanCache;
 use change::RowChange;
 pub use copier::TableCopier;
-pub use divergence::Divergence;
+pub(crate) use divergence::Divergence;
 use plan::{WritePlan, Written};
 use relay::Path;
 use state::{CopiedTable, Phase};

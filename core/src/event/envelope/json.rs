@@ -34,14 +34,14 @@ pub fn text(bytes: &[u8]) -> Result<&str, EncodingError> {
 ///
 /// # Errors
 /// The text is not a JSON object.
-pub fn members<'a>(object: &'a str, visit: impl FnMut(Cow<'a, str>, &'a str)) -> serde_json::Result<()> {
+pub(crate) fn members<'a>(object: &'a str, visit: impl FnMut(Cow<'a, str>, &'a str)) -> serde_json::Result<()> {
     let mut deserializer = serde_json::Deserializer::from_str(object);
     deserializer.deserialize_map(MemberVisitor(visit))?;
     deserializer.end()
 }
 
 /// Returns the content of a JSON string, or `None` for any other value.
-pub fn string(raw: &str) -> Option<Cow<'_, str>> {
+pub(crate) fn string(raw: &str) -> Option<Cow<'_, str>> {
     let is_plain = |content: &&str| content.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\');
     let plain = raw.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).filter(is_plain);
     plain.map(Cow::Borrowed).or_else(|| serde_json::from_str(raw).ok().map(|Text(text)| text))

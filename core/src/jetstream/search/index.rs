@@ -88,7 +88,7 @@ impl SearchIndex {
     }
 
     /// Returns the first range within `from..=last` that is not covered.
-    pub fn first_gap(&self, from: u64, last: u64) -> Option<RangeInclusive<u64>> {
+    pub(crate) fn first_gap(&self, from: u64, last: u64) -> Option<RangeInclusive<u64>> {
         let start = self.covered.range(..=from).next_back().map_or(from, |(_, end)| from.max(*end));
         let end = self.covered.range(start..).next().map_or(last, |(next, _)| last.min(next.saturating_sub(1)));
         (start <= end).then_some(start..=end)

@@ -262,7 +262,7 @@ pub struct AggregateQueues {
 }
 
 /// The number of crashes with an event in flight after which the event is quarantined: delayed and sent alone.
-pub const QUARANTINE_CRASHES: u32 = 3;
+pub(crate) const QUARANTINE_CRASHES: u32 = 3;
 const MIN_QUARANTINE_MS: f64 = 1_000.0;
 const MAX_QUARANTINE_MS: f64 = 60_000.0;
 
@@ -297,12 +297,12 @@ impl AggregateQueues {
     }
 
     /// Returns the key of an event's queue. Without ordering, every event has a queue of its own.
-    pub fn queue_key(&self, event: &PendingEvent) -> AggregateKey {
+    pub(crate) fn queue_key(&self, event: &PendingEvent) -> AggregateKey {
         self.queue_key_for(&event.key, event.seq)
     }
 
     /// Like [`AggregateQueues::queue_key`], but takes the event's aggregate and `seq`.
-    pub fn queue_key_for(&self, aggregate: &AggregateKey, seq: Seq) -> AggregateKey {
+    pub(crate) fn queue_key_for(&self, aggregate: &AggregateKey, seq: Seq) -> AggregateKey {
         if self.ordered { aggregate.clone() } else { AggregateKey::new(&aggregate.kind, &seq.to_string()) }
     }
 
@@ -334,7 +334,7 @@ impl AggregateQueues {
     }
 
     /// Returns the number of rows that are leased but not in flight.
-    pub fn ready_rows(&self) -> usize {
+    pub(crate) fn ready_rows(&self) -> usize {
         self.ready_rows
     }
 
@@ -344,22 +344,22 @@ impl AggregateQueues {
     }
 
     /// Returns the total size of the rows in memory.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns the number of parked aggregates, including those that are being retried.
-    pub fn parked(&self) -> usize {
+    pub(crate) fn parked(&self) -> usize {
         self.park_history.len()
     }
 
     /// Returns the number of parked aggregates that are being retried, or whose last try is still being recorded.
-    pub fn retrying(&self) -> usize {
+    pub(crate) fn retrying(&self) -> usize {
         self.park_history.len().saturating_sub(self.parked.len())
     }
 
     /// Returns whether the limit on queues is reached, so that reading ahead must wait.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.queues.len() >= limits::AGGREGATE_QUEUES
     }
 
@@ -369,12 +369,12 @@ impl AggregateQueues {
     }
 
     /// Returns how many times in a row this aggregate was parked.
-    pub fn times_parked(&self, key: &AggregateKey) -> u32 {
+    pub(crate) fn times_parked(&self, key: &AggregateKey) -> u32 {
         self.park_history.get(key).map_or(0, |history| history.times)
     }
 
     /// Returns up to `limit` parked aggregates, each with the time it was first parked and the latest reason.
-    pub fn parked_list(&self, limit: usize) -> Vec<(AggregateKey, Millis, String)> {
+    pub(crate) fn parked_list(&self, limit: usize) -> Vec<(AggregateKey, Millis, String)> {
         let summarize =
             |(key, history): (&AggregateKey, &ParkHistory)| (key.clone(), history.since, history.reason.clone());
         self.park_history.iter().take(limit).map(summarize).collect()
@@ -382,14 +382,14 @@ impl AggregateQueues {
 
     /// Returns when the next retry or scheduled row is due. For parked aggregates, see
     /// [`AggregateQueues::next_unpark`].
-    pub fn next_due(&self) -> Option<Millis> {
+    pub(crate) fn next_due(&self) -> Option<Millis> {
         let queue = self.retry_deadlines.first().map(|(due, _)| *due);
         let scheduled = self.scheduled_due.first().map(|(due, _)| *due);
         queue.into_iter().chain(scheduled).min()
     }
 
     /// Returns when the next parked aggregate is due.
-    pub fn next_unpark(&self) -> Option<Millis> {
+    pub(crate) fn next_unpark(&self) -> Option<Millis> {
         self.parked.first().map(|(due, _)| *due)
     }
 

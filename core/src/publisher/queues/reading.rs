@@ -269,7 +269,7 @@ impl AggregateQueues {
     }
 
     /// Takes back a requested row that could not be read, so that it is requested again.
-    pub fn request_again(&mut self, requested: &RequestedRow, now: Millis) {
+    pub(crate) fn request_again(&mut self, requested: &RequestedRow, now: Millis) {
         let Some(key) = &requested.key else {
             self.schedule(requested.seq, now);
             return;
@@ -281,7 +281,7 @@ impl AggregateQueues {
     }
 
     /// Records that the lease of an admitted row could not be written. The row will be read again.
-    pub fn lease_failed(&mut self, event: &PendingEvent) {
+    pub(crate) fn lease_failed(&mut self, event: &PendingEvent) {
         if let Some(queue) = self.queues.get_mut(&self.queue_key(event)) {
             queue.defer(event.seq);
         }
@@ -346,7 +346,7 @@ impl AggregateQueues {
     ///
     /// If this returns `true`, the row must not be admitted, and the aggregate will be reloaded. The modification may
     /// have unblocked earlier rows that were dropped behind a failed event.
-    pub fn observe_modification(&mut self, event: &PendingEvent, modification: i64) -> bool {
+    pub(crate) fn observe_modification(&mut self, event: &PendingEvent, modification: i64) -> bool {
         if modification == 0 || !self.ordered {
             return false;
         }

@@ -43,7 +43,7 @@ impl AggregateQueues {
     }
 
     /// Like [`AggregateQueues::next_request`], but starts only lookups. Used while nothing may be sent.
-    pub fn next_lookup(
+    pub(crate) fn next_lookup(
         &mut self,
         now: Millis,
         room: usize,
@@ -112,7 +112,7 @@ impl AggregateQueues {
     }
 
     /// Returns the number of queues that are ready or in flight, which is how many messages can be pipelined.
-    pub fn active_queues(&self) -> usize {
+    pub(crate) fn active_queues(&self) -> usize {
         self.send_order.len() + self.requests.len()
     }
 
@@ -129,7 +129,7 @@ impl AggregateQueues {
     }
 
     /// Truncates a request to its first `keep` rows, at least one, and returns the others to their queue.
-    pub fn truncate_request(&mut self, request_id: RequestId, keep: usize) {
+    pub(crate) fn truncate_request(&mut self, request_id: RequestId, keep: usize) {
         let Some(request) = self.requests.get_mut(request_id) else { return };
         let excess = request.rows.drain(keep.max(1).min(request.rows.len())..);
         self.in_flight -= excess.len();
@@ -142,7 +142,7 @@ impl AggregateQueues {
     }
 
     /// Returns the in-flight request with this ID.
-    pub fn request(&self, request_id: RequestId) -> Option<&InFlightRequest> {
+    pub(crate) fn request(&self, request_id: RequestId) -> Option<&InFlightRequest> {
         self.requests.get(request_id)
     }
 
@@ -261,7 +261,7 @@ impl AggregateQueues {
     }
 
     /// Ends the delays of all parked queues, including those whose in-doubt rows are still being recorded.
-    pub fn make_parked_due(&mut self) {
+    pub(crate) fn make_parked_due(&mut self) {
         self.parked = std::mem::take(&mut self.parked).into_iter().map(|(_, key)| (0, key)).collect();
         for queue in self.queues.values_mut() {
             if let BlockState::Until { parked: true, due, .. } = &mut queue.block {

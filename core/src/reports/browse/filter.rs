@@ -57,7 +57,7 @@ pub struct EventFilter {
 
 impl EventFilter {
     /// Returns whether the events are listed in queue order.
-    pub fn is_oldest_first(&self) -> bool {
+    pub(crate) fn is_oldest_first(&self) -> bool {
         self.status.is_some_and(StatusFilter::is_oldest_first)
     }
 

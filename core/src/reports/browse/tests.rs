@@ -35,7 +35,7 @@ fn failed_event_and_blocked_events_refer_to_each_other() {
     assert_eq!(found.next, None);
     let shown: Vec<_> = found.events.iter().map(|e| (e.line.event_id.as_str(), e.waiting)).collect();
     assert_eq!(shown, [("a1", 2)]);
-    let behind = |id| event(&conn, id, NOW).unwrap().unwrap().behind.map(|b| (b.event_id, b.status));
+    let behind = |id| event_at(&conn, id, None, NOW).unwrap().unwrap().behind.map(|b| (b.event_id, b.status));
     assert_eq!(behind("a3"), Some(("a1".into(), EventStatus::Failed)));
     assert_eq!((behind("a1"), behind("b1")), (None, None));
     conn.execute("UPDATE outbox_events SET holds = 0 WHERE event_id = 'a1'", []).unwrap();
@@ -101,11 +101,11 @@ fn failed_event_is_listed_once_its_blocked_events_are_counted() {
 #[test]
 fn only_the_payload_query_returns_payloads() {
     let (_dir, mut conn) = outbox();
-    let shown = serde_json::to_string(&event(&conn, "b1", NOW).unwrap()).unwrap();
+    let shown = serde_json::to_string(&event_at(&conn, "b1", None, NOW).unwrap()).unwrap();
     assert!(shown.contains("\"payload_bytes\":12") && !shown.contains("secret"), "{shown}");
     let carried = payload(&conn, "b1", NOW).unwrap().unwrap();
     assert_eq!((carried.payload.as_str(), carried.headers.as_deref()), ("{\"secret\":1}", Some("{\"k\":\"v\"}")));
-    assert!(event(&conn, "b2", NOW).unwrap().is_none() && payload(&conn, "b2", NOW).unwrap().is_none());
+    assert!(event_at(&conn, "b2", None, NOW).unwrap().is_none() && payload(&conn, "b2", NOW).unwrap().is_none());
     let tx = conn.transaction().unwrap();
     operations::retry(&tx, "uid 0", &["a1".into()]).unwrap();
     operations::discard(&tx, "uid 7", &["a2".into()], "made in error", false).unwrap();
@@ -113,7 +113,7 @@ fn only_the_payload_query_returns_payloads() {
     let changes = audit_entries(&conn, 10).unwrap();
     let entries: Vec<_> = changes.iter().map(|c| (c.verb.as_str(), c.target.as_str(), c.detail.as_str())).collect();
     assert_eq!(entries, [("events discard", "a2", "made in error"), ("events retry", "a1", "1 event")]);
-    let operated = event(&conn, "a1", NOW).unwrap().unwrap().operated;
+    let operated = event_at(&conn, "a1", None, NOW).unwrap().unwrap().operated;
     assert_eq!(operated.iter().map(|c| c.actor.as_str()).collect::<Vec<_>>(), ["uid 0"]);
 }
 

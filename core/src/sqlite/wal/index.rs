@@ -4,7 +4,7 @@
 //! the values are hints for scheduling and nothing else.
 
 /// Number of read marks, each with its own lock.
-pub const READ_MARKS: usize = 5;
+pub(crate) const READ_MARKS: usize = 5;
 
 /// The parsed fields of the header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,9 +21,9 @@ pub struct WalIndexHeader {
 
 impl WalIndexHeader {
     /// Bytes from the start of the file to the end of the read marks.
-    pub const SIZE: usize = 120;
+    pub(crate) const SIZE: usize = 120;
 
-    pub fn parse(bytes: &[u8; Self::SIZE]) -> Self {
+    pub(crate) fn parse(bytes: &[u8; Self::SIZE]) -> Self {
         let word = |at: usize| u32::from_ne_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let page_size = match u16::from_ne_bytes([bytes[14], bytes[15]]) {
             1 => 65_536,
@@ -44,7 +44,7 @@ impl WalIndexHeader {
     }
 
     /// Returns whether the readers that hold this mark see the latest commit.
-    pub fn is_current(&self, mark: usize) -> bool {
+    pub(crate) fn is_current(&self, mark: usize) -> bool {
         // Readers of mark 0 ignore the WAL, and block checkpoints for as long as they read.
         let end = if mark == 0 { self.checkpointed } else { self.marks[mark] };
         end == self.frames

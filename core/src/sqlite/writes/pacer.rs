@@ -13,10 +13,10 @@ use std::time::Duration;
 pub const TIME_BUDGET: Duration = Duration::from_millis(3);
 
 /// The longest pause. It outlasts every sleep of the default busy handler.
-pub const LONG_PAUSE: Duration = Duration::from_millis(120);
+pub(crate) const LONG_PAUSE: Duration = Duration::from_millis(120);
 
 /// How long a series runs between two long pauses.
-pub const LONG_PAUSE_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const LONG_PAUSE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The successive sleeps of `sqliteDefaultBusyCallback`, in milliseconds. The last one repeats.
 const BUSY_SLEEPS: [u64; 12] = [1, 2, 5, 10, 15, 20, 25, 25, 25, 50, 50, 100];

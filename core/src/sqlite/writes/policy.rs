@@ -57,7 +57,7 @@ pub struct LockState {
 
 /// What a write does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum YieldDecision {
+pub(crate) enum YieldDecision {
     Proceed,
     /// Release the write lock if it is held, and check again shortly.
     Yield,
@@ -65,7 +65,7 @@ pub enum YieldDecision {
 
 /// The waiting budget and the state of the current write.
 #[derive(Debug)]
-pub struct YieldPolicy {
+pub(crate) struct YieldPolicy {
     budget: i64,
     refill_level: i64,
     refilled_at: Instant,
@@ -99,7 +99,7 @@ struct Readers {
 }
 
 impl YieldPolicy {
-    pub fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self {
             budget: BASE,
             refill_level: BASE,
@@ -112,17 +112,17 @@ impl YieldPolicy {
     }
 
     /// Returns whether another process has recently written in a transaction that began with a read.
-    pub fn has_deferred_writer(&self) -> bool {
+    pub(crate) fn has_deferred_writer(&self) -> bool {
         self.budget > EVIDENCE
     }
 
     /// Records that another process has changed the schema.
-    pub fn schema_changed(&mut self, now: Instant) {
+    pub(crate) fn schema_changed(&mut self, now: Instant) {
         (self.grace, self.grace_until) = (GRACE, now + GRACE_PERIOD);
     }
 
     /// Decides whether to write. Called before the write lock is taken, and again once it is held.
-    pub fn before_write(&mut self, locks: LockState, now: Instant) -> YieldDecision {
+    pub(crate) fn before_write(&mut self, locks: LockState, now: Instant) -> YieldDecision {
         let mut write = self.resume(now);
         // The busy handler waits for a writer. That is not charged, because the write would have to wait in any case.
         write.is_yielding = !write.gave_up && !locks.is_writing && {
@@ -134,7 +134,7 @@ impl YieldPolicy {
     }
 
     /// Decides whether to commit. The work that a rollback discards is charged like a wait.
-    pub fn before_commit(&mut self, locks: LockState, now: Instant) -> YieldDecision {
+    pub(crate) fn before_commit(&mut self, locks: LockState, now: Instant) -> YieldDecision {
         let started = self.write.as_ref().map_or(now, |write| write.decided_at);
         let mut write = self.resume(now);
         write.is_yielding = !write.gave_up && locks.current != 0;
@@ -146,7 +146,7 @@ impl YieldPolicy {
     }
 
     /// Records that the write has committed or failed. `snapshot` is the latest snapshot afterwards.
-    pub fn finish(&mut self, snapshot: u32) {
+    pub(crate) fn finish(&mut self, snapshot: u32) {
         self.latest = Some((snapshot, None));
         let Some(write) = self.write.take() else { return };
         if write.gave_up {

@@ -4,8 +4,11 @@ fn pattern(path: impl AsRef<Path>) -> TenantPattern {
     TenantPattern::parse(path.as_ref()).unwrap().unwrap()
 }
 
-fn name_of(pattern: &TenantPattern, path: &str) -> Option<String> {
-    pattern.name_of(Path::new(path)).map(|name| name.to_string())
+/// Returns the tenant whose database is at `path`.
+fn name_of(pattern: &TenantPattern, path: impl AsRef<Path>) -> Option<String> {
+    let entry = path.as_ref().strip_prefix(pattern.root()).ok()?.iter().next()?;
+    let name = pattern.name_of_entry(entry)?;
+    (pattern.path(&name) == path.as_ref()).then(|| name.to_string())
 }
 
 #[test]
@@ -40,10 +43,10 @@ fn every_placeholder_stands_for_the_same_name() {
 fn sidecars_and_hidden_files_are_not_tenants() {
     let (bare, suffixed) = (pattern("/data/{tenant}"), pattern("/data/{tenant}.db"));
     for suffix in ["-wal", "-shm", "-journal", ".outboxd.lock", ".schema-5.bak", ".replaced-20260101-wal", ".part-7"] {
-        assert_eq!(name_of(&bare, &format!("/data/a{suffix}")), None, "{suffix}");
-        assert_eq!(name_of(&suffixed, &format!("/data/a.db{suffix}")), None, "{suffix}");
+        assert_eq!(name_of(&bare, format!("/data/a{suffix}")), None, "{suffix}");
+        assert_eq!(name_of(&suffixed, format!("/data/a.db{suffix}")), None, "{suffix}");
         // With an extension after it, the suffix is part of an ordinary name.
-        assert_eq!(name_of(&suffixed, &format!("/data/a{suffix}.db")), Some(format!("a{suffix}")));
+        assert_eq!(name_of(&suffixed, format!("/data/a{suffix}.db")), Some(format!("a{suffix}")));
     }
     for path in ["/data/.a.db", "/data/._a.db", "/data/.db"] {
         assert_eq!(name_of(&suffixed, path), None, "{path}");
@@ -57,7 +60,7 @@ fn any_file_name_has_a_name_that_leads_back_to_it() {
     let mut names = Vec::new();
     for stem in texts.map(str::as_bytes).into_iter().chain([&b"caf\xe9"[..], b"\xff\xfe"]) {
         let path = PathBuf::from(OsString::from_vec([b"/data/", stem, b".db"].concat()));
-        let name = pattern.name_of(&path).unwrap();
+        let name = name_of(&pattern, &path).unwrap();
         assert_eq!((pattern.check_name(&name), pattern.path(&name)), (Ok(()), path));
         assert!(!names.contains(&name), "{name}");
         names.push(name);

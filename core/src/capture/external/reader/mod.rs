@@ -56,7 +56,7 @@ const CLOSE_POLL: Duration = Duration::from_millis(2);
 const HOT_JOURNAL_QUIET: Duration = Duration::from_secs(5);
 
 /// Runs a job in a transaction on outboxd's file.
-pub type WriteFn<'a> = &'a mut dyn FnMut(Job) -> Result<Vec<Notice>>;
+pub(crate) type WriteFn<'a> = &'a mut dyn FnMut(Job) -> Result<Vec<Notice>>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReaderSettings {

@@ -67,7 +67,7 @@ pub(in crate::capture) fn statement(table: &str, aggregate_type: &str) -> String
 }
 
 /// Removes the record of `table`, if it has one. The table must still be captured.
-pub fn clear(tx: &Transaction<'_>, table: &str) -> Result<()> {
+pub(crate) fn clear(tx: &Transaction<'_>, table: &str) -> Result<()> {
     let sql = format!(
         "DELETE FROM outboxd_meta
         WHERE key IN (SELECT {KEY} FROM outboxd_captures AS c WHERE lower(c.table_name) = lower(?1))"
