@@ -43,12 +43,15 @@ fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
     let left = old_rows(&node);
     assert!(left > 0, "the shutdown waited for the purge");
     node.start().expect("daemon restarts");
-    let (wal, mut largest) = (node.dir().join("app.db-wal"), 0);
+    let wal = node.dir().join("app.db-wal");
+    let mut largest = 0;
     // The application's progress, as it was seen while the purge was in progress.
     let mut progress = BTreeSet::new();
     eventually("the history is purged", s(200), || {
         largest = largest.max(std::fs::metadata(&wal).map_or(0, |wal| wal.len()));
-        let (has_resumed, committed, remaining) = (old_rows(&node) < left, world.expected.count(), old_rows(&node));
+        let has_resumed = old_rows(&node) < left;
+        let committed = world.expected.count();
+        let remaining = old_rows(&node);
         progress.extend((has_resumed && remaining > 0).then_some(committed));
         if remaining == 0 { Ok(()) } else { Err(remaining) }
     });
@@ -82,7 +85,8 @@ fn wal_stays_small_under_continuous_commits() {
     application.execute_batch(SETUP).expect("a business table");
     let mut events = EventGenerator::new("asset", 200);
     let transactions: Vec<_> = (0..100).map(|_| events.take(200)).collect();
-    let (wal, mut largest) = (node.dir().join("app.db-wal"), 0);
+    let wal = node.dir().join("app.db-wal");
+    let mut largest = 0;
     for events in &transactions {
         application::insert_all(&mut application, events).expect("committed");
         largest = largest.max(std::fs::metadata(&wal).expect("a WAL").len());

@@ -34,7 +34,8 @@ fn config(database: &Path, url: &str) -> String {
 fn two_embedded_daemons_publish_and_consume_without_signal_handlers() {
     let dir = Workdir::new("library").expect("create work directory");
     let nats = NatsServer::start(&dir.path().join("nats")).expect("start nats-server");
-    let (shop, accounting) = (dir.path().join("shop.db"), dir.path().join("books.db"));
+    let shop = dir.path().join("shop.db");
+    let accounting = dir.path().join("books.db");
     outboxd::init(&shop).expect("initialize database");
     let signals = caught_signals();
     let daemon = Daemon::builder().config(config(&shop, &nats.url())).start().expect("start daemon");
@@ -73,8 +74,10 @@ fn two_embedded_daemons_publish_and_consume_without_signal_handlers() {
 
 #[test]
 fn embedded_daemon_delivers_to_a_webhook_without_a_broker() {
-    let (dir, receiver) = (Workdir::new("library").expect("create work directory"), Receiver::start().expect("listen"));
-    let (database, url) = (dir.path().join("shop.db"), receiver.url());
+    let dir = Workdir::new("library").expect("create work directory");
+    let receiver = Receiver::start().expect("listen");
+    let database = dir.path().join("shop.db");
+    let url = receiver.url();
     outboxd::init(&database).expect("initialize database");
     let config = format!(
         "database.path = {database:?}\nnats.enabled = false\nhttp.listen = ''\n[[webhook]]\nname = 'crm'\nurl = {url:?}"

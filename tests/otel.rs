@@ -40,7 +40,8 @@ fn fields(mut bytes: &[u8]) -> Vec<(u64, Vec<u8>)> {
             other => panic!("wire type {other}"),
         };
         let (value, rest) = bytes.split_at(length);
-        (bytes, decoded) = (rest, [decoded, vec![(tag >> 3, value.to_vec())]].concat());
+        bytes = rest;
+        decoded = [decoded, vec![(tag >> 3, value.to_vec())]].concat();
     }
     decoded
 }
@@ -128,7 +129,8 @@ fn collector(unresponsive: bool) -> (String, Arc<Mutex<Vec<Span>>>) {
 /// Serves one connection until the client closes it.
 fn serve(mut stream: BufReader<std::net::TcpStream>, sink: &Mutex<Vec<Span>>) {
     loop {
-        let (mut length, mut head) = (0, String::new());
+        let mut length = 0;
+        let mut head = String::new();
         loop {
             let mut line = String::new();
             if stream.read_line(&mut line).unwrap_or(0) == 0 {

@@ -103,7 +103,8 @@ impl SharedRateLimiter {
         // The clock can be set back while there is no sender to notice.
         const CLOCK_JUMP: Millis = 1_000;
         if now < self.now - CLOCK_JUMP {
-            (self.next_send_micros, self.now) = (now * 1_000, now);
+            self.next_send_micros = now * 1_000;
+            self.now = now;
         }
         self.now = self.now.max(now);
         let ahead = self.queue.iter().take_while(|id| **id != sender).count() as Millis;
@@ -135,7 +136,8 @@ mod tests {
     /// Returns how many 100-byte messages the limiter allows in ten seconds.
     fn sent(rate: MaxRate) -> usize {
         let mut limiter = RateLimiter::default();
-        let (mut now, mut sent) = (SECOND, 0);
+        let mut now = SECOND;
+        let mut sent = 0;
         while now < 11 * SECOND {
             match limiter.blocked_until(now) {
                 Some(at) => now = at,
@@ -175,7 +177,8 @@ mod tests {
             [(50, 0, 500), (3_000, 0, 30_000), (0, 2_000, 200), (50, 2_000, 200), (7, 0, 70)]
         {
             let sent = sent(MaxRate { events, bytes });
-            let (min, max) = (expected - expected / 100, expected + expected / 100 + 1);
+            let min = expected - expected / 100;
+            let max = expected + expected / 100 + 1;
             assert!(
                 (min..=max).contains(&sent),
                 "{events} events or {bytes} bytes per second: sent {sent} in ten seconds"

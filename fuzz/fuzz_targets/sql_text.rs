@@ -61,7 +61,8 @@ fn opcodes(db: &Connection, sql: &str) -> Option<Vec<String>> {
 
 /// Replaces everything that the tokenizer skips with one space.
 fn without_comments(sql: &str) -> String {
-    let (mut stripped, mut end) = (String::new(), 0);
+    let mut stripped = String::new();
+    let mut end = 0;
     for token in tokens(sql) {
         let start = token.end - token.text.len();
         assert!(start >= end && token.text == &sql[start..token.end]);

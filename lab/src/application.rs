@@ -103,7 +103,9 @@ impl ExpectedEvents {
         let connection = open(database)?;
         let mut statement = connection.prepare(QUERY).map_err(cannot("read events"))?;
         let rows = statement.query_map([aggregate_id], |row| {
-            let (aggregate, version, payload) = (row.get(1)?, row.get(2)?, row.get(3)?);
+            let aggregate = row.get(1)?;
+            let version = row.get(2)?;
+            let payload = row.get(3)?;
             Ok((row.get::<_, String>(0)?, CommittedEvent { aggregate, version, payload, committed_ns: now_ns() }))
         });
         let rows: Vec<_> = rows.and_then(Iterator::collect).map_err(cannot("read events"))?;
@@ -115,7 +117,8 @@ impl ExpectedEvents {
                     imported += 1;
                 }
                 Entry::Occupied(mut known) if known.get().is_lower_version_of(&event) => {
-                    (known.get_mut().version, known.get_mut().payload) = (event.version, event.payload);
+                    known.get_mut().version = event.version;
+                    known.get_mut().payload = event.payload;
                 }
                 Entry::Occupied(_) => {}
             }
@@ -180,11 +183,13 @@ impl Application {
 
     /// Inserts events in one transaction and returns its timing.
     pub fn commit(&mut self, events: &[NewEvent]) -> Result<CommitTiming, LabError> {
-        let (start, cpu) = (Instant::now(), thread_cpu());
+        let start = Instant::now();
+        let cpu = thread_cpu();
         let transaction = begin(&mut self.connection)?;
         insert(&transaction, events, self.writes_assets).map_err(cannot("insert events"))?;
         transaction.commit().map_err(cannot("commit events"))?;
-        let (elapsed, committed_ns) = (start.elapsed(), now_ns());
+        let elapsed = start.elapsed();
+        let committed_ns = now_ns();
         let cpu = thread_cpu().saturating_sub(cpu);
         self.record_committed(events, committed_ns)?;
         Ok(CommitTiming { elapsed, cpu })
@@ -197,7 +202,8 @@ impl Application {
         interval: Duration,
         count: usize,
     ) -> Result<Duration, LabError> {
-        let (mut cpu, mut next) = (Duration::ZERO, Instant::now());
+        let mut cpu = Duration::ZERO;
+        let mut next = Instant::now();
         for _ in 0..count {
             wait::check_interrupted()?;
             cpu += self.commit(&[events.next_event()])?.cpu;
@@ -329,7 +335,8 @@ impl OutboxProbe {
         // Assume a million rows per second, which is faster than any real drain.
         let least_time = |rows: i64| Duration::from_micros(rows.unsigned_abs().clamp(1_000, 100_000));
         let first = || self.0.prepare_cached(FIRST)?.query_row([seq], |row| row.get::<_, Option<i64>>(0));
-        let (newest, start) = (self.max_seq()?, Instant::now());
+        let newest = self.max_seq()?;
+        let start = Instant::now();
         while let Some(first) = first().map_err(cannot("poll the outbox"))? {
             wait::check_interrupted()?;
             ensure(start.elapsed() < timeout, || format!("row {first} is still pending after {timeout:?}"))?;
@@ -395,7 +402,8 @@ impl EventGenerator {
     }
 
     pub fn next_event(&mut self) -> NewEvent {
-        let (n, prefix) = (self.next, &self.prefix);
+        let n = self.next;
+        let prefix = &self.prefix;
         self.next += 1;
         let asset = format!("{prefix}-{:05}", n % self.aggregates);
         let version = (n / self.aggregates) as i64 + 1;

@@ -72,7 +72,8 @@ pub(crate) fn publish_batches(
         let (client, ready) = connect_and_prepare(url, messages).await?;
         measure(async {
             let mut commits: VecDeque<tokio::task::JoinHandle<Result<(), LabError>>> = VecDeque::new();
-            let (mut ready, mut number) = (ready.into_iter().peekable(), 0);
+            let mut ready = ready.into_iter().peekable();
+            let mut number = 0;
             while ready.peek().is_some() {
                 if commits.len() >= in_flight.max(1) {
                     let oldest = commits.pop_front().expect("the queue is not empty");
@@ -122,7 +123,8 @@ pub(crate) fn pull(url: &str, stream: &str, messages: usize, batch: usize) -> Re
 
 /// Sends one atomic batch, using the headers defined in NATS ADR-50.
 async fn send_batch(client: Client, number: usize, batch: Vec<PreparedMessage>) -> Result<(), LabError> {
-    let (id, last) = (format!("flood-{}-{number}", std::process::id()), batch.len());
+    let id = format!("flood-{}-{number}", std::process::id());
+    let last = batch.len();
     for (n, (subject, mut headers, payload)) in (1..).zip(batch) {
         headers.insert("Nats-Batch-Id", id.as_str());
         headers.insert("Nats-Batch-Sequence", n.to_string());
@@ -179,7 +181,8 @@ async fn connect_and_prepare(
 }
 
 async fn measure(work: impl Future<Output = Result<(), LabError>>) -> Result<BaselineTiming, LabError> {
-    let (cpu, start) = (process::cpu_seconds(std::process::id())?, Instant::now());
+    let cpu = process::cpu_seconds(std::process::id())?;
+    let start = Instant::now();
     work.await?;
     Ok(BaselineTiming { elapsed: start.elapsed(), cpu: process::cpu_seconds(std::process::id())? - cpu })
 }

@@ -61,7 +61,8 @@ fn insert_rows(
          FROM numbers"
     );
     let payload = format!("{{\"data\":\"{}\"}}", "x".repeat(payload.saturating_sub(11)));
-    let (mut statement, mut from) = (connection.prepare(&insert).map_err(cannot("prepare"))?, 0);
+    let mut statement = connection.prepare(&insert).map_err(cannot("prepare"))?;
+    let mut from = 0;
     while from < rows {
         wait::check_interrupted()?;
         let to = (from + ROWS_PER_TRANSACTION).min(rows);

@@ -35,9 +35,11 @@ impl LockSampler {
         let mut shm = database.as_os_str().to_owned();
         shm.push("-shm");
         let inode = std::fs::metadata(&shm).map_err(cannot("stat the database's -shm file"))?.ino();
-        let (owner, inode_suffix) = (process.to_string(), format!(":{inode}"));
+        let owner = process.to_string();
+        let inode_suffix = format!(":{inode}");
         Ok(Self(BackgroundThread::spawn(move |stopped: &AtomicBool| {
-            let (mut samples, mut held) = (0u64, 0u64);
+            let mut samples = 0u64;
+            let mut held = 0u64;
             let mut locks = String::with_capacity(BUFFER_SIZE);
             while !stopped.load(Ordering::Relaxed) {
                 locks.clear();

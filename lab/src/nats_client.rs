@@ -149,7 +149,8 @@ impl Client {
         for (name, value) in headers {
             map.insert(*name, *value);
         }
-        let (subject, payload) = (subject.to_owned(), Bytes::copy_from_slice(payload));
+        let subject = subject.to_owned();
+        let payload = Bytes::copy_from_slice(payload);
         self.runtime.block_on(async {
             let sent = self.jetstream.publish_with_headers(subject, map, payload).await;
             let ack = sent.map_err(cannot("publish"))?.await.map_err(cannot("publish"))?;

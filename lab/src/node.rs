@@ -208,7 +208,8 @@ impl Node {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
         let file = |kind: &str| self.dir.join(format!("command-{n}.{kind}"));
-        let (out, err) = (file("out"), file("err"));
+        let out = file("out");
+        let err = file("err");
         let create = |path: &Path| File::create(path).map_err(cannot(format!("create {}", path.display())));
         let mut command = self.command(arguments);
         command.stdin(Stdio::null()).stdout(create(&out)?).stderr(create(&err)?);

@@ -27,7 +27,8 @@ impl Producer {
         let committed = Arc::new(AtomicUsize::new(0));
         let written = committed.clone();
         let thread = BackgroundThread::spawn(move |stopped| {
-            let (mut durations, mut next) = (Vec::new(), Instant::now());
+            let mut durations = Vec::new();
+            let mut next = Instant::now();
             while !stopped.load(Ordering::Relaxed) {
                 durations.push(application.commit(&events.take(batch_size))?.elapsed);
                 written.fetch_add(batch_size, Ordering::Relaxed);

@@ -298,7 +298,8 @@ mod tests {
     #[test]
     fn cache_must_be_owned_by_user_and_match_hash() {
         let dir = crate::workdir::Workdir::new("finder").expect("a temporary directory");
-        let (link, new) = (dir.path().join("link"), dir.path().join("cache/outboxd"));
+        let link = dir.path().join("link");
+        let new = dir.path().join("cache/outboxd");
         std::os::unix::fs::symlink(dir.path(), &link).expect("a link");
         let uid = rustix::process::geteuid().as_raw();
         let first = |uid| first_owned_dir([link.clone(), new.clone()].into_iter(), uid);

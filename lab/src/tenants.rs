@@ -86,7 +86,8 @@ impl Tenants {
         if let (Some(from), Some(to)) = (self.own_directory(from), self.own_directory(to)) {
             return std::fs::rename(&from, to).map_err(cannot(format!("rename {}", from.display())));
         }
-        let (from, to) = (self.path(from), self.prepare(to)?);
+        let from = self.path(from);
+        let to = self.prepare(to)?;
         // The database is last, so that it is never seen without its WAL.
         for suffix in ["-wal", "-shm", ""] {
             let renamed = std::fs::rename(with_suffix(&from, suffix), with_suffix(&to, suffix));
@@ -111,7 +112,8 @@ impl Tenants {
     }
 
     fn own_directory(&self, name: &str) -> Option<PathBuf> {
-        let (root, path) = (self.root(), self.path(name));
+        let root = self.root();
+        let path = self.path(name);
         path.ancestors().skip(1).find(|directory| directory.parent() == Some(&root)).map(Path::to_owned)
     }
 

@@ -50,7 +50,8 @@ pub fn until<T, E: Display>(
             Ok(value) => return Ok(value),
             // A slow poll that began in time has seen an old state.
             Err(last) if start >= deadline => {
-                let (what, timeout) = (what.into(), timeout.as_secs_f64());
+                let what = what.into();
+                let timeout = timeout.as_secs_f64();
                 return Err(LabError::failed(format!(
                     "timed out after {timeout} s waiting for {what:?}; last seen: {last}"
                 )));
@@ -72,11 +73,13 @@ pub fn until_stable<T: PartialEq + Display>(
     timeout: Duration,
     mut poll: impl FnMut() -> T,
 ) -> Result<T, LabError> {
-    let (mut last, mut since) = (poll(), Instant::now());
+    let mut last = poll();
+    let mut since = Instant::now();
     until(what, timeout, || {
         let now = poll();
         if now != last {
-            (last, since) = (now, Instant::now());
+            last = now;
+            since = Instant::now();
         }
         ensure(since.elapsed() >= stable_for, || last.to_string())
     })?;

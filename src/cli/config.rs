@@ -121,7 +121,8 @@ mod tests {
     fn show_output_parses_to_the_same_configuration() {
         let (_dir, options) = file("[nats]\nuser = \"bob\"\npassword_file = \"pw\"\n[relay.backoff]\nfactor = 3\n");
         let loaded = config::load(&options).unwrap();
-        let (text, path) = (listing_text(&loaded), loaded.path.clone());
+        let text = listing_text(&loaded);
+        let path = loaded.path.clone();
         assert!(text.contains(&format!("factor = 3.0  # {}:5:10\n", path.display())), "{text}");
         assert!(text.contains("batch = 512  # default\n"), "{text}");
         assert!(text.contains("user = \"***\"") && !text.contains("bob"), "{text}");

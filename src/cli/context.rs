@@ -88,7 +88,8 @@ impl Context {
 
     /// Returns the context of one of the pattern's files.
     pub(super) fn for_tenant(&self, name: &str) -> Self {
-        let (problems, sockets) = (self.problems.clone(), self.sockets.clone());
+        let problems = self.problems.clone();
+        let sockets = self.sockets.clone();
         Self { config: self.config.for_tenant(name), problems, sockets, ..*self }
     }
 

@@ -162,7 +162,8 @@ fn apply_yielding(
     // An erasure holds the write lock no longer than retention, so it syncs afterwards.
     let syncs_later = matches!(request, Request::Erase { .. });
     connection::set_synchronous(conn, if syncs_later { Synchronous::Normal } else { Synchronous::Full })?;
-    let (inboxes, actor) = (inboxes(context, conn)?, context::actor());
+    let inboxes = inboxes(context, conn)?;
+    let actor = context::actor();
     loop {
         let tx = yielder.begin(conn).map_err(|error| error.with_path(context.database()))?;
         let outcome = operate::execute(&tx, request, &inboxes, &actor, context::now())?;

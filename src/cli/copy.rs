@@ -129,7 +129,8 @@ pub(super) fn dispatch(load: LoadOptions, command: CopyCommand) -> Result<Exit, 
         }
         CopyCommand::Schema { source, selection } => init::print_schema(context(source)?.database(), selection),
         CopyCommand::Compare { files, selection, source_name, json } => {
-            let (context, sources) = (context(files.copy)?, Sources::new(&files.source)?);
+            let context = context(files.copy)?;
+            let sources = Sources::new(&files.source)?;
             // The commands that the report suggests are about this copy.
             LoadOptions { database: Some(context.database().into()), ..load.clone() }.target(Tenants::None).install();
             let advice = Advice::new(&files.source, &context, &selection);

@@ -45,7 +45,8 @@ pub(super) fn erase(context: &Context, args: &EraseArgs) -> Result<Erasure, CliE
     let order = |dry_run| {
         EraseOrder::new(args.aggregates.clone(), args.reason.clone(), args.force, dry_run).map_err(CliError::usage)
     };
-    let (trial, order) = (order(true)?, order(args.change.dry_run)?);
+    let trial = order(true)?;
+    let order = order(args.change.dry_run)?;
     if !args.change.dry_run && !args.yes {
         if !confirm::is_possible() {
             return Err(CliError::usage("an erasure needs confirmation; nothing was erased")
@@ -112,7 +113,8 @@ impl Erasure {
         let places = PLACES.iter().map(|place| (place.name, place.nouns)).chain(others);
         let counts = places.map(|(name, nouns)| (self.removed[name], nouns)).filter(|(rows, _)| *rows > 0);
         let counts = Vec::from_iter(counts.map(|(rows, (one, many))| count_with(rows, one, many)));
-        let (aggregates, counts) = (abridged(&self.aggregates), counts.join(", "));
+        let aggregates = abridged(&self.aggregates);
+        let counts = counts.join(", ");
         out.line(match (counts.is_empty(), self.dry_run) {
             (true, _) => format!(
                 "{aggregates}: found no data to erase; the type and the id must be spelled as in events, and a renamed \

@@ -482,7 +482,10 @@ mod tests {
 
     /// Splits an example like a shell would, up to a pipe, a redirection or the trailing description.
     fn arguments(line: &str) -> Vec<String> {
-        let (mut words, mut word, mut quoted, mut spaces) = (Vec::new(), String::new(), false, 0);
+        let mut words = Vec::new();
+        let mut word = String::new();
+        let mut quoted = false;
+        let mut spaces = 0;
         for c in line.chars().chain([' ']) {
             spaces = if c == ' ' && !quoted { spaces + 1 } else { 0 };
             match c {
@@ -523,7 +526,8 @@ mod tests {
 
     #[test]
     fn every_example_section_belongs_to_a_subcommand() {
-        let (root, mut all) = (Cli::command(), Vec::new());
+        let root = Cli::command();
+        let mut all = Vec::new();
         leaves(&root, &mut all);
         assert_eq!(super::EXAMPLES.matches("\n## ").count(), all.len());
     }

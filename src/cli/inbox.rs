@@ -120,7 +120,9 @@ fn find(context: &Context, state: &str, filter: &MessageFilter, limit: usize) ->
         filter.event_type.as_ref().is_none_or(has_type)
             && row.reason.as_deref().unwrap_or_default().to_ascii_lowercase().contains(&part)
     };
-    let (conn, mut found, mut after) = (open(context.database())?, Vec::new(), 0);
+    let conn = open(context.database())?;
+    let mut found = Vec::new();
+    let mut after = 0;
     while found.len() < limit {
         let page = messages::list(&conn, state, after, PAGE)?;
         let Some(last) = page.last() else { break };
@@ -139,7 +141,8 @@ enum Selection {
 /// Returns the selected messages, and notes on what else might have been meant.
 fn select(context: &Context, which: MessageSelector) -> Result<(Selection, Vec<String>), CliError> {
     let MessageSelector { ids, state, filter, all: _ } = which;
-    let (mut dead, mut waiting) = (Vec::new(), Vec::new());
+    let mut dead = Vec::new();
+    let mut waiting = Vec::new();
     for id in ids {
         match id {
             MessageId::Stored(id) => dead.push(id),

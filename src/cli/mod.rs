@@ -194,8 +194,8 @@ mod tests {
     fn every_command_that_reports_something_has_json() {
         let run_other_programs = ["run", "dev", "demo", "maintenance"];
         let write_files = ["db schema", "copy schema", "config schema", "config default", "completions", "man"];
-        let (mut found, mut exempt) =
-            (without_json(&Cli::command(), ""), [&run_other_programs[..], &write_files].concat());
+        let mut found = without_json(&Cli::command(), "");
+        let mut exempt = [&run_other_programs[..], &write_files].concat();
         found.sort();
         exempt.sort_unstable();
         assert_eq!(found, exempt);

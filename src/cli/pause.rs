@@ -98,7 +98,8 @@ impl Report for PauseReport {
 
 /// Every file is paused before the first one is waited for.
 fn pause_tenants(tenants: &TenantSet, args: &PauseArgs) -> Result<Exit, CliError> {
-    let (request, mut files) = (args.request(), Vec::new());
+    let request = args.request();
+    let mut files = Vec::new();
     let job = |context: &Context| control::change::<Paused>(context, &request);
     let mut summary = tenants.visit("pause", FileUse::Write, job, |name, paused| files.push((name, paused)));
     files.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -117,7 +118,8 @@ fn pause_tenants(tenants: &TenantSet, args: &PauseArgs) -> Result<Exit, CliError
     }
     let unconfirmed = Vec::from_iter(files.iter().filter(|(_, paused)| !paused.obeyed).map(|(name, _)| name.clone()));
     if !unconfirmed.is_empty() {
-        let (number, names) = (count(unconfirmed.len() as u64, "tenant"), groups::list(&unconfirmed));
+        let number = count(unconfirmed.len() as u64, "tenant");
+        let names = groups::list(&unconfirmed);
         out.note(format!("{number} ({names}): {}", args.unconfirmed(tenants.context())));
     }
     render::with_exit(out.print(), Exit::Ok)?;

@@ -46,7 +46,8 @@ impl LineReporter {
     }
 
     fn print(&self, bar: &ProgressBar) {
-        let (done, total) = (bar.position(), bar.length().unwrap_or_default());
+        let done = bar.position();
+        let total = bar.length().unwrap_or_default();
         let line = format!("{}: {done} of {} {} {}", self.label, total.max(done), self.unit, bar.message());
         render::stderr(line.trim_end());
     }

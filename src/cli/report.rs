@@ -91,7 +91,8 @@ impl Output {
 
     /// Returns the text, followed by the notes.
     pub(super) fn into_string(self) -> String {
-        let (mut text, mut notes) = (String::new(), String::new());
+        let mut text = String::new();
+        let mut notes = String::new();
         for part in self.0 {
             match part {
                 Part::Text(part) => text += &part,

@@ -138,7 +138,8 @@ pub(super) fn of_file(context: &Context, stats: &DatabaseStats) -> Status {
 
 /// Reads the status of all tenants from their files.
 pub(super) fn of_tenants(all: &TenantSet) -> Status {
-    let (table, now) = (tenants::status::read_table(all), context::now());
+    let table = tenants::status::read_table(all);
+    let now = context::now();
     stopped(all.context().config(), &table.totals(all.pattern(), now)).with_tenants(table.status(now))
 }
 
@@ -163,7 +164,8 @@ pub(crate) fn text(status: &Status) -> String {
     }
     let OutboxCounts { pending, pending_bytes, failed, held_aggregates: held, .. } = outbox.counts;
     let size = if pending_bytes == 0 { String::new() } else { format!(" ({})", bytes(pending_bytes)) };
-    let (due, published) = (duration(outbox.counts.oldest_pending_age_seconds), outbox.published);
+    let due = duration(outbox.counts.oldest_pending_age_seconds);
+    let published = outbox.published;
     line("outbox", &format!("{pending} pending{size}, oldest due {due}; {failed} failed; {published} published"));
     if status.nats.enabled {
         let parked = outbox.parked_aggregates;
@@ -209,10 +211,8 @@ pub(crate) fn text(status: &Status) -> String {
         if inbox.durables.len() > 1 || !consumer.trouble.is_empty() || consumer.to_post > 0 {
             let DurableCounts { durable, settled_seq, inbox: InboxCounts { processed, dead, .. }, .. } = counts;
             let summary = format!("{durable}: {processed} processed, {dead} dead, acknowledged up to {settled_seq}");
-            let (waiting, to_post) = (
-                count_if_nonzero(consumer.waiting, "waiting"),
-                count_if_nonzero(consumer.to_post, "queued for HTTP delivery"),
-            );
+            let waiting = count_if_nonzero(consumer.waiting, "waiting");
+            let to_post = count_if_nonzero(consumer.to_post, "queued for HTTP delivery");
             line("", &join(&[&summary, &waiting, &to_post, &consumer.trouble]));
         }
     }
@@ -342,7 +342,8 @@ mod tests {
         let mut live = LiveStatus::healthy_leader();
         live.process.started_at = 1_800_000_000_000;
         live.process.nats.server = "nats-server 2.15.1".into();
-        (live.process.config.generation, live.process.config.last_reload) = (2, LastReload::Ok);
+        live.process.config.generation = 2;
+        live.process.config.last_reload = LastReload::Ok;
         live.process.http.listen = "127.0.0.1:8787".into();
         live.database.publish_mode = Some(PublishMode::Pipelined);
         let mut stats = DatabaseStats { path: "/srv/app.db".into(), published: 5_000, ..DatabaseStats::default() };

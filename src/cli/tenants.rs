@@ -184,7 +184,8 @@ impl TenantSet {
 
     /// Reads a file as the daemon does, without changing it.
     fn inspect(&self, name: &str, with_stats: WithStats) -> Findings {
-        let (path, cache) = (self.pattern.path(name), &mut InspectCache::default());
+        let path = self.pattern.path(name);
+        let cache = &mut InspectCache::default();
         inspect::inspect_file(&path, name, &self.settings, cache, with_stats, context::now())
     }
 
@@ -196,10 +197,12 @@ impl TenantSet {
         mut collect: impl FnMut(TenantName, T),
     ) {
         let progress = Progress::bar(&self.context, label, self.names.len() as u64, "tenants");
-        let (next, (results, received)) = (AtomicUsize::new(0), mpsc::sync_channel(WORKERS));
+        let next = AtomicUsize::new(0);
+        let (results, received) = mpsc::sync_channel(WORKERS);
         std::thread::scope(|scope| {
             for results in vec![results; WORKERS] {
-                let (next, job) = (&next, &job);
+                let next = &next;
+                let job = &job;
                 scope.spawn(move || {
                     while let Some(name) = self.names.get(next.fetch_add(1, Ordering::Relaxed))
                         && results.send((name.clone(), job(name))).is_ok()

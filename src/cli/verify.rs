@@ -140,7 +140,8 @@ struct Verification<'a, 'c> {
 
 impl<'a, 'c> Verification<'a, 'c> {
     fn new(context: &'a Context, conn: &Connection, streams: &'a Mutex<Streams<'c>>) -> Result<Self, CliError> {
-        let (source, used) = (context.source(conn)?, subjects::read(conn)?);
+        let source = context.source(conn)?;
+        let used = subjects::read(conn)?;
         streams.lock().connect()?;
         let current = context.config().relay.template();
         let former =
@@ -314,8 +315,11 @@ fn summary(report: &VerifyReport) -> String {
     let VerifyReport { checked, held, missing, moved, differs, expired, unproven, repaired, rows, seconds, .. } =
         report;
     let rate = report.rows_per_second;
-    let (wrong, listed, took) = (missing + moved + differs, rows.len(), render::duration(*seconds));
-    let (checked, held) = (count(*checked, "row"), count_with(*held, "is", "are"));
+    let wrong = missing + moved + differs;
+    let listed = rows.len();
+    let took = render::duration(*seconds);
+    let checked = count(*checked, "row");
+    let held = count_with(*held, "is", "are");
     let mut lines = vec![format!("{checked} compared in {took} ({rate:.0} per second): {held} in the stream")];
     for (number, singular, plural, what) in [
         (missing, "is", "are", "missing from the stream"),
@@ -351,10 +355,13 @@ mod tests {
         let mut report =
             VerifyReport { checked: 10, held: 10, ..VerifyReport::default() }.timed(Duration::from_secs(2));
         assert_eq!(summary(&report), "10 rows compared in 2s (5 per second): 10 are in the stream\n");
-        (report.held, report.missing, report.expired) = (7, 1, 2);
+        report.held = 7;
+        report.missing = 1;
+        report.expired = 2;
         let text = summary(&report);
         assert!(text.contains("1 is missing") && text.contains("verify --repair"), "{text}");
-        (report.repaired, report.is_repair) = (1, true);
+        report.repaired = 1;
+        report.is_repair = true;
         let text = summary(&report);
         assert!(text.contains("1 repaired") && !text.contains("outboxd verify --repair"), "{text}");
     }

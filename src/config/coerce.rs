@@ -117,7 +117,8 @@ pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, Str
         }
         ValueKind::Choice(names) => {
             let text = value.as_str().ok_or_else(mismatch)?;
-            let (names, name) = (names(), normalize::lowercase(text));
+            let names = names();
+            let name = normalize::lowercase(text);
             if names.contains(&name.as_str()) {
                 return Ok(Value::Text(name));
             }

@@ -37,7 +37,8 @@ impl Config {
             if let Value::Handlers(mut handlers) = entry.value {
                 for handler in &mut handlers {
                     for key in HANDLER_KEYS {
-                        let (name, field) = (format!("{}.{}", entry.name, key.split().1), (key.field)(handler, 0));
+                        let name = format!("{}.{}", entry.name, key.split().1);
+                        let field = (key.field)(handler, 0);
                         if let Some(path) = named_file(key, &field.value()).and_then(|path| replace(&name, path)) {
                             field.set(path);
                         }

@@ -144,7 +144,8 @@ impl LoadedConfig {
 
     /// Formats the effective values as TOML, with secrets masked and each value's origin as a comment.
     pub fn to_toml(&self) -> String {
-        let (mut text, mut current) = (String::new(), ("", 0));
+        let mut text = String::new();
+        let mut current = ("", 0);
         for entry in entries(&self.config) {
             let (table, name) = entry.key.split();
             if (table, entry.index) != current {

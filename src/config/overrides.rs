@@ -200,7 +200,8 @@ impl ConfigParser {
     /// Turns NATS off for `--webhook`, unless `nats.enabled` is set or an inbox needs it. Other keys do not count,
     /// because a packaged configuration names a server whether or not there is one.
     fn disable_unconfigured_nats(&mut self, flag: &ValueSource<'_>) {
-        let (enabled, locations) = (key("nats.enabled"), &mut self.keys.locations);
+        let enabled = key("nats.enabled");
+        let locations = &mut self.keys.locations;
         if locations.contains_key(&(enabled.path, 0)) || self.config.inboxes().any(|inbox| inbox.enabled) {
             return;
         }
@@ -214,6 +215,7 @@ impl ConfigParser {
             self.warnings.push(Problem { location: location.clone(), message });
         }
         locations.insert((enabled.path, 0), flag.location(0..0));
-        (self.config.nats.enabled, self.is_nats_implicitly_disabled) = (false, true);
+        self.config.nats.enabled = false;
+        self.is_nats_implicitly_disabled = true;
     }
 }

@@ -84,7 +84,8 @@ impl ConfigParser {
     ///
     /// The parser recovers from syntax errors, so misspelled keys are reported along with them.
     pub(super) fn read_file(&mut self, text: &str) -> bool {
-        let (path, text) = (self.path.clone(), &normalize_file(text));
+        let path = self.path.clone();
+        let text = &normalize_file(text);
         let source = ValueSource::File { path: &path, text };
         let (table, mut errors) = DeTable::parse_recoverable(text);
         self.read_table(&source, table.get_ref(), "", 0);
@@ -284,7 +285,8 @@ impl ConfigParser {
             self.add_problem(source, name.span(), unknown_key(name.get_ref(), "in [[inbox.handler]]", &names));
         }
         // The positions of the values that are valid and not empty.
-        let (mut handler, mut spans) = (Handler::default(), HashMap::new());
+        let mut handler = Handler::default();
+        let mut spans = HashMap::new();
         for (key, name) in HANDLER_KEYS.iter().zip(names) {
             let Some(written) = table.get(name) else {
                 if key.attribute == Attribute::Required {
@@ -297,7 +299,8 @@ impl ConfigParser {
                 spans.insert(name, written.span());
             }
         }
-        let (apply, apply_span) = (handler.apply, spans.remove("apply")?);
+        let apply = handler.apply;
+        let apply_span = spans.remove("apply")?;
         // A key with an invalid value has been reported already, so it is not also reported as missing.
         if self.problems.len() == before {
             for (_, _, needed) in REQUIRED_KEYS.iter().filter(|(by, name, _)| *by == apply && !spans.contains_key(name))
@@ -316,7 +319,8 @@ impl ConfigParser {
                 _ => Apply::Http,
             };
             if valid_for != apply {
-                let (valid_for, apply) = (valid_for.value(), apply.value());
+                let valid_for = valid_for.value();
+                let apply = apply.value();
                 let message = format!("{name} is only valid with apply = {valid_for}, but apply is {apply}");
                 self.add_problem(source, span, message);
             }

@@ -114,7 +114,8 @@ impl PathResolver<'_> {
         let (path, warning) = match self.origin {
             PathOrigin::File(file) => (resolve_against_file(file, path), None),
             PathOrigin::Environment(file) if exists(&resolve_against_file(file, path)) => {
-                let (old, here) = (resolve_against_file(file, path), here());
+                let old = resolve_against_file(file, path);
+                let here = here();
                 let is_hidden = exists(&here) && here.canonicalize().ok() != old.canonicalize().ok();
                 let warning = is_hidden.then(|| {
                     format!("{} is used, not {}; write an absolute path to choose", old.display(), here.display())

@@ -99,7 +99,8 @@ fn errors(config: &Config) -> Vec<Violation> {
         violations.push((&["relay.enabled"], message.into()));
     }
     if nats.enabled && relay.ack_wait >= relay.lease {
-        let (ack_wait, lease) = (format_duration(relay.ack_wait), format_duration(relay.lease));
+        let ack_wait = format_duration(relay.ack_wait);
+        let lease = format_duration(relay.lease);
         let message = format!(
             "relay.ack_wait ({ack_wait}) must be shorter than relay.lease ({lease}), so that acknowledgements arrive \
              before the lease expires"
@@ -107,7 +108,8 @@ fn errors(config: &Config) -> Vec<Violation> {
         violations.push((&["relay.ack_wait", "relay.lease"], message));
     }
     if relay.backoff.initial > relay.backoff.cap {
-        let (initial, cap) = (format_duration(relay.backoff.initial), format_duration(relay.backoff.cap));
+        let initial = format_duration(relay.backoff.initial);
+        let cap = format_duration(relay.backoff.cap);
         let message = format!("relay.backoff.initial ({initial}) must not exceed relay.backoff.cap ({cap})");
         violations.push((&["relay.backoff.initial", "relay.backoff.cap"], message));
     }
@@ -324,7 +326,8 @@ fn stream_warnings(config: &Config, violations: &mut Vec<Violation>) {
     let Config { stream, relay, .. } = config;
     let needed = relay.lease + 2 * relay.ack_wait;
     if relay.enabled && stream.duplicate_window <= needed {
-        let (window, needed) = (format_duration(stream.duplicate_window), format_duration(needed));
+        let window = format_duration(stream.duplicate_window);
+        let needed = format_duration(needed);
         let message = format!(
             "stream.duplicate_window ({window}) should exceed relay.lease + 2 x relay.ack_wait ({needed}); otherwise \
              every in-doubt event must be looked up in the stream after a crash"
@@ -342,7 +345,8 @@ fn stream_warnings(config: &Config, violations: &mut Vec<Violation>) {
         violations.push((&["relay.subject"], message));
     }
     if !stream.max_age.is_zero() && stream.duplicate_window > stream.max_age && stream.manage == Manage::Create {
-        let (window, age) = (format_duration(stream.duplicate_window), format_duration(stream.max_age));
+        let window = format_duration(stream.duplicate_window);
+        let age = format_duration(stream.max_age);
         let message = format!(
             "stream.duplicate_window ({window}) is longer than stream.max_age ({age}), so the server will refuse to \
              create the stream"

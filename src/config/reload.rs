@@ -113,7 +113,8 @@ pub fn diff(running: &Config, next: &Config) -> ReloadPlan {
 
 /// Returns the changes for the tables that only one of the configurations has.
 fn added_and_removed(table: &RepeatedTable, running: &Config, next: &Config) -> Vec<KeyChange> {
-    let (before, after) = (table.display_names(running), table.display_names(next));
+    let before = table.display_names(running);
+    let after = table.display_names(next);
     let change =
         |key: &str, old: &str, new: &str, class| KeyChange { key: key.into(), old: old.into(), new: new.into(), class };
     if table.label.is_some() {
@@ -123,6 +124,7 @@ fn added_and_removed(table: &RepeatedTable, running: &Config, next: &Config) -> 
         return removed.chain(added.map(|name| change(name, "(absent)", "(configured)", ReloadClass::Hot))).collect();
     }
     let tables = |n: usize| format!("{n} {}", if n == 1 { "table" } else { "tables" });
-    let (old, new) = (tables(before.len()), tables(after.len()));
+    let old = tables(before.len());
+    let new = tables(after.len());
     if old == new { Vec::new() } else { vec![change(table.name, &old, &new, ReloadClass::Restart)] }
 }

@@ -107,7 +107,8 @@ impl KeyEntry {
 
 /// Returns all keys in file order.
 pub(super) fn entries(config: &Config) -> Vec<KeyEntry> {
-    let (mut config, mut entries) = (config.clone(), Vec::with_capacity(KEYS.len()));
+    let mut config = config.clone();
+    let mut entries = Vec::with_capacity(KEYS.len());
     let table_name = |key: &Key| RepeatedTable::of(key.path).map_or("", |table| table.name);
     for keys in KEYS.chunk_by(|one, next| table_name(one) == table_name(next)) {
         let names = RepeatedTable::of(keys[0].path).map_or(vec![String::new()], |table| table.display_names(&config));

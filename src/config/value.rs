@@ -138,7 +138,8 @@ pub(crate) fn parse_any_duration(text: &str) -> Result<Duration, String> {
 pub(crate) fn months_warning(text: &str) -> Option<String> {
     let text = text.trim();
     duration_units(text).any(|unit| unit == "M").then(|| {
-        let (minutes, months) = (text.replace('M', "m"), text.replace('M', "months"));
+        let minutes = text.replace('M', "m");
+        let months = text.replace('M', "months");
         format!("M in {text:?} means months; write {minutes:?} for minutes, or {months:?} to silence this warning")
     })
 }

@@ -64,7 +64,8 @@ impl EraseOrder {
         force: bool,
         dry_run: bool,
     ) -> Result<Self, String> {
-        let (most, longest) = (limits::ERASE_AGGREGATES, limits::ERASE_REASON_CHARS);
+        let most = limits::ERASE_AGGREGATES;
+        let longest = limits::ERASE_REASON_CHARS;
         if !(1..=most).contains(&aggregates.len()) {
             return Err(format!("an erasure takes between 1 and {most} aggregates, not {}", aggregates.len()));
         }
@@ -188,7 +189,8 @@ impl<F: EraseFrontEnd> Run<'_, F> {
     async fn search_streams(&mut self, last_seq: Seq) -> Result<Messages, F::Error> {
         let aggregates = self.order.aggregates.clone();
         let mut known = self.front.read(move |conn| Publications::read(conn, &aggregates)).await?;
-        let (mut streams, mut messages) = (std::mem::take(&mut known.streams), Messages::default());
+        let mut streams = std::mem::take(&mut known.streams);
+        let mut messages = Messages::default();
         if known.by_others > 0 {
             self.report.leave(Remainder::PublishedByOthers(known.by_others));
         }
@@ -199,7 +201,8 @@ impl<F: EraseFrontEnd> Run<'_, F> {
         };
         streams.entry(eraser.stream()).or_default();
         for (stream, recorded) in streams {
-            let (source, aggregates) = (subjects.source.clone(), self.order.aggregates.clone());
+            let source = subjects.source.clone();
+            let aggregates = self.order.aggregates.clone();
             let filters = known.filters(&aggregates, subjects);
             let former_sources = known.sources.iter().filter(|former| **former != source).cloned().collect();
             let search =

@@ -201,7 +201,8 @@ pub(crate) async fn run(services: Services, store: CurrentStore) {
     let mut last = CounterSnapshot::read(&services);
     let mut last_cost = Duration::ZERO;
     loop {
-        let (started, at) = (Instant::now(), services.clock.now());
+        let started = Instant::now();
+        let at = services.clock.now();
         let counts = async {
             if services.tenants.is_some() {
                 return Ok((services.database.stats)().await?.counts);

@@ -204,7 +204,8 @@ impl Services {
         self.database.status.update(|status| {
             status.last_error = None;
             for webhook in status.webhooks.values_mut() {
-                (webhook.last_response, webhook.last_error) = (None, None);
+                webhook.last_response = None;
+                webhook.last_error = None;
             }
         });
     }
@@ -225,8 +226,10 @@ impl Services {
     /// Builds the transaction for a request. It fails without writing if it starts after `expires_at`.
     pub(crate) fn job(&self, request: &Request, actor: &str, expires_at: Millis) -> OperatorJob {
         // Fetch the handlers for each job, because a reload may have changed them.
-        let (clock, inboxes) = (self.clock.clone(), self.database.inboxes.borrow().clone());
-        let (request, actor) = (request.clone(), actor.to_owned());
+        let clock = self.clock.clone();
+        let inboxes = self.database.inboxes.borrow().clone();
+        let request = request.clone();
+        let actor = actor.to_owned();
         Box::new(move |tx| {
             let now = clock.now();
             if now > expires_at {
@@ -255,7 +258,8 @@ impl Services {
     /// [`limits::PAUSE_WAIT`].
     async fn wait_for_pause(&self, request: &Request) -> bool {
         let check = || {
-            let (request, now) = (request.clone(), self.clock.now());
+            let request = request.clone();
+            let now = self.clock.now();
             self.database.writer.write(JobKind::Operate, move |tx| operate::pause_has_taken_effect(tx, &request, now))
         };
         let paused = async {

@@ -105,7 +105,8 @@ impl StatusProblem {
     /// Returns `None` for a problem that `status` leaves out.
     fn new(problem: &Problem<'_>) -> Option<Self> {
         let kind = problem.kind();
-        let (about, level) = (kind.policy().topic, kind.policy().status?);
+        let about = kind.policy().topic;
+        let level = kind.policy().status?;
         let Description { headline: text, detail, items, advice, .. } = problem.describe();
         Some(Self { kind: Some(kind), about, level, text, detail, items, advice })
     }

@@ -53,10 +53,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rate_covers_only_the_sliding_window() {
-        let (rates, metrics) = (RateMeter::default(), Metrics::new());
+        let rates = RateMeter::default();
+        let metrics = Metrics::new();
         assert_eq!(rates.per_second(Instant::now(), metrics.totals()), status::Rates::default());
         metrics.published(1_000_000);
-        let (sampler, counted) = (rates.clone(), metrics.clone());
+        let sampler = rates.clone();
+        let counted = metrics.clone();
         let task = tokio::spawn(async move { sampler.run(&counted).await });
         for _ in 0..40 {
             tokio::time::sleep(Duration::from_secs(1)).await;

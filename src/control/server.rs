@@ -49,8 +49,8 @@ pub(crate) async fn run(
         match SocketListener::bind(&path, socket_mode(&database), &services.sockets) {
             Ok(listener) => {
                 services.process_status.update(|status| {
-                    (status.admin.listen, status.admin.problem) =
-                        (listener.path().display().to_string(), String::new());
+                    status.admin.listen = listener.path().display().to_string();
+                    status.admin.problem = String::new();
                 });
                 tokio::select! {
                     result = socket::serve(&listener, handler.clone()) => {
@@ -136,7 +136,8 @@ impl ControlHandler {
             }
             Request::TenantStatus { name } => reply(self.services.tenant_status(name)),
             Request::Tenants { search, offset, limit } => {
-                let (limit, now) = ((*limit).min(limits::HTTP_LIST_ROWS as usize), self.services.clock.now());
+                let limit = (*limit).min(limits::HTTP_LIST_ROWS as usize);
+                let now = self.services.clock.now();
                 reply(self.services.require_tenants().map(|all| all.table.list(search, *offset, limit, now)))
             }
             Request::Health => Reply::ok(self.services.health()),
@@ -232,8 +233,8 @@ impl ControlHandler {
             }
             None => None,
         };
-        let (database, id) =
-            (handle.as_ref().map_or(&self.services.database, |handle| &handle.database), id.to_owned());
+        let database = handle.as_ref().map_or(&self.services.database, |handle| &handle.database);
+        let id = id.to_owned();
         database.ingest.read_for_monitoring(move |conn| rows::read_event_by_id(conn, &id)).await
     }
 
@@ -261,7 +262,8 @@ struct SocketFrontEnd {
 
 impl SocketFrontEnd {
     async fn execute(&self, request: &Request) -> Result<Outcome, StoreError> {
-        let (database, job) = (&self.services.database, self.services.job(request, &self.actor, self.expires_at));
+        let database = &self.services.database;
+        let job = self.services.job(request, &self.actor, self.expires_at);
         let written = match database.ingest.check_available() {
             Ok(()) => database.writer.write(operate::job_kind(request), job).await,
             Err(error) => Err(error),

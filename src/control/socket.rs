@@ -271,7 +271,8 @@ pub(crate) async fn serve(listener: &SocketListener, handler: Arc<impl RequestHa
         users.retain(|_, count| Arc::strong_count(count) > 1);
         let count = users.entry(uid).or_default();
         let has_room = Arc::strong_count(count) <= MAX_CONNECTIONS_PER_USER;
-        let (count, handler) = (count.clone(), handler.clone());
+        let count = count.clone();
+        let handler = handler.clone();
         tokio::spawn(async move {
             // An I/O error here affects only this client.
             let _ = serve_connection(stream, uid, has_room, &*handler).await;

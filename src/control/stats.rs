@@ -28,7 +28,10 @@ const CACHE_COST_FACTOR: u32 = 100;
 pub(crate) fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>) -> StatsReader {
     let cache = Arc::new(CachedCount::default());
     Arc::new(move || {
-        let (store, cache, source, now) = (store.clone(), cache.clone(), source.clone(), clock.now());
+        let store = store.clone();
+        let cache = cache.clone();
+        let source = source.clone();
+        let now = clock.now();
         Box::pin(async move {
             let store = store.get()?;
             let path = store.path().to_path_buf();

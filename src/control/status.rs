@@ -462,7 +462,8 @@ mod tests {
     #[test]
     fn ages_are_seconds_and_never_negative() {
         let mut live = LiveStatus::default();
-        (live.process.started_at, live.database.locked_since) = (10_000, Some(14_500));
+        live.process.started_at = 10_000;
+        live.database.locked_since = Some(14_500);
         let status = Status::running(&live, &DatabaseStats::default(), vec![], 15_000);
         assert_eq!((status.uptime_seconds, status.database.locked_seconds), (5.0, 0.5));
         let early = Status::running(&live, &DatabaseStats::default(), vec![], 1);

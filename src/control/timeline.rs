@@ -213,7 +213,8 @@ mod tests {
             detail: "1 events".into(),
         }];
         event.line.published_at = Some("2026-12-01 12:05:01.000".into());
-        (event.line.stream, event.line.stream_seq) = (Some("EVENTS".into()), Some(40));
+        event.line.stream = Some("EVENTS".into());
+        event.line.stream_seq = Some(40);
         assert_eq!(
             timeline_lines(&event, &attempts),
             [

@@ -124,7 +124,9 @@ impl WebhookTester {
     }
 
     async fn send(&self, request: WebhookRequest, event_id: Option<String>, now: Millis) -> WebhookTest {
-        let (webhook_id, method, started) = (request.id.clone(), request.route.method, Instant::now());
+        let webhook_id = request.id.clone();
+        let method = request.route.method;
+        let started = Instant::now();
         let posted = self.endpoint.post(request, now).await;
         let (status, retry_after, response) = match &posted {
             PostResult::Response { status, retry_after, detail } if !detail.is_empty() => {
@@ -133,7 +135,8 @@ impl WebhookTester {
             PostResult::Response { status, retry_after, .. } => (Some(*status), *retry_after, posted.describe()),
             PostResult::NotSent(_) | PostResult::NoResponse(_) => (None, None, posted.describe()),
         };
-        let (class, signed) = (self.webhook.settings().classify(&posted), self.webhook.secret_file.is_some());
+        let class = self.webhook.settings().classify(&posted);
+        let signed = self.webhook.secret_file.is_some();
         let failure = status.filter(|_| class != ResultClass::Delivered);
         WebhookTest {
             name: self.webhook.name.clone(),
@@ -153,7 +156,8 @@ impl WebhookTester {
 
     fn preview(&self, request: WebhookRequest, now: Millis) -> RequestPreview {
         let EndpointOutline { origin, has_path, has_query, secret_headers } = &self.outline;
-        let (path, query) = (if *has_path { "/***" } else { "" }, if *has_query { "?***" } else { "" });
+        let path = if *has_path { "/***" } else { "" };
+        let query = if *has_query { "?***" } else { "" };
         let added = [("webhook-id", request.id), ("webhook-timestamp", (now / 1_000).to_string())];
         let shown = request.headers.into_iter().chain(added).map(|(name, value)| (name.to_ascii_lowercase(), value));
         RequestPreview {
@@ -200,7 +204,8 @@ impl WebhookTester {
 
     /// Builds the request for a stored event, with the source and the tenant of `sender`.
     fn stored_request(&self, sender: &TestEvent, event: &PendingEvent) -> Result<WebhookRequest, Fault> {
-        let (id, event_type) = (&event.event_id, &event.event_type);
+        let id = &event.event_id;
+        let event_type = &event.event_type;
         let (what, fix) = match builder(self.webhook.settings(), sender).prepare(event) {
             Prepared::Send(request) => return Ok(request),
             Prepared::Invalid(reason) => (format!("event {id} would fail: {reason}"), None),

@@ -57,9 +57,11 @@ pub(super) async fn run(
 ) {
     let mut debounce = settled.map(|settled| Debounce::resume(settled, Instant::now())).unwrap_or_default();
     let mut monitor = Monitor { context, may_update, state: CheckState::default() };
-    let (mut seen, mut is_declared) = (None, false);
+    let mut seen = None;
+    let mut is_declared = false;
     loop {
-        let (now, next) = (monitor.context.clock.now(), Instant::now() + POLL_INTERVAL);
+        let next = Instant::now() + POLL_INTERVAL;
+        let now = monitor.context.clock.now();
         is_declared &= !declarations.has_changed().unwrap_or(false);
         // Other tasks report a database that cannot be read.
         if let Ok(stamp) = monitor.context.store.read_for_monitoring(SchemaStamp::read).await {
@@ -69,7 +71,8 @@ pub(super) async fn run(
             let due = debounce.observe(stamp, Instant::now());
             // A schema that keeps changing may have tables that exist only during a migration, but must not wait forever.
             if due.is_some() || !is_declared && debounce.is_finished() {
-                let (_updating, declared) = (updating.lock().await, declarations.borrow_and_update().clone());
+                let _updating = updating.lock().await;
+                let declared = declarations.borrow_and_update().clone();
                 is_declared = match declared_captures::apply(&monitor.context, &declared).await {
                     // The check of the captures reports what is wrong with their records.
                     Ok(()) | Err(StoreError::Refused(_)) => true,
@@ -241,12 +244,14 @@ impl Monitor {
 
     /// Logs the problems that are new.
     fn set_health(&mut self, health: CaptureHealth) {
-        let (tenant, state) = (self.context.shared_status.tenant(), &mut self.state);
+        let tenant = self.context.shared_status.tenant();
+        let state = &mut self.state;
         let mut broken_since = BTreeMap::new();
         for CaptureProblem { table, fault } in &health.broken {
             let since = state.last_worked(table);
             if !state.broken_since.contains_key(table) {
-                let (since, why) = (format_time(since), fault.to_string());
+                let since = format_time(since);
+                let why = fault.to_string();
                 tracing::error!(tenant, table, since, why, "changes to a captured table produce no events");
             }
             broken_since.insert(table.clone(), since);
@@ -258,12 +263,14 @@ impl Monitor {
             let what = fault.with_remedy();
             routine!(tenant, table, what, "a captured table has changed, and its capture is not updated automatically");
         }
-        (state.health, state.broken_since) = (health, broken_since);
+        state.health = health;
+        state.broken_since = broken_since;
     }
 
     /// Copies the problems to the daemon's status.
     async fn report(&mut self, now: Millis) {
-        let (DatabaseContext { store, shared_status, .. }, state) = (&self.context, &mut self.state);
+        let DatabaseContext { store, shared_status, .. } = &self.context;
+        let state = &mut self.state;
         // Removing a capture that has no triggers does not change the schema version.
         if !state.health.broken.is_empty()
             && let Ok(captured) = store.read_for_monitoring(health::tables).await
@@ -274,7 +281,8 @@ impl Monitor {
         let mut missed = store.read_for_monitoring(missed::list).await.unwrap_or_default();
         missed.retain(|missed| now - missed.to < ALERT_MILLIS);
         shared_status.update(|status| {
-            (status.captures, status.missed_changes) = (state.health.clone(), missed);
+            status.captures = state.health.clone();
+            status.missed_changes = missed;
             status.dropped_tables.clone_from(&state.dropped_tables);
         });
     }

@@ -152,7 +152,8 @@ impl Database {
     /// Starts the commit watcher unless it is running. It first reports what has happened so far.
     pub(super) async fn watch_commits(&mut self, commits: CommitSource, watch: Watch) -> Result<(), StoreError> {
         if self.watcher.is_none() {
-            let (relay, pause_changed) = (self.relay.clone(), self.pause_changed.clone());
+            let relay = self.relay.clone();
+            let pause_changed = self.pause_changed.clone();
             self.watcher = Some(start_watcher(&self.context, commits, watch, relay, pause_changed).await?);
             self.pause_changed.notify_one();
         }

@@ -19,10 +19,12 @@ const ACTOR: &str = "outboxd";
 /// Adds, changes and removes captures, each in a transaction of its own.
 pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarations>) -> Result<(), StoreError> {
     let DatabaseContext { store, writer, shared_status, .. } = context;
-    let (tenant, declared) = (shared_status.tenant(), declarations.clone());
+    let tenant = shared_status.tenant();
+    let declared = declarations.clone();
     let mut differences = store.read_for_monitoring(move |conn| Differences::read(conn, &declared)).await?;
     for table in differences.tables.clone() {
-        let (declared, name) = (declarations.clone(), table.clone());
+        let declared = declarations.clone();
+        let name = table.clone();
         match writer.write(JobKind::Operate, move |tx| declared::apply(tx, ACTOR, &declared, &name)).await {
             Ok(result) => routine!(tenant, table, state = %result.state, "applied a declared capture"),
             Err(StoreError::Refused(reason)) => differences.refuse(declarations, &table, reason),

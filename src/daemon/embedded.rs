@@ -39,9 +39,11 @@ pub(crate) fn start(loaded: LoadedConfig, options: RunOptions) -> Result<Embedde
     let (signal_tx, signals) = Signals::from_channel();
     let (status_requests, requests) = mpsc::unbounded_channel();
     let run = move || {
-        let (started, threads) = (result_tx.clone(), work_threads(&loaded));
+        let started = result_tx.clone();
+        let threads = work_threads(&loaded);
         let daemon = async move |work| {
-            let (notifier, user) = (Notifier::default(), DaemonUser::default());
+            let notifier = Notifier::default();
+            let user = DaemonUser::default();
             let environment = Environment { signals, notifier, logging: None, user, work };
             let daemon = Daemon::start(loaded, options, environment).await?;
             tokio::spawn(serve_status(daemon.services.clone(), requests));

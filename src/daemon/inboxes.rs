@@ -37,14 +37,17 @@ impl RunningInboxes {
         context: &DatabaseContext,
         is_leader: &watch::Sender<bool>,
     ) -> (Self, Vec<(ConsumerArgs, ActorSlot<ConsumerMsg>)>) {
-        let (mut sources, mut consumers) = (Vec::new(), Vec::new());
+        let mut sources = Vec::new();
+        let mut consumers = Vec::new();
         for inbox in config.inboxes().filter(|inbox| inbox.enabled) {
             // List the inbox in the status before its consumer has started.
             context.shared_status.update_inbox(&inbox.durable, ConsumerStatus::start);
             let message_source =
                 Arc::new(JetStreamSource::new(PullSettings::new(config, inbox, source), context.shared_status.clone()));
             if let Some(inbox) = inboxes.get(&inbox.durable).cloned() {
-                let (context, source, is_leader) = (context.clone(), message_source.clone(), is_leader.subscribe());
+                let context = context.clone();
+                let source = message_source.clone();
+                let is_leader = is_leader.subscribe();
                 consumers.push((ConsumerArgs { context, source, inbox, is_leader }, ActorSlot::default()));
             }
             sources.push((inbox.durable.clone(), message_source));
@@ -104,8 +107,9 @@ pub(super) async fn load(
     handlers: &Handlers,
     store: &Store,
 ) -> Result<(Inboxes, Vec<HandlerProblem>), StoreError> {
-    let (settings, handlers, has_several) =
-        (config.inbox_settings(source), handlers.clone(), config.inboxes().count() > 1);
+    let settings = config.inbox_settings(source);
+    let handlers = handlers.clone();
+    let has_several = config.inboxes().count() > 1;
     store
         .read(move |conn| {
             let mut problems = Vec::new();

@@ -91,8 +91,9 @@ impl LogCapture {
         };
         // Without it, prunes and checkpoints do not wait for a copy.
         let opens = notifier.as_ref().and_then(|_| OpenWatcher::new(&settings.application).ok());
-        let (settings, (started, mut is_started), stop) =
-            (watch::Sender::new(settings), watch::channel(false), CancellationToken::new());
+        let settings = watch::Sender::new(settings);
+        let (started, mut is_started) = watch::channel(false);
+        let stop = CancellationToken::new();
         let mut worker = Worker {
             heartbeat: context.shared_status.loops().register("capture", limits::STALL),
             context: context.clone(),
@@ -146,7 +147,8 @@ struct Worker {
 
 impl Worker {
     fn run(&mut self) {
-        let (mut is_written, began) = (false, Instant::now());
+        let mut is_written = false;
+        let began = Instant::now();
         while !self.stop.is_cancelled() {
             self.heartbeat.expect_within(STEP_TIMEOUT);
             if !*self.is_leader.borrow_and_update() {

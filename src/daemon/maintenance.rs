@@ -231,7 +231,8 @@ impl Daemon {
         services.database.status.update(|status| status.problems.unwritable.clear());
         self.maintenance_lock = lock;
         self.store.set(Some(store.clone()));
-        let (writer, clock) = (services.database.writer.clone(), services.clock.clone());
+        let writer = services.database.writer.clone();
+        let clock = services.clock.clone();
         let context = DatabaseContext {
             store,
             writer,
@@ -241,7 +242,8 @@ impl Daemon {
         };
         let handlers = self.options.handlers.clone();
         let destinations = Destinations { broker: self.broker.clone(), endpoints: self.webhooks.endpoints() };
-        let (reload, commits) = (reload_before_takeover(services.control.clone()), commit_source(&self.signals));
+        let reload = reload_before_takeover(services.control.clone());
+        let commits = commit_source(&self.signals);
         let started =
             self.work.spawn(Database::start(context, config, handlers, destinations, reload, Some(commits))).await;
         let mut database = started.map_err(|error| fail(Exit::Internal, "cannot start the actors", &error))??;

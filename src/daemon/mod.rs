@@ -166,10 +166,8 @@ fn run_on_runtimes<T>(
         let built = builder.thread_name(name).enable_all().build();
         built.map_err(|error| fail(Exit::Internal, "cannot start a runtime", &error))
     };
-    let (work, control) = (
-        runtime(threads, "outboxd-work")?,
-        runtime(Threads { workers: 1, max_blocking: MAX_BLOCKING_THREADS }, "outboxd")?,
-    );
+    let work = runtime(threads, "outboxd-work")?;
+    let control = runtime(Threads { workers: 1, max_blocking: MAX_BLOCKING_THREADS }, "outboxd")?;
     let result = control.block_on(daemon(work.handle().clone()));
     // A worker that is still waiting for another process's lock must not delay the exit.
     work.shutdown_timeout(Duration::from_millis(200));

@@ -49,7 +49,8 @@ impl Monitors {
     /// Starts the tasks unless they are running. They do not wait again for a schema that is known to have `settled`.
     pub(super) fn start(&mut self, settled: Option<SettledSchema>) {
         if self.tasks.is_empty() {
-            let (context, updating) = (self.context.clone(), self.updating.clone());
+            let context = self.context.clone();
+            let updating = self.updating.clone();
             self.tasks.spawn(self.target.clone().scope(capture_monitor::run(
                 context,
                 self.may_update_captures,

@@ -110,8 +110,9 @@ mod tests {
         let path = dir.path().join("a.db");
         maintenance::init(&path, "test", false).unwrap();
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
-        let (shared_status, writer, clock) =
-            (SharedDatabaseStatus::default(), Writer::default(), Arc::new(FrozenClock(PAUSED_AT - 3_600_000)));
+        let shared_status = SharedDatabaseStatus::default();
+        let writer = Writer::default();
+        let clock = Arc::new(FrozenClock(PAUSED_AT - 3_600_000));
         let durability = Durability { record_results: Synchronous::Full, barrier: true };
         let args = WriterArgs {
             store: store.clone(),

@@ -129,7 +129,9 @@ fn open_trusted(path: &Path) -> Option<File> {
 /// Resolves a path, following only symbolic links that root owns. Returns `None` for any other link.
 fn resolve_root_links(path: &Path) -> Option<PathBuf> {
     const MAX_LINKS: usize = 40;
-    let (mut resolved, mut rest, mut links) = (PathBuf::new(), std::path::absolute(path).ok()?, 0);
+    let mut resolved = PathBuf::new();
+    let mut rest = std::path::absolute(path).ok()?;
+    let mut links = 0;
     loop {
         let mut parts = rest.components();
         let Some(part) = parts.next() else { return Some(resolved) };
@@ -199,7 +201,8 @@ mod tests {
         config.nats.tls.key_file = Some("/etc/key".into());
         config.http.tokens = Some("/etc/tokens".into());
         config.webhooks = vec![Webhook { name: "crm".into(), url_file: Some("/etc/url".into()), ..Webhook::default() }];
-        let (secret_file, ca_file) = ("/etc/secret".into(), Some("/etc/ca".into()));
+        let secret_file = "/etc/secret".into();
+        let ca_file = Some("/etc/ca".into());
         let handler = Handler { apply: Apply::Http, secret_file, ca_file, ..Handler::default() };
         config.more_inboxes = vec![crate::config::Inbox { handler: vec![handler], ..config.inbox.clone() }];
         let found: Vec<_> =

@@ -98,7 +98,8 @@ impl<D: Reconfigurable> Daemon<D> {
 
     /// Says what each of the `previous` webhooks that is no longer configured leaves behind.
     async fn describe_removed_webhooks(&self, previous: &[String]) -> Vec<String> {
-        let (config, current) = (&self.loaded.config, webhook_names(&self.loaded.config));
+        let config = &self.loaded.config;
+        let current = webhook_names(&self.loaded.config);
         let removed: Vec<&String> = previous.iter().filter(|name| !current.contains(name)).collect();
         if removed.is_empty() {
             return Vec::new();
@@ -122,7 +123,8 @@ impl<D: Reconfigurable> Daemon<D> {
         let new = config::load(&self.options.load).map_err(|problems| problems.to_string())?;
         let has_file = self.options.load.text.is_none() && !self.loaded.is_without_file();
         if has_file && new.path != self.loaded.path {
-            let (was, now) = (self.loaded.display_path(), new.display_path());
+            let was = self.loaded.display_path();
+            let now = new.display_path();
             return Err(format!(
                 "the running configuration was loaded from {was}, but a reload would read {now}; restore {was}, or \
                  restart to switch files"

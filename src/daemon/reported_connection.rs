@@ -114,7 +114,8 @@ mod tests {
 
     impl Wake for InstantForwarder {
         fn wake(self: Arc<Self>) {
-            let (connection, (done, finished)) = (self.connection.clone(), mpsc::channel());
+            let connection = self.connection.clone();
+            let (done, finished) = mpsc::channel();
             *self.thread.lock().unwrap() = Some(std::thread::spawn(move || {
                 connection.forward(up(), 7);
                 let _ = done.send(());
@@ -128,7 +129,8 @@ mod tests {
     fn state_forwarded_during_a_takeover_is_not_lost() {
         let connection = Arc::new(ReportedConnection::new(Arc::new(SystemClock)));
         let forwarder = Arc::new(InstantForwarder { connection: connection.clone(), thread: Mutex::default() });
-        let (mut epochs, waker) = (connection.epochs(), Waker::from(forwarder.clone()));
+        let mut epochs = connection.epochs();
+        let waker = Waker::from(forwarder.clone());
         let mut changed = pin!(epochs.changed());
         assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
 

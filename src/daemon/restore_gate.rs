@@ -80,7 +80,8 @@ impl RestoreGate {
         let marker = link.marker.clone();
         let is_trusted = config.tenant.is_some()
             && context.store.read(move |conn| marker.take(conn)).await.is_ok_and(|is_same| is_same);
-        let (connection, subjects) = (ReportedConnection::new(context.clock.clone()), TenantSubjects::new(config));
+        let connection = ReportedConnection::new(context.clock.clone());
+        let subjects = TenantSubjects::new(config);
         Self { broker, connection, subjects, link, is_trusted }
     }
 
@@ -88,20 +89,24 @@ impl RestoreGate {
     ///
     /// `has_relay` is true if this daemon is a candidate for leader.
     pub(super) async fn run(self: Arc<Self>, context: DatabaseContext, source: String, has_relay: bool) {
-        let (mut connection, mut epochs) = (self.broker.connection_state(), self.connection.epochs());
+        let mut connection = self.broker.connection_state();
+        let mut epochs = self.connection.epochs();
         if has_relay {
             let _ = tokio::time::timeout(TAKEOVER_WAIT, epochs.wait_for(|epoch| *epoch > 0)).await;
         }
-        let (mut compared, mut failures) = (0, 0_u32);
+        let mut compared = 0;
+        let mut failures = 0_u32;
         let mut loss = LossCheck::default();
         loop {
-            let (state, epoch) = (connection.borrow_and_update().clone(), *epochs.borrow_and_update());
+            let state = connection.borrow_and_update().clone();
+            let epoch = *epochs.borrow_and_update();
             let is_up = state.capabilities().is_some();
             let is_trusted = self.is_trusted && compared == 0;
             if compared != epoch && (is_up || is_trusted) {
                 if is_trusted || self.compare(&context, &source, epoch, &connection, failures).await {
                     self.link.marker.set_compared(epoch);
-                    (compared, failures) = (epoch, 0);
+                    compared = epoch;
+                    failures = 0;
                 } else {
                     failures = failures.saturating_add(1);
                 }
@@ -135,7 +140,8 @@ impl RestoreGate {
             context.writer.write(JobKind::Operate, move |tx| comparison.clone().process_page(tx, &page, "outboxd"))
         };
         let compared = async {
-            let (subjects, own_source) = (self.subjects.clone(), source.to_owned());
+            let subjects = self.subjects.clone();
+            let own_source = source.to_owned();
             let (comparison, filters) = context
                 .store
                 .read(move |conn| begin(conn, Some(epoch), subjects.as_ref(), &own_source))

@@ -114,7 +114,8 @@ fn names(objects: &[&SchemaObject]) -> Vec<&'static str> {
 /// Watches the schema until the task is dropped.
 pub(super) async fn run(context: DatabaseContext, settled: Option<SettledSchema>) {
     let mut known: Option<Missing> = None;
-    let (mut checked, tenant) = (None, context.shared_status.tenant());
+    let mut checked = None;
+    let tenant = context.shared_status.tenant();
     loop {
         match check(&context, settled, &mut checked, &mut known).await {
             Ok(()) => tokio::time::sleep(POLL_INTERVAL).await,

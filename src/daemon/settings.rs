@@ -82,7 +82,8 @@ pub(super) fn http_settings(config: &Config) -> Http {
 
 /// Returns the settings of the relay's NATS connection. `doctor` connects with the same settings.
 pub(crate) fn broker_settings(config: &Config) -> PublishSettings {
-    let (template, source) = (config.relay.template(), config.source.clone());
+    let template = config.relay.template();
+    let source = config.source.clone();
     PublishSettings {
         nats: config.nats.clone(),
         stream: config.stream.clone(),
@@ -106,10 +107,11 @@ mod tests {
     fn component_settings(config: &Config) -> (String, Vec<ClientOptions>) {
         let PublishSettings { nats, stream, ack_wait, lease, subject, covers_subjects: _ } = broker_settings(config);
         let connection = (nats, stream, ack_wait, lease, subject);
-        let (inbox, subscription) =
-            (config.inbox.settings("plant-a"), PullSettings::new(config, &config.inbox, "plant-a").normalized());
-        let (rules, durability, keep) =
-            (relay_settings(config, "plant-a"), durability(config), retention_policy(config));
+        let inbox = config.inbox.settings("plant-a");
+        let subscription = PullSettings::new(config, &config.inbox, "plant-a").normalized();
+        let rules = relay_settings(config, "plant-a");
+        let durability = durability(config);
+        let keep = retention_policy(config);
         let text = format!(
             "{connection:?} {inbox:?} {subscription:?} {rules:?} {durability:?} {keep:?} {:?} {:?} {}",
             config.capture.declarations(),

@@ -40,7 +40,8 @@ impl Daemon {
     pub(super) async fn stop(mut self) -> Exit {
         self.begin_shutdown();
         self.database.stop_capture().await;
-        let (ingest, store) = (self.services.database.ingest.clone(), self.database.store.clone());
+        let ingest = self.services.database.ingest.clone();
+        let store = self.database.store.clone();
         let actors = self.database.actors.drain();
         let drain = async {
             tokio::select! {
@@ -77,7 +78,8 @@ impl<D> Daemon<D> {
 
     /// Returns the exit code of `drain`, unless the grace period or a second signal ends it.
     pub(super) async fn wait_for_drain(&mut self, drain: impl Future<Output = Exit>) -> Exit {
-        let (mut drain, mut deadline) = (pin!(drain), pin!(tokio::time::sleep(self.options.grace)));
+        let mut drain = pin!(drain);
+        let mut deadline = pin!(tokio::time::sleep(self.options.grace));
         let reject_reload = || reload::reject_while_stopping(&self.services.process_status, self.services.clock.now());
         loop {
             tokio::select! {

@@ -51,7 +51,8 @@ pub(super) struct Startup {
 impl Startup {
     pub(super) fn new(loaded: LoadedConfig, options: RunOptions, environment: Environment) -> Result<Self, StartError> {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-        let (shared_status, metrics) = (SharedStatus::default(), Metrics::new());
+        let shared_status = SharedStatus::default();
+        let metrics = Metrics::new();
         shared_status.process.update(|status| {
             status.started_at = clock.now();
             status.config.generation = 1;
@@ -165,7 +166,8 @@ impl Daemon {
             shared_status: shared_status.database.clone(),
             metrics: metrics.clone(),
         };
-        let (handlers, reload) = (options.handlers.clone(), reload_before_takeover(control.0.clone()));
+        let handlers = options.handlers.clone();
+        let reload = reload_before_takeover(control.0.clone());
         let destinations = Destinations { broker: broker.clone(), endpoints: webhooks.endpoints() };
         let start = Database::start(
             context.clone(),
@@ -233,9 +235,11 @@ async fn open(
     signals: &mut Signals,
     notifier: &Notifier,
 ) -> Result<(Store, Option<SharedLock>), StartError> {
-    let (path, may_wait) = (&config.database.path, signals.is_from_process());
+    let path = &config.database.path;
+    let may_wait = signals.is_from_process();
     let attempts = async {
-        let (mut reported, mut may_create) = ("", config.capture.database.is_some());
+        let mut reported = "";
+        let mut may_create = config.capture.database.is_some();
         loop {
             let error = match maintenance::open(path, config).await {
                 Ok(opened) => return Ok(opened),

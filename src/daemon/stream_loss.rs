@@ -52,7 +52,8 @@ impl LossCheck {
             let stream = &capabilities.stream;
             let why =
                 format!("stream {stream} had acknowledged sequence {}, and then ended at {last_seq}", ack.stream_seq);
-            let (tenant, repair) = (context.shared_status.tenant(), suggest!(Verify, "--repair"));
+            let tenant = context.shared_status.tenant();
+            let repair = suggest!(Verify, "--repair");
             tracing::error!(tenant, why, "the stream has lost events; run `{repair}` to publish them again");
             context.shared_status.update(|status| status.problems.stream_lost = why);
             self.lost = Some((ack, at));

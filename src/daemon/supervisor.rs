@@ -107,7 +107,9 @@ impl Actor for RootSupervisor {
     type Arguments = RootArgs;
 
     async fn pre_start(&self, myself: ActorRef<RootMsg>, args: RootArgs) -> ActorResult<RootState> {
-        let (retention, children, crashes) = (ActorSlot::default(), Vec::new(), Vec::new());
+        let retention = ActorSlot::default();
+        let children = Vec::new();
+        let crashes = Vec::new();
         let mut state = RootState { args, retention, children, crashes, quiescing: false };
         let consumers = (0..state.args.consumers.len()).map(Child::Consumer);
         for child in [Child::Writer, Child::Retention, Child::Checkpointer, Child::Relay].into_iter().chain(consumers) {
@@ -149,7 +151,8 @@ impl Actor for RootSupervisor {
 
 impl RootState {
     async fn start(&mut self, myself: &ActorRef<RootMsg>, child: Child) -> ActorResult {
-        let (context, supervisor) = (self.args.context.clone(), myself.get_cell());
+        let context = self.args.context.clone();
+        let supervisor = myself.get_cell();
         let cell = match child {
             Child::Writer => {
                 let DatabaseContext { store, writer, clock, shared_status, metrics } = context;
@@ -223,7 +226,8 @@ impl RootState {
         let now = Instant::now();
         self.crashes.retain(|crash| now - *crash <= limits::RESTART_WINDOW);
         self.crashes.push(now);
-        let (name, crashes) = (child.name(), self.crashes.len());
+        let name = child.name();
+        let crashes = self.crashes.len();
         self.args.context.metrics.actor_restarted(name);
         let tenant = self.args.context.shared_status.tenant();
         tracing::error!(tenant, part = name, error = reason, crashes, "an actor crashed");
@@ -252,7 +256,8 @@ impl ActorTree {
     /// Returns the reason if an actor fails to start.
     pub async fn start(args: RootArgs) -> Result<Self, String> {
         let consumers = args.consumers.iter().map(|(_, slot)| slot.clone()).collect();
-        let (relay, writer) = (args.relay_slot.clone(), args.context.writer.clone());
+        let relay = args.relay_slot.clone();
+        let writer = args.context.writer.clone();
         let (root, task) =
             RootSupervisor::spawn(None, RootSupervisor, args).await.map_err(|error| error.to_string())?;
         Ok(Self { root, task, consumers, relay, writer })
@@ -294,8 +299,10 @@ impl ActorTree {
     /// The consumers apply and acknowledge the messages they have pulled while the relay releases its leases. Then the
     /// writer commits its queue. The caller sets the time limit, and cancelling the drain loses nothing.
     pub fn drain(&self) -> impl Future<Output = ()> + use<> {
-        let (root, consumers) = (self.root.clone(), self.consumers.clone());
-        let (relay, writer) = (self.relay.clone(), self.writer.clone());
+        let root = self.root.clone();
+        let consumers = self.consumers.clone();
+        let relay = self.relay.clone();
+        let writer = self.writer.clone();
         async move {
             let _ = root.cast(RootMsg::Quiesce);
             // Supervision events overtake messages, so a child that exited first would count as a crash.

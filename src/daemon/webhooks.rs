@@ -69,7 +69,9 @@ impl WebhookClients {
     /// # Errors
     /// Describes every webhook whose client cannot be built.
     pub(super) fn prepare(&self, config: &Config, plan: &ReloadPlan) -> Result<PreparedClients, String> {
-        let (mut clients, mut testers, mut problems) = (Clients::new(), Vec::new(), Vec::new());
+        let mut clients = Clients::new();
+        let mut testers = Vec::new();
+        let mut problems = Vec::new();
         for webhook in config.webhooks.iter().filter(|_| config.relay.enabled) {
             match self.client_for(webhook, plan) {
                 Ok(client) => {
@@ -85,7 +87,8 @@ impl WebhookClients {
     }
 
     fn client_for(&self, webhook: &Webhook, plan: &ReloadPlan) -> Result<Arc<HttpClient>, String> {
-        let (name, options) = (&webhook.name, ClientOptions::from(webhook));
+        let name = &webhook.name;
+        let options = ClientOptions::from(webhook);
         // The options can differ without a change in the plan: the first client may read copies of root-only files.
         let running =
             self.clients.get(name).map(|endpoint| &endpoint.client).filter(|client| *client.options() == options);

@@ -115,7 +115,8 @@ fn next_tick(context: &DatabaseContext) -> tokio::time::Instant {
 impl CheckpointerState {
     /// Schedules the next message: a tick, or `WalGrew` if the WAL grows first.
     fn schedule(&mut self, myself: ActorRef<CheckpointerMsg>) {
-        let (store, next_tick) = (self.context.store.clone(), self.next_tick);
+        let store = self.context.store.clone();
+        let next_tick = self.next_tick;
         self.timer = JoinSet::new();
         self.timer.spawn(async move {
             let message = tokio::select! {
@@ -129,7 +130,8 @@ impl CheckpointerState {
 
     /// While there is nothing to do, this costs one read of the WAL index.
     async fn checkpoint_if_idle(&mut self) {
-        let (store, tenant) = (&self.context.store, self.context.shared_status.tenant());
+        let store = &self.context.store;
+        let tenant = self.context.shared_status.tenant();
         let header = store.holders().header();
         let commits = Commits { count: header.commits, last_external: store.writes().last_external_commit() };
         if !store.checkpoints_enabled() || !self.idle.is_idle(commits) {

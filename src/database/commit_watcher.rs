@@ -105,7 +105,8 @@ pub(crate) fn spawn(
     report: impl Fn(WatchEvent) + Send + 'static,
 ) -> Result<CommitWatcher> {
     let mut watch = WatcherThread::new(store.clone(), source, must_poll)?;
-    let (stop, wal_watcher) = (watch.stop.clone(), watch.wal_watcher.clone());
+    let stop = watch.stop.clone();
+    let wal_watcher = watch.wal_watcher.clone();
     let thread = std::thread::Builder::new()
         .name("outboxd-watch".into())
         .spawn(move || watch.run(&report))
@@ -163,7 +164,8 @@ impl WatcherThread {
             webhooks: webhooks::exist(&conn)?.then_some(0),
             ..OutboxMarkers::default()
         };
-        let (stop, commit_time) = (Arc::default(), Duration::ZERO);
+        let stop = Arc::default();
+        let commit_time = Duration::ZERO;
         Ok(Self {
             store,
             conn,
@@ -199,7 +201,8 @@ impl WatcherThread {
 
     /// Polls after a write to the WAL until the writer has committed.
     fn wait_for_commit(&mut self, report: &impl Fn(WatchEvent)) {
-        let (started, mut changed_at) = (Instant::now(), Instant::now());
+        let started = Instant::now();
+        let mut changed_at = Instant::now();
         let mut first_delay = Some((self.commit_time * 3 / 4).min(MAX_POLL_INTERVAL));
         let mut interval = MIN_POLL_INTERVAL.max(self.commit_time / 6).min(MAX_POLL_INTERVAL);
         loop {
@@ -300,7 +303,8 @@ pub(super) fn data_version(conn: &Connection) -> Result<i64> {
 }
 
 fn read_markers(conn: &Connection, last: &OutboxMarkers) -> Result<OutboxMarkers> {
-    let (seq, schema) = (generation::highest_seq(conn)?, schema::cookie(conn)?);
+    let seq = generation::highest_seq(conn)?;
+    let schema = schema::cookie(conn)?;
     let has_webhooks = if schema == last.schema { last.webhooks.is_some() } else { webhooks::exist(conn)? };
     Ok(OutboxMarkers {
         end: OutboxGeneration::read(conn)?,
@@ -372,7 +376,8 @@ with sqlite3.connect(sys.argv[1]) as db: db.execute(sys.argv[2].replace('?1', '?
         let mut watch = WatcherThread::new(store.clone(), CommitSource::OtherProcesses, false).unwrap();
         watch.safety_poll = Duration::from_secs(3_600);
         let (sender, work) = std::sync::mpsc::channel();
-        let (stop, wal_watcher) = (watch.stop.clone(), watch.wal_watcher.clone());
+        let stop = watch.stop.clone();
+        let wal_watcher = watch.wal_watcher.clone();
         let report = move |event| {
             if matches!(event, WatchEvent::Work { .. }) {
                 let _ = sender.send(());
@@ -421,7 +426,8 @@ with sqlite3.connect(sys.argv[1]) as db: db.execute(sys.argv[2].replace('?1', '?
         is_reported();
         commit(&store, |tx| assert!(pause::resume(tx, "ann").unwrap()));
         assert!(!is_reported());
-        let (mut conn, copy) = (Connection::open(store.path()).unwrap(), dir.path().join("copy.db"));
+        let mut conn = Connection::open(store.path()).unwrap();
+        let copy = dir.path().join("copy.db");
         conn.backup("main", &copy, None).unwrap();
         conn.restore("main", &copy, Some(|_| ())).unwrap();
         assert!(is_reported());

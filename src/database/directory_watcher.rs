@@ -90,7 +90,8 @@ impl WatcherStatus {
 
     /// Stores the tracker's state, and logs a change of its problem.
     fn update(&self, tracker: &Tracker) {
-        let (problem, polled) = (tracker.problem(), tracker.polled_count() as u64);
+        let problem = tracker.problem();
+        let polled = tracker.polled_count() as u64;
         let previous = std::mem::replace(&mut *self.lock(), Coverage { problem: problem.clone(), polled });
         if problem.is_empty() && !previous.problem.is_empty() {
             tracing::info!("the tenants' files are monitored normally again");
@@ -123,7 +124,8 @@ fn start(
     report: impl Fn(Vec<FileNotice>) + Send + 'static,
 ) -> io::Result<DirectoryWatcher> {
     let (stopped, stop) = io::pipe()?;
-    let (status, now) = (WatcherStatus::default(), Instant::now());
+    let status = WatcherStatus::default();
+    let now = Instant::now();
     let worker = Worker {
         tracker,
         status: status.clone(),

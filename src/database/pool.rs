@@ -297,7 +297,8 @@ impl Store {
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
             // Waiting for the write lock blocks the application's own checkpoints, so it ends when the WAL grows fast.
-            let (writers, limit) = (store.clone(), store.holders().header().bytes() + wal_growth::STEP_BYTES);
+            let writers = store.clone();
+            let limit = store.holders().header().bytes() + wal_growth::STEP_BYTES;
             let grows_slowly = move |store: &Store| store.holders().header().bytes() < limit;
             let others_write = move || {
                 (writers.holders().is_writing() || writers.writes().is_writing_during_truncation())
@@ -496,7 +497,9 @@ impl ConnectionPool {
                 other => StoreError::Crashed(other.to_string()),
             })?,
         };
-        let (access, settings, first) = (self.access, self.settings, self.take_first());
+        let access = self.access;
+        let settings = self.settings;
+        let first = self.take_first();
         let work = move |conn: &mut Connection| -> (Result<T>, bool) {
             let cache = |()| if access == Access::Read { connection::use_small_cache(conn) } else { Ok(()) };
             if let Some(first) = first {
@@ -568,10 +571,13 @@ mod tests {
     async fn monitoring_does_not_wait_for_busy_readers() {
         let (_dir, store) = open_store().await;
         let (release, held) = std::sync::mpsc::channel::<()>();
-        let (held, barrier) = (Arc::new(Mutex::new(held)), Arc::new(std::sync::Barrier::new(3)));
+        let held = Arc::new(Mutex::new(held));
+        let barrier = Arc::new(std::sync::Barrier::new(3));
         let busy: Vec<_> = (0..2)
             .map(|_| {
-                let (store, held, barrier) = (store.clone(), held.clone(), barrier.clone());
+                let store = store.clone();
+                let held = held.clone();
+                let barrier = barrier.clone();
                 let job = move |_: &Connection| {
                     barrier.wait();
                     Ok(held.lock().recv().is_err())

@@ -174,7 +174,8 @@ impl RetentionWorkerState {
             return self.begin_scheduled_round().await;
         }
         let Some((class, period)) = self.periods.get(self.class_index).copied() else {
-            (self.class_index, self.cursor) = (0, 0);
+            self.class_index = 0;
+            self.cursor = 0;
             return self.end_round().await;
         };
         if period.is_zero() {
@@ -220,7 +221,8 @@ impl RetentionWorkerState {
             return Ok(trusted);
         }
         let DatabaseContext { writer, clock, .. } = &self.context;
-        let (wall, now) = (clock.now(), Instant::now());
+        let wall = clock.now();
+        let now = Instant::now();
         let trusted = self.clock.as_mut().map(|calendar| calendar.now(wall, now));
         if let Some(trusted) = trusted
             && now.duration_since(self.time_saved_at) < SAVE_TIME_INTERVAL
@@ -237,7 +239,8 @@ impl RetentionWorkerState {
         if class == RetentionClass::Published && self.cursor == 0 {
             self.cursor = self.backlog.start_round(Instant::now());
         }
-        let (before, after) = (self.trusted_now().await? - period_ms, self.cursor);
+        let before = self.trusted_now().await? - period_ms;
+        let after = self.cursor;
         let started = Instant::now();
         let DatabaseContext { store, writer, metrics, shared_status, .. } = &self.context;
         let expired = store
@@ -245,14 +248,17 @@ impl RetentionWorkerState {
             .await?;
         tokio::time::sleep(started.elapsed().clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE)).await;
         let ids = Arc::new(expired.ids);
-        let (mut done, mut ready, mut limit) = (0, 0, usize::MAX);
+        let mut done = 0;
+        let mut ready = 0;
+        let mut limit = usize::MAX;
         while done < ids.len() {
             if ready == done {
                 let job_ids = ids.clone();
                 let read = move |conn: &rusqlite::Connection| retention::prefetch(conn, class, &job_ids[done..]);
                 ready += store.read_for_monitoring(read).await?;
             }
-            let (job_ids, started) = (ids.clone(), Instant::now());
+            let job_ids = ids.clone();
+            let started = Instant::now();
             let end = done + limit.min(ready - done);
             let job = move |tx: &rusqlite::Transaction<'_>| retention::delete(tx, class, &job_ids[done..end]);
             let removed = match writer.write(JobKind::Prune, job).await {

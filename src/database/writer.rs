@@ -328,7 +328,9 @@ impl WriterState {
         self.heartbeat.expect_within(self.args.store.busy_timeout() + limits::STALL);
         // The batch is shared so that it survives a transaction that cannot begin.
         let shared = Arc::new(Mutex::new(batch));
-        let (job_batch, heartbeat, store) = (shared.clone(), self.heartbeat.clone(), self.args.store.clone());
+        let job_batch = shared.clone();
+        let heartbeat = self.heartbeat.clone();
+        let store = self.args.store.clone();
         let job = move |conn: &mut Connection| -> Result<TransactionResult> {
             if is_new_level {
                 // `PRAGMA synchronous` cannot be changed inside a transaction.
@@ -437,7 +439,8 @@ fn run_transaction(
     let changes_before = tx.total_changes();
     let version = data_version(&tx).ok();
     let end = if is_relay_internal { highest_seq(&tx).ok() } else { None };
-    let (mut ran, mut rest) = (Vec::with_capacity(batch.len()), batch.into_iter());
+    let mut ran = Vec::with_capacity(batch.len());
+    let mut rest = batch.into_iter();
     let mut result = Ok(());
     while let Some(mut entry) = rest.next() {
         heartbeat.beat();
@@ -502,7 +505,8 @@ fn run_transaction(
     }
     let result = result
         .and_then(|_| if sync_point == SyncPoint::BeforeReply && changes > 0 { store.sync_wal() } else { Ok(()) });
-    let (wrote, fault) = (result.is_ok() && changes > 0, result.as_ref().err().and_then(database_fault));
+    let wrote = result.is_ok() && changes > 0;
+    let fault = result.as_ref().err().and_then(database_fault);
     finish_jobs(ran, &result);
     // Checkpoint after replying, so that the relay can publish its rows and read the next ones in the meantime.
     let pages = logged.filter(|_| fault.is_none()).map_or(0, |logged| logged.pages);
@@ -612,7 +616,8 @@ mod tests {
 
     /// Runs a [`FillWalJob`], and returns the result of its transaction and the size that it sent.
     async fn fill(store: &Store, kind: JobKind) -> (TransactionResult, u64) {
-        let ((reply, size), job_store) = (oneshot::channel(), store.clone());
+        let (reply, size) = oneshot::channel();
+        let job_store = store.clone();
         let batch =
             Mutex::new(vec![QueuedJob { kind, job: Box::new(FillWalJob(store.clone(), reply)), run_alone: false }]);
         let heartbeat = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
@@ -633,7 +638,9 @@ mod tests {
     #[tokio::test]
     async fn nothing_is_committed_if_the_file_is_replaced_during_the_transaction() {
         let (dir, store) = store().await;
-        let (path, renamed, job_store) = (store.path().to_owned(), dir.path().join("b.db"), store.clone());
+        let path = store.path().to_owned();
+        let renamed = dir.path().join("b.db");
+        let job_store = store.clone();
         let work = move |tx: &Transaction<'_>| {
             std::fs::rename(&path, &renamed).unwrap();
             Ok(tx.execute_batch("CREATE TABLE t (a)")?)

@@ -97,7 +97,8 @@ pub(super) async fn put(
     };
     let (bytes, reservation) = body::read(&app.services.database.ingest, body, limits::EVENT_BYTES).await?;
     let (name, material) = parse_body(&bytes)?;
-    let (put, clock) = (PutRequest { id, precondition, idempotency_key, name, material }, app.services.clock.clone());
+    let put = PutRequest { id, precondition, idempotency_key, name, material };
+    let clock = app.services.clock.clone();
     let rejection = rejection_reason(&put, &submission(&app, InsertOptions::default()));
     let job = move |tx: &rusqlite::Transaction<'_>| apply_put(tx, &put, rejection.as_deref(), clock.now());
     let started = Instant::now();
@@ -283,7 +284,8 @@ fn parse_body(bytes: &[u8]) -> Result<(String, String), Problem> {
         }
         Err(error) => return Err(bad_request(format!("invalid JSON: {error}"))),
     };
-    let (mut name, mut material) = (None, None);
+    let mut name = None;
+    let mut material = None;
     for (member, value) in members {
         let pointer = format!("/{}", member.replace('~', "~0").replace('/', "~1"));
         let field = match member.as_str() {

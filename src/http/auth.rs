@@ -81,7 +81,8 @@ fn check(
     request: &Request,
 ) -> Result<(Caller, AuditActor, RequestGuard), (RejectReason, Problem)> {
     // `connection::serve` attaches a handle to every request.
-    let (headers, handle) = (request.headers(), request.extensions().get::<Arc<ConnectionHandle>>());
+    let headers = request.headers();
+    let handle = request.extensions().get::<Arc<ConnectionHandle>>();
     let peer_uid = handle.and_then(|handle| handle.peer_uid());
     if access != Access::Monitor {
         check_same_origin(headers, &app.hosts).map_err(|problem| (RejectReason::cross_site, problem))?;
@@ -107,7 +108,8 @@ fn identify_actor(
         return Ok((Caller::Trusted, AuditActor(format!("{holder}, dashboard"))));
     }
     let (caller, name) = app.tokens.caller(headers, peer_uid)?;
-    let (is_local, produce_without_token) = (app.is_local, app.produce_without_token);
+    let is_local = app.is_local;
+    let produce_without_token = app.produce_without_token;
     if access.allows(caller, ListenerPolicy { is_local, has_tokens: app.tokens.is_configured(), produce_without_token })
     {
         return Ok((caller, AuditActor(format!("{name}, http"))));
@@ -254,7 +256,8 @@ mod tests {
 
     #[test]
     fn invalid_tokens_are_logged_once_a_minute() {
-        let (log, start) = (InvalidTokenLog::default(), Instant::now());
+        let log = InvalidTokenLog::default();
+        let start = Instant::now();
         let counts: Vec<_> = (0..150).filter_map(|second| log.count(start + Duration::from_secs(second))).collect();
         assert_eq!(counts, [1, 60, 60]);
     }

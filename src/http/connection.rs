@@ -65,7 +65,8 @@ async fn serve_connection(
     router: Router,
     stop: CancellationToken,
 ) {
-    let (handle, router) = (Arc::new(handle), TowerToHyperService::new(router));
+    let handle = Arc::new(handle);
+    let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(handle.clone());
         router.call(request)
@@ -155,7 +156,8 @@ impl ConnectionHandle {
 
     fn set_busy(&self, is_busy: bool) {
         if let Some(slot) = self.table.slots().iter_mut().find(|slot| slot.evict == self.evict) {
-            (slot.is_busy, slot.since) = (is_busy, Instant::now());
+            slot.is_busy = is_busy;
+            slot.since = Instant::now();
         }
     }
 }

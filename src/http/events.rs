@@ -136,7 +136,9 @@ async fn insert_one(
     extras: InsertOptions,
     reservation: BytesPermit,
 ) -> RouteResult {
-    let (started, event, submission) = (Instant::now(), Arc::new(event), submission(app, extras));
+    let started = Instant::now();
+    let event = Arc::new(event);
+    let submission = submission(app, extras);
     let shared = Arc::clone(&event);
     let job = move |tx: &rusqlite::Transaction<'_>| submission.insert(tx, &shared);
     let result = app.services.database.ingest.write(JobKind::Enqueue, Some(reservation), WhenBusy::Reject, job).await;
@@ -152,7 +154,9 @@ async fn insert_many(
     extras: InsertOptions,
     reservation: BytesPermit,
 ) -> RouteResult {
-    let (started, events, submission) = (Instant::now(), Arc::new(events), submission(app, extras));
+    let started = Instant::now();
+    let events = Arc::new(events);
+    let submission = submission(app, extras);
     let shared = Arc::clone(&events);
     let job = move |tx: &rusqlite::Transaction<'_>| submission.insert_all(tx, &shared);
     let result = app.services.database.ingest.write(JobKind::Enqueue, Some(reservation), WhenBusy::Reject, job).await;

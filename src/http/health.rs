@@ -68,7 +68,8 @@ pub(super) async fn livez(State(AppState { services, .. }): State<AppState>) -> 
 pub(super) async fn readyz(State(app): State<AppState>) -> Response {
     let services = &app.services;
     let status = services.shared_status().snapshot();
-    let (state, connection) = (status.state(), status.nats());
+    let state = status.state();
+    let connection = status.nats();
     let read = with_timeout((services.database.stats)()).await;
     let serving = matches!(state, DaemonState::Running | DaemonState::Paused);
     let Health { stuck, .. } = services.health();

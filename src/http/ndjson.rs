@@ -156,7 +156,8 @@ impl StreamIngest {
 
     /// Moves buffered lines into the group. Returns whether that started a new group.
     fn fill_group(&mut self) -> bool {
-        let (was_empty, source) = (self.group.is_empty(), self.app.services.database.ingest.source());
+        let was_empty = self.group.is_empty();
+        let source = self.app.services.database.ingest.source();
         while !self.is_full() && self.lines.number < limits::HTTP_STREAM_LINES {
             let Some((number, line)) = self.lines.next() else { break };
             let event = line.and_then(|line| {
@@ -173,7 +174,9 @@ impl StreamIngest {
 
     /// Returns a future that commits the current group and formats its results.
     fn submit(&mut self) -> BoxFuture<'static, GroupResult> {
-        let (app, extras, group) = (self.app.clone(), self.extras.clone(), Arc::new(std::mem::take(&mut self.group)));
+        let app = self.app.clone();
+        let extras = self.extras.clone();
+        let group = Arc::new(std::mem::take(&mut self.group));
         let reservation = self.reservation.split(std::mem::take(&mut self.lines.consumed));
         let first = group.first().map_or(0, |line| line.number);
         async move {
@@ -184,7 +187,8 @@ impl StreamIngest {
                 app.services.metrics.ingested(IngestResult::refused, group.len() as u64);
                 vec![rejected(); group.len()]
             } else {
-                let (lines, submission) = (Arc::clone(&group), submission(&app, extras));
+                let lines = Arc::clone(&group);
+                let submission = submission(&app, extras);
                 let job = move |tx: &rusqlite::Transaction<'_>| {
                     let enqueue = |line: &ParsedLine| match &line.event {
                         Ok(event) => submission.insert(tx, event),
@@ -218,7 +222,8 @@ impl StreamIngest {
 }
 
 fn stream_too_long() -> Problem {
-    let (lines, seconds) = (limits::HTTP_STREAM_LINES, limits::HTTP_STREAM_TIMEOUT.as_secs());
+    let lines = limits::HTTP_STREAM_LINES;
+    let seconds = limits::HTTP_STREAM_TIMEOUT.as_secs();
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("a stream is limited to {lines} lines and {seconds} s"))
 }
 
@@ -292,7 +297,8 @@ impl LineSplitter {
                 return self.skip_oversized();
             };
             let line = self.buffer.split_to(self.searched + at + 1);
-            (self.searched, self.consumed) = (0, self.consumed + line.len());
+            self.searched = 0;
+            self.consumed = self.consumed + line.len();
             if std::mem::take(&mut self.skipping) {
                 continue;
             }

@@ -211,7 +211,8 @@ pub(super) async fn event(
     id: Result<Path<String>, PathRejection>,
     params: Result<Query<EventQuery>, QueryRejection>,
 ) -> JsonResult<EventHistory> {
-    let (id, now) = (path_param(id)?, app.services.clock.now());
+    let id = path_param(id)?;
+    let now = app.services.clock.now();
     let EventQuery { webhook, by } = query_params(params)?;
     let seq = match by {
         EventKey::EventId => None,
@@ -252,7 +253,8 @@ pub(super) async fn event_payload(
     State(app): State<AppState>,
     id: Result<Path<String>, PathRejection>,
 ) -> JsonResult<EventPayload> {
-    let (id, now) = (path_param(id)?, app.services.clock.now());
+    let id = path_param(id)?;
+    let now = app.services.clock.now();
     read(&app, move |conn| browse::payload(conn, &id, now)?.ok_or_else(|| event_not_found(EventRef::Id(&id)))).await
 }
 

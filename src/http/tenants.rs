@@ -39,7 +39,8 @@ pub(super) async fn list(
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> JsonResult<TenantList> {
     let ListQuery { search, offset, limit } = query_params(query)?;
-    let (offset, limit) = (offset.unwrap_or(0) as usize, row_limit(limit)? as usize);
+    let offset = offset.unwrap_or(0) as usize;
+    let limit = row_limit(limit)? as usize;
     let tenants = app.services.require_tenants().map_err(|error| Problem::from_store_error(&error))?;
     let page = tenants.table.list(&search.unwrap_or_default(), offset, limit, app.services.clock.now());
     Ok(Json::new(page))

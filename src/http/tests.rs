@@ -69,7 +69,8 @@ async fn start_server_with(config: Http) -> TestServer {
     let path = dir.path().join("app.db");
     maintenance::init(&path, "test", false).unwrap();
     let store = Store::open(&StoreOptions::new(&path)).await.unwrap();
-    let (shared_status, writer) = (SharedDatabaseStatus::default(), Writer::default());
+    let shared_status = SharedDatabaseStatus::default();
+    let writer = Writer::default();
     let args = WriterArgs {
         store: store.clone(),
         shared_status: shared_status.clone(),

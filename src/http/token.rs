@@ -169,7 +169,9 @@ fn parse_named_tokens(path: &Path, bytes: &[u8]) -> Vec<NamedToken> {
 
 fn parse_line(line: &str) -> Option<NamedToken> {
     let mut words = line.split_whitespace();
-    let (name, role, credential) = (words.next()?, Role::from_name(words.next()?)?, words.next()?);
+    let name = words.next()?;
+    let role = Role::from_name(words.next()?)?;
+    let credential = words.next()?;
     let credential = match credential.strip_prefix("uid:") {
         // The kernel reports this ID for every user that is not mapped into our user namespace.
         Some(uid) => Credential::User(uid.parse().ok().filter(|uid| *uid != OVERFLOW_UID)?),
@@ -279,7 +281,8 @@ mod tests {
         let tokens = Tokens::new(Some(path.clone()), None);
         let caller =
             |value: &str| tokens.caller(&headers(value), None).map(|(caller, _)| caller).map_err(|p| p.status.as_u16());
-        let (yes, no) = (Ok(Caller::Trusted), Ok(Caller::Anonymous));
+        let yes = Ok(Caller::Trusted);
+        let no = Ok(Caller::Anonymous);
         assert_eq!(caller("Bearer one"), Err(503));
         std::fs::write(&path, "one\n").unwrap();
         assert_eq!((caller("Bearer one"), caller("Bearer two")), (yes, no));
@@ -301,7 +304,8 @@ mod tests {
     #[test]
     fn token_files_are_read_however_they_were_saved() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, token) = (dir.path().join("file"), "0123456789abcdef".repeat(4));
+        let path = dir.path().join("file");
+        let token = "0123456789abcdef".repeat(4);
         let caller = |tokens: Tokens, sent: &str| tokens.caller(&headers(&format!("Bearer {sent}")), None).unwrap().0;
         for saved in saved_forms(&token) {
             std::fs::write(&path, &saved).unwrap();
@@ -321,7 +325,8 @@ mod tests {
     #[test]
     fn token_is_not_appended_to_a_utf16_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, saved) = (dir.path().join("tokens"), saved_forms("# tokens").pop().unwrap());
+        let path = dir.path().join("tokens");
+        let saved = saved_forms("# tokens").pop().unwrap();
         std::fs::write(&path, &saved).unwrap();
         assert!(issue(&path, "shop", Role::Produce).unwrap_err().to_string().contains("UTF-16"));
         assert_eq!(std::fs::read(&path).unwrap(), saved);

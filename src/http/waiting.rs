@@ -42,7 +42,9 @@ pub(super) async fn list(
     params: Result<Query<WaitingQuery>, QueryRejection>,
 ) -> JsonResult<Vec<WaitingRow>> {
     let query = query_params(params)?;
-    let (limit, filter, (inboxes, now)) = (row_limit(query.limit)?, query.into_filter(), inboxes_and_time(&app));
+    let limit = row_limit(query.limit)?;
+    let filter = query.into_filter();
+    let (inboxes, now) = inboxes_and_time(&app);
     let _permit = app.search_permit.acquire().await;
     read(&app, move |conn| browse::list(conn, &inboxes, &filter, limit as usize, now)).await
 }
@@ -55,7 +57,8 @@ pub(super) async fn counts(
     if query.after.is_some() || query.limit.is_some() {
         return Err(bad_request("after and limit apply only to /v1/inbox/waiting"));
     }
-    let (filter, (inboxes, now)) = (query.into_filter(), inboxes_and_time(&app));
+    let filter = query.into_filter();
+    let (inboxes, now) = inboxes_and_time(&app);
     let _permit = app.search_permit.acquire().await;
     read(&app, move |conn| browse::groups(conn, &inboxes, &filter, now)).await
 }
@@ -64,7 +67,8 @@ pub(super) async fn payload(
     State(app): State<AppState>,
     id: Result<Path<WaitingId>, PathRejection>,
 ) -> JsonResult<EventPayload> {
-    let (id, (inboxes, now)) = (path_param(id)?, inboxes_and_time(&app));
+    let id = path_param(id)?;
+    let (inboxes, now) = inboxes_and_time(&app);
     read(&app, move |conn| {
         let event = browse::show(conn, &inboxes, id, now)?;
         Ok(EventPayload { payload: event.payload, headers: event.headers_json })

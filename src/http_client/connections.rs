@@ -48,7 +48,8 @@ impl Connections {
 
     /// Sends a request at the system time `now`, and once more if a reused connection closes without a response.
     pub(super) async fn execute(&self, request: Request, now: Millis) -> reqwest::Result<Response> {
-        let (client, copy) = (self.pooled_client(now)?, request.try_clone());
+        let client = self.pooled_client(now)?;
+        let copy = request.try_clone();
         let first_try = async { (client.execute(request).await, OPENED.with(Cell::get)) };
         match (OPENED.scope(Cell::new(None), first_try).await, copy) {
             ((Err(closed), opened), Some(copy)) if is_stale_connection(&closed, opened) => {

@@ -49,7 +49,8 @@ impl Destination {
         let mut redactor = Redactor::default();
         let signer = files.secret.as_ref().map(|file| file.parse(|text| Signer::parse(text, &mut redactor)));
         let headers = files.headers.as_ref().map(|file| file.parse(|text| headers_file::parse(text, &mut redactor)));
-        let (signer, mut headers) = (signer.transpose()?, headers.transpose()?.unwrap_or_default());
+        let signer = signer.transpose()?;
+        let mut headers = headers.transpose()?.unwrap_or_default();
         redactor.add_url(&url);
         if let Some(credentials) = take_credentials(&mut url) {
             redactor.add_header_value(credentials.to_str().unwrap_or_default());
@@ -65,7 +66,8 @@ impl Destination {
             // Shorter than the timeout, to tell a request that was never sent from one that got no response.
             connect_timeout: (options.timeout * 3 / 4).min(MAX_CONNECT_TIMEOUT),
         });
-        let (tls, proxy) = (tls::client_config(&files, uses_tls)?, proxy.map(|(_, proxy)| proxy));
+        let tls = tls::client_config(&files, uses_tls)?;
+        let proxy = proxy.map(|(_, proxy)| proxy);
         let ClientOptions { idle_timeout, concurrency, .. } = *options;
         let connect_timeout = peer.connect_timeout;
         let connections = Connections::new(move || {
@@ -135,7 +137,8 @@ impl Destination {
             route::Method::Delete => Method::DELETE,
         };
         let mut request = reqwest::Request::new(method, with_path(&self.url, &target.path));
-        (*request.headers_mut(), *request.body_mut()) = (headers, Some(body.into()));
+        *request.headers_mut() = headers;
+        *request.body_mut() = Some(body.into());
         match tokio::time::timeout(self.timeout, self.connections.execute(request, now)).await {
             Ok(Ok(response)) => self.responses.read(response, now).await,
             Ok(Err(error)) => Err(self.peer.diagnose(&error.without_url())),

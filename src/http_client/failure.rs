@@ -30,7 +30,8 @@ pub(super) struct Peer {
 
 impl Peer {
     pub(super) fn timed_out(&self, timeout: Duration) -> Failure {
-        let (origin, timeout) = (&self.origin, humantime::format_duration(timeout));
+        let origin = &self.origin;
+        let timeout = humantime::format_duration(timeout);
         Failure::TimedOut(format!(
             "{origin}: no response within the timeout of {timeout}; check the receiver, which should respond before it \
              starts slow work"

@@ -288,7 +288,8 @@ impl ConsumerState {
     }
 
     fn read_position(&self, reply: RpcReplyPort<Result<Option<InboxPosition>, String>>) {
-        let (store, inbox) = (self.args.context.store.clone(), Arc::clone(&self.args.inbox));
+        let store = self.args.context.store.clone();
+        let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
             let result = store.read(move |conn| position::read(conn, &inbox.settings.durable)).await;
             // The session may have ended.
@@ -297,7 +298,8 @@ impl ConsumerState {
     }
 
     fn reset_position(&self, position: InboxPosition, reply: RpcReplyPort<Result<(), String>>) {
-        let (writer, inbox) = (self.args.context.writer.clone(), Arc::clone(&self.args.inbox));
+        let writer = self.args.context.writer.clone();
+        let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
             let job = move |tx: &rusqlite::Transaction<'_>| position::reset(tx, &inbox, &position);
             let written = writer.write(JobKind::Apply, job).await;
@@ -307,7 +309,8 @@ impl ConsumerState {
 
     /// If this write fails, the next message still shows the loss.
     fn record_loss(&self) {
-        let (writer, inbox) = (self.args.context.writer.clone(), Arc::clone(&self.args.inbox));
+        let writer = self.args.context.writer.clone();
+        let inbox = Arc::clone(&self.args.inbox);
         if inbox.settings.is_copy() {
             let job = move |tx: &rusqlite::Transaction<'_>| position::record_loss(tx, &inbox);
             tokio::spawn(async move { writer.write(JobKind::Apply, job).await });
@@ -357,7 +360,9 @@ impl ConsumerState {
     /// Submits the next part of the current batch to the writer.
     fn write_batch(&mut self) {
         let Some(current) = &mut self.current else { return };
-        let (batch, blame, start) = (current.batch.clone(), current.forced_failure.take(), current.dispositions.len());
+        let batch = current.batch.clone();
+        let blame = current.forced_failure.take();
+        let start = current.dispositions.len();
         let end = if current.one_by_one { start + 1 } else { batch.messages.len() };
         let is_first_part = start == 0 && !current.one_by_one;
         // Delaying the commit would also delay the results of HTTP deliveries.
@@ -400,8 +405,10 @@ impl ConsumerState {
         mut work: impl FnMut(&rusqlite::Transaction<'_>, &Inbox, Millis) -> Result<ApplyResult> + Send + 'static,
         to_message: impl FnOnce(Result<ApplyResult>) -> ConsumerMsg + Send + 'static,
     ) {
-        let (inbox, clock) = (Arc::clone(&self.args.inbox), Arc::clone(&self.args.context.clock));
-        let (writer, myself) = (self.args.context.writer.clone(), self.myself.clone());
+        let inbox = Arc::clone(&self.args.inbox);
+        let clock = Arc::clone(&self.args.context.clock);
+        let writer = self.args.context.writer.clone();
+        let myself = self.myself.clone();
         tokio::spawn(async move {
             let mut has_run = false;
             let job = move |tx: &rusqlite::Transaction<'_>| {
@@ -432,7 +439,8 @@ impl ConsumerState {
     }
 
     fn on_waiting_retried(&mut self, posted: usize, result: Result<ApplyResult>) {
-        (self.retries.is_in_progress, self.retries.has_failed) = (false, result.is_err());
+        self.retries.is_in_progress = false;
+        self.retries.has_failed = result.is_err();
         let tries = std::mem::take(&mut self.retries.mode);
         match result {
             Ok(applied) => {
@@ -487,7 +495,9 @@ impl ConsumerState {
 
     /// Updates the metrics, the log and the status after a commit.
     fn report(&mut self, result: &ApplyResult) {
-        let (mut applied, mut duplicates, mut stale) = (0u64, 0u64, 0u64);
+        let mut applied = 0u64;
+        let mut duplicates = 0u64;
+        let mut stale = 0u64;
         let mut dead: Vec<&DeadLetterCause> = Vec::new();
         for disposition in &result.dispositions {
             match disposition {
@@ -501,7 +511,8 @@ impl ConsumerState {
                 }
             }
         }
-        let (metrics, durable) = (&self.args.context.metrics, &self.args.inbox.settings.durable);
+        let metrics = &self.args.context.metrics;
+        let durable = &self.args.inbox.settings.durable;
         metrics.inbox_applied(applied);
         metrics.inbox_duplicates(duplicates);
         metrics.inbox_unmatched(result.unmatched);
@@ -541,7 +552,8 @@ impl ConsumerState {
     /// Publishes the number of waiting events and the reason to the status. Events that are only queued for HTTP
     /// delivery are not reported as a problem.
     fn update_status(&mut self) {
-        let (durable, WaitingSummary { events, reason, .. }) = (&self.args.inbox.settings.durable, &self.waiting);
+        let durable = &self.args.inbox.settings.durable;
+        let WaitingSummary { events, reason, .. } = &self.waiting;
         let was_full = self.is_full;
         self.is_full = self.waiting.is_full(was_full);
         let outage = self.http.problem();
@@ -554,7 +566,8 @@ impl ConsumerState {
         let is_flowing = problem.is_empty() && self.waiting.awaiting_delivery > 0;
         let (waiting, to_post) = if is_flowing { (0, *events) } else { (*events, 0) };
         let before = self.args.context.shared_status.update_inbox(durable, |status| {
-            (status.trouble, status.to_post) = (problem, to_post);
+            status.trouble = problem;
+            status.to_post = to_post;
             std::mem::replace(&mut status.waiting, waiting)
         });
         if before == 0 && waiting > 0 && outage.is_none() {
@@ -651,7 +664,8 @@ fn report_version_jumps(versions: &mut VersionTracker, args: &ConsumerArgs, appl
     let events = 1 + jumps.count() as u64;
     args.context.metrics.inbox_version_jumps(events);
     let (source, aggregate) = name.split_once('\n').unwrap_or_default();
-    let (durable, aggregate) = (&args.inbox.settings.durable, aggregate.replace('\n', "/"));
+    let durable = &args.inbox.settings.durable;
+    let aggregate = aggregate.replace('\n', "/");
     tracing::warn!(
         durable,
         events,

@@ -33,7 +33,8 @@ impl DeliveryClient {
         event: &InboundEvent<'_>,
         now: Millis,
     ) -> DeliveryResult {
-        let (client, id) = (self.client(target), webhook_id(&event.source, &event.event_id));
+        let client = self.client(target);
+        let id = webhook_id(&event.source, &event.event_id);
         let Response { status, retry_after, detail } =
             match client.send(&id, headers(message, event), message.payload_for(event), now).await {
                 Ok(response) => response,
@@ -118,7 +119,8 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            let (dir, receiver) = (tempfile::tempdir().unwrap(), Receiver::start().unwrap());
+            let dir = tempfile::tempdir().unwrap();
+            let receiver = Receiver::start().unwrap();
             let target =
                 HttpTarget { url: receiver.url(), secret_file: dir.path().join("secret"), ..HttpTarget::default() };
             std::fs::write(&target.secret_file, SECRET).unwrap();

@@ -97,8 +97,9 @@ impl PermissionErrors {
     /// Resolves when the server denies a subsequent publish to `subject` or denies the reply inbox. Stays pending
     /// otherwise.
     pub(super) fn watch(&self, subject: &str) -> impl Future<Output = PermissionError> + use<> {
-        let (mut errors, inbox_denied, subject) =
-            (self.sender.subscribe(), self.inbox_denied.clone(), subject.to_owned());
+        let mut errors = self.sender.subscribe();
+        let inbox_denied = self.inbox_denied.clone();
+        let subject = subject.to_owned();
         async move {
             if let Some(denied) = inbox_denied.get() {
                 return denied.clone();
@@ -150,7 +151,8 @@ async fn dial_with_options(
         let mut candidate = 0;
         loop {
             let (sink, errors) = mpsc::unbounded_channel();
-            let (permission_errors, connected) = (PermissionErrors::new(), Arc::new(AtomicBool::new(false)));
+            let permission_errors = PermissionErrors::new();
+            let connected = Arc::new(AtomicBool::new(false));
             let options = customize(base_options(nats, name, sink, permission_errors.clone(), connected.clone()));
             let mut copies = Vec::new();
             let options = with_tls(with_auth(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
@@ -192,7 +194,8 @@ where
 {
     let count = addresses.len();
     let lookups: FuturesUnordered<_> = addresses.into_iter().map(resolve).collect();
-    let (mut resolved, mut last) = (lookups.ready_chunks(count), None);
+    let mut resolved = lookups.ready_chunks(count);
+    let mut last = None;
     while let Ok(Some(addresses)) = timeout(DNS_TIMEOUT, resolved.next()).await {
         last = Some(connect(addresses).await);
         if matches!(last, Some(Ok(_))) {

@@ -130,7 +130,8 @@ impl Inspector {
                 "nats-server {version} does not support message tracing, which requires 2.11"
             ));
         }
-        let (api, denied) = (self.api(settings), self.permission_errors.watch(subject));
+        let api = self.api(settings);
+        let denied = self.permission_errors.watch(subject);
         tokio::select! {
             biased;
             denied = denied => match denied {
@@ -143,7 +144,8 @@ impl Inspector {
 
     /// Sends the test message and collects the trace events of the servers on its route.
     async fn trace(&self, api: &Api, subject: &str) -> Result<TraceResult, String> {
-        let (inbox, mut collector) = (self.client.new_inbox(), TraceCollector::new(api));
+        let inbox = self.client.new_inbox();
+        let mut collector = TraceCollector::new(api);
         let inbox_denied = self.permission_errors.watch(&inbox);
         let listening = async {
             let mut traces = self.client.subscribe(inbox.clone()).await.map_err(|e| e.to_string())?;
@@ -255,7 +257,8 @@ async fn partial_interest(api: &Api, info: &StreamInfo, settings: &PublishSettin
     if !info.has_interest_retention() || info.state.consumer_count == 0 || info.config.subject_transform.is_some() {
         return None;
     }
-    let (mut filters, mut offset) = (BTreeSet::new(), 0);
+    let mut filters = BTreeSet::new();
+    let mut offset = 0;
     loop {
         let page: Page =
             api.stream_request("CONSUMER.LIST", json!({ "offset": offset }).to_string().into()).await.ok()?;
@@ -293,7 +296,8 @@ async fn republished_to(api: &Api, info: &StreamInfo) -> Option<Vec<String>> {
 
 /// Returns the used fraction of the tightest limit at which the stream rejects messages.
 fn usage(info: &StreamInfo) -> Option<f64> {
-    let (config, state) = (&info.config, &info.state);
+    let config = &info.config;
+    let state = &info.state;
     let fraction = |used: u64, max: i64| (max > 0).then(|| used as f64 / max as f64);
     let fractions = [fraction(state.messages, config.max_msgs), fraction(state.bytes, config.max_bytes)];
     if config.discard == "new" { fractions.into_iter().flatten().reduce(f64::max) } else { None }

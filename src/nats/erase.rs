@@ -91,7 +91,8 @@ impl StreamEraser for JetStream {
 }
 
 async fn find(reader: &StreamReader, search: &MessageSearch) -> Result<FoundMessages, RequestError> {
-    let (stream, stream_created) = (search.stream.clone(), reader.info.created.clone());
+    let stream = search.stream.clone();
+    let stream_created = reader.info.created.clone();
     let mut found = FoundMessages { stream, stream_created, ..FoundMessages::default() };
     let consumers = match durable_consumers(reader).await {
         Err(denied @ RequestError::Denied { .. }) => {
@@ -201,7 +202,8 @@ async fn durable_consumers(reader: &StreamReader) -> Result<Vec<DurableInfo>, Re
         /// The consumers whose servers have not responded.
         missing: Option<Vec<String>>,
     }
-    let (mut all, mut total) = (Vec::new(), reader.info.state.consumer_count);
+    let mut all = Vec::new();
+    let mut total = reader.info.state.consumer_count;
     while all.len() < total {
         let request = json!({ "offset": all.len() }).to_string();
         let page: Page = reader.context.api.stream_request("CONSUMER.LIST", request.into()).await?;
@@ -219,7 +221,8 @@ async fn durable_consumers(reader: &StreamReader) -> Result<Vec<DurableInfo>, Re
 /// Deletes the oldest messages first, so that an interruption leaves the aggregate's latest state.
 async fn delete(reader: &StreamReader, found: FoundMessages) -> DeletedMessages {
     let deletions = stream::iter(found.messages.into_keys()).map(|seq| delete_one(reader, seq));
-    let (mut deletions, mut count) = (deletions.buffered(CONCURRENT_DELETES), 0);
+    let mut deletions = deletions.buffered(CONCURRENT_DELETES);
+    let mut count = 0;
     loop {
         match deletions.try_next().await {
             Ok(Some(())) => count += 1,

@@ -156,7 +156,8 @@ impl ReconnectSchedule {
         self.attempts = if matches!(end, SessionEnd::Failed { .. }) { self.attempts + 1 } else { 0 };
         let (rejected, reason) = match end {
             SessionEnd::Stopped | SessionEnd::Reconnect => {
-                (self.rejections, self.next_attempt) = (0, self.last_attempt);
+                self.rejections = 0;
+                self.next_attempt = self.last_attempt;
                 return;
             }
             SessionEnd::Lost { reason } => (false, reason),
@@ -257,7 +258,8 @@ mod tests {
 
     #[test]
     fn lost_connection_is_retried_every_probe_interval() {
-        let (nats, stop) = (Config::default().nats, Shutdown::new());
+        let nats = Config::default().nats;
+        let stop = Shutdown::new();
         let handler = ChangingHandler { nats, stop, targets: 0, reasons: RefCell::default() };
         let mut schedule = ReconnectSchedule::new();
         for end in [SessionEnd::Lost { reason: String::new() }, failed(String::new()), failed(String::new())] {
@@ -272,7 +274,8 @@ mod tests {
         let nats = Nats { token_file: Some(file.path().to_owned()), ..Config::default().nats };
         std::fs::write(&file, "wrong").unwrap();
         for (token, expected) in [("wrong", MAX_REJECTED_BACKOFF), ("right", limits::PROBE_INTERVAL)] {
-            let (secrets, started) = (Secrets::read(&nats).ok(), Instant::now());
+            let secrets = Secrets::read(&nats).ok();
+            let started = Instant::now();
             let next_attempt = started + MAX_REJECTED_BACKOFF;
             std::fs::write(&file, token).unwrap();
             ReconnectSchedule { secrets, next_attempt, ..ReconnectSchedule::new() }.wait(&nats).await;

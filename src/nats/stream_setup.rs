@@ -94,7 +94,8 @@ impl StreamView {
 ///
 /// The error is a message for the operator. The session stays unusable until a later check succeeds.
 pub(super) async fn check_stream(api: &Api, settings: &PublishSettings) -> Result<StreamView, String> {
-    let (name, server) = (&settings.stream.name, api.client.server_info());
+    let name = &settings.stream.name;
+    let server = api.client.server_info();
     if let Some(info) = api.find_stream().await.map_err(|fault| describe_error(&fault, settings))? {
         return Ok(evaluate(&info, settings, &server, false));
     }
@@ -242,7 +243,8 @@ pub(super) fn duration_from_nanos(nanos: i64) -> Duration {
 }
 
 fn full_reason(info: &StreamInfo) -> Option<String> {
-    let (config, state) = (&info.config, &info.state);
+    let config = &info.config;
+    let state = &info.state;
     if config.discard != "new" {
         return None;
     }
@@ -266,7 +268,8 @@ fn missing_leader_finding(cluster: &Cluster) -> Option<StreamFinding> {
         return None;
     }
     let offline: Vec<&str> = cluster.replicas.iter().filter(|r| !r.current).map(|r| r.name.as_str()).collect();
-    let (missing, all) = (offline.len(), cluster.replicas.len());
+    let missing = offline.len();
+    let all = cluster.replicas.len();
     let actual = format!("missing, {missing} of {all} replicas are unreachable ({})", offline.join(", "));
     let fix = "restart nats-server on those hosts; a leader is elected within seconds once a majority of the replicas is \
          running";

@@ -111,7 +111,8 @@ pub(crate) fn switch_user(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> 
     let kept = thread::capabilities(None)?.permitted & CapabilitySet::NET_BIND_SERVICE;
     thread::set_keep_capabilities(true)?;
     thread::set_thread_groups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+    let uid = Uid::from_raw(uid);
+    let gid = Gid::from_raw(gid);
     thread::set_thread_res_gid(gid, gid, gid)?;
     thread::set_thread_res_uid(uid, uid, uid)?;
     thread::set_capabilities(

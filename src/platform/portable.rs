@@ -57,7 +57,8 @@ pub(crate) fn process_credentials(pid: u32) -> Option<Credentials> {
     let output = Command::new("/bin/ps").args(["-o", "uid=", "-o", "gid=", "-p", &pid.to_string()]).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let mut ids = text.split_whitespace().map_while(|id| id.parse().ok());
-    let (uid, gid) = (ids.next()?, ids.next()?);
+    let uid = ids.next()?;
+    let gid = ids.next()?;
     Some(Credentials { uid, groups: SystemAccounts.group_list(uid, gid) })
 }
 

@@ -117,7 +117,9 @@ impl Actor for Publisher {
         tokio::spawn(forward_changes(connection.clone(), myself.clone(), |_| {
             PublisherMsg::Input(PublisherInput::Wake)
         }));
-        let (started_at, effects, drain_replies) = (Instant::now(), Vec::new(), Vec::new());
+        let started_at = Instant::now();
+        let effects = Vec::new();
+        let drain_replies = Vec::new();
         let rate_share = args.broker.shared_rate_limiter(args.machine.partition()).map(RateShare::join);
         Ok(PublisherState {
             args,

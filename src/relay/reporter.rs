@@ -31,7 +31,8 @@ impl TelemetryReporter {
     }
 
     pub(crate) fn report(&mut self, event: TelemetryEvent, now: Millis) {
-        let (publisher, tenant) = (self.publisher, self.status.tenant());
+        let publisher = self.publisher;
+        let tenant = self.status.tenant();
         match event {
             TelemetryEvent::RequestCompleted { result, events, sent_at, rows } => {
                 self.report_completion(&result, events, sent_at, &rows, now)
@@ -139,7 +140,8 @@ impl TelemetryReporter {
             .into_iter()
             .map(|(key, since, reason)| ParkedAggregate { aggregate: key.to_string(), since, reason })
             .collect();
-        let (index, count) = (self.publisher, count as u64);
+        let index = self.publisher;
+        let count = count as u64;
         self.status.update(|status| {
             if status.parked.len() <= index {
                 status.parked.resize(index + 1, Vec::new());

@@ -165,7 +165,8 @@ impl SupervisorState {
                 self.myself.send_after(delay, || RelayMsg::Input(LeaderInput::Tick));
             }
             LeaderEffect::Poll { max_lease } => {
-                let (store, now) = (store.clone(), clock.now());
+                let store = store.clone();
+                let now = clock.now();
                 let lock = self.try_lock();
                 self.spawn_input(async move {
                     let heartbeats = store.read(move |conn| store::read_heartbeats(conn, now, max_lease)).await;
@@ -173,7 +174,9 @@ impl SupervisorState {
                 });
             }
             LeaderEffect::Write(job, delay) => {
-                let (writer, clock, retry) = (writer.clone(), clock.clone(), job.clone());
+                let writer = writer.clone();
+                let clock = clock.clone();
+                let retry = job.clone();
                 let random = ((self.args.rng)() * f64::from(u32::MAX)) as u32;
                 self.spawn_input(async move {
                     // Even a zero sleep lasts until the next millisecond.

@@ -129,7 +129,8 @@ impl Actor for Webhook {
 
     async fn post_stop(&self, _: ActorRef<WebhookMsg>, state: &mut WebhookState) -> ActorResult {
         // The state itself lives on until the supervisor has handled the exit.
-        (state.turn, state.waiting) = (None, None);
+        state.turn = None;
+        state.waiting = None;
         if let Some((_, timer)) = state.timer.take() {
             timer.abort();
         }
@@ -166,7 +167,8 @@ impl WebhookState {
     }
 
     fn perform(&mut self, effect: WebhookEffect, env: WebhookEnv) {
-        let (context, name) = (&self.args.shared.context, &self.args.machine.settings().name);
+        let context = &self.args.shared.context;
+        let name = &self.args.machine.settings().name;
         match effect {
             WebhookEffect::Read(job) => {
                 let read = read(context.store.clone(), job, self.builder.clone(), self.barrier);
@@ -212,8 +214,9 @@ impl WebhookState {
             let token = CancellationToken::new();
             (token.clone(), token.drop_guard())
         });
-        let (withdrawn, actor, clock) =
-            (withdrawn.clone(), self.myself.clone(), self.args.shared.context.clock.clone());
+        let withdrawn = withdrawn.clone();
+        let actor = self.myself.clone();
+        let clock = self.args.shared.context.clock.clone();
         self.spawn_input(async move {
             let finish = tokio::select! {
                 biased;
@@ -230,7 +233,8 @@ impl WebhookState {
     /// Runs `work` in a task and sends its output to this actor. If the task panics, the actor crashes, because it would
     /// otherwise wait for the output forever.
     fn spawn_input(&self, work: impl Future<Output = WebhookInput> + Send + 'static) {
-        let (actor, turn) = (self.myself.clone(), self.turn.clone());
+        let actor = self.myself.clone();
+        let turn = self.turn.clone();
         tokio::spawn(async move {
             match AssertUnwindSafe(work).catch_unwind().await {
                 Ok(input) => drop(actor.cast(WebhookMsg::Input(input))),

@@ -28,7 +28,10 @@ pub(crate) fn duration(seconds: f64) -> String {
         return format!("{}ms", (seconds * 1000.0).round() as u64);
     }
     let whole = seconds as u64;
-    let (days, hours, minutes, rest) = (whole / 86_400, whole / 3_600 % 24, whole / 60 % 60, whole % 60);
+    let days = whole / 86_400;
+    let hours = whole / 3_600 % 24;
+    let minutes = whole / 60 % 60;
+    let rest = whole % 60;
     let two = |a: u64, a_unit: &str, b: u64, b_unit: &str| {
         if b == 0 { format!("{a}{a_unit}") } else { format!("{a}{a_unit} {b}{b_unit}") }
     };

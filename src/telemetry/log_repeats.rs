@@ -86,7 +86,8 @@ fn take_expired(tracked: &mut HashMap<u64, Repetition>, all: bool, now: Instant)
 pub(crate) fn flush(all: bool) {
     let expired = take_expired(&mut REPETITIONS.lock(), all, Instant::now());
     for Repetition { since, lines, level, text } in expired {
-        let (times, seconds) = (lines - BURST, since.elapsed().as_secs());
+        let times = lines - BURST;
+        let seconds = since.elapsed().as_secs();
         match level {
             Level::ERROR => tracing::error!(times, seconds, again = text, "repeated log lines were suppressed"),
             Level::WARN => tracing::warn!(times, seconds, again = text, "repeated log lines were suppressed"),
@@ -150,7 +151,8 @@ mod tests {
 
     #[test]
     fn count_is_reported_when_the_window_ends() {
-        let (mut tracked, start) = (HashMap::new(), Instant::now());
+        let mut tracked = HashMap::new();
+        let start = Instant::now();
         let written = (0..100).filter(|_| admit(&mut tracked, 1, Level::WARN, "full".into(), start)).count();
         assert_eq!(written as u64, BURST);
         assert!(admit(&mut tracked, 2, Level::WARN, "once".into(), start));

@@ -249,12 +249,14 @@ impl LatencyCounts {
             return None;
         }
         let rank = total as f64 * quantile;
-        let (mut below, mut lower) = (0.0, 0.0);
+        let mut below = 0.0;
+        let mut lower = 0.0;
         for (count, bound) in counts.iter().map(|count| *count as f64).zip(DELIVERY_BUCKETS) {
             if count > 0.0 && below + count >= rank {
                 return Some(lower + (bound - lower) * (rank - below) / count);
             }
-            (below, lower) = (below + count, bound);
+            below = below + count;
+            lower = bound;
         }
         Some(lower)
     }
@@ -425,7 +427,8 @@ impl Metrics {
 
     /// Records how long a transaction held the write lock.
     pub(crate) fn lock_held(&self, holder: WriteLockHolder, elapsed: Duration) {
-        let (seconds, label) = (elapsed.as_secs_f64(), [("holder", holder)]);
+        let seconds = elapsed.as_secs_f64();
+        let label = [("holder", holder)];
         self.0.write_lock.get_or_create(&label).observe(seconds);
         let longest = self.0.write_lock_longest.get_or_create(&label);
         // Only the writer calls this method, so the check and the update cannot race.

@@ -156,7 +156,8 @@ pub(crate) struct RequestLog(Arc<Mutex<Rings>>);
 
 impl RequestLog {
     pub(crate) fn record(&self, exchange: Exchange) {
-        let (exchange, rings) = (Arc::new(exchange), &mut *self.0.lock());
+        let exchange = Arc::new(exchange);
+        let rings = &mut *self.0.lock();
         rings.count += 1;
         if exchange.class != ResultClass::Delivered {
             rings.failed.push(rings.count, exchange.clone());

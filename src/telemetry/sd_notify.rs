@@ -114,7 +114,8 @@ impl Notifier {
             return std::future::pending().await;
         }
         let interval = self.watchdog().map_or(STATUS_INTERVAL, |limit| STATUS_INTERVAL.min(limit / 2));
-        let (mut last_line, mut warned) = (String::new(), false);
+        let mut last_line = String::new();
+        let mut warned = false;
         loop {
             let stuck = shared_status.stuck_loops();
             let line = stuck.first().map_or_else(|| shared_status.snapshot().summary(), ToString::to_string);
@@ -280,7 +281,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn watchdog_is_pinged_twice_per_period_while_loops_make_progress() {
-        let (manager, shared_status) = (FakeManager::new(), SharedStatus::default());
+        let manager = FakeManager::new();
+        let shared_status = SharedStatus::default();
         shared_status.database.loops().register("writer", Duration::from_secs(60)).set_idle();
         let _heartbeat = shared_status.process.loops().register("main", Duration::from_secs(60));
         let task = spawn_watchdog(&manager, &shared_status);
@@ -294,7 +296,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stuck_loop_stops_pings_and_appears_in_the_status() {
-        let (manager, shared_status) = (FakeManager::new(), SharedStatus::default());
+        let manager = FakeManager::new();
+        let shared_status = SharedStatus::default();
         drop(shared_status.database.loops().register("writer", Duration::ZERO));
         // The monitor uses the real clock, so spin until a millisecond has passed.
         while shared_status.stuck_loops().is_empty() {

@@ -130,7 +130,9 @@ impl LiveStatus {
 
     /// Describes in one line what the daemon is doing or waiting for. The line starts with the state.
     pub(crate) fn summary(&self) -> String {
-        let (state, nats, database) = (self.state(), self.nats(), &self.database);
+        let state = self.state();
+        let nats = self.nats();
+        let database = &self.database;
         let problems = database.described_problems();
         let mut parts = vec![state.to_string(), problems.dropped.clone(), problems.unwritable.clone()];
         if matches!(state, DaemonState::Running | DaemonState::Paused) {
@@ -183,7 +185,8 @@ mod tests {
     #[test]
     fn summary_names_what_the_daemon_waits_for() {
         let mut status = LiveStatus::healthy_leader();
-        (status.process.nats.connected, status.process.nats.reason) = (false, "connection refused".into());
+        status.process.nats.connected = false;
+        status.process.nats.reason = "connection refused".into();
         assert_eq!(status.summary(), "running; waiting for NATS: connection refused");
         status.process.nats.reason.clear();
         status.process.nats.connected = true;

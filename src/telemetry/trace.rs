@@ -68,7 +68,8 @@ impl PublishSpan {
             let found = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(header));
             found.map(|(_, value)| value.clone()).unwrap_or_default()
         };
-        let (traceparent, tracestate) = (value("traceparent"), value("tracestate"));
+        let traceparent = value("traceparent");
+        let tracestate = value("tracestate");
         self.contexts.push(CreationContext { event_id: event_id.to_owned(), traceparent, tracestate });
     }
 

@@ -27,7 +27,8 @@ fn no_ack() -> Option<PublishResult> {
 
 /// Restores a backup in place with SQLite's backup API, and wakes the relay.
 fn restore(fixture: &Fixture, backup_path: &Path) {
-    let (from, mut to) = (Connection::open(backup_path).unwrap(), Connection::open(fixture.store.path()).unwrap());
+    let from = Connection::open(backup_path).unwrap();
+    let mut to = Connection::open(fixture.store.path()).unwrap();
     to.busy_timeout(Duration::from_secs(5)).unwrap();
     let backup = rusqlite::backup::Backup::new(&from, &mut to).unwrap();
     backup.run_to_completion(1_000, Duration::from_millis(5), None).unwrap();

@@ -291,10 +291,12 @@ impl Fixture {
     /// Starts the actors on an existing database.
     pub(crate) async fn open(path: &std::path::Path, server: Arc<FakeServer>, options: Options) -> Self {
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
-        let (shared_status, metrics) = (SharedDatabaseStatus::default(), Metrics::new());
+        let shared_status = SharedDatabaseStatus::default();
+        let metrics = Metrics::new();
         let test_clock = Arc::new(TestClock(AtomicI64::new(0)));
         let clock: Arc<dyn Clock> = test_clock.clone();
-        let (writer, relay) = (Writer::default(), ActorSlot::default());
+        let writer = Writer::default();
+        let relay = ActorSlot::default();
         let settings = relay_settings(&options);
         let context = DatabaseContext {
             store: store.clone(),

@@ -63,7 +63,8 @@ async fn first_ack_unparks_all_aggregates_when_all_were_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn event_stored_before_its_subject_was_forbidden_is_not_resent() {
     let server = FakeServer::new(up(1, false));
-    let (handle, sent) = (server.clone(), Arc::new(Mutex::new(Vec::new())));
+    let handle = server.clone();
+    let sent = Arc::new(Mutex::new(Vec::new()));
     let seen = sent.clone();
     server.intercept(move |m| {
         seen.lock().unwrap().push(m.head.msg_id().to_owned());

@@ -140,7 +140,8 @@ async fn clock_jump_does_not_trigger_failover() {
     let second = Fixture::open(first.store.path(), server, options).await;
     const HEARTBEAT: &str = "SELECT max(CAST(value AS INTEGER)) FROM outboxd_meta WHERE key = 'owner_seen_ms'";
     const EPOCH: &str = "SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = 'epoch'";
-    let (mut seen, epoch) = (first.query_i64(HEARTBEAT), first.query_i64(EPOCH));
+    let mut seen = first.query_i64(HEARTBEAT);
+    let epoch = first.query_i64(EPOCH);
     // Move both clocks ahead, then each one alone, then reset both.
     for (leader_offset, standby_offset) in [(0, 0), (3_600_000, 3_600_000), (3_600_000, 0), (0, 3_600_000), (0, 0)] {
         first.clock.0.store(leader_offset, Ordering::Relaxed);

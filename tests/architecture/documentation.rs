@@ -42,7 +42,8 @@ fn is_referenced(invariant: &str, test_code: &str) -> bool {
 
 #[test]
 fn every_invariant_is_referenced_by_a_test() {
-    let (document, code) = (read("ARCHITECTURE.md"), test_code());
+    let document = read("ARCHITECTURE.md");
+    let code = test_code();
     let invariants = invariants(&document);
     assert!(invariants.len() >= 8, "ARCHITECTURE.md lists only {invariants:?} under \"Invariants\"");
     let untested = invariants.iter().filter(|invariant| !is_referenced(invariant, &code));
@@ -61,7 +62,8 @@ fn invariant_check_can_fail() {
 
 #[test]
 fn guarantees_cite_existing_tests() {
-    let (page, code) = (read("docs/guarantees.md"), test_code());
+    let page = read("docs/guarantees.md");
+    let code = test_code();
     let is_test_name = |word: &&str| word.matches('_').count() > 3;
     let cited: Vec<&str> = page.split('`').skip(1).step_by(2).filter(is_test_name).collect();
     assert!(cited.len() > 15, "{cited:?}");

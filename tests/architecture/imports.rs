@@ -147,7 +147,8 @@ fn cycle_check_finds_indirect_and_nested_cycles() {
     let count = |files: &[(&str, &str)]| {
         cycles(&files.iter().map(|(path, text)| Source::new(path, text)).collect::<Vec<_>>(), |_| true).len()
     };
-    let (a, b) = (("src/a/x.rs", "use crate::b::X;"), ("src/b/x.rs", "use crate::c::X;"));
+    let a = ("src/a/x.rs", "use crate::b::X;");
+    let b = ("src/b/x.rs", "use crate::c::X;");
     assert_eq!(count(&[a, b]), 0);
     assert_eq!(count(&[a, b, ("src/c/x.rs", "use crate::{a::X, d::X};")]), 3);
     assert_eq!(count(&[("src/n/p/x.rs", "use crate::n::q::X;"), ("src/n/q/mod.rs", "use super::p::X;")]), 2);

@@ -65,7 +65,8 @@ fn suggestions(tokens: TokenStream) -> Vec<(Suggestion, usize)> {
 fn every_suggested_command_is_accepted_by_the_parser() {
     let target =
         Target { config: Some("a.toml".into()), database: Some("b.db".into()), tenants: Tenants::One("c".into()) };
-    let (mut violations, mut used) = (Vec::new(), Vec::new());
+    let mut violations = Vec::new();
+    let mut used = Vec::new();
     for source in product() {
         for (suggestion, line) in suggestions(source.items.iter().flat_map(ToTokens::to_token_stream).collect()) {
             let text = suggestion.render(&target);

@@ -163,7 +163,8 @@ fn config_toml_sets_every_key_except_handlers_webhooks_and_the_subject() {
 #[test]
 fn every_field_of_the_configuration_is_a_key() {
     let text = format!("{:#?}", Config::default());
-    let (mut tables, mut fields) = (Vec::new(), Vec::new());
+    let mut tables = Vec::new();
+    let mut fields = Vec::new();
     // The debug output has one line per field, and a nested table's line ends with a brace.
     for line in text.lines().skip(1) {
         match line.trim().split_once(": ") {
@@ -194,7 +195,8 @@ fn examples_in_config_toml_are_valid_when_uncommented() {
     let loaded = parse(&example("[[inbox.handler]]")).unwrap();
     assert_eq!((loaded.config.inbox.handler.len(), loaded.config.inbox.handler[0].apply), (1, Apply::Assets));
 
-    let (name, url) = ("billing".to_owned(), "https://example.com".to_owned());
+    let name = "billing".to_owned();
+    let url = "https://example.com".to_owned();
     let loaded = parse(&example("[[webhook]]").replace("\nurl = \"\"", &format!("\nurl = '{url}'"))).unwrap();
     assert_eq!(loaded.config.webhooks, [config::Webhook { name, url, ..Default::default() }]);
     assert_eq!(loaded.origins.len(), KEYS.iter().filter(|key| key.path.starts_with("webhook.")).count());

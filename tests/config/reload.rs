@@ -103,7 +103,8 @@ proptest! {
     #[test]
     fn plan_of_a_configuration_with_itself_is_empty(batch in 1u64..10_000, lease in 6u64..100, user in "[a-z]{0,4}") {
         let text = format!("[relay]\nbatch = {batch}\nlease = \"{lease}s\"\n[nats]\nuser = \"{user}\"\n");
-        let (one, two) = (parse(&text).unwrap(), parse(&text).unwrap());
+        let one = parse(&text).unwrap();
+        let two = parse(&text).unwrap();
         prop_assert!(config::diff(&one.config, &two.config).is_empty());
         prop_assert_eq!(one.digest, two.digest);
     }

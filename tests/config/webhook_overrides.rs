@@ -26,7 +26,8 @@ fn concurrencies(loaded: &LoadedConfig) -> Vec<(&str, usize)> {
 
 #[test]
 fn flag_needs_neither_a_file_nor_a_broker() {
-    let (database, webhook_secret_file) = (Some("shop.db".into()), Some("shop.secret".into()));
+    let database = Some("shop.db".into());
+    let webhook_secret_file = Some("shop.secret".into());
     let options = LoadOptions { text: None, database, webhook_secret_file, ..options(Some(URL), "", &[]) };
     let loaded = config::load(&options).unwrap();
     assert!(loaded.is_without_file() && loaded.is_nats_implicitly_disabled && !loaded.config.nats.enabled);
@@ -81,7 +82,8 @@ fn invalid_flag_is_one_error_that_names_the_flag() {
 
 #[test]
 fn variables_apply_to_the_default_webhook_or_else_the_first() {
-    let (variables, file) = ([("OUTBOXD_WEBHOOK_CONCURRENCY", "2")], webhook("a", "") + &webhook("b", ""));
+    let variables = [("OUTBOXD_WEBHOOK_CONCURRENCY", "2")];
+    let file = webhook("a", "") + &webhook("b", "");
     assert_eq!(concurrencies(&load(None, &file, &variables).unwrap()), [("a", 2), ("b", 16)]);
     assert_eq!(concurrencies(&load(Some(URL), &file, &variables).unwrap()), [("a", 16), ("b", 16), ("default", 2)]);
 }

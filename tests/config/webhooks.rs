@@ -281,7 +281,8 @@ fn listing_masks_urls_and_parses_again() {
     let handler = "[[inbox.handler]]\nevent_type = '*'\napply = 'http'\nsecret_file = 's'\n\
                    url = 'https://app.example/Hunter2'\nproxy = 'http://Hunter2@proxy.example'\n";
     let loaded = parse(&format!("{ALL_KEYS}{handler}")).unwrap();
-    let (text, values) = (loaded.to_toml(), loaded.effective_values());
+    let text = loaded.to_toml();
+    let values = loaded.effective_values();
     assert!(!format!("{text}{values:?}").to_lowercase().contains("hunter2"), "{text}");
     let url = values.iter().find(|value| value.key == "webhook[billing].url").unwrap();
     assert_eq!(url.value, "\"https://***@billing.example:8443/***\"");
@@ -332,7 +333,8 @@ fn reload_matches_webhooks_by_name() {
     assert_eq!(plan.rejection_reason(), None);
     assert_eq!(["a", "a.b", "c", "d"].map(|name| plan.affects_webhook(name)), [false, true, true, true]);
 
-    let (one, other) = (webhook("a", "") + &webhook("b", ""), webhook("b", "") + &webhook("a", ""));
+    let one = webhook("a", "") + &webhook("b", "");
+    let other = webhook("b", "") + &webhook("a", "");
     assert!(diff(&one, &other).is_empty());
     assert_eq!(parse(&one).unwrap().digest, parse(&other).unwrap().digest);
     let refusal = diff(&one, &format!("nats.enabled = false\n{one}")).rejection_reason().unwrap();

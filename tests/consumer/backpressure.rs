@@ -4,7 +4,8 @@ use crate::fixture::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_waiting_table_pauses_consumption_but_not_shutdown() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let full =
         "INSERT INTO outboxd_inbox_waiting (inbox, failures, reason, stream, stream_seq, subject, payload, bytes)
         VALUES ('', 0, 'no such column', 'EVENTS', 1, 'events.a', x'', 1 << 40)";

@@ -159,7 +159,9 @@ impl Hub {
         wrap: impl FnOnce(Arc<dyn MessageSource>) -> Arc<dyn MessageSource>,
     ) -> Self {
         let store = Store::open(&StoreOptions::new(path)).await.unwrap();
-        let (shared_status, metrics, clock) = (SharedDatabaseStatus::default(), Metrics::new(), Arc::new(SystemClock));
+        let shared_status = SharedDatabaseStatus::default();
+        let metrics = Metrics::new();
+        let clock = Arc::new(SystemClock);
         let args = WriterArgs {
             store: store.clone(),
             shared_status: shared_status.clone(),

@@ -19,7 +19,8 @@ use tokio::sync::mpsc;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_events_take_effect_once_and_are_acked() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let events = Event::many(10, 1, 20);
     feed.publish(&events).await;
     let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
@@ -36,7 +37,8 @@ async fn duplicate_events_take_effect_once_and_are_acked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn busy_database_causes_no_redelivery() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
     eventually("pulling", true, || hub.is_connected()).await;
     let lock_holder = db.conn();
@@ -58,7 +60,8 @@ async fn busy_database_causes_no_redelivery() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_event_blocks_its_aggregate_until_dead_lettered() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let mut config = hub_config(&feed.server.url());
     let statements = "INSERT INTO effects (event_id, aggregate_id, version)
         VALUES (:event_id, :aggregate_id, CASE WHEN json_extract(:data, '$.n') < 0 THEN json('{') ELSE :aggregate_version END)";
@@ -93,7 +96,8 @@ struct AckDroppingSink {
 
 impl MessageSource for AckDroppingSource {
     fn subscribe(&self, inlet: Arc<dyn DeliverySink>) -> Box<dyn InboxSubscription> {
-        let (remaining, receivers) = (self.deliveries.clone(), Mutex::default());
+        let remaining = self.deliveries.clone();
+        let receivers = Mutex::default();
         self.inner.subscribe(Arc::new(AckDroppingSink { inner: inlet, remaining, receivers }))
     }
 }
@@ -125,7 +129,8 @@ impl DeliverySink for AckDroppingSink {
 /// effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn committed_but_unacked_batch_is_applied_once() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     feed.publish(&Event::many(10, 1, 30)).await;
     let mut config = hub_config(&feed.server.url());
     config.inbox.batch = 50;
@@ -142,7 +147,8 @@ async fn committed_but_unacked_batch_is_applied_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resumes_immediately_and_in_order_after_a_crash() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     feed.publish(&Event::many(20, 1, 50)).await;
     let mut config = hub_config(&feed.server.url());
     // Make sure that the test cannot pass through the server's own redelivery.
@@ -167,7 +173,8 @@ async fn resumes_immediately_and_in_order_after_a_crash() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_consumer_is_recreated_at_the_database_position() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     feed.publish(&Event::many(5, 1, 10)).await;
     let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
     eventually("effects", 50, || db.effects()).await;
@@ -186,7 +193,8 @@ async fn deleted_consumer_is_recreated_at_the_database_position() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reconnects_after_server_restarts() {
-    let (mut feed, db) = (TestStream::start().await, TestDatabase::new());
+    let mut feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
     eventually("pulling", true, || hub.is_connected()).await;
     for round in 1..=6 {
@@ -204,7 +212,8 @@ async fn reconnects_after_server_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_server_causes_no_duplicate_effects() {
-    let (mut feed, db) = (TestStream::start().await, TestDatabase::new());
+    let mut feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let mut config = hub_config(&feed.server.url());
     config.inbox.batch = 10;
     config.nats.ping_interval = Duration::from_secs(1);
@@ -227,7 +236,8 @@ async fn frozen_server_causes_no_duplicate_effects() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redelivery_after_late_acks_causes_no_duplicate_effects() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let proxy = proxy::Proxy::start(feed.server.port());
     let hub = Hub::start(&db.path, &hub_config(&proxy.url())).await;
     feed.await_consumer("a pull request", |info| info.num_waiting > 0).await;
@@ -245,7 +255,8 @@ async fn redelivery_after_late_acks_causes_no_duplicate_effects() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_a_missing_server_or_stream_and_recovers() {
-    let (mut feed, db) = (TestStream::start().await, TestDatabase::new());
+    let mut feed = TestStream::start().await;
+    let db = TestDatabase::new();
     feed.delete_stream().await;
     feed.server.stop().unwrap();
     let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
@@ -260,7 +271,8 @@ async fn reports_a_missing_server_or_stream_and_recovers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recreated_stream_is_read_from_its_beginning() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     feed.publish(&Event::many(5, 1, 4)).await;
     let mut config = hub_config(&feed.server.url());
     config.inbox.deliver = outboxd::config::Deliver::New;
@@ -280,7 +292,8 @@ async fn recreated_stream_is_read_from_its_beginning() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changed_settings_are_applied_or_rejected_and_keep_the_position() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     feed.publish(&Event::many(5, 1, 4)).await;
     let mut config = hub_config(&feed.server.url());
     let hub = Hub::start(&db.path, &config).await;
@@ -328,10 +341,12 @@ async fn changed_settings_are_applied_or_rejected_and_keep_the_position() {
 /// Without a leader, the daemon that pulled first keeps the consumer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_daemons_sharing_a_consumer_apply_events_once_and_in_order() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let mut config = hub_config(&feed.server.url());
     config.inbox.batch = 10;
-    let (one, two) = (Hub::start(&db.path, &config).await, Hub::start(&db.path, &config).await);
+    let one = Hub::start(&db.path, &config).await;
+    let two = Hub::start(&db.path, &config).await;
     for round in 0..5 {
         let events = Event::many(10, 1 + 20 * round, 20);
         feed.publish(&events).await;
@@ -348,7 +363,8 @@ async fn two_daemons_sharing_a_consumer_apply_events_once_and_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_taken_by_another_client_are_applied_in_order() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let mut config = hub_config(&feed.server.url());
     config.inbox.batch = 10;
     let hub = Hub::start(&db.path, &config).await;
@@ -370,7 +386,8 @@ async fn messages_taken_by_another_client_are_applied_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_events_do_not_block_others_and_survive_a_purge() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let mut config = hub_config(&feed.server.url());
     let later = "INSERT INTO later (event_id) VALUES (:event_id)";
     config.inbox.handler = vec![handler("asset.updated", later), handler("*", RECORD_EFFECT)];
@@ -394,7 +411,8 @@ async fn waiting_events_do_not_block_others_and_survive_a_purge() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_purged_before_delivery_are_counted() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let config = hub_config(&feed.server.url());
     feed.publish(&Event::many(1, 1, 5)).await;
     let hub = Hub::start(&db.path, &config).await;
@@ -412,7 +430,8 @@ async fn messages_purged_before_delivery_are_counted() {
 async fn crash_loses_nothing_on_interest_and_work_queue_streams() {
     use async_nats::jetstream::stream::RetentionPolicy;
     for retention in [RetentionPolicy::Interest, RetentionPolicy::WorkQueue] {
-        let (feed, db) = (TestStream::start().await, TestDatabase::new());
+        let feed = TestStream::start().await;
+        let db = TestDatabase::new();
         feed.delete_stream().await;
         feed.create_stream_with(retention).await;
         let mut config = hub_config(&feed.server.url());
@@ -440,7 +459,8 @@ async fn crash_loses_nothing_on_interest_and_work_queue_streams() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_that_rolls_back_its_batch_is_isolated() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     db.conn().execute_batch("CREATE TABLE narrow (n INTEGER CHECK (n < 1000))").unwrap();
     let mut config = hub_config(&feed.server.url());
     config.inbox.max_deliver = 1;

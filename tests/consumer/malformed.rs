@@ -13,7 +13,8 @@ const LONE_CR: &[u8] = b"NATS/1.0\r\nx: a\rb\r\n\r\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_bodies_become_dead_letters() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let deep = vec![b'{'; 60 * 1_024];
     let bad: [&[u8]; 8] =
         [b"", b"not json", b"[1,2]", &deep, b"{\"event_id\":\"\"}", b"\xff\xfe\x00", b"{\"n\":1}", b"{\"n\":2}"];
@@ -37,7 +38,8 @@ async fn malformed_bodies_become_dead_letters() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unparsable_headers_become_dead_letters_without_long_delays() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let blocks: [&[u8]; 5] = [
         b"NATS/1.0\r\nno colon in this line\r\n\r\n",
         b"NATS/1.0\r\nce-id: \xff\xfe\r\n\r\n",
@@ -52,7 +54,8 @@ async fn unparsable_headers_become_dead_letters_without_long_delays() {
     feed.publish(&Event::many(5, 1, 20)).await;
     // An inbox that waited for a redelivery or for a ping to fail would outlast the test.
     let mut config = hub_config(&feed.server.url());
-    (config.inbox.ack_wait, config.nats.ping_interval) = (Duration::from_secs(600), Duration::from_secs(600));
+    config.inbox.ack_wait = Duration::from_secs(600);
+    config.nats.ping_interval = Duration::from_secs(600);
     let hub = Hub::start(&db.path, &config).await;
     eventually("effects and dead rows", (105, 5), || (db.effects(), db.dead_letters())).await;
     let reasons = db.query_strings("SELECT reason FROM inbox_events ORDER BY stream_seq");
@@ -73,7 +76,8 @@ async fn unparsable_headers_become_dead_letters_without_long_delays() {
 async fn version_jump_and_resulting_stale_events_are_counted() {
     const LATEST: &str = "INSERT INTO latest (id, version) VALUES (:aggregate_id, :aggregate_version)
         ON CONFLICT (id) DO UPDATE SET version = excluded.version WHERE excluded.version > latest.version";
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     db.conn().execute_batch("CREATE TABLE latest (id TEXT PRIMARY KEY, version INTEGER)").unwrap();
     let mut config = hub_config(&feed.server.url());
     config.inbox.handler = vec![handler("*", LATEST)];
@@ -98,7 +102,8 @@ async fn version_jump_and_resulting_stale_events_are_counted() {
 /// The waiting message is stored in the database, so it does not cause anything to be read twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_flow_behind_a_waiting_and_an_unparsable_message() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     db.conn()
         .execute_batch(
             "CREATE TABLE ready (n); CREATE TRIGGER not_yet BEFORE INSERT ON effects
@@ -107,7 +112,8 @@ async fn events_flow_behind_a_waiting_and_an_unparsable_message() {
         )
         .unwrap();
     let mut config = hub_config(&feed.server.url());
-    (config.inbox.batch, config.inbox.max_deliver) = (16, 1_000);
+    config.inbox.batch = 16;
+    config.inbox.max_deliver = 1_000;
     feed.publish(&[Event::new("first", 1)]).await;
     feed.publish_block("events.hostile", LONE_CR, b"{}");
     feed.publish(&Event::many(5, 1, 10)).await;
@@ -129,7 +135,8 @@ async fn events_flow_behind_a_waiting_and_an_unparsable_message() {
 async fn unparsable_message_is_acked_on_work_queue_and_interest_streams() {
     use async_nats::jetstream::stream::RetentionPolicy::{Interest, WorkQueue};
     for retention in [WorkQueue, Interest] {
-        let (feed, db) = (TestStream::start().await, TestDatabase::new());
+        let feed = TestStream::start().await;
+        let db = TestDatabase::new();
         feed.delete_stream().await;
         feed.create_stream_with(retention).await;
         let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
@@ -148,7 +155,8 @@ async fn unparsable_message_is_acked_on_work_queue_and_interest_streams() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_headers_and_a_forged_status_are_harmless() {
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
     let event = Event::new("a", 1);
     let mut block = b"NATS/1.0\r\n".to_vec();
@@ -168,7 +176,8 @@ async fn many_headers_and_a_forged_status_are_harmless() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn valid_events_flow_despite_corrupt_headers_and_subjects() {
     const SEED: u64 = 7;
-    let (feed, db) = (TestStream::start().await, TestDatabase::new());
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
     let mut rng = StdRng::seed_from_u64(SEED);
     let good = b"NATS/1.0\r\nce-id: 7\r\nce-source: plant\r\n folded\r\nce-type: asset.updated\r\n\r\n";
     for version in 1..=60 {

@@ -29,8 +29,10 @@ fn config_with_login(feed: &TestStream) -> Config {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_permission_is_reported_and_loses_no_events() {
-    let (mut feed, db) = (TestStream::start_with(&users(&[])).await, TestDatabase::new());
-    let (proxy, mut config) = (proxy::Proxy::start(feed.server.port()), config_with_login(&feed));
+    let mut feed = TestStream::start_with(&users(&[])).await;
+    let db = TestDatabase::new();
+    let proxy = proxy::Proxy::start(feed.server.port());
+    let mut config = config_with_login(&feed);
     config.nats.urls = vec![proxy.url()];
     let hub = Hub::start(&db.path, &config).await;
     feed.publish(&Event::many(5, 1, 1)).await;
@@ -60,7 +62,8 @@ async fn revoked_permission_is_reported_and_loses_no_events() {
 /// After a lost connection the inbox reads the stream to find unparsable messages. It must continue if that is denied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reconnects_without_permission_to_read_messages() {
-    let (mut feed, db) = (TestStream::start_with(&users(&["$JS.API.STREAM.MSG.GET.>"])).await, TestDatabase::new());
+    let mut feed = TestStream::start_with(&users(&["$JS.API.STREAM.MSG.GET.>"])).await;
+    let db = TestDatabase::new();
     let hub = Hub::start(&db.path, &config_with_login(&feed)).await;
     for round in 1..=2 {
         feed.publish(&Event::many(5, round, 1)).await;
@@ -85,8 +88,10 @@ fn copy_dir(from: &Path, to: &Path) {
 /// has already processed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_with_reused_sequences_are_not_skipped() {
-    let (mut feed, db) = (TestStream::start().await, TestDatabase::new());
-    let (store, backup) = (feed.dir.path().join("store"), feed.dir.path().join("backup"));
+    let mut feed = TestStream::start().await;
+    let db = TestDatabase::new();
+    let store = feed.dir.path().join("store");
+    let backup = feed.dir.path().join("backup");
     feed.publish(&Event::many(5, 1, 2)).await;
     feed.server.stop().unwrap();
     copy_dir(&store, &backup);
@@ -113,7 +118,8 @@ async fn messages_with_reused_sequences_are_not_skipped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_above_a_lowered_max_payload_does_not_block_the_stream() {
-    let (mut feed, db) = (TestStream::start_with("max_payload: 16MB").await, TestDatabase::new());
+    let mut feed = TestStream::start_with("max_payload: 16MB").await;
+    let db = TestDatabase::new();
     let mut giant = Event::new("a", 1);
     giant.data = format!("{:?}", "x".repeat(12 << 20));
     feed.publish(&[giant, Event::new("a", 2)]).await;

@@ -77,7 +77,8 @@ struct Operator {
 
 impl Operator {
     fn new() -> Self {
-        let (system, account) = (nkeys::KeyPair::new_account(), nkeys::KeyPair::new_account());
+        let system = nkeys::KeyPair::new_account();
+        let account = nkeys::KeyPair::new_account();
         Self { operator: nkeys::KeyPair::new_operator(), system, account, user: nkeys::KeyPair::new_user() }
     }
 
@@ -101,7 +102,8 @@ impl Operator {
     /// Returns a credentials file for the user, issued by `account`. A `payload` limit of -1 means unlimited.
     fn credentials(&self, account: &nkeys::KeyPair, payload: i64) -> String {
         let claims = format!(r#"{{"type":"user","version":2,"subs":-1,"data":-1,"payload":{payload}}}"#);
-        let (user_jwt, seed) = (jwt(account, &self.user, "user", &claims), self.user.seed().expect("a seed"));
+        let user_jwt = jwt(account, &self.user, "user", &claims);
+        let seed = self.user.seed().expect("a seed");
         format!(
             "-----BEGIN NATS USER JWT-----\n{user_jwt}\n------END NATS USER JWT------\n\n\
              -----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
@@ -199,7 +201,8 @@ fn tls_with_a_private_ca() {
 
 #[test]
 fn untrusted_certificate_is_retried_with_backoff() {
-    let (pki, other) = (Pki::new(), Pki::new());
+    let pki = Pki::new();
+    let other = Pki::new();
     let site = TestServer::with_config(&pki.server_config(false));
     let proxy = Proxy::start(site.server.port());
     let mut settings = site.settings();
@@ -427,7 +430,9 @@ impl Pki {
 
     fn server_config_with(&self, more: &str) -> String {
         let path = |name: &str| self.path(name).display().to_string();
-        let (cert, key, ca) = (path("server.pem"), path("server.key"), path("ca.pem"));
+        let cert = path("server.pem");
+        let key = path("server.key");
+        let ca = path("ca.pem");
         format!("tls {{ cert_file: \"{cert}\", key_file: \"{key}\", ca_file: \"{ca}\", {more} }}")
     }
 }

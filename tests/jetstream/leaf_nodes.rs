@@ -91,7 +91,8 @@ fn warns_if_another_leaf_stores_the_same_events() {
         "{}leafnodes {{ listen: \"127.0.0.1:{port}\" }}",
         domain("hub", stores.path())
     ));
-    let (north, south) = (leaf("north", port, stores.path()), leaf("south", port, stores.path()));
+    let north = leaf("north", port, stores.path());
+    let south = leaf("south", port, stores.path());
     south.create_stream(|_| ());
     let mut fixture = TestBroker::connected(north.settings());
     // The subscription takes some time to propagate between the servers.

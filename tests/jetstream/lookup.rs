@@ -50,13 +50,16 @@ fn messages_are_found_under_a_subject_mapping() {
 #[test]
 fn mirror_with_gaps_does_not_hide_messages() {
     let site = TestServer::new();
-    let (mut fixture, client) = (TestBroker::connected(site.settings()), site.client());
+    let mut fixture = TestBroker::connected(site.settings());
+    let client = site.client();
     let messages = publish(&mut fixture, 2_000, 20);
     // The server picks one of the responders at random.
     for name in ["RECENT1", "RECENT2", "RECENT3"] {
         let created = client.create_stream(name, &[], |config| {
             config.mirror = Some(Source { name: "EVENTS".into(), ..Source::default() });
-            (config.max_messages_per_subject, config.allow_direct, config.mirror_direct) = (10, true, true);
+            config.max_messages_per_subject = 10;
+            config.allow_direct = true;
+            config.mirror_direct = true;
         });
         created.expect("a mirror");
         wait::until("the mirror has caught up", TIMEOUT, || {
@@ -73,7 +76,8 @@ fn mirror_with_gaps_does_not_hide_messages() {
 #[test]
 fn stored_headers_are_not_mistaken_for_server_headers() {
     let site = TestServer::new();
-    let (mut fixture, client) = (TestBroker::connected(site.settings()), site.client());
+    let mut fixture = TestBroker::connected(site.settings());
+    let client = site.client();
     let foreign = [
         ("Nats-Stream", "OTHER"),
         ("Nats-Subject", "elsewhere"),
@@ -96,7 +100,8 @@ fn deleted_messages_do_not_end_a_lookup() {
     for allow_direct in [true, false] {
         let site = TestServer::new();
         site.create_stream(|config| config.allow_direct = allow_direct);
-        let (mut fixture, client) = (TestBroker::connected(site.settings()), site.client());
+        let mut fixture = TestBroker::connected(site.settings());
+        let client = site.client();
         let messages = publish(&mut fixture, 1_000, 1);
         let stream = client.stream("EVENTS").expect("the stream");
         for seq in (2..=900).chain(990..=1_000) {
@@ -111,7 +116,8 @@ fn deleted_messages_do_not_end_a_lookup() {
 fn later_lookups_read_only_what_is_new() {
     let site = TestServer::new();
     site.create_stream(|config| config.allow_direct = false);
-    let (mut fixture, client) = (TestBroker::connected(site.settings()), site.client());
+    let mut fixture = TestBroker::connected(site.settings());
+    let client = site.client();
     let messages = publish(&mut fixture, 300, 3);
     let late = message("a0", "late", "{}");
     assert_eq!(fixture.look_up(vec![lookup_request(&late, 0)]), Ok(vec![LookupResult::Missing]));
@@ -126,9 +132,11 @@ fn later_lookups_read_only_what_is_new() {
 #[test]
 fn long_stream_is_searched_by_subject_before_a_full_scan() {
     let site = TestServer::with_config(r#"mappings { "events.asset.mapped.*": "events.elsewhere.{{wildcard(1)}}" }"#);
-    let (mut fixture, client) = (TestBroker::connected(site.settings()), site.client());
+    let mut fixture = TestBroker::connected(site.settings());
+    let client = site.client();
     publish(&mut fixture, 21_000, 1);
-    let (plain, mapped) = (message("plain", "x", "{}"), message("mapped", "y", "{}"));
+    let plain = message("plain", "x", "{}");
+    let mapped = message("mapped", "y", "{}");
     fixture.send(21_000, plain.clone());
     fixture.send(21_001, mapped.clone());
 

@@ -48,7 +48,8 @@ fn configuration_changed_during_an_outage_applies_afterwards() {
     site.server.stop().expect("stopped");
     fixture.await_down("");
     let mut other = site.settings();
-    (other.stream.name, other.stream.subjects) = ("OTHER".into(), vec!["orders.>".into()]);
+    other.stream.name = "OTHER".into();
+    other.stream.subjects = vec!["orders.>".into()];
     other.covers_subjects = Arc::new(|subjects| subjects == ["orders.>"]);
     fixture.reconfigure(other).expect("accepted during an outage");
     site.server.restart().expect("started");
@@ -93,7 +94,8 @@ fn every_request_completes_if_the_server_is_killed() {
         .iter()
         .map(|m| m.header("Nats-Msg-Id").to_owned())
         .collect();
-    let (mut acked, mut unknown) = (0, Vec::new());
+    let mut acked = 0;
+    let mut unknown = Vec::new();
     for (request_id, result) in &outcomes {
         match result {
             PublishResult::Stored { .. } => {

@@ -171,7 +171,8 @@ fn message_above_the_stream_or_server_limit_fails_alone() {
 fn message_larger_than_the_stream_fails_alone() {
     let site = TestServer::new();
     site.create_stream(|config| {
-        (config.max_bytes, config.discard) = (100_000, async_nats::jetstream::stream::DiscardPolicy::New)
+        config.max_bytes = 100_000;
+        config.discard = async_nats::jetstream::stream::DiscardPolicy::New;
     });
     let mut fixture = TestBroker::connected(site.settings());
     let result = fixture.send(1, message("a", "1", &"x".repeat(200_000)));
@@ -184,7 +185,8 @@ fn message_larger_than_the_stream_fails_alone() {
 fn message_whose_headers_exceed_the_stream_size_fails_alone() {
     let site = TestServer::new();
     site.create_stream(|config| {
-        (config.max_bytes, config.discard) = (100_000, async_nats::jetstream::stream::DiscardPolicy::New)
+        config.max_bytes = 100_000;
+        config.discard = async_nats::jetstream::stream::DiscardPolicy::New;
     });
     let result = TestBroker::connected(site.settings()).send(1, message("a", "1", &"x".repeat(99_990)));
     assert_eq!(rejection(&result).0, ErrorClass::Event, "{result:?}");
@@ -194,7 +196,8 @@ fn message_whose_headers_exceed_the_stream_size_fails_alone() {
 fn message_above_the_file_store_limit_fails_alone() {
     let site = TestServer::with_config("max_payload: 64MB");
     let mut fixture = TestBroker::connected(site.settings());
-    let (link, large) = (fixture.state(), message("a", "large", &"x".repeat(32 << 20)));
+    let link = fixture.state();
+    let large = message("a", "large", &"x".repeat(32 << 20));
     for index in 0..3 {
         let mut batch = vec![message("a", "1", "{}"), message("a", "2", "{}")];
         batch.insert(index, large.clone());
@@ -442,7 +445,8 @@ fn fake_acks_cause_a_limited_number_of_reads() {
     // The stream does not cover the event's subject, so no real ack arrives.
     site.create_stream(|config| config.subjects = vec!["elsewhere.>".into()]);
     let mut settings = site.settings();
-    (settings.covers_subjects, settings.ack_wait) = (std::sync::Arc::new(|_: &[String]| true), Duration::from_secs(5));
+    settings.covers_subjects = std::sync::Arc::new(|_: &[String]| true);
+    settings.ack_wait = Duration::from_secs(5);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let (subscriber, mut events, mut reads) = runtime.block_on(async {
         let subscriber = async_nats::connect(site.server.url()).await.expect("connected");

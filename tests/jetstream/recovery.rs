@@ -108,12 +108,14 @@ fn oversized_messages_cause_few_connections() {
     let mut settings = site.settings();
     settings.nats.urls = vec![proxy.url()];
     let mut fixture = TestBroker::connected(settings);
-    let (before, started) = (proxy.accepted(), Instant::now());
+    let before = proxy.accepted();
+    let started = Instant::now();
     for request_id in 0..10 {
         let result = fixture.send(request_id, message("a", &request_id.to_string(), &"x".repeat(2 << 20)));
         assert_eq!(rejection(&result).0, ErrorClass::Event, "{result:?}");
     }
-    let (connections, elapsed) = (proxy.accepted() - before, started.elapsed());
+    let connections = proxy.accepted() - before;
+    let elapsed = started.elapsed();
     assert!(u128::from(connections) <= 1 + elapsed.as_millis() / 250, "{connections} connections in {elapsed:?}");
 }
 

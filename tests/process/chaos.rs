@@ -78,7 +78,8 @@ fn random_faults_and_operator_actions_preserve_guarantees() {
     let duration = s(env_number("OUTBOXD_CHAOS_SECONDS").unwrap_or(15));
     let seed = env_number("OUTBOXD_CHAOS_SEED").unwrap_or_else(rand::random);
     println!("OUTBOXD_CHAOS_SEED={seed}");
-    let (mut faults, mut operators) = (selected_actions(faults::ALL), selected_actions(operators::ALL));
+    let mut faults = selected_actions(faults::ALL);
+    let mut operators = selected_actions(operators::ALL);
     let mut executed: BTreeMap<&str, usize> = faults.iter().chain(&operators).map(|(name, _)| (*name, 0)).collect();
     let mut chaos = Chaos::new(seed);
     while chaos.started.elapsed() < duration {

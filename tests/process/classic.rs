@@ -26,7 +26,8 @@ const AGGREGATES: usize = 10;
 
 /// Inserts one event in its own transaction, as a classic producer does.
 fn insert(conn: &Connection, number: usize) {
-    let (aggregate, version) = (format!("asset-{}", number % AGGREGATES), (number / AGGREGATES + 1) as i64);
+    let aggregate = format!("asset-{}", number % AGGREGATES);
+    let version = (number / AGGREGATES + 1) as i64;
     let sql = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json) VALUES (?1, 'asset', ?2, ?3, 'asset.updated', 1, ?4)";
     let payload = format!("{{\"event_id\":\"evt-{number}\"}}");

@@ -96,7 +96,8 @@ fn quorum_loss_is_reported_with_unreachable_servers() {
     drop(application);
     eventually("the reason in the status", s(60), || match node.status() {
         Ok(status) => {
-            let (nats, activity) = (status["nats"]["reason"].to_string(), status["doing"].to_string());
+            let nats = status["nats"]["reason"].to_string();
+            let activity = status["doing"].to_string();
             let lists_servers = |text: &str| servers[..2].iter().all(|server| text.contains(server.name()));
             let reports_outage = |text: &str| text.contains("leader is missing") && lists_servers(text);
             if reports_outage(&nats) && reports_outage(&activity) { Ok(()) } else { Err(format!("{nats} {activity}")) }

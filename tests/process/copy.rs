@@ -27,7 +27,8 @@ impl Pair {
     fn new(script: &str, captures: &[&[&str]]) -> Self {
         let dir = Workdir::new("copy").expect("a directory");
         let node = |name| Node::new(&executable(), dir.path(), name, "nats://127.0.0.1:1").expect("a node");
-        let (source, copy) = (node("site"), node("hub"));
+        let source = node("site");
+        let copy = node("hub");
         source.init(&[]).expect("db init");
         sql(&source, script);
         for arguments in captures {

@@ -179,7 +179,8 @@ fn shows_events_continues_after_a_restart_and_can_be_undone() {
 
 #[test]
 fn undo_keeps_what_was_there_before() {
-    let (project, receiver) = (Project::new(), Receiver::start().expect("a receiver"));
+    let project = Project::new();
+    let receiver = Receiver::start().expect("a receiver");
     project.sql("CREATE TABLE users (id INTEGER PRIMARY KEY)");
     project.run(&["db", "init"]);
     project.run(&["capture", "add", "users", "--type", "user"]);
@@ -218,7 +219,8 @@ fn refuses_a_running_daemon_another_stream_and_a_lost_store() {
     assert!(second.status.code() == Some(69) && text(&second).contains("already running"), "{}", text(&second));
     dev.interrupt();
 
-    let (store, moved) = (project.home.join("shop.db.outboxd.dev"), project.home.join("moved"));
+    let store = project.home.join("shop.db.outboxd.dev");
+    let moved = project.home.join("moved");
     std::fs::rename(&store, &moved).expect("moved");
     project.assert_refused(&DEV, 78, "store is gone");
     std::fs::rename(&moved, &store).expect("moved back");
@@ -246,7 +248,8 @@ fn refuses_a_running_daemon_another_stream_and_a_lost_store() {
 fn ignores_the_configured_server_and_avoids_busy_ports() {
     let project = Project::new();
     let listen = || TcpListener::bind("127.0.0.1:0").expect("a port");
-    let (configured, http) = (listen(), listen());
+    let configured = listen();
+    let http = listen();
     let first = project.dev(&DEV);
     let previous = first.address("nats");
     first.interrupt();
@@ -301,7 +304,8 @@ fn closed_output_ends_it_cleanly() {
 
 #[test]
 fn webhook_needs_no_server_and_failures_show_their_reason() {
-    let (project, receiver) = (Project::new(), Receiver::start().expect("a receiver"));
+    let project = Project::new();
+    let receiver = Receiver::start().expect("a receiver");
     let first = project.dev(&DEV);
     project.sql("INSERT INTO orders VALUES (1, 'private')");
     project.await_published(1);

@@ -32,10 +32,12 @@ fn page(name: &str) -> String {
 fn text_files() -> Vec<(String, String)> {
     const SKIPPED: [&str; 7] = [".git", ".venv", "target", "dist", "node_modules", "corpus", "artifacts"];
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (mut directories, mut files) = (vec![root.to_owned()], Vec::new());
+    let mut directories = vec![root.to_owned()];
+    let mut files = Vec::new();
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory).expect("a directory").flatten() {
-            let (path, kind) = (entry.path(), entry.file_type().expect("a file type"));
+            let path = entry.path();
+            let kind = entry.file_type().expect("a file type");
             if SKIPPED.iter().any(|name| entry.file_name() == *name) {
                 continue;
             }
@@ -191,7 +193,8 @@ impl Operator {
             None => {
                 let output = self.command("bash").args(["-euo", "pipefail", "-c", command]).output().expect("bash");
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-                let (out, err) = (text(&output.stdout), text(&output.stderr));
+                let out = text(&output.stdout);
+                let err = text(&output.stderr);
                 assert!(matches!(output.status.code(), Some(0 | 3)), "{command}: {}\n{out}{err}", output.status);
                 return out;
             }
@@ -280,7 +283,8 @@ fn readme_commands_publish_an_event() {
 
 #[test]
 fn readme_commands_deliver_an_event_to_an_https_endpoint() {
-    let (mut operator, authority) = (Operator::without_config(), Authority::new());
+    let mut operator = Operator::without_config();
+    let authority = Authority::new();
     // The test's CA stands in for the system's roots.
     std::fs::write(operator.home().join("roots.pem"), authority.pem()).expect("written");
     let receiver = Receiver::start_tls(authority.server(&["127.0.0.1"])).expect("a receiver");
@@ -291,8 +295,10 @@ fn readme_commands_deliver_an_event_to_an_https_endpoint() {
 
 #[test]
 fn webhooks_page_sends_a_signed_sample_and_a_chat_message() {
-    let (mut operator, text) = (Operator::new(), page("docs/webhooks.md"));
-    let (billing, chat) = (Receiver::start().expect("a receiver"), Receiver::start().expect("a receiver"));
+    let mut operator = Operator::new();
+    let text = page("docs/webhooks.md");
+    let billing = Receiver::start().expect("a receiver");
+    let chat = Receiver::start().expect("a receiver");
     let config = [block(&text, "toml", "billing"), block(&text, "toml", "slack")].join("\n");
     let config = config.replace("https://billing.example.com/events", &billing.url());
     std::fs::write(operator.home().join("config.toml"), config).expect("written");
@@ -405,7 +411,8 @@ fn documented_nats_permissions_are_sufficient_and_isolate_nodes() {
 
 #[test]
 fn every_alert_has_a_troubleshooting_section() {
-    let (rules, runbook) = (page("monitoring/alerts.yml"), page("docs/troubleshooting.md"));
+    let rules = page("monitoring/alerts.yml");
+    let runbook = page("docs/troubleshooting.md");
     let alerts: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alerts.len() > 10, "{alerts:?}");
     for alert in alerts {
@@ -442,7 +449,8 @@ fn inline_commands_parse() {
     const PLACEHOLDERS: [(&str, &str); 4] = [(" ID", " 1"), (" COMMAND", " run"), (" ROLE", " read"), ("...", "")];
 
     let top_level = ["README.md", "ARCHITECTURE.md", "llms.txt"].map(|name| (name.to_owned(), page(name)));
-    let (mut checked, mut errors) = (0, Vec::new());
+    let mut checked = 0;
+    let mut errors = Vec::new();
     for (name, text) in manual_pages().into_iter().chain(top_level) {
         for code in text.split('`').filter(|code| code.starts_with("outboxd ") && !code.contains('\n')) {
             let line = PLACEHOLDERS.iter().fold(code.to_owned(), |line, (from, to)| line.replace(from, to));

@@ -556,7 +556,8 @@ int clock_gettime(clockid_t id, struct timespec *now) {
     let world = World::new();
     let node = world.node("plant-a");
     world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
-    let (source, library) = (world.path().join("late.c"), world.path().join("late.so"));
+    let source = world.path().join("late.c");
+    let library = world.path().join("late.so");
     std::fs::write(&source, CLOCK_SHIM).expect("write file");
     let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
     assert!(built.expect("run cc").success());

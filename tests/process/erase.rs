@@ -88,7 +88,8 @@ fn vacuum(database: &Path) {
 #[test]
 fn no_byte_of_the_data_is_left_in_the_database_its_wal_or_the_servers_store() {
     let world = World::new();
-    let (mut node, receiver) = (world.node("shop"), Receiver::start().expect("start receiver"));
+    let mut node = world.node("shop");
+    let receiver = Receiver::start().expect("start receiver");
     node.add_webhook("crm", &receiver.url()).add_handler("*", "store", "").set("inbox.own_events", "apply");
     emit_in(&node.database(), "p1");
     cli(&node, "events discard --pending --all --reason test").ok().expect("discarded");

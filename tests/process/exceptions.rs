@@ -34,7 +34,8 @@ fn await_problem(node: &Node, text: &str) -> Value {
 #[test]
 fn status_counts_messages_that_the_stream_removed_before_delivery() {
     let world = World::new();
-    let (mut node, mut events) = (consumer(&world, "*"), EventGenerator::new("asset", 3));
+    let mut node = consumer(&world, "*");
+    let mut events = EventGenerator::new("asset", 3);
     publish(&world, &mut events, 2);
     node.start().expect("start daemon");
     await_inbox_count(&node, "processed", 2);
@@ -72,7 +73,8 @@ fn status_reports_a_capture_record_that_cannot_be_read() {
 fn status_reports_a_deleted_stream_until_it_is_repaired() {
     let world = World::new();
     let mut node = world.node("shop");
-    let (mut application, mut events) = (world.application(&node), EventGenerator::new("asset", 3));
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("asset", 3);
     node.start().expect("start daemon");
     application.commit(&events.take(5)).expect("commit");
     await_published(&node, 5, s(60));

@@ -183,7 +183,8 @@ fn events_arrive_in_order_across_application_and_daemon_crashes() {
     for aggregate in aggregates {
         app.await_version(aggregate, 4 * EVENTS_PER_ROUND);
         // Delivery is at least once. A redelivery has the same id, so the application can deduplicate it.
-        let (mut received, mut known) = (app.received(aggregate), HashSet::new());
+        let mut received = app.received(aggregate);
+        let mut known = HashSet::new();
         received.retain(|version| known.insert(*version));
         assert_eq!(received, (1..=4 * EVENTS_PER_ROUND).collect::<Vec<_>>());
     }

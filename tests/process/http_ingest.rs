@@ -111,10 +111,12 @@ fn produce(mut http: HttpClient, name: &str, confirmed: &Arc<Mutex<BTreeSet<Stri
 
 /// Calls `stop` while three producers are posting events. Returns the ids that were confirmed.
 fn under_load(node: &mut Node, stop: impl FnOnce(&mut Node)) -> BTreeSet<String> {
-    let (confirmed, responses) = (Arc::default(), AtomicUsize::new(0));
+    let confirmed = Arc::default();
+    let responses = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for name in ["a", "b", "c"] {
-            let (confirmed, responses) = (&confirmed, &responses);
+            let confirmed = &confirmed;
+            let responses = &responses;
             let http = node.http_with_key().expect("connect");
             scope.spawn(move || produce(http, name, confirmed, responses));
         }

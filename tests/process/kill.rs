@@ -110,14 +110,16 @@ fn twenty_kills_under_load(publishers: i64) {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let world = World::new();
-    let (mut sender, mut receiver) = (world.node("plant-a"), consumer(&world));
+    let mut sender = world.node("plant-a");
+    let mut receiver = consumer(&world);
     sender.set("relay.publishers", publishers);
     let client = world.client();
     sender.start().expect("start daemon");
     receiver.start().expect("start daemon");
     let mut committed = 0;
 
-    let (mut unrecorded, mut redelivered) = (0, 0);
+    let mut unrecorded = 0;
+    let mut redelivered = 0;
     for round in 0..20 {
         // Without this wait, on a slow machine each round would leave a larger backlog, take longer, and commit even
         // more events.

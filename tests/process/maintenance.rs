@@ -43,7 +43,8 @@ struct Session {
 
 impl Session {
     fn start(node: &Node, options: &[&str]) -> Self {
-        let (output, (reader, input)) = (node.dir().join("maintenance.out"), std::io::pipe().expect("a pipe"));
+        let output = node.dir().join("maintenance.out");
+        let (reader, input) = std::io::pipe().expect("a pipe");
         let script = ["--", "sh", "-c", "echo started; read -r code; exit $code"];
         let mut command = node.command(&[&["maintenance"], options, &script].concat());
         let file = File::create(&output).expect("a file");
@@ -338,10 +339,12 @@ fn repeated_maintenance_under_load_loses_nothing_and_leaks_no_descriptor() {
 #[test]
 fn inbox_resumes_after_maintenance() {
     let world = World::new();
-    let (mut sender, mut receiver) = (world.node("plant-a"), world.node("plant-b"));
+    let mut sender = world.node("plant-a");
+    let mut receiver = world.node("plant-b");
     sender.start().expect("daemon starts");
     receiver.set("inbox.enabled", true).add_handler("*", "store", "").start().expect("daemon starts");
-    let (mut application, mut events) = (world.application(&sender), EventGenerator::new("asset", 3));
+    let mut application = world.application(&sender);
+    let mut events = EventGenerator::new("asset", 3);
     let await_processed = |expected: i64| {
         eventually("processed", s(30), || {
             Some(super::support::processed_count(&receiver)).filter(|n| *n == expected).ok_or("not yet")

@@ -34,7 +34,8 @@ fn message_flood_uses_bounded_memory_and_events_keep_flowing() {
         _ => Ok(()),
     });
     let before = node.resident_bytes().expect("read memory usage").1;
-    let (mut application, mut events) = (world.application(&node), EventGenerator::new("own", 3));
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("own", 3);
     let mut committed = 0;
     let mut assert_healthy = |node: &mut Node, flood: &str| {
         application.commit(&events.take(20)).expect("commit");
@@ -97,7 +98,8 @@ fn message_flood_uses_bounded_memory_and_events_keep_flowing() {
 fn concurrent_stream_reads_are_limited_by_memory_budget() {
     let world = World::with_server_config("max_payload: 16MB");
     let mut node = world.node("plant-a");
-    let (mut application, mut events) = (world.application(&node), EventGenerator::new("own", 3));
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("own", 3);
     node.start().expect("start daemon");
     application.commit(&events.take(5)).expect("commit");
     await_published(&node, 5, s(60));

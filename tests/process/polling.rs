@@ -56,7 +56,8 @@ fn idle_webhook_is_woken_by_each_commit() {
     let mut node = polling(site.node("shop"));
     let receiver = site.webhook(&mut node, "billing");
     node.start().expect("daemon starts");
-    let (mut application, mut events) = (site.application(&node), EventGenerator::new("asset", 2));
+    let mut application = site.application(&node);
+    let mut events = EventGenerator::new("asset", 2);
     for _ in 0..5 {
         application.commit(&events.take(1)).expect("committed");
         assert_received(&receiver, &site.expected);

@@ -106,7 +106,8 @@ fn rejected_subjects_do_not_block_other_aggregates() {
     // Each subject holds one message. The third event of an asset is its second `updated`, so it is rejected.
     let one_per_subject = |config: &mut async_nats::jetstream::stream::Config| {
         config.discard = async_nats::jetstream::stream::DiscardPolicy::New;
-        (config.discard_new_per_subject, config.max_messages_per_subject) = (true, 1);
+        config.discard_new_per_subject = true;
+        config.max_messages_per_subject = 1;
     };
     world.client().create_stream("EVENTS", &["events.>"], one_per_subject).expect("created");
     let mut node = world.node("plant-a");

@@ -174,7 +174,8 @@ fn migration_keeps_every_row_and_column_and_is_idempotent() {
         sql(&node, "CREATE TABLE _prisma_migrations (id)");
         let backup = node.dir().join(format!("app.db.schema-{version}.bak"));
         std::fs::write(&backup, "left by an upgrade that was undone").expect("written");
-        let (data, columns) = (stored_data(&node), rows(&node.database(), COLUMNS));
+        let data = stored_data(&node);
+        let columns = rows(&node.database(), COLUMNS);
 
         let output = run(&node, "db migrate");
         assert!(output.contains(&format!("schema version {version} was upgraded to {}", ddl::VERSION)), "{output}");

@@ -163,7 +163,8 @@ fn changing_nats_urls_under_load_loses_and_resends_nothing() {
     node.set("relay.ack_wait", "8s").set("relay.lease", "30s").set("nats.urls", vec![proxy.url()]);
     node.start().expect("daemon starts");
     let subscription = world.client().subscribe("events.>").expect("a subscriber");
-    let (mut application, mut events) = (world.application(&node), EventGenerator::new("pump", 40));
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("pump", 40);
     for round in 0..6 {
         for _ in 0..20 {
             application.commit(&events.take(10)).expect("committed");
@@ -195,7 +196,8 @@ fn sighup_storm_under_load_loses_no_event() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.start().expect("daemon starts");
-    let (mut application, mut events) = (world.application(&node), EventGenerator::new("pump", 40));
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("pump", 40);
     let started = Instant::now();
     for round in 0..200 {
         // Alternate between changes that do and do not reconnect. The daemon may also read a partially written file.
@@ -319,7 +321,8 @@ fn rows_record_the_right_stream_when_it_changes_under_load() {
     let mut node = world.node("plant-a");
     node.set("stream.subjects", vec!["events.>"]);
     node.start().expect("daemon starts");
-    let (mut application, mut events) = (world.application(&node), EventGenerator::new("pump", 60));
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("pump", 60);
     for round in 0..6 {
         application.commit(&events.take(1_500)).expect("committed");
         let (name, prefix) = if round % 2 == 0 { ("LATER", "later") } else { ("EVENTS", "events") };
@@ -330,7 +333,8 @@ fn rows_record_the_right_stream_when_it_changes_under_load() {
         assert_eq!(accepted.code, Some(0), "{accepted:?}");
     }
     await_published(&node, 9_000, s(60));
-    let (client, database) = (world.client(), node.database());
+    let client = world.client();
+    let database = node.database();
     for stream in ["EVENTS", "LATER"] {
         let recorded = format!("SELECT count(*) FROM outbox_events WHERE stream = '{stream}'");
         let recorded = application::query_i64(&database, &recorded).expect("readable");

@@ -9,7 +9,8 @@ use super::support::{World, assert_delivered, await_published, s};
 fn suggested_restore_command_rolls_back_an_upgrade() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    let (mut application, mut events) = (world.application(&node), EventGenerator::new("asset", 5));
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("asset", 5);
     node.start().expect("daemon starts");
     application.commit(&events.take(20)).expect("committed");
     await_published(&node, 20, s(20));

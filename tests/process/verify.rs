@@ -41,7 +41,8 @@ fn unparsable_messages_hide_nothing_from_verify_and_doctor() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.start().expect("daemon starts");
-    let (mut application, mut events) = (world.application(&node), EventGenerator::new("v", 3));
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("v", 3);
     for (round, block) in (1..).zip([&b"NATS/1.0\r\nx: a\rb\r\n\r\n"[..], b"NATS/1.0\r\nno colon\r\n\r\n"]) {
         application.commit(&events.take(20)).expect("committed");
         await_published(&node, 20 * round, s(30));

@@ -16,7 +16,8 @@ pub fn example(path: &str) -> PathBuf {
 /// Runs a producer against `database`, checks its output, and returns the id of the order that it created.
 pub fn run_producer(program: &mut Command, database: &Path) -> String {
     let output = program.arg(database).stdin(Stdio::null()).output().expect("spawn");
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{program:?}: {stdout}{stderr}");
     let lines: Vec<&str> = stdout.lines().collect();
     let [sent, rolled_back, conflict] = lines.as_slice() else {

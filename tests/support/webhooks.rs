@@ -122,7 +122,8 @@ pub fn add_tls_webhook(node: &mut Node, name: &str, ca: &Authority) -> Receiver 
 
 /// Atomically writes a private file in the node's directory and returns its path.
 pub fn write_file(node: &Node, name: &str, text: &str) -> String {
-    let (path, temporary) = (node.dir().join(name), node.dir().join(format!("{name}.new")));
+    let path = node.dir().join(name);
+    let temporary = node.dir().join(format!("{name}.new"));
     std::fs::write(&temporary, text).expect("write file");
     std::fs::set_permissions(&temporary, Permissions::from_mode(0o600)).expect("set mode");
     std::fs::rename(&temporary, &path).expect("rename file");

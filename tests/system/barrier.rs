@@ -25,7 +25,8 @@ pub(super) struct Trace {
 impl Trace {
     /// Attaches strace to a process and waits until all its threads are traced.
     pub(super) fn attach(pid: u32, dir: &Path, extra_options: &[&str]) -> Self {
-        let (log, stderr) = (dir.join("calls"), dir.join("strace"));
+        let log = dir.join("calls");
+        let stderr = dir.join("strace");
         let mut command = Command::new("strace");
         command.args([
             "-f",
@@ -112,7 +113,8 @@ fn is_synced_before_send(barrier: bool) -> bool {
 
 /// Creates a node with a webhook that does not use TLS, so that strace can show its requests.
 fn node_with_webhook(site: &Site) -> (Node, Receiver) {
-    let (mut node, receiver) = (site.node("plant-a"), Receiver::start().expect("a receiver"));
+    let mut node = site.node("plant-a");
+    let receiver = Receiver::start().expect("a receiver");
     // With a long lease, no renewal syncs the WAL by coincidence.
     node.set("relay.lease", "10m").add_webhook("billing", &receiver.url());
     (node, receiver)

@@ -140,7 +140,9 @@ fn documented_nginx_config_terminates_tls_for_the_unix_socket() {
     // nginx's workers run as another user.
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711)).expect("set permissions");
     let path_of = |name: &str| dir.path().join(name).display().to_string();
-    let (socket, certificate, key) = (path_of("http.sock"), path_of("events.crt"), path_of("events.key"));
+    let socket = path_of("http.sock");
+    let certificate = path_of("events.crt");
+    let key = path_of("events.key");
     let (node, listen) = daemon_at(dir.path(), &format!("unix:{socket}"), "");
     assert_eq!(listen, format!("unix:{socket}"));
     let token = node.cli(&["token", "shop", "produce"]).and_then(|output| output.ok()).expect("create token");
@@ -202,7 +204,8 @@ fn documented_nginx_config_terminates_tls_for_the_unix_socket() {
     };
     std::fs::write(path_of("events"), format!("[{},{}]", event(1), event(2))).expect("write file");
     let bearer = format!("Authorization: Bearer {}", token.trim());
-    let (body, origin) = (format!("@{}", path_of("events")), format!("Origin: https://{NAME}"));
+    let body = format!("@{}", path_of("events"));
+    let origin = format!("Origin: https://{NAME}");
     let headers = ["-H", &bearer, "-H", &origin, "-H", "Content-Type: application/json", "--data-binary", &body];
     let response = curl(&headers, "/v1/events");
     assert!(response.ends_with("201"), "{response}");

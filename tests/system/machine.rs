@@ -29,7 +29,8 @@ impl Machine {
     /// Boots a machine without installing outboxd.
     pub(crate) fn boot_bare() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (work, units) = (dir.path().join("work"), dir.path().join("units"));
+        let work = dir.path().join("work");
+        let units = dir.path().join("units");
         fs::create_dir(&units).unwrap();
         let log = fs::File::create(dir.path().join("console")).unwrap();
         let mut command = Command::new(Path::new(REPOSITORY).join("tests/system/boot-systemd.sh"));
@@ -117,7 +118,8 @@ impl Machine {
     #[track_caller]
     pub(crate) fn run(&self, command: &[&str]) -> String {
         let output = self.try_run(command);
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{command:?}: {}\n{out}{err}\n{}", output.status, self.journal());
         out.into_owned()
     }

@@ -87,7 +87,8 @@ fn index_equals_its_table_after_writes_deletions_a_rebuild_and_kills() {
         DROP TABLE products;
         ALTER TABLE new_products RENAME TO products;
         COMMIT";
-    let (site, rng) = (Site::new(), &mut StdRng::seed_from_u64(1));
+    let site = Site::new();
+    let rng = &mut StdRng::seed_from_u64(1);
     let server = Meilisearch::start(site.path());
     let (mut node, application) = site.recipe("search", &format!("http://{}", server.address));
     write_file(&node, "search.headers", &format!("Authorization: Bearer {KEY}\n"));

@@ -155,7 +155,8 @@ fn change_log_dropped_by_alembic_is_restored_and_the_advice_prevents_it() {
 
 #[test]
 fn django_leaves_outboxd_tables_unchanged() {
-    let (world, python) = (World::new(), python().join("python"));
+    let world = World::new();
+    let python = python().join("python");
     let node = world.bare_node("shop");
     write(&node, "manage.py", DJANGO);
     write(&node, "shop/__init__.py", "");

@@ -16,7 +16,8 @@ const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 fn build_package(directory: &Path, page: &str, name: &str) -> PathBuf {
     let output = format!(" --output {name}");
     let documented = page.lines().find_map(|line| line.strip_prefix("cargo ")?.strip_suffix(&output)).expect(name);
-    let (target, file) = (directory.join("target"), directory.join(name));
+    let target = directory.join("target");
+    let file = directory.join(name);
     let program = target.join("release/outboxd");
     if !program.exists() {
         fs::create_dir_all(target.join("release")).unwrap();

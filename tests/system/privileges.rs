@@ -35,7 +35,8 @@ fn spawn_handler() -> (String, Arc<AtomicUsize>) {
     std::thread::spawn(move || {
         for connection in listener.incoming() {
             let mut request = BufReader::new(connection.expect("a connection"));
-            let (mut line, mut length) = (String::new(), 0);
+            let mut line = String::new();
+            let mut length = 0;
             while request.read_line(&mut line).expect("a header line") > 2 {
                 let header = line.to_ascii_lowercase();
                 if let Some(bytes) = header.strip_prefix("content-length:") {
@@ -129,10 +130,8 @@ fn daemon_runs_as_the_owner_of_a_captured_file_and_waits_while_that_is_read_only
     let world = World::new();
     chmod(world.path(), 0o711);
     let mut node = world.bare_node("shop");
-    let (file, script) = (
-        node.database(),
-        "PRAGMA journal_mode = wal; CREATE TABLE notes (id INTEGER PRIMARY KEY); INSERT INTO notes VALUES (1)",
-    );
+    let file = node.database();
+    let script = "PRAGMA journal_mode = wal; CREATE TABLE notes (id INTEGER PRIMARY KEY); INSERT INTO notes VALUES (1)";
     rusqlite::Connection::open(&file).expect("opened").execute_batch(script).expect("executed");
     for path in [node.dir(), &file] {
         chown(path, Some(NOBODY), Some(NOBODY)).expect("chown");

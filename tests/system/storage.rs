@@ -48,8 +48,10 @@ struct DiskFiller {
 
 impl DiskFiller {
     fn start(disk: &Path) -> Self {
-        let (stop, file) = (Arc::new(AtomicBool::new(false)), disk.join("other"));
-        let (stopped, mut writer) = (stop.clone(), File::create(&file).expect("a file"));
+        let stop = Arc::new(AtomicBool::new(false));
+        let file = disk.join("other");
+        let stopped = stop.clone();
+        let mut writer = File::create(&file).expect("a file");
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 if writer.write(&[0; 4_096]).is_err() {

@@ -282,7 +282,8 @@ fn template_instances_serve_separate_databases() {
     machine.copy_file(&format!("run/systemd/system/{drop_in}"), &systemd.join(drop_in));
     machine.run(&["systemctl", "daemon-reload"]);
     let databases = ["shop", "plant"].map(|name| {
-        let (file, database) = (format!("/etc/outboxd/{name}.toml"), format!("/var/lib/outboxd/{name}.db"));
+        let file = format!("/etc/outboxd/{name}.toml");
+        let database = format!("/var/lib/outboxd/{name}.db");
         machine.write(&file, &config(&fixture.url).replace(DATABASE, &database).replace("machine", name));
         machine.run(&["runuser", "-u", "outboxd", "--", "outboxd", "--config", &file, "db", "init"]);
         machine.run(&["systemctl", "start", &format!("outboxd@{name}.service")]);

@@ -98,7 +98,8 @@ impl Declarations {
         columns: &[String],
         previous: &CaptureSpec,
     ) -> Result<Vec<String>> {
-        let (name, key) = (table.to_ascii_lowercase(), table::default_key(conn, table)?);
+        let name = table.to_ascii_lowercase();
+        let key = table::default_key(conn, table)?;
         let mut hidden = Vec::new();
         for options in self.options.iter().filter(|options| !options.table.eq_ignore_ascii_case(table)) {
             let is_copy = name.contains(&options.table.to_ascii_lowercase());
@@ -172,7 +173,8 @@ impl Declarations {
         previous: Option<&CaptureSpec>,
     ) -> Result<CaptureSpec> {
         let mut spec = CaptureSpec::new(table, table::column_names(conn, table)?, table::is_pocketbase(conn)?);
-        let (none, former) = (CaptureSpec::default(), previous.and_then(|previous| previous.declared.as_deref()));
+        let none = CaptureSpec::default();
+        let former = previous.and_then(|previous| previous.declared.as_deref());
         let previous = previous.unwrap_or(&none);
         let named = former.and_then(|former| former.exclude.as_deref()).unwrap_or_default();
         let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(named, column);

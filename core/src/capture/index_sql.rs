@@ -8,7 +8,9 @@ use crate::sqlite::sql_text::{Token, literal, tokens, unquoted};
 pub(crate) fn parse(sql: &str, columns: &[String]) -> Option<UniqueConstraint> {
     let tokens = tokens(sql);
     let open = tokens.iter().position(|token| token.text == "(")?;
-    let (mut depth, mut first, mut terms) = (0usize, open + 1, Vec::new());
+    let mut depth = 0usize;
+    let mut first = open + 1;
+    let mut terms = Vec::new();
     let mut used = Vec::new();
     for (at, token) in tokens.iter().enumerate().skip(open) {
         match token.text {

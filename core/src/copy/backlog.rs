@@ -37,10 +37,12 @@ impl CopyBacklog {
             let values = rusqlite::params_from_iter(values);
             conn.fetch_one(sql, values, |row| row.get(0).map(i64::unsigned_abs)).step(STEP)
         };
-        let (pending, failed) = (count(source, PENDING, &[])?, count(source, FAILED, &[])?);
+        let pending = count(source, PENDING, &[])?;
+        let failed = count(source, FAILED, &[])?;
         let positions: String = receiver.fetch_one(POSITIONS, [], |row| row.get(0)).step(STEP)?;
         let in_stream = count(source, IN_STREAM, &[&positions])?;
-        let (waiting, dead) = (count(receiver, WAITING, &[])?, count(receiver, DEAD, &[])?);
+        let waiting = count(receiver, WAITING, &[])?;
+        let dead = count(receiver, DEAD, &[])?;
         Ok(Self { pending, failed, in_stream, waiting, dead })
     }
 }

@@ -129,7 +129,8 @@ impl TableComparison {
         }
         let key_part = |(at, _): &(usize, _)| format!("{} = {}", side.columns[*at], literal(row.get_ref_unwrap(*at)));
         let difference = |(at, column): (usize, &&str)| {
-            let (source, copy) = (row.get_ref_unwrap(at), copied?.get_ref_unwrap(at));
+            let source = row.get_ref_unwrap(at);
+            let copy = copied?.get_ref_unwrap(at);
             let column = (*column).to_owned();
             (source != copy).then(|| ValueDifference { column, source: literal(source), copy: literal(copy) })
         };
@@ -165,7 +166,8 @@ impl<'a> Side<'a> {
 
     /// Returns [`StoreError::Refused`] if the receiver's table cannot hold the copy.
     fn of_copy(conn: &'a Connection, copy: &'a TableCopy, source_name: &'a str) -> Result<Self> {
-        let (table, source_column) = (copy.target.as_str(), copy.source_column.as_deref());
+        let table = copy.target.as_str();
+        let source_column = copy.source_column.as_deref();
         let refuse = |problem: String| Err(StoreError::Refused(problem));
         let init = suggest!(CopyInit, "SOURCE", "COPY");
         let Some(definition) = TableDefinition::read(conn, table)? else {

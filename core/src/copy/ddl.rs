@@ -62,7 +62,8 @@ impl TableDdl {
         let columns = generator.columns()?;
         let create_table = generator.create_table(&columns);
         let indexes = generator.indexes(&create_table)?;
-        let (table, source_column) = (copy.target.clone(), copy.source_column.clone());
+        let table = copy.target.clone();
+        let source_column = copy.source_column.clone();
         Ok(Self { table, source_column, columns, create_table, indexes, notes: generator.notes })
     }
 
@@ -156,7 +157,8 @@ struct Generator<'a> {
 
 impl Generator<'_> {
     fn columns(&mut self) -> Result<Vec<ColumnDdl>> {
-        let (copy, mut columns) = (self.copy, Vec::new());
+        let copy = self.copy;
+        let mut columns = Vec::new();
         for column in &self.definition.columns {
             let Some(label) = copy.source.label(&column.name) else { continue };
             let key = copy.source.key.iter().find(|key| key.name == column.name);
@@ -217,7 +219,8 @@ impl Generator<'_> {
         }
         let options = [(self.definition.is_strict, " STRICT"), (self.definition.is_without_rowid, " WITHOUT ROWID")];
         let options: Vec<&str> = options.into_iter().filter_map(|(is_set, option)| is_set.then_some(option)).collect();
-        let (table, lines) = (quote(&self.copy.target), lines.join(",\n    "));
+        let table = quote(&self.copy.target);
+        let lines = lines.join(",\n    ");
         format!("CREATE TABLE IF NOT EXISTS {table} (\n    {lines}\n){}", options.join(","))
     }
 
@@ -240,7 +243,8 @@ impl Generator<'_> {
 
     /// Returns the indexes that work on the table that `create_table` defines.
     fn indexes(&mut self, create_table: &str) -> Result<Vec<(String, String)>> {
-        let (scratch, table) = (scratch()?, &self.copy.target);
+        let scratch = scratch()?;
+        let table = &self.copy.target;
         if let Some(reason) = compile_error(&scratch, create_table) {
             return Err(StoreError::Refused(format!("cannot define the table {table} of the copy: {reason}")));
         }

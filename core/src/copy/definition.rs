@@ -119,7 +119,8 @@ fn with_depth<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = (usize, &'a T
 
 /// Splits the first parenthesized list at its commas.
 fn list_items<'a>(tokens: &'a [Token<'a>]) -> Vec<&'a [Token<'a>]> {
-    let (mut items, mut start) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut start = 0;
     for (at, (depth, token)) in with_depth(tokens).enumerate() {
         match (depth, token.text) {
             (0, "(") => start = at + 1,

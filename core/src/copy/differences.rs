@@ -113,7 +113,8 @@ pub(super) fn find(
     let only_in = |one: &TableDefinition, other: &TableDefinition| {
         Vec::from_iter(one.columns.iter().map(|column| column.name.clone()).filter(|name| other.column(name).is_none()))
     };
-    let (missing, extra) = (only_in(wanted, existing), only_in(existing, wanted));
+    let missing = only_in(wanted, existing);
+    let extra = only_in(existing, wanted);
     let vanished = extra.iter().filter(|name| known.may_have_vanished(name));
     let rename =
         |(from, to): (&String, &String)| SchemaDifference::PossibleRename { from: from.clone(), to: to.clone() };
@@ -161,7 +162,8 @@ fn compare_uniques(
         BTreeSet::from_iter(indexes.filter(|index| index.is_unique).map(IndexDefinition::signature))
     };
     let present = signatures(&mut existing.indexes.iter().filter(|index| !is_own(index)));
-    let (all, needed) = (signatures(&mut wanted.indexes.iter()), signatures(&mut others.iter()));
+    let all = signatures(&mut wanted.indexes.iter());
+    let needed = signatures(&mut others.iter());
     let is_in_key = |columns: &Vec<(String, String)>| columns.iter().all(|(name, _)| key.uses(name));
     let has_key = existing.indexes.iter().any(|index| index.is_unique && index.columns.as_ref().is_some_and(is_in_key));
     let columns = key.columns.iter().flatten().map(|(name, _)| name.clone()).collect();

@@ -104,7 +104,8 @@ impl CopyPlan {
             .iter()
             .flat_map(|inbox| &inbox.handlers)
             .any(|(_, action)| matches!(action, HandlerAction::Table(_)));
-        let (mut tables, names) = (Vec::new(), resync::tables(outbox)?);
+        let names = resync::tables(outbox)?;
+        let mut tables = Vec::new();
         for table in captured {
             let destination = options.destination(&table);
             if destination.is_none() && has_handlers && options.tables.is_empty() {

@@ -91,8 +91,8 @@ impl CopyPlan {
             Vec::from_iter(self.skipped.iter().cloned().map(|detail| Omission::SkippedTable { detail }));
         if options.tables.is_empty() {
             let has = |names: &[String], name: &str| names.iter().any(|known| known.eq_ignore_ascii_case(name));
-            let (mut uncaptured, mut own) =
-                (capture::application_tables(source)?, capture::application_tables(receiver)?);
+            let mut uncaptured = capture::application_tables(source)?;
+            let mut own = capture::application_tables(receiver)?;
             if registry::is_selection(receiver)? {
                 let absent =
                     self.tables.extract_if(.., |table| !has(&own, &table.target)).map(|table| table.source.name);

@@ -100,11 +100,13 @@ fn copy_rows(tx: &Transaction<'_>, ddl: &TableDdl, existing: &TableDefinition) -
         columns.extend(["rowid", "_rowid_", "oid"].into_iter().find(is_free).map(String::from));
     }
     let has_key = Vec::from_iter(key.iter().map(|name| format!("{} IS NOT NULL", quote(name)))).join(" AND ");
-    let (names, parameters) = (columns.join(", "), vec!["?"; columns.len()].join(", "));
+    let names = columns.join(", ");
+    let parameters = vec!["?"; columns.len()].join(", ");
     let mut select = tx.prepare(&format!("SELECT {names} FROM {FORMER} WHERE {has_key}")).step(STEP)?;
     let mut insert =
         tx.prepare(&format!("INSERT INTO {} ({names}) VALUES ({parameters})", quote(&ddl.table))).step(STEP)?;
-    let (mut rows, mut copied) = (select.query([]).step(STEP)?, 0);
+    let mut rows = select.query([]).step(STEP)?;
+    let mut copied = 0;
     while let Some(row) = rows.next().step(STEP)? {
         let values = (0..columns.len()).map(|index| ToSqlOutput::Borrowed(row.get_ref_unwrap(index)));
         match insert.execute(params_from_iter(values)) {

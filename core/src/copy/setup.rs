@@ -70,8 +70,8 @@ impl CopySetup {
     ) -> Result<()> {
         let mut tables = Vec::new();
         for table in &plan.tables {
-            let (ddl, known) =
-                (TableDdl::generate(source, table)?, self.definitions.entry(table.target.clone()).or_default());
+            let ddl = TableDdl::generate(source, table)?;
+            let known = self.definitions.entry(table.target.clone()).or_default();
             if known.iter().all(|other| other.script() != ddl.script()) {
                 known.push(ddl);
             }

@@ -50,7 +50,9 @@ impl Feed {
     pub fn poll(&mut self, conn: &Connection) -> Result<BTreeMap<Seq, Vec<Outcome>>> {
         const NEW: &str = "SELECT seq FROM outbox_events WHERE seq > ?1";
         let _snapshot = conn.unchecked_transaction().step(STEP)?;
-        let (highest, unfinished, errors) = (highest_seq(conn)?, unfinished(conn)?, errors(conn)?);
+        let highest = highest_seq(conn)?;
+        let unfinished = unfinished(conn)?;
+        let errors = errors(conn)?;
         // A test suite may empty the outbox and reset its sequence.
         let after = if highest < self.after { 0 } else { self.after };
         let new: Vec<Seq> = conn.fetch_all(NEW, [after], |row| row.get(0)).step(STEP)?;
@@ -85,6 +87,7 @@ fn errors(conn: &Connection) -> Result<BTreeSet<(Seq, Outcome)>> {
 }
 
 fn read_error(row: &Row<'_>) -> rusqlite::Result<(Seq, Outcome)> {
-    let (webhook, reason) = (optional_text(row, 1)?, text(row, 2)?.into_owned());
+    let webhook = optional_text(row, 1)?;
+    let reason = text(row, 2)?.into_owned();
     Ok((row.get(0)?, Outcome::Error { webhook, reason, is_final: row.get(3)? }))
 }

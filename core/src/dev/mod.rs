@@ -111,7 +111,8 @@ pub fn record_start(path: &Path, new: Additions, has_stream: bool) -> Result<Add
     direct::write(path, |tx| {
         let stored = schema::meta_get(tx, ADDITIONS_KEY)?;
         let mut all: Additions = stored.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-        let (captures, webhooks) = (capture::list(tx)?, store::list(tx)?);
+        let captures = capture::list(tx)?;
+        let webhooks = store::list(tx)?;
         all.captures.retain(|table| captures.iter().any(|capture| capture.table.eq_ignore_ascii_case(table)));
         all.webhooks.retain(|name| webhooks.iter().any(|webhook| webhook.name == *name));
         all.tables |= new.tables;

@@ -152,7 +152,8 @@ fn statement_writes_the_same_row_as_enqueue() {
     let at = UNIX_EPOCH + Duration::from_millis(1_796_126_400_250);
     let event = order("order.placed").version(3).id("e").occurred_at(at).header("tenant", "a").data(&json!({"c": 1}));
     for event in [event.clone(), event.not_before(SystemTime::now() + Duration::from_secs(3_600))] {
-        let ((_a, mut one), (_b, other)) = (new_database(), new_database());
+        let (_a, mut one) = new_database();
+        let (_b, other) = new_database();
         let tx = one.transaction().unwrap();
         event.enqueue(&tx).unwrap();
         assert_eq!(execute(&other, &event.statement().unwrap()), 1);

@@ -84,7 +84,8 @@ pub(super) fn find(conn: &Connection, aggregates: &Aggregates, _: &mut Inventory
         WHERE verb GLOB '* discard*' OR verb = 'inbox retry' AND detail GLOB '*:*' ORDER BY id DESC";
     let mut statement = conn.prepare(SQL).step(FIND)?;
     let mut entries = statement.query([]).step(FIND)?;
-    let (mut found, mut discarded) = (Vec::new(), HashSet::new());
+    let mut found = Vec::new();
+    let mut discarded = HashSet::new();
     while let Some(entry) = entries.next().step(FIND)? {
         let target = text(entry, 2).step(FIND)?;
         let holds_data = if entry.get(1).step(FIND)? {

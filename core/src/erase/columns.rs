@@ -30,7 +30,8 @@ const PAGE_ROWS: u32 = 64;
 /// Continues the exclusion of an aggregate type for one transaction, and returns its new state.
 pub fn advance(tx: &Transaction<'_>, aggregate_type: &str) -> Result<Option<Exclusion>> {
     let Some(mut exclusion) = Exclusion::read(tx, aggregate_type)? else { return Ok(None) };
-    let (mut editor, started) = (Editor::new(tx, &exclusion.columns)?, Instant::now());
+    let mut editor = Editor::new(tx, &exclusion.columns)?;
+    let started = Instant::now();
     secure_delete::with(tx, || {
         while let Some((after, last)) = exclusion.remaining {
             exclusion.remaining = editor.edit_page(&mut exclusion, after, last)?.map(|after| (after, last));

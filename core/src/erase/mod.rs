@@ -177,7 +177,8 @@ impl EraseStep {
 
 /// Calls `erase`, which returns whether the item is gone, until the time is up.
 fn each<T>(items: &[T], erase: impl Fn(&T) -> Result<bool>) -> Result<EraseProgress> {
-    let (started, mut progress) = (Instant::now(), EraseProgress::default());
+    let started = Instant::now();
+    let mut progress = EraseProgress::default();
     for item in items {
         progress.kept += usize::from(!erase(item)?);
         progress.processed += 1;

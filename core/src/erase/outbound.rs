@@ -67,7 +67,8 @@ fn read_events<T>(
 }
 
 pub(super) fn find_events(conn: &Connection, aggregates: &Aggregates, inventory: &mut Inventory) -> Result<Vec<Seq>> {
-    let (webhooks, mut found) = (store::list(conn)?, Vec::new());
+    let webhooks = store::list(conn)?;
+    let mut found = Vec::new();
     for aggregate in aggregates {
         for event in read_events(conn, COLUMNS, aggregate, OutboxRow::read)? {
             let undelivered = event.undelivered(conn, &webhooks)?;

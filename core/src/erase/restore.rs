@@ -31,7 +31,8 @@ struct Knowledge {
 
 impl Knowledge {
     fn read(conn: &Connection) -> Result<Self> {
-        let (destinations, templates) = (destinations::read(conn)?, subjects::read(conn)?);
+        let destinations = destinations::read(conn)?;
+        let templates = subjects::read(conn)?;
         Ok(Self { erasures: list(conn)?, destinations, templates })
     }
 }
@@ -86,7 +87,8 @@ fn repeat(tx: &Transaction<'_>, erasures: &[AuditEntry]) -> Result<Aggregates> {
         tx.execute_cached(COPY, (at, actor, verb, target, detail)).step(ERASE)?;
         aggregates.insert(aggregate);
     }
-    let (inventory, eraser) = (Inventory::read(tx, &aggregates)?, Eraser::new(tx, true)?);
+    let inventory = Inventory::read(tx, &aggregates)?;
+    let eraser = Eraser::new(tx, true)?;
     for (place, (_, rows)) in PLACES.iter().zip(inventory.rows) {
         rows.into_iter().try_for_each(|row| (place.erase)(&eraser, row).map(drop))?;
     }

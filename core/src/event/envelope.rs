@@ -231,7 +231,9 @@ fn expect_object(text: &str) -> Result<(), EnvelopeError> {
 fn parse_envelope(bytes: &Bytes, text: &str) -> Result<NewEvent, EnvelopeError> {
     expect_object(text)?;
     let position = |name: &str| MEMBERS.iter().position(|known| *known == name);
-    let (mut known, mut duplicate, mut extra_members) = ([None; MEMBERS.len()], None, Ok(()));
+    let mut known = [None; MEMBERS.len()];
+    let mut duplicate = None;
+    let mut extra_members = Ok(());
     let collect = |name: Cow<'_, str>, raw| match position(&name) {
         Some(index) if known[index].is_some() => duplicate = Some(MEMBERS[index]),
         Some(index) => known[index] = Some(raw),
@@ -297,7 +299,8 @@ fn parse_string((name, raw): Member<'_>) -> Result<Cow<'_, str>, EnvelopeError> 
 
 /// Parses a string that becomes an outbox column and a subject token.
 fn parse_name(member: Member<'_>) -> Result<String, EnvelopeError> {
-    let (name, text) = (member.0, parse_string(member)?);
+    let name = member.0;
+    let text = parse_string(member)?;
     match name_problem(&text) {
         Some(reason) => Err(EnvelopeError::member(name, reason)),
         None => Ok(text.into_owned()),
@@ -317,7 +320,8 @@ pub fn name_problem(text: &str) -> Option<String> {
 }
 
 fn parse_id(member: Member<'_>) -> Result<String, EnvelopeError> {
-    let (name, text) = (member.0, parse_string(member)?);
+    let name = member.0;
+    let text = parse_string(member)?;
     match id_problem(&text) {
         Some(reason) => Err(EnvelopeError::member(name, reason)),
         None => Ok(text.into_owned()),
@@ -335,7 +339,8 @@ fn id_problem(text: &str) -> Option<String> {
 fn parse_version((name, raw): Member<'_>) -> Result<i64, EnvelopeError> {
     // JSON allows neither a plus sign nor leading zeros, so whatever parses here consists of digits only.
     raw.parse::<i64>().ok().filter(|number| (1..=limits::MAX_VERSION).contains(number)).ok_or_else(|| {
-        let (max, given) = (limits::MAX_VERSION, abbreviate(raw));
+        let max = limits::MAX_VERSION;
+        let given = abbreviate(raw);
         EnvelopeError::member(name, format!("must be an integer from 1 to {max}, written as digits only, not {given}"))
     })
 }

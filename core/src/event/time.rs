@@ -100,7 +100,8 @@ impl<'a> Timestamp<'a> {
         if b.len() == DATE_LEN {
             return Some(Self { seconds: midnight, fraction: "".into(), is_stored_form: false });
         }
-        let (hour, minute) = (two_digits(b, 11)?, two_digits(b, 14)?);
+        let hour = two_digits(b, 11)?;
+        let minute = two_digits(b, 14)?;
         if !matches!(b[DATE_LEN], b' ' | b'T' | b't') || b[13] != b':' || hour > 23 || minute > 59 {
             return None;
         }
@@ -142,7 +143,9 @@ impl<'a> Timestamp<'a> {
 
 /// Parses the `YYYY-MM-DD` at the start of `b` to days since 1970-01-01.
 fn date(b: &[u8]) -> Option<i64> {
-    let (year, month, day) = (two_digits(b, 0)? * 100 + two_digits(b, 2)?, two_digits(b, 5)?, two_digits(b, 8)?);
+    let year = two_digits(b, 0)? * 100 + two_digits(b, 2)?;
+    let month = two_digits(b, 5)?;
+    let day = two_digits(b, 8)?;
     let days = days_from_civil(year, month, day);
     // A date that does not exist converts back to a different one.
     let exists = matches!((month, day), (1..=12, 1..=28)) || civil_from_days(days) == (year, month, day);
@@ -172,9 +175,13 @@ pub fn rfc3339(millis: Millis) -> String {
 
 fn render(millis: Millis, separator: char, zone: &str) -> String {
     let millis = millis.clamp(*RANGE.start(), *RANGE.end());
-    let (days, rest) = (millis.div_euclid(DAY), millis.rem_euclid(DAY));
+    let days = millis.div_euclid(DAY);
+    let rest = millis.rem_euclid(DAY);
     let (year, month, day) = civil_from_days(days);
-    let (hour, minute, second, milli) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1_000 % 60, rest % 1_000);
+    let hour = rest / 3_600_000;
+    let minute = rest / 60_000 % 60;
+    let second = rest / 1_000 % 60;
+    let milli = rest % 1_000;
     format!("{year:04}-{month:02}-{day:02}{separator}{hour:02}:{minute:02}:{second:02}.{milli:03}{zone}")
 }
 

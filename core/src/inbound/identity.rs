@@ -108,7 +108,9 @@ pub fn identify(message: &InboundMessage) -> Result<InboundEvent<'_>, DeadLetter
         return Err(DeadLetterCause::Unreadable(format!("they exceed {} KiB", limits::INBOX_HEADERS / 1_024)));
     }
     let headers: Vec<(&str, &str)> = message.headers.iter().collect();
-    let (id, source, kind) = (header(&headers, "ce-id")?, header(&headers, "ce-source")?, header(&headers, "ce-type")?);
+    let id = header(&headers, "ce-id")?;
+    let source = header(&headers, "ce-source")?;
+    let kind = header(&headers, "ce-type")?;
     let aggregate_type = header(&headers, "Outboxd-Aggregate-Type")?;
     let aggregate_id = header(&headers, "Outboxd-Aggregate-Id")?;
     let aggregate_version = header(&headers, "Outboxd-Aggregate-Version")?;

@@ -245,7 +245,8 @@ pub fn apply(
     let expired = position::expired_range(tx, settings, &batch.stream_created, now)?;
     let dead = position::DeadBeforeUpgrade::read(tx, &settings.durable)?;
     let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
-    let (mut dispositions, mut seen) = (Vec::with_capacity(range.len()), MessageMarker::default());
+    let mut dispositions = Vec::with_capacity(range.len());
+    let mut seen = MessageMarker::default();
     for message in &batch.messages[range] {
         let seq = message.stream_seq;
         if seq <= acked {
@@ -573,7 +574,8 @@ impl<'a> ApplyJob<'a> {
         event: &InboundEvent<'_>,
         message: &InboundMessage,
     ) -> Result<std::result::Result<Arc<dyn Handler>, Disposition>> {
-        let (inbox, settings) = (self.inbox, &self.inbox.settings);
+        let inbox = self.inbox;
+        let settings = &self.inbox.settings;
         let table_target = |event_type: &str| self.is_copy.then(|| inbox.table_target(event_type)).flatten();
         let target = table_target(&event.event_type);
         if settings.own_events == OwnEventsPolicy::Skip
@@ -661,7 +663,8 @@ impl<'a> ApplyJob<'a> {
     }
 
     fn context<'b>(&'b self, message: &'b InboundMessage) -> HandlerContext<'b> {
-        let (settings, now) = (&self.inbox.settings, self.now);
+        let settings = &self.inbox.settings;
+        let now = self.now;
         HandlerContext {
             settings,
             stream: &self.stream,

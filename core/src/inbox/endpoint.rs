@@ -151,7 +151,8 @@ impl EndpointState {
         if self.in_flight.len() >= limits::HTTP_DELIVERIES || group == Group::Newest && !self.is_refusing {
             return false;
         }
-        let (own, arrivals) = (self.in_flight_of(group), self.in_flight_of(Group::Arrival));
+        let own = self.in_flight_of(group);
+        let arrivals = self.in_flight_of(Group::Arrival);
         let others = self.in_flight.len() - arrivals;
         // Refused events may hang until their timeout, so one request is kept for those that arrive meanwhile.
         let has_room = !self.is_refusing || others + 1 < limits::HTTP_DELIVERIES;
@@ -273,7 +274,8 @@ impl EndpointState {
 
     fn on_response(&mut self) {
         self.responses += 1;
-        (self.failures_in_a_row, self.untried_failures) = (0, 0);
+        self.failures_in_a_row = 0;
+        self.untried_failures = 0;
         self.outage = None;
     }
 

@@ -315,7 +315,9 @@ impl Handler for AssetsHandler {
         };
         let data: AssetData<'_> =
             serde_json::from_str(data).map_err(|e| lacks(&format!("name and material in data: {e}")))?;
-        let (name, material, source) = (&*data.name, &*data.material, &*event.source);
+        let name = &*data.name;
+        let material = &*data.material;
+        let source = &*event.source;
         let is_own = source == context.settings.own_source;
         let asset = (id, name, material, version, limits::MAX_FOLLOWED_VERSION, context.timestamp, source, is_own);
         let write = || -> rusqlite::Result<bool> {

@@ -303,7 +303,9 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
     const SQL: &str =
         "SELECT stream_seq, subject, headers_json, payload, state, stream, durable FROM inbox_events WHERE id = ?1";
     let read = |r: &rusqlite::Row<'_>| {
-        let (state, stream, durable): (String, Option<String>, String) = (r.get(4)?, r.get(5)?, r.get(6)?);
+        let state: String = r.get(4)?;
+        let stream: Option<String> = r.get(5)?;
+        let durable: String = r.get(6)?;
         let is_emptied = r.get::<_, Option<String>>(2)?.as_deref() == Some(EMPTIED);
         Ok((state, stream.unwrap_or_default(), read_message(r)?, is_emptied, durable))
     };
@@ -398,7 +400,8 @@ fn requeue_for_delivery(
     event: &InboundEvent<'_>,
     now: Millis,
 ) -> Result<()> {
-    let (row, aggregate) = (waiting::find_by_dead_letter(tx, dead_letter_id)?, waiting::aggregate_key(event));
+    let row = waiting::find_by_dead_letter(tx, dead_letter_id)?;
+    let aggregate = waiting::aggregate_key(event);
     let is_behind = match row {
         Some(row) => waiting::has_predecessor(tx, row)?,
         None => aggregate.is_some() && waiting::exists(tx, inbox.name(), aggregate.as_deref())?,

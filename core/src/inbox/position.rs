@@ -20,7 +20,8 @@ pub fn read(conn: &Connection, durable: &str) -> Result<Option<InboxPosition>> {
     const SQL: &str = "SELECT stream, stream_created, settled_seq, seen_seq, seen_at
         FROM outboxd_inbox_position WHERE durable = ?1";
     let read = |row: &rusqlite::Row<'_>| {
-        let (settled, seen_seq): (i64, i64) = (row.get(2)?, row.get(3)?);
+        let settled: i64 = row.get(2)?;
+        let seen_seq: i64 = row.get(3)?;
         let last_seen = MessageMarker { stream_seq: seen_seq.unsigned_abs(), stored_at: row.get(4)? };
         let acked_seq = settled.unsigned_abs();
         Ok(InboxPosition { stream: row.get(0)?, stream_created: row.get(1)?, acked_seq, last_seen })
@@ -56,7 +57,8 @@ pub fn reset(tx: &Transaction<'_>, inbox: &Inbox, position: &InboxPosition) -> R
     }
     let durable = &settings.durable;
     let InboxPosition { stream, stream_created, acked_seq, last_seen } = position;
-    let (settled, seen_seq) = (sql_seq(*acked_seq), sql_seq(last_seen.stream_seq));
+    let settled = sql_seq(*acked_seq);
+    let seen_seq = sql_seq(last_seen.stream_seq);
     let row = (durable, stream, stream_created, settled, seen_seq, last_seen.stored_at, !settings.has_unprefixed_keys);
     tx.execute(SQL, row).step("record the position of the inbox").map(drop)
 }
@@ -118,7 +120,8 @@ pub(crate) fn advance(
     const SQL: &str = "UPDATE outboxd_inbox_position SET settled_seq = max(settled_seq, ?3), own_ids = ?4,
         seen_at = iif(?5 > seen_seq, ?6, seen_at), seen_seq = max(seen_seq, ?5)
         WHERE durable = ?1 AND stream_created = ?2";
-    let (settled, seen_seq) = (sql_seq(settled), sql_seq(seen.stream_seq));
+    let settled = sql_seq(settled);
+    let seen_seq = sql_seq(seen.stream_seq);
     let row = (&settings.durable, stream_created, settled, !settings.has_unprefixed_keys, seen_seq, seen.stored_at);
     tx.execute_cached(SQL, row).map(drop).step("advance the position of the inbox")
 }
@@ -132,7 +135,9 @@ pub(crate) fn update_counters(
 ) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_inbox_position SET processed = processed + ?2, duplicates = duplicates + ?3,
         stale = stale + ?4, missed = missed + ?5 WHERE durable = ?1";
-    let (mut processed, mut duplicates, mut stale) = (0i64, 0i64, 0i64);
+    let mut processed = 0i64;
+    let mut duplicates = 0i64;
+    let mut stale = 0i64;
     for disposition in dispositions {
         match disposition {
             Disposition::Applied | Disposition::Stored => processed += 1,

@@ -140,7 +140,8 @@ fn denial_reason(context: &AuthContext<'_>, is_dml: bool) -> Option<String> {
 
 /// Splits SQL into statements, ignoring semicolons in strings, quoted identifiers and comments.
 fn split(sql: &str) -> Vec<Statement> {
-    let (mut statements, mut start) = (Vec::new(), 0);
+    let mut statements = Vec::new();
+    let mut start = 0;
     for part in tokens(sql).split_inclusive(|token| token.text == ";") {
         if let Some(last) = part.iter().rfind(|token| token.text != ";") {
             // Leading comments are part of the statement.
@@ -177,7 +178,8 @@ impl Handler for SqlHandler {
         event: &InboundEvent<'_>,
         context: &HandlerContext<'_>,
     ) -> Result<Disposition, HandlerError> {
-        let (before, mut writes) = (tx.total_changes(), false);
+        let before = tx.total_changes();
+        let mut writes = false;
         let header = context.message.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("Outboxd-Tenant"));
         let tenant = header.map(|(_, raw)| decode_header(raw).unwrap_or(raw.into()));
         for statement in &self.statements {

@@ -256,7 +256,9 @@ mod tests {
 
     #[test]
     fn inbox_keeps_its_key_format() {
-        let (unprefixed, prefixed, new) = (Some(false), Some(true), None);
+        let unprefixed = Some(false);
+        let prefixed = Some(true);
+        let new = None;
         assert_eq!(unprefixed_index(&[new, new]), Some(0));
         assert_eq!(unprefixed_index(&[prefixed, unprefixed]), Some(1), "the inboxes were reordered");
         assert_eq!(unprefixed_index(&[new, unprefixed]), Some(1), "a new inbox was added in front");

@@ -102,7 +102,8 @@ pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<WaitingSummar
             count(CASE WHEN retry_at < 0 THEN 1 END)
         FROM outboxd_inbox_waiting WHERE inbox = ?1";
     let read = |row: &rusqlite::Row<'_>| {
-        let (events, bytes) = (row.get::<_, i64>(0)?.unsigned_abs(), row.get::<_, f64>(1)? as u64);
+        let events = row.get::<_, i64>(0)?.unsigned_abs();
+        let bytes = row.get::<_, f64>(1)? as u64;
         let awaiting_delivery = row.get::<_, i64>(4)?.unsigned_abs();
         Ok(WaitingSummary { events, bytes, awaiting_delivery, next_retry_at: row.get(2)?, reason: row.get(3)? })
     };
@@ -139,7 +140,8 @@ pub(crate) fn upsert(
     // A dead letter already stores the payload.
     let payload: &[u8] = if wait.dead_letter.is_some() { &[] } else { &message.payload };
     let WaitState { retry_at, failures, reason, dead_letter: dead_letter_id } = wait;
-    let (seq, headers) = (sql_seq(message.stream_seq), headers_with_note(message, now));
+    let seq = sql_seq(message.stream_seq);
+    let headers = headers_with_note(message, now);
     let row = params![
         id,
         inbox,

@@ -215,7 +215,8 @@ mod tests {
     fn duplicate_ack_is_verified_against_the_stored_message() {
         let verify =
             |found, claimed, known_seq| MessageComparison::new(found, "s:1", b"{}").verify_ack(7, claimed, known_seq);
-        let (same, other): (&[u8], &[u8]) = (b"{}", b"[]");
+        let same: &[u8] = b"{}";
+        let other: &[u8] = b"[]";
         assert_eq!(
             verify(Some((Some("s:1"), same)), DuplicateStatus::Verified, 9),
             AckVerification::Stored(DuplicateStatus::Verified)

@@ -66,15 +66,18 @@ impl AckValidator {
             // This is the first observation, or the stream was re-created and its sequences restart.
             self.initial_seq = if self.stream_created.is_empty() { last_seq } else { 0 };
             self.stream_created = created.to_owned();
-            (self.foreign_rate, self.highest_acked_seq) = (0.0, 0);
+            self.foreign_rate = 0.0;
+            self.highest_acked_seq = 0;
         } else {
             let ours = self.stored - self.stored_when_observed;
             let theirs = last_seq.saturating_sub(self.observed_seq).saturating_sub(ours);
             let millis = now.duration_since(self.observed_at).as_secs_f64() * 1_000.0;
             self.foreign_rate = theirs as f64 / millis.max(1.0);
         }
-        (self.observed_seq, self.observed_at) = (last_seq, now);
-        (self.stored_when_observed, self.completed_when_observed) = (self.stored, completed);
+        self.observed_seq = last_seq;
+        self.observed_at = now;
+        self.stored_when_observed = self.stored;
+        self.completed_when_observed = completed;
     }
 
     /// Records an accepted ack for `count` messages, the last of which is at `seq`.

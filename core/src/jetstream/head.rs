@@ -30,7 +30,8 @@ const CRLF: &str = "\r\n";
 impl MessageHead {
     /// Creates a head without headers, reserving `capacity` bytes for them.
     pub fn new(subject: &str, msg_id: &str, capacity: usize) -> Self {
-        let (msg_id_at, lines_at) = (subject.len(), subject.len() + msg_id.len());
+        let msg_id_at = subject.len();
+        let lines_at = subject.len() + msg_id.len();
         Self { text: String::with_capacity(lines_at + capacity) + subject + msg_id, msg_id_at, lines_at }
     }
 

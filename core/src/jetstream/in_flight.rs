@@ -78,7 +78,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_map(removals in prop::collection::vec(prop::option::of(0..30_u64), 0..80)) {
-            let (mut in_flight, mut model) = (InFlightMap::default(), BTreeMap::new());
+            let mut in_flight = InFlightMap::default();
+            let mut model = BTreeMap::new();
             for (value, removal) in removals.into_iter().enumerate() {
                 match removal {
                     Some(id) => {

@@ -54,7 +54,8 @@ impl<N: AsRef<str>, V: AsRef<str>> FromIterator<(N, V)> for InboundHeaders {
         // Enough for the headers of an event of outboxd. Growing from empty takes a dozen allocations per message.
         const USUAL_BYTES: usize = 384;
         const USUAL_FIELDS: usize = 16;
-        let (text, ends) = (String::with_capacity(USUAL_BYTES), Vec::with_capacity(USUAL_FIELDS));
+        let text = String::with_capacity(USUAL_BYTES);
+        let ends = Vec::with_capacity(USUAL_FIELDS);
         let mut headers = Self { text, ends, is_truncated: false };
         fields.into_iter().for_each(|(name, value)| headers.push(name.as_ref(), value.as_ref()));
         headers

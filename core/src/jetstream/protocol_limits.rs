@@ -248,7 +248,8 @@ mod tests {
             server in (0..2_500_usize, 0..2_500_usize),
         ) {
             let size = |(payload, control_line)| WireSize { payload, control_line };
-            let (sizes, server): (Vec<_>, _) = (sizes.into_iter().map(size).collect(), size(server));
+            let sizes: Vec<_> = sizes.into_iter().map(size).collect();
+            let server: _ = size(server);
             let mut limits = ProtocolLimits::default();
             for _ in 0..2 {
                 limits.on_connection_lost(None, WireSize::default(), &sizes);
@@ -276,7 +277,8 @@ mod tests {
 
     #[test]
     fn outages_never_reject_a_size() {
-        let (mut limits, unanswered) = (ProtocolLimits::default(), [payload(500), payload(700), payload(900)]);
+        let mut limits = ProtocolLimits::default();
+        let unanswered = [payload(500), payload(700), payload(900)];
         limits.on_connection_lost(None, payload(400), &unanswered);
         assert_eq!(limits.next_probe(), None);
         limits.on_connection_lost(None, payload(400), &unanswered);
@@ -310,7 +312,8 @@ mod tests {
 
     #[test]
     fn rechecks_are_limited_to_one_per_second() {
-        let (mut limits, start) = (rejecting(2_000), Instant::now());
+        let mut limits = rejecting(2_000);
+        let start = Instant::now();
         let allowed = (0..50).filter(|tenth| limits.recheck(start + RECHECK_INTERVAL / 10 * *tenth).is_some());
         assert_eq!(allowed.collect::<Vec<u32>>(), [0, 1, 2, 10, 20, 30, 40]);
     }

@@ -199,7 +199,8 @@ impl SubjectTemplate {
 
     /// Returns what is known about each token. `source` and `aggregate_id` are empty if they are unknown.
     fn tokens(&self, source: &str, aggregate_id: &str) -> impl Iterator<Item = Token> {
-        let (mut source_token, mut id_token) = (String::new(), String::new());
+        let mut source_token = String::new();
+        let mut id_token = String::new();
         encode_token(source, &mut source_token);
         encode_token(aggregate_id, &mut id_token);
         self.parts.split(|part| matches!(part, Part::Literal(text) if text == ".")).map(move |parts| Token {
@@ -439,7 +440,8 @@ pub fn check_filter(subject: &str) -> Result<(), SubjectError> {
 
 /// Returns whether `filter` matches `subject`. Both must be valid. Wildcards in `subject` are treated as literals.
 pub fn matches(filter: &str, subject: &str) -> bool {
-    let (mut patterns, mut tokens) = (filter.split('.'), subject.split('.'));
+    let mut patterns = filter.split('.');
+    let mut tokens = subject.split('.');
     loop {
         match (patterns.next(), tokens.next()) {
             (Some(">"), Some(_)) | (None, None) => return true,
@@ -452,7 +454,8 @@ pub fn matches(filter: &str, subject: &str) -> bool {
 
 /// Returns whether some subject matches both filters. The server rejects such a pair within one stream or consumer.
 pub fn overlap(one: &str, other: &str) -> bool {
-    let (mut left, mut right) = (one.split('.'), other.split('.'));
+    let mut left = one.split('.');
+    let mut right = other.split('.');
     loop {
         match (left.next(), right.next()) {
             (Some(">"), Some(_)) | (Some(_), Some(">")) | (None, None) => return true,

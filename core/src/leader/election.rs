@@ -205,7 +205,8 @@ impl StandbyState {
     /// Returns a claim if the leader, which still holds the lock file, has been silent for long enough.
     fn try_claim(&mut self, heartbeats: Heartbeats, lease: Duration, now: Instant) -> Option<LeadershipClaim> {
         if std::mem::replace(&mut self.leader_heartbeat, heartbeats.leader) != heartbeats.leader {
-            (self.silent_since, self.needs_reload) = (self.silent_since.max(now), true);
+            self.silent_since = self.silent_since.max(now);
+            self.needs_reload = true;
         }
         let silence = now - self.silent_since;
         // A frozen leader that resumes keeps sending buffered events until its leases expire.
@@ -307,7 +308,8 @@ impl LeaderElection {
 
     /// Starts the next heartbeat or poll.
     fn tick(&mut self, now: Instant) {
-        let (lease, max_lease) = (self.settings.lease, self.settings.lease_millis());
+        let lease = self.settings.lease;
+        let max_lease = self.settings.lease_millis();
         match &self.role {
             Role::Standby(standby) if now < standby.silent_since => self.schedule_tick(),
             Role::Standby(standby) if standby.last_heartbeat.is_none_or(|at| now - at > lease / 4) => {
@@ -630,7 +632,8 @@ mod tests {
                 self.now += due;
                 if self.others_alive {
                     let heartbeat = Some((self.now - self.started_at).as_secs().cast_signed());
-                    (self.signs.leader, self.signs.standby) = (heartbeat, heartbeat);
+                    self.signs.leader = heartbeat;
+                    self.signs.standby = heartbeat;
                 }
                 self.step(LeaderInput::Tick);
             }
@@ -666,7 +669,10 @@ mod tests {
         let mut harness = Harness::new(Some(false));
         harness.signs.epoch = Some(1);
         assert_eq!(harness.advance(LEASE), "");
-        (harness.signs.epoch, harness.epoch, harness.lock, harness.others_alive) = (Some(2), None, None, true);
+        harness.signs.epoch = Some(2);
+        harness.epoch = None;
+        harness.lock = None;
+        harness.others_alive = true;
         assert_eq!(harness.advance(LEASE / 2), "dismiss, take back, displaced from 1");
     }
 
@@ -704,7 +710,8 @@ mod tests {
         let [older, taken, newer] = tests::of_three_schemas();
         let mut harness = Harness::new(Some(false));
         let Role::Leader(active) = &mut harness.owner.role else { panic!("expected to be the leader") };
-        (active.outbox_generation, harness.epoch) = (taken, Some(2));
+        active.outbox_generation = taken;
+        harness.epoch = Some(2);
         assert_eq!(harness.after(LeaderInput::GenerationObserved(older)), "", "the generation predates the takeover");
         assert_eq!(harness.after(LeaderInput::GenerationObserved(taken)), "");
         assert_eq!(harness.after(LeaderInput::GenerationObserved(newer)), "dismiss, take back, relay 2, start 0");
@@ -720,7 +727,8 @@ mod tests {
         let mut harness = Harness::new(None);
         harness.others_alive = true;
         assert_eq!(harness.advance(LEASE * 3), "");
-        (harness.others_alive, harness.signs.is_leased) = (false, true);
+        harness.others_alive = false;
+        harness.signs.is_leased = true;
         assert_eq!(harness.advance(LEASE * 3), "");
         harness.signs.is_leased = false;
         assert_eq!(harness.advance(LOCK_POLL_INTERVAL), "refresh, dismiss, take by silence, relay 1, start 0");
@@ -806,7 +814,8 @@ mod tests {
     fn drain_during_takeover_starts_no_publishers() {
         let mut harness = Harness::new(None);
         harness.advance(SECOND);
-        (harness.lock, harness.waiting) = (Some(true), Some(Vec::new()));
+        harness.lock = Some(true);
+        harness.waiting = Some(Vec::new());
         assert_eq!(harness.advance(SECOND), "refresh, dismiss");
         assert_eq!(harness.after(LeaderInput::Drain), "");
         assert_eq!(harness.unlock(), "take by lock");

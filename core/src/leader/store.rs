@@ -123,9 +123,11 @@ pub(crate) fn take_over(
     meta_set(tx, LEADER_HEARTBEAT_KEY, wall)?;
     // The new leader reads everything from the start.
     rows::clear_modified(tx, i64::MAX)?;
-    let (epoch, templates) = (lease::take_over(tx, crashed)?, record_destination(tx, settings)?);
+    let epoch = lease::take_over(tx, crashed)?;
+    let templates = record_destination(tx, settings)?;
     // This may change the schema, so it precedes the read of the generation.
-    let (webhooks, may_overlap) = (register_webhooks(tx, settings)?, record_claim(tx, claim)?);
+    let webhooks = register_webhooks(tx, settings)?;
+    let may_overlap = record_claim(tx, claim)?;
     Ok(Some(Leadership { epoch, outbox: OutboxGeneration::read(tx)?, templates, webhooks, may_overlap }))
 }
 
@@ -180,7 +182,9 @@ mod tests {
         let mut conn = Connection::open_in_memory().unwrap();
         let tx = conn.transaction().unwrap();
         schema::create(&tx, "plant-a").unwrap();
-        let (now, settings, ms) = (Instant::now(), test_settings("events.{event}"), Duration::from_millis(1));
+        let now = Instant::now();
+        let settings = test_settings("events.{event}");
+        let ms = Duration::from_millis(1);
         let take_at =
             |claim, wall, random| take_over(&tx, claim, &settings, now, wall, random).unwrap().map(|t| t.epoch);
         let take = |claim| take_at(claim, 7, 0);

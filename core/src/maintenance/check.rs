@@ -154,7 +154,8 @@ fn not_checked(parts: &[String]) -> String {
 fn foreign_keys(conn: &Connection, time_limit: Option<Duration>) -> Result<Finding> {
     const NAME: &str = "foreign keys";
     const SQL: &str = "SELECT count(*) FROM pragma_foreign_key_check(?1)";
-    let (mut violations, mut unchecked) = (0, Vec::new());
+    let mut violations = 0;
+    let mut unchecked = Vec::new();
     let count = || {
         for table in integrity::ordinary_tables(conn)? {
             match integrity::attempt(conn.fetch_one(SQL, [&table], |row| row.get::<_, i64>(0)))? {
@@ -200,7 +201,8 @@ fn triggers(conn: &Connection) -> Result<Finding> {
     let names = |is_slow: bool| -> Vec<&str> {
         foreign.iter().filter(|(_, sql)| slow(sql) == is_slow).map(|(name, _)| name.as_str()).collect()
     };
-    let (slow, harmless) = (names(true), names(false));
+    let slow = names(true);
+    let harmless = names(false);
     Ok(if slow.is_empty() {
         Finding::ok(NAME, harmless.join(", "))
     } else {
@@ -259,7 +261,8 @@ const ROW_CHECKS: &[RowCheck] = &[
         sql: "SELECT count(*) FROM outbox_events WHERE status = 'failed' AND coalesce(last_error, '') = ''",
         description: "failed events have no reason: another program changed their status",
         fix: || {
-let (retry, discard) = (suggest!(EventsRetry, "ID"), suggest!(EventsDiscard, "ID", "--reason", "WHY"));
+let retry = suggest!(EventsRetry, "ID");
+let discard = suggest!(EventsDiscard, "ID", "--reason", "WHY");
 format!("{}, then {retry} or {discard}", suggest!(EventsList, "--status", "failed"))},
     },
     RowCheck {

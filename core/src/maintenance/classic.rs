@@ -203,8 +203,13 @@ fn count_rows(conn: &Connection, plan: &mut ConversionPlan) -> Result<()> {
     );
     let read = |r: &Row<'_>| {
         let n = |i: usize| r.get::<_, i64>(i).map(i64::unsigned_abs);
-        (plan.rows, plan.pending, plan.published, plan.failed) = (n(0)?, n(1)?, n(2)?, n(3)?);
-        (plan.unpublishable, plan.not_json, plan.invalid_available_at) = (n(5)?, n(6)?, n(9)?);
+        plan.rows = n(0)?;
+        plan.pending = n(1)?;
+        plan.published = n(2)?;
+        plan.failed = n(3)?;
+        plan.unpublishable = n(5)?;
+        plan.not_json = n(6)?;
+        plan.invalid_available_at = n(9)?;
         let times: i64 = r.get(7)?;
         plan.times_rewritten = times.rem_euclid(UNREADABLE).unsigned_abs();
         plan.times_unreadable = (times / UNREADABLE).unsigned_abs();

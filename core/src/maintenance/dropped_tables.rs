@@ -126,7 +126,8 @@ mod tests {
         let mut conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         conn.execute_batch("CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT, secret TEXT)").unwrap();
         let tx = conn.transaction().unwrap();
-        let (aggregate_type, exclude) = (Some("order".to_owned()), Some(vec!["secret".to_owned()]));
+        let aggregate_type = Some("order".to_owned());
+        let exclude = Some(vec!["secret".to_owned()]);
         let definition =
             CaptureOptions { table: "orders".into(), aggregate_type, exclude, ..CaptureOptions::default() };
         capture::inline::add(&tx, "ann", &definition, false).unwrap();

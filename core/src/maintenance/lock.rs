@@ -123,7 +123,8 @@ impl ExclusiveLock {
     /// [`StoreError::Maintenance`] if another process holds the lock, and [`StoreError::Refused`] if a daemon does not
     /// respond.
     pub fn acquire(database: &Path) -> Result<Self> {
-        let (file, request_file) = (open(&path(database), database)?, open(&request_path(database), database)?);
+        let file = open(&path(database), database)?;
+        let request_file = open(&request_path(database), database)?;
         make_request(&request_file, &request_path(database))?;
         let shown = database.display();
         if !wait(RELEASE_TIMEOUT, || flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok()) {

@@ -239,7 +239,8 @@ mod tests {
     /// Creates a database whose last commit is only in the WAL, as after a crash, and a backup from before that commit.
     fn crashed() -> (tempfile::TempDir, PathBuf, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
-        let (database, copy) = (dir.path().join("app.db"), dir.path().join("copy.db"));
+        let database = dir.path().join("app.db");
+        let copy = dir.path().join("copy.db");
         maintenance::init(&database, "test", false).unwrap();
         backup::backup(&database, &copy).unwrap();
         let conn = connection::open(&database, Access::Write, &ConnectionSettings::default()).unwrap().conn;

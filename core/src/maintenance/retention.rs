@@ -222,13 +222,15 @@ pub fn find_expired(
 ) -> Result<ExpiredRows> {
     const STEP: &str = "find expired rows";
     let mut found = ExpiredRows { cursor: after, ..ExpiredRows::default() };
-    let (mut seen, mut has_new) = (0, false);
+    let mut seen = 0;
+    let mut has_new = false;
     let Some(mut statement) = class.prepare_scan(conn)? else { return Ok(found) };
     let mut rows = statement.query((after, limit as i64)).step(STEP)?;
     while let Some(row) = rows.next().step(STEP)? {
         seen += 1;
         found.cursor = row.get(0).step(STEP)?;
-        let (is_deletable, is_undelivered): (bool, bool) = (row.get(3).step(STEP)?, row.get(4).step(STEP)?);
+        let is_deletable: bool = row.get(3).step(STEP)?;
+        let is_undelivered: bool = row.get(4).step(STEP)?;
         let is_new = timestamp(row, 2).step(STEP)?.is_some_and(|written| written >= before);
         if is_undelivered {
             found.undelivered.extend((!is_new).then_some(found.cursor));
@@ -280,7 +282,8 @@ impl DeleteResult {
 /// megabytes in size.
 pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Result<DeleteResult> {
     let mut statement = tx.prepare_cached(class.queries_for(tx)?.delete).step("delete expired rows")?;
-    let (started, mut removed) = (Instant::now(), DeleteResult::default());
+    let started = Instant::now();
+    let mut removed = DeleteResult::default();
     for id in ids {
         if removed.processed > 0 && started.elapsed() >= TIME_BUDGET {
             break;
@@ -315,11 +318,13 @@ pub fn prune(
     let mut pacer = Pacer::default();
     let mut removed = Vec::new();
     for &(class, before) in before {
-        let (mut cursor, mut deleted) = (0, 0u64);
+        let mut cursor = 0;
+        let mut deleted = 0u64;
         loop {
             let found = find_expired(&conn, class, before, cursor, PREFETCH_ROWS)?;
             cursor = found.cursor;
-            let (mut ids, mut limit) = (&found.ids[..], usize::MAX);
+            let mut ids = &found.ids[..];
+            let mut limit = usize::MAX;
             while !ids.is_empty() {
                 let ready = prefetch(&conn, class, ids)?;
                 let tx = connection::begin(&mut conn, path)?;

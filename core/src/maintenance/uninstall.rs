@@ -98,7 +98,8 @@ fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Opt
         plan.keeps.push(format!("{LOG_TABLE} and its triggers: they belong to the outbox {}", outbox.display()));
     }
     let Captures::External(report) = Captures::read(conn)? else { return Ok(None) };
-    let (path, elsewhere) = (report.application_path(), suggest!(DbUninstall, "--database", "FILE"));
+    let path = report.application_path();
+    let elsewhere = suggest!(DbUninstall, "--database", "FILE");
     if path.try_exists().is_ok_and(|exists| !exists) {
         let path = path.display();
         plan.keeps.push(format!("the triggers of {path}, which is gone; if it was moved, run `{elsewhere}` on it"));

@@ -147,7 +147,8 @@ fn normalize_times(tx: &Transaction<'_>) -> Result<()> {
         let mut statement = tx.prepare(&select).step(STEP)?;
         let mut found = statement.query([]).step(STEP)?;
         while let Some(row) = found.next().step(STEP)? {
-            let (created, available) = (values::text(row, 1).step(STEP)?, values::text(row, 2).step(STEP)?);
+            let created = values::text(row, 1).step(STEP)?;
+            let available = values::text(row, 2).step(STEP)?;
             let new_created = time::normalize(&created).unwrap_or_else(|| created.to_string());
             // Both releases treat an unreadable `available_at` as due.
             let new_available = time::normalize(&available).unwrap_or_else(|| new_created.clone());

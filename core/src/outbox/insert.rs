@@ -207,7 +207,8 @@ mod tests {
     fn oversized_event_is_rejected_on_insert() {
         let (_dir, mut conn) = fresh();
         let tx = conn.transaction().unwrap();
-        let (one, headers_json) = (event("e1", 1), Some("{\"x\":\"1\"}".to_owned()));
+        let one = event("e1", 1);
+        let headers_json = Some("{\"x\":\"1\"}".to_owned());
         let size = message::max_message_size(&one, headers_json.as_deref());
         let put = |max_message_size| {
             let extras =

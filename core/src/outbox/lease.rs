@@ -54,7 +54,8 @@ impl OpenRange {
     /// Parses the `first+count` suffix that follows the ranges in `outboxd_leases.seqs`.
     fn parse(text: &str, leased_at: Millis) -> Option<Self> {
         let (first, count) = text.rsplit(',').next()?.split_once('+')?;
-        let (first, count) = (first.parse::<Seq>().ok()?, count.parse::<Seq>().ok()?);
+        let first = first.parse::<Seq>().ok()?;
+        let count = count.parse::<Seq>().ok()?;
         Some(Self { seqs: first..first.checked_add(count)?, leased_at })
     }
 }
@@ -177,7 +178,8 @@ fn revoke_leases(tx: &Transaction<'_>, publisher: Option<usize>, crashed: bool) 
     leased.sort_by_key(|(seq, ..)| *seq);
     let mut pending = tx.prepare_cached(PENDING).step(STEP)?;
     let mut mark_in_doubt = tx.prepare_cached(MARK_IN_DOUBT).step(STEP)?;
-    let (mut heads, mut recovered) = (HashSet::new(), 0);
+    let mut heads = HashSet::new();
+    let mut recovered = 0;
     for (seq, lower_bound, created) in leased {
         let key = pending.query_row([seq], |row| rows::key(row, 0)).optional().step(STEP)?;
         let Some(key) = key else { continue };
@@ -385,7 +387,8 @@ fn write_update(tx: &Transaction<'_>, request: &RecordRequest, update: &LeasedUp
             tx.execute_cached(PUBLISHED, (update.seq, now, note, &request.stream, sql_seq(*stream_seq))).step(STEP)
         }
         RowUpdate::RetryAt { available_at, reason } => {
-            let (before, by_others) = (rows::last_modification_id(tx)?, is_modified(tx, update.seq)?);
+            let before = rows::last_modification_id(tx)?;
+            let by_others = is_modified(tx, update.seq)?;
             let changed = tx
                 .execute_cached(RETRY, (update.seq, time::format_stored(*available_at), reason, request.now))
                 .step(STEP)?;

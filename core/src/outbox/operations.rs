@@ -82,7 +82,8 @@ pub(crate) fn partition_events<Reason: Into<String>>(
     sql: &str,
     skip_reason: impl Fn(&Row<'_>) -> rusqlite::Result<Option<Reason>>,
 ) -> Result<OperationResult> {
-    let (mut changed, mut seen) = (OperationResult::default(), HashSet::new());
+    let mut changed = OperationResult::default();
+    let mut seen = HashSet::new();
     for id in ids {
         match StoredText::event_id(conn, id)
             .and_then(|id| conn.fetch_optional(sql, [id], &skip_reason))
@@ -155,9 +156,11 @@ pub fn would_discard(conn: &Connection, ids: &[String], even_if_stored: bool) ->
         format!("the relay is publishing it now; try again, or run `{}` first if this persists", suggest!(Pause));
     // Include expired leases, because the relay may still have their rows in memory.
     let leased = lease::leased_rows(conn, Millis::MIN)?;
-    let (has_leader, is_backup) = (lock_file::has_leader(conn), reconcile::is_unreconciled_backup(conn)?);
+    let has_leader = lock_file::has_leader(conn);
+    let is_backup = reconcile::is_unreconciled_backup(conn)?;
     partition_events(conn, ids, SQL, |row| {
-        let (status, is_in_doubt): (String, bool) = (row.get(1)?, row.get(2)?);
+        let status: String = row.get(1)?;
+        let is_in_doubt: bool = row.get(2)?;
         let is_leased = status == "pending" && leased.binary_search(&row.get(0)?).is_ok();
         Ok(if status == "published" && !even_if_stored {
             Some(ALREADY_PUBLISHED)

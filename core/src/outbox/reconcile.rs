@@ -128,7 +128,8 @@ impl LostEvents {
 
 impl fmt::Display for LostEvents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (from, to) = (time::rfc3339(self.from), time::rfc3339(self.to));
+        let from = time::rfc3339(self.from);
+        let to = time::rfc3339(self.to);
         let ids: Vec<&str> = self.first.values().map(String::as_str).collect();
         write!(
             f,
@@ -235,7 +236,8 @@ impl Reconciliation {
             // Another daemon is reconciling this database or already has, so the events written since are correct.
             return Ok(Self { is_backup: false, into_lost: LostEvents::default(), done: true, ..self });
         }
-        let (mut reached, mut is_known) = (page.is_last, false);
+        let mut reached = page.is_last;
+        let mut is_known = false;
         for event in &page.events {
             reached |= self.is_backup && event.stored_at < self.since;
             self.newest = (self.newest.0.max(event.stream_seq), self.newest.1.max(event.stored_at));
@@ -455,7 +457,8 @@ mod tests {
 
     fn recalled(stream_seq: u64, id: &str, aggregate: &str, aggregate_version: i64, seq: Seq) -> StoredEvent {
         let key = AggregateKey::new("o", aggregate);
-        let (stored_at, subject) = (i64::MAX / 2, format!("events.{id}").replace(' ', "-"));
+        let stored_at = i64::MAX / 2;
+        let subject = format!("events.{id}").replace(' ', "-");
         StoredEvent { stream_seq, stored_at, subject, event_id: id.into(), key, aggregate_version, seq }
     }
 
@@ -466,7 +469,8 @@ mod tests {
         file.run("INSERT INTO outboxd_leases (epoch, publisher, leased_at, expires_at, seqs) VALUES (1, 0, 0, 0, '2')");
         let before: i64 = file.conn.query_row("SELECT total_changes()", [], |r| r.get(0)).unwrap();
         // Other sources' events and unrecorded results prove nothing, and an event removed by retention is not lost.
-        let (in_flight, known) = (recalled(11, "under way", "a", 2, 2), recalled(10, "known", "a", 1, 1));
+        let in_flight = recalled(11, "under way", "a", 2, 2);
+        let known = recalled(10, "known", "a", 1, 1);
         let removed = StoredEvent { seq: 0, ..recalled(9, "removed", "z", 1, 1) };
         for newest in [known, removed] {
             let comparison = file.compare(&[&[], std::slice::from_ref(&in_flight), &[newest]]);

@@ -128,7 +128,8 @@ fn read(
     const STEP: &str = "read published events";
     let mut statement = conn.prepare_cached(sql).step(STEP)?;
     let mut rows = statement.query([page.after]).step(STEP)?;
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut bytes = 0;
     while found.len() < page.rows && (found.is_empty() || bytes < page.bytes) {
         let Some(row) = rows.next().step(STEP)? else { break };
         let mut event = read_record(row).step(STEP)?;
@@ -236,7 +237,8 @@ pub fn would_replay(conn: &Connection, ids: &[String], options: ReplaySettings) 
     );
     let leased = lease::leased_rows(conn, options.now)?;
     operations::partition_events(conn, ids, SQL, |row| {
-        let (status, at): (String, String) = (row.get(1)?, row.get(2)?);
+        let status: String = row.get(1)?;
+        let at: String = row.get(2)?;
         let window_end = time::parse(&at).map_or(Millis::MIN, |at| at.saturating_add(options.window));
         Ok(if status != "published" {
             Some(format!("it is {status}, not published"))
@@ -275,9 +277,11 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
     const MOVED: &str = "UPDATE outbox_events SET stream_seq = ?3
         WHERE event_id = ?1 AND status = 'published' AND stream_seq = ?2";
     const STEP: &str = "repair events";
-    let (mut changed, mut number) = (OperationResult::default(), 0);
+    let mut changed = OperationResult::default();
+    let mut number = 0;
     for row in rows {
-        let (id, at) = (&row.event_id, sql_seq(row.stream_seq));
+        let id = &row.event_id;
+        let at = sql_seq(row.stream_seq);
         let count = match row.found_at {
             Some(found) => tx.execute_cached(MOVED, (id, at, sql_seq(found))),
             None => tx.execute_cached(RESET_TO_PENDING, (id, at)),

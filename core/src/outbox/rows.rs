@@ -136,7 +136,8 @@ pub fn read_ahead(conn: &Connection, scope: ReadScope, after: Seq) -> Result<Rea
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
     let params = [after, bound.unwrap_or(Seq::MAX), scope.publisher as i64, scope.publishers as i64];
     let mut rows = statement.query(params).step(STEP)?;
-    let (mut bytes, mut payloads) = (0, PayloadBuffer::default());
+    let mut bytes = 0;
+    let mut payloads = PayloadBuffer::default();
     while let Some(row) = rows.next().step(STEP)? {
         let found = read_pending_row(conn, row, &mut payloads).step(STEP)?;
         bytes += found.event.approx_size();
@@ -163,7 +164,9 @@ pub(crate) fn read_after(
     let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq > ?1 ORDER BY e.seq", columns(false));
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
     let mut rows = statement.query([after]).step(STEP)?;
-    let (mut events, mut taken, mut payloads) = (Vec::new(), 0, PayloadBuffer::default());
+    let mut events = Vec::new();
+    let mut taken = 0;
+    let mut payloads = PayloadBuffer::default();
     while let Some(row) = rows.next().step(STEP)? {
         let event = read_pending_row(conn, row, &mut payloads).step(STEP)?.event;
         taken += event.approx_size();
@@ -200,7 +203,9 @@ pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Ro
     const STEP: &str = "read pending events by seq";
     let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1 AND e.status = 'pending'", columns(true));
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
-    let (mut results, mut taken, mut payloads) = (Vec::with_capacity(seqs.len()), 0, PayloadBuffer::default());
+    let mut results = Vec::with_capacity(seqs.len());
+    let mut taken = 0;
+    let mut payloads = PayloadBuffer::default();
     for seq in seqs {
         results.push(if taken >= bytes {
             RowLookup::Deferred
@@ -236,7 +241,8 @@ pub(crate) fn reload_aggregates(
     for key in keys {
         let exact = !key.kind.contains(char::REPLACEMENT_CHARACTER) && !key.id.contains(char::REPLACEMENT_CHARACTER);
         let (pending, failed) = if exact { (PENDING, FAILED) } else { (PENDING_LIKE, FAILED_LIKE) };
-        let (kind, id) = (&*key.kind, &*key.id);
+        let kind = &*key.kind;
+        let id = &*key.id;
         let blocker: Option<Seq> = conn.fetch_one(failed, (kind, id), |row| row.get(0)).step(STEP)?;
         let mut seqs: Vec<Seq> = conn.fetch_all(pending, (kind, id, limit as i64 + 1), |row| row.get(0)).step(STEP)?;
         let more = seqs.len() > limit;
@@ -388,11 +394,14 @@ fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuff
         other => (Bytes::from(as_text(other).into_owned()), None),
     };
     if let Some(bytes) = oversize {
-        let (seq, event_id) = (row.get::<_, Seq>(0)?, text(row, 3)?);
+        let seq = row.get::<_, Seq>(0)?;
+        let event_id = text(row, 3)?;
         tracing::warn!(seq, %event_id, bytes, "payload is too large for any message; the event stays pending until it is discarded");
     }
-    let (available_at, created_at) = (text(row, 9)?, text(row, 10)?);
-    let (created, due_at) = (time::parse(&created_at), due_at(&available_at, &created_at));
+    let available_at = text(row, 9)?;
+    let created_at = text(row, 10)?;
+    let created = time::parse(&created_at);
+    let due_at = due_at(&available_at, &created_at);
     let mut invalid_utf8 = None;
     let mut checked = |column: usize, name: &'static str| {
         row.get_ref(column).map(|value| {
@@ -404,8 +413,10 @@ fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuff
             (value != ValueRef::Null).then_some(text)
         })
     };
-    let (kind, id) = (checked(1, "aggregate_type")?, checked(2, "aggregate_id")?);
-    let (event_id, event_type) = (checked(3, "event_id")?, checked(5, "event_type")?);
+    let kind = checked(1, "aggregate_type")?;
+    let id = checked(2, "aggregate_id")?;
+    let event_id = checked(3, "event_id")?;
+    let event_type = checked(5, "event_type")?;
     let headers_json = checked(8, "headers_json")?.map(Cow::into_owned);
     let mut event = Box::new(PendingEvent {
         seq: row.get(0)?,
@@ -441,8 +452,10 @@ fn read_in_doubt_state(conn: &Connection, event: &mut PendingEvent) -> rusqlite:
     const SQL: &str = "SELECT crashes, replay, floor, stream_created, subjects FROM outboxd_suspects WHERE seq = ?1";
     conn.fetch_one(SQL, [event.seq], |row| {
         let unsigned = |column| integer(row, column).map(|n| n.and_then(|n| u64::try_from(n).ok()));
-        let (stream_created, subjects) = (text(row, 3)?.into_owned(), text(row, 4)?.into_owned());
-        (event.crashes, event.replay) = (count(row, 0)?, unsigned(1)?.unwrap_or(0));
+        let stream_created = text(row, 3)?.into_owned();
+        let subjects = text(row, 4)?.into_owned();
+        event.crashes = count(row, 0)?;
+        event.replay = unsigned(1)?.unwrap_or(0);
         // A negative lower bound marks a replay under a new ID, which cannot be in the stream yet.
         event.in_doubt = unsigned(2)?.map(|lower_bound| Box::new(InDoubt { lower_bound, stream_created, subjects }));
         Ok(())

@@ -86,7 +86,8 @@ pub(crate) fn secure(tx: &Transaction<'_>, aggregate: &AggregateKey, at_least: i
         coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2), 0),
         coalesce((SELECT max(aggregate_version) FROM outbox_events
             WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version < ?4), 0))";
-    let (kind, id) = (&*aggregate.kind, &*aggregate.id);
+    let kind = &*aggregate.kind;
+    let id = &*aggregate.id;
     let values = (kind, id, at_least, limits::MAX_FOLLOWED_VERSION);
     let version = tx.fetch_one(HIGHEST, values, |row| row.get(0)).step(STEP)?;
     if version > 0 {

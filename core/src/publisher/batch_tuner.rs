@@ -54,7 +54,8 @@ impl BatchTuner {
     pub(super) fn conclusions(&self, generation: u64, now: Millis) -> Option<Tuning> {
         let mut tuner = Self { sample: None, ..self.clone() };
         if tuner.baseline_rate.take().is_some() {
-            (tuner.shares_batches, tuner.next_trial_at) = (!tuner.shares_batches, now + TRIAL_INTERVAL / 10);
+            tuner.shares_batches = !tuner.shares_batches;
+            tuner.next_trial_at = now + TRIAL_INTERVAL / 10;
         }
         (tuner.has_measured || tuner.last_batch.is_some()).then_some(Tuning { generation, tuner })
     }
@@ -96,7 +97,8 @@ impl BatchTuner {
             self.sample = (busy && events > 0).then_some((now, 0));
             return false;
         };
-        let (elapsed, acked) = (now - since, acked + events);
+        let elapsed = now - since;
+        let acked = acked + events;
         if elapsed < MIN_SAMPLE_DURATION || acked < MIN_SAMPLE_EVENTS {
             self.sample = Some((since, acked));
             self.has_measured |=
@@ -216,7 +218,8 @@ mod tests {
 
     #[test]
     fn batch_length_follows_the_measured_rate() {
-        let (mut tuner, wait) = (BatchTuner::default(), 1_000);
+        let mut tuner = BatchTuner::default();
+        let wait = 1_000;
         tuner.record_batch(tuner.max_batch_len(wait, 0), 0, 20);
         assert!(tuner.max_batch_len(wait, 20) > limits::ATOMIC_BATCH);
         tuner.record_batch(1_000, 1_000, 5_000);

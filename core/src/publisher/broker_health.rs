@@ -63,7 +63,8 @@ impl BrokerHealth {
     /// Records the first rejection of an aggregate.
     pub(super) fn on_rejection(&mut self, reason: &str, now: Millis) {
         let incident = self.0.get_or_insert_with(|| Incident::new(now, now + ACK_GRACE_PERIOD, false, reason));
-        (incident.changed_at, incident.probe_at) = (now, incident.probe_at.min(now + ACK_GRACE_PERIOD));
+        incident.changed_at = now;
+        incident.probe_at = incident.probe_at.min(now + ACK_GRACE_PERIOD);
     }
 
     /// Records that a publish got no reply or could not be sent.
@@ -102,7 +103,8 @@ impl BrokerHealth {
     pub(super) fn probe_now(&mut self, now: Millis) {
         if let Some(incident) = &mut self.0 {
             incident.changed_at = now;
-            (incident.since, incident.probe_at) = (incident.since.min(now), incident.probe_at.min(now));
+            incident.since = incident.since.min(now);
+            incident.probe_at = incident.probe_at.min(now);
         }
     }
 

@@ -25,7 +25,8 @@ impl PublisherStateMachine {
         // Under a rate limit, throughput says nothing about the broker's speed.
         let busy = self.settings.max_rate.is_unlimited()
             && self.queues.in_flight() + self.queues.ready_rows() >= MIN_AGGREGATE_BATCH;
-        let (mut singles, mut batched) = (0, 0);
+        let mut singles = 0;
+        let mut batched = 0;
         for completion in completions {
             let members = self.batches.take_members(completion.request_id);
             if let Some(request) = self.queues.request(completion.request_id)
@@ -62,7 +63,8 @@ impl PublisherStateMachine {
         cx: &mut StepContext<'_>,
     ) -> usize {
         let Some(request) = self.queues.finish_request(request_id) else { return 0 };
-        let (events, sent_at) = (request.rows.len(), request.sent_at);
+        let events = request.rows.len();
+        let sent_at = request.sent_at;
         if let PublishResult::Stored { stream_seq, duplicate } = result {
             self.results.set_stream(stream, self.flush_options(cx));
             self.stream.record_stored(stream, stream_seq);
@@ -279,7 +281,8 @@ impl PublisherStateMachine {
         cx: &mut StepContext<'_>,
     ) {
         let InFlightRequest { key, rows, generation, sent_at, .. } = request;
-        let (mut missing, mut stored) = (LeasedEvents::new(), 0);
+        let mut missing = LeasedEvents::new();
+        let mut stored = 0;
         let mut rows = rows.into_iter().zip(row_results);
         for (mut row, row_result) in rows.by_ref() {
             match row_result {
@@ -294,8 +297,8 @@ impl PublisherStateMachine {
                     // The earlier attempt may still be in transit. Dating the doubt from the start of the lookup causes
                     // one more lookup if this one took long.
                     let is_repeat = row.lookup == LookupState::MissingOn(generation);
-                    (row.lookup, row.in_doubt_since) =
-                        (LookupState::MissingOn(generation), Some(if is_repeat { cx.now } else { sent_at }));
+                    row.lookup = LookupState::MissingOn(generation);
+                    row.in_doubt_since = Some(if is_repeat { cx.now } else { sent_at });
                     missing.push(row);
                 }
                 LookupResult::Collision { stream_seq, detail } if missing.is_empty() => {

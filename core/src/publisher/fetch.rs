@@ -160,7 +160,9 @@ impl PublisherStateMachine {
             // Subtract what is already in memory, so that large rows use one batch's worth of memory and not two.
             bytes: bytes.saturating_sub(self.queues.bytes()),
         };
-        let (outbox_generation, after, rewinds) = (self.outbox_generation, self.queues.cursor(), self.queues.rewinds());
+        let outbox_generation = self.outbox_generation;
+        let after = self.queues.cursor();
+        let rewinds = self.queues.rewinds();
         // A row leased earlier may get its result recorded in the same transaction, and would then look new.
         let is_new = after >= self.fetcher.leased_up_to;
         if ahead && self.fetcher.low_traffic && is_new && stale.is_empty() && requested.is_empty() {
@@ -192,8 +194,11 @@ impl PublisherStateMachine {
     ///
     /// At low traffic this saves each event a round trip to a worker thread and barely extends the write lock.
     fn read_and_lease(&mut self, scope: ReadScope, cx: &mut StepContext<'_>) {
-        let (outbox_generation, after, rewinds) = (self.outbox_generation, self.queues.cursor(), self.queues.rewinds());
-        let (epoch, now) = (self.epoch, cx.now);
+        let outbox_generation = self.outbox_generation;
+        let after = self.queues.cursor();
+        let rewinds = self.queues.rewinds();
+        let epoch = self.epoch;
+        let now = cx.now;
         if let Some((token, open_range)) = self.leases.open_lease_covering(&(after + 1..after + 1 + scope.rows as Seq))
         {
             self.fetcher.state = FetchState::ReadingAndLeasing { rewinds, expires_at: Millis::MAX };
@@ -239,7 +244,8 @@ impl PublisherStateMachine {
             self.finish_leased_row(token);
             if keep_open && still_arriving {
                 // Lease the next rows before they are inserted.
-                (self.fetcher.at_end, self.fetcher.expects_rows) = (false, true);
+                self.fetcher.at_end = false;
+                self.fetcher.expects_rows = true;
             }
         }
     }
@@ -265,7 +271,8 @@ impl PublisherStateMachine {
 
     /// Returns the maximum number of rows and bytes to lease at a time.
     fn fetch_limits(&self) -> (usize, usize) {
-        let (settings, batches) = (&self.settings, self.partitioning.batches_per_fetch);
+        let settings = &self.settings;
+        let batches = self.partitioning.batches_per_fetch;
         // Under a rate limit, leave events unleased until they are nearly due, so that an operator can discard them.
         let (rows, bytes) = settings.max_rate.budget(ONE_SECOND, self.partitioning);
         (settings.batch.saturating_mul(batches).min(rows), settings.batch_bytes.saturating_mul(batches).min(bytes))
@@ -321,12 +328,14 @@ impl PublisherStateMachine {
         if !self.queues.advance_cursor(ahead.cursor, rewinds) {
             // The cursor was rewound during the read. Rows that were dropped earlier may precede these, so everything
             // is read again in order.
-            (self.fetcher.at_end, self.fetcher.last_read_admitted_none) = (false, true);
+            self.fetcher.at_end = false;
+            self.fetcher.last_read_admitted_none = true;
             return Vec::new();
         }
         if ahead.more {
             // There is a backlog, so lingering gains nothing.
-            (self.fetcher.at_end, self.fetcher.lingers_until) = (false, now);
+            self.fetcher.at_end = false;
+            self.fetcher.lingers_until = now;
         }
         self.fetcher.low_traffic = !ahead.more && ahead.rows.len() < LOW_TRAFFIC_ROWS;
         let mut rows = ahead.rows;
@@ -452,12 +461,15 @@ fn seqs(rows: &[PendingRow]) -> Vec<Seq> {
 
 /// Splits rows into chunks of at most `max_rows` rows and `max_bytes` bytes. A larger row gets its own chunk.
 fn split_into_leases(rows: &[PendingRow], max_rows: usize, max_bytes: usize) -> impl Iterator<Item = &[PendingRow]> {
-    let (mut length, mut weight) = (0, 0);
+    let mut length = 0;
+    let mut weight = 0;
     rows.chunk_by(move |last, next| {
-        (length, weight) = (length + 1, weight + last.event.approx_size());
+        length = length + 1;
+        weight = weight + last.event.approx_size();
         let fits = length < max_rows && weight + next.event.approx_size() <= max_bytes;
         if !fits {
-            (length, weight) = (0, 0);
+            length = 0;
+            weight = 0;
         }
         fits
     })

@@ -85,8 +85,8 @@ pub struct ReadAndLeaseOutput {
 impl ReadAndLeaseJob {
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Fenced<ReadAndLeaseOutput>> {
         self.outbox_generation.fence(tx, || {
-            let (outbox_generation, ahead) =
-                (OutboxGeneration::read(tx)?, rows::read_ahead(tx, self.scope, self.after)?);
+            let outbox_generation = OutboxGeneration::read(tx)?;
+            let ahead = rows::read_ahead(tx, self.scope, self.after)?;
             let seqs: Vec<Seq> = sendable_events(&ahead, self.lease.now).map(|event| event.seq).collect();
             let future_seqs = if seqs.is_empty() && !self.expects_rows {
                 0..0

@@ -96,8 +96,8 @@ impl Leases {
     /// Restarts the idle timeout after events were added to the open lease.
     pub(super) fn keep_open(&mut self, now: Millis) {
         if let Some(open) = &mut self.open {
-            (open.closes_at, open.has_new_rows) =
-                ((now + OPEN_LEASE_IDLE_TIMEOUT).min(open.open_range.deadline()), true);
+            open.closes_at = (now + OPEN_LEASE_IDLE_TIMEOUT).min(open.open_range.deadline());
+            open.has_new_rows = true;
         }
     }
 
@@ -156,7 +156,8 @@ impl Leases {
     /// bounds in the database too.
     pub(super) fn reduce_lower_bounds(&mut self, last_seq: u64) {
         for lease in self.held.values_mut() {
-            (lease.lower_bound, lease.expires_at) = (lease.lower_bound.min(last_seq), 0);
+            lease.lower_bound = lease.lower_bound.min(last_seq);
+            lease.expires_at = 0;
         }
         self.needs_renewal |= !self.held.is_empty();
     }
@@ -192,7 +193,8 @@ impl Leases {
     }
 
     pub(super) fn renewal_committed(&mut self) {
-        (self.needs_renewal, self.renewal) = (false, None);
+        self.needs_renewal = false;
+        self.renewal = None;
     }
 
     /// Restores the previous expiry after a failed renewal.
@@ -223,8 +225,8 @@ impl PublisherStateMachine {
             return;
         }
         if let Some(tokens) = self.leases.start_renewal(cx.now, self.settings.lease_millis()) {
-            let (expires_at, last_stream_seq) =
-                (cx.now.saturating_add(self.settings.lease_millis()), self.stream.last_seq());
+            let expires_at = cx.now.saturating_add(self.settings.lease_millis());
+            let last_stream_seq = self.stream.last_seq();
             cx.push(PublisherEffect::Renew(RenewJob { epoch: self.epoch, tokens, expires_at, last_stream_seq }));
         }
     }

@@ -178,7 +178,8 @@ mod tests {
 
     #[test]
     fn event_fails_only_after_both_retry_limits() {
-        let (old, young) = (Some(NOW - 300_000), Some(NOW - 299_999));
+        let old = Some(NOW - 300_000);
+        let young = Some(NOW - 299_999);
         let failed = |before, since| {
             matches!(
                 next_action(&rejected(ErrorClass::Other), history(before, since), &policy(), NOW, 0.5),

@@ -183,7 +183,9 @@ impl ResultBuffer {
             return;
         }
         let mut rest = std::mem::take(&mut self.pending);
-        (rest.epoch, rest.now, rest.hold) = (self.epoch, options.now, options.block_on_failure);
+        rest.epoch = self.epoch;
+        rest.now = options.now;
+        rest.hold = options.block_on_failure;
         self.pending.stream.clone_from(&rest.stream);
         self.sealed_queues.append(&mut self.pending_queues);
         if let Some(rows) = options.max_rows_per_write {
@@ -397,7 +399,8 @@ mod tests {
 
     #[test]
     fn updates_accumulate_during_a_write() {
-        let (mut buffer, mut queues) = (settler(1..=2), AggregateQueues::new(true, true));
+        let mut buffer = settler(1..=2);
+        let mut queues = AggregateQueues::new(true, true);
         assert_eq!(
             next(&mut buffer, UNCONTENDED).map(|job| (seqs(&job), job.next_write)),
             Some((vec![1, 2], NextWrite::Lease))
@@ -413,7 +416,8 @@ mod tests {
 
     #[test]
     fn contended_write_is_chunked_and_ends_its_lease_last() {
-        let (mut buffer, mut queues) = (settler(1..=300), AggregateQueues::new(true, true));
+        let mut buffer = settler(1..=300);
+        let mut queues = AggregateQueues::new(true, true);
         let mut parts = Vec::new();
         while let Some(job) = next(&mut buffer, FlushOptions { max_rows_per_write: Some(128), ..UNCONTENDED }) {
             parts.push((job.request.updates.len(), job.request.finished.len(), job.next_write));
@@ -424,7 +428,8 @@ mod tests {
 
     #[test]
     fn failed_write_is_retried_unchanged_and_suspends_publishing() {
-        let (mut buffer, mut queues) = (settler(1..=2), AggregateQueues::new(true, true));
+        let mut buffer = settler(1..=2);
+        let mut queues = AggregateQueues::new(true, true);
         next(&mut buffer, UNCONTENDED);
         buffer.on_failed(1_000);
         buffer.finish_lease(9);
@@ -439,8 +444,10 @@ mod tests {
 
     #[test]
     fn rejected_row_is_isolated_and_the_others_are_recorded() {
-        let (mut buffer, mut queues) = (settler(1..=5), AggregateQueues::new(true, true));
-        let (mut recorded, mut rejected) = (Vec::new(), Vec::new());
+        let mut buffer = settler(1..=5);
+        let mut queues = AggregateQueues::new(true, true);
+        let mut recorded = Vec::new();
+        let mut rejected = Vec::new();
         while let Some(job) = next(&mut buffer, UNCONTENDED) {
             if !seqs(&job).contains(&4) {
                 recorded.extend(seqs(&job));
@@ -459,7 +466,8 @@ mod tests {
 
     #[test]
     fn each_write_names_one_stream() {
-        let (mut buffer, mut queues) = (ResultBuffer::new(7), AggregateQueues::new(true, true));
+        let mut buffer = ResultBuffer::new(7);
+        let mut queues = AggregateQueues::new(true, true);
         for stream in ["OLD", "NEW", "NEW"] {
             buffer.set_stream(stream, UNCONTENDED);
             buffer.finish_lease(1);

@@ -62,7 +62,9 @@ impl SharedBatches {
         max_len: usize,
         queues: &mut AggregateQueues,
     ) -> Vec<PublishRequest> {
-        let (mut merged, mut current, mut length) = (Vec::new(), Vec::new(), 0);
+        let mut merged = Vec::new();
+        let mut current = Vec::new();
+        let mut length = 0;
         for request in requests {
             if queues.request(request.request_id).is_none_or(|in_flight| in_flight.kind != RequestKind::Batchable) {
                 merged.push(request);
@@ -142,7 +144,8 @@ impl PublisherStateMachine {
     /// Sends requests and lookups while the window has room.
     pub(super) fn fill_window(&mut self, capabilities: &StreamCapabilities, cx: &mut StepContext<'_>) {
         // A stalled publisher sends only a probe, whose ack ends the stall. Lookups are harmless, so they continue.
-        let (stalled, max_requests) = (self.health.is_stalled(), self.health.probe_size().unwrap_or(usize::MAX));
+        let stalled = self.health.is_stalled();
+        let max_requests = self.health.probe_size().unwrap_or(usize::MAX);
         let window = self.window();
         let lookup_after = Millis::try_from(capabilities.duplicate_window.as_millis() / 2).unwrap_or(Millis::MAX);
         let few_aggregates = self.queues.active_queues() < PIPELINING_THRESHOLD;
@@ -159,8 +162,10 @@ impl PublisherStateMachine {
             if share_batches || few_aggregates { max_in_flight.min(max_batch_len) } else { max_in_flight };
         // Requests that get no reply must not fill a window that was narrowed for the broker's sake.
         let max_in_flight = (max_in_flight + EVENTS_PER_PARKED * self.queues.parked()).min(window);
-        let (mut requests, mut aggregate_batches) = (Vec::new(), 0);
-        let (mut groups, mut lookups) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut aggregate_batches = 0;
+        let mut groups = Vec::new();
+        let mut lookups = Vec::new();
         loop {
             let room = max_in_flight.saturating_sub(self.queues.in_flight());
             let batch_aggregate = few_aggregates
@@ -192,7 +197,9 @@ impl PublisherStateMachine {
             }
             let is_alone = in_flight.kind == RequestKind::Exclusive;
             if is_alone && let Some(LeasedEvent { event, .. }) = in_flight.rows.first() {
-                let (seq, event_id, crashes) = (event.seq, event.event_id.clone(), event.crashes);
+                let seq = event.seq;
+                let event_id = event.event_id.clone();
+                let crashes = event.crashes;
                 cx.emit(TelemetryEvent::SentAlone { seq, event_id, crashes });
             }
             if !share_batches && is_undersized_batch(in_flight.rows.len()) {
@@ -253,7 +260,8 @@ impl PublisherStateMachine {
     fn fail_head(&mut self, request_id: RequestId, error: &str, cx: &mut StepContext<'_>) {
         let Some(in_flight) = self.queues.finish_request(request_id) else { return };
         let Some(row) = in_flight.rows.first() else { return };
-        let (seq, event_id) = (row.event.seq, row.event.event_id.clone());
+        let seq = row.event.seq;
+        let event_id = row.event.event_id.clone();
         cx.emit(TelemetryEvent::EventFailed {
             seq,
             event_id,
@@ -271,9 +279,10 @@ impl PublisherStateMachine {
         let Some(in_flight) = self.queues.request(request_id) else { return };
         for row in &in_flight.rows {
             let InDoubtRow { lower_bound, stream_created, .. } = self.leases.in_doubt_record(row, &self.stream);
-            let (settings, payload) = (&self.settings, row.event.payload.clone());
-            let (subjects, msg_id) =
-                (settings.possible_subjects(&row.event), message::msg_id_of(&row.event, &settings.source));
+            let settings = &self.settings;
+            let payload = row.event.payload.clone();
+            let subjects = settings.possible_subjects(&row.event);
+            let msg_id = message::msg_id_of(&row.event, &settings.source);
             lookups.push(LookupRequest { subjects, msg_id, payload, lower_bound, stream_created });
         }
     }

@@ -33,7 +33,8 @@ impl StreamPosition {
     /// Updates the position. After a reconnect or a re-created stream, it is reset to the reported last sequence.
     pub(super) fn observe(&mut self, generation: u64, capabilities: &StreamCapabilities) -> StreamChange {
         let StreamCapabilities { stream, created, last_seq, .. } = capabilities;
-        let (is_new_connection, is_same_stream) = (generation != self.generation, *created == self.created);
+        let is_new_connection = generation != self.generation;
+        let is_same_stream = *created == self.created;
         if is_same_stream && !is_new_connection {
             self.last_seq = self.last_seq.max(*last_seq);
             return StreamChange::Unchanged;

@@ -216,7 +216,10 @@ pub fn details_at<'a>(
         webhooks.iter().map(|stored| webhooks::delivery(conn, stored, &event.line, now)).collect::<Result<_>>()?;
     if let (Some(_), [(state, delivery)]) = (webhook, deliveries.as_slice()) {
         event.line = event.line.at_webhook(state, delivery.filtered);
-        (event.failing_since, event.lease, event.lease_expires_at, event.crashes) = (None, None, None, 0);
+        event.failing_since = None;
+        event.lease = None;
+        event.lease_expires_at = None;
+        event.crashes = 0;
     }
     Ok(Some((event, deliveries.into_iter().map(|(_, delivery)| delivery).collect())))
 }

@@ -140,7 +140,8 @@ impl DatabaseStats {
             )),
             other => other,
         };
-        let (published, counts) = (published().map_err(explain)?, counts(conn, now).map_err(explain)?);
+        let published = published().map_err(explain)?;
+        let counts = counts(conn, now).map_err(explain)?;
         // The other statistics are still useful if a migration tool has dropped the table of captures.
         let captures = CaptureStats::read(conn).unwrap_or_default();
         let application = captures.external.as_ref().map(|external| Path::new(&external.database));
@@ -170,7 +171,8 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
         durable.inbox.skipped = skipped::read(&tx, &durable.durable)?;
     }
     let sum = |field: fn(&InboxCounts) -> u64| durables.iter().map(|durable| field(&durable.inbox)).sum();
-    let (webhooks, is_summarizing) = (WebhookCounts::read_all(&tx, now)?, webhook::store::is_summarizing(&tx)?);
+    let webhooks = WebhookCounts::read_all(&tx, now)?;
+    let is_summarizing = webhook::store::is_summarizing(&tx)?;
     let oldest_age = if is_summarizing {
         // Only the delivery rows tell which pending events are blocked or wait for a retry.
         let configured = webhooks.iter().filter(|webhook| webhook.is_configured);
@@ -319,7 +321,8 @@ fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>
     let behind = format!("{UNBLOCKED} AND available_at <= created_at ORDER BY seq");
     for sql in [head, behind] {
         let mut statement = conn.prepare_cached(&sql)?;
-        let (mut rows, mut scanned) = (statement.query([])?, 0);
+        let mut rows = statement.query([])?;
+        let mut scanned = 0;
         while let Some(row) = rows.next()? {
             scanned += 1;
             let (since, due_on_insert) = due_since(row)?;
@@ -346,7 +349,8 @@ fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>
 /// Returns max(created_at, available_at), and whether the row was due on insertion. An invalid time counts as long
 /// past.
 fn due_since(row: &Row<'_>) -> rusqlite::Result<(Millis, bool)> {
-    let (available, created) = (timestamp(row, 0)?.unwrap_or(0), timestamp(row, 1)?.unwrap_or(0));
+    let available = timestamp(row, 0)?.unwrap_or(0);
+    let created = timestamp(row, 1)?.unwrap_or(0);
     Ok((available.max(created), available <= created))
 }
 

@@ -93,7 +93,8 @@ fn select(
 
 /// Returns what to log when the webhook tables were created, if a migration tool has a list of our tables.
 pub fn webhook_tables_hint(conn: &Connection) -> Result<Option<String>> {
-    let (webhooks, deliveries) = (webhooks::WEBHOOKS.name, webhooks::DELIVERIES.name);
+    let deliveries = webhooks::DELIVERIES.name;
+    let webhooks = webhooks::WEBHOOKS.name;
     let tool = find(conn)?.into_iter().find(MigrationTool::lists_tables);
     Ok(tool.map(|tool| format!("the tables {webhooks} and {deliveries} are new; update the list for {tool}")))
 }

@@ -153,7 +153,8 @@ impl FileClaim {
     /// Takes the WAL away from a path that no longer names its database, where SQLite would apply it to another file.
     /// It follows a renamed database if that is safe.
     fn detach_wal(&self) {
-        let (wal, shm) = (self.wal_path(), sidecar(self.path(), "-shm"));
+        let wal = self.wal_path();
+        let shm = sidecar(self.path(), "-shm");
         // Another process uses the WAL too, so it would be there without us.
         if LockInspector::new(&shm).is_mapped() {
             return;

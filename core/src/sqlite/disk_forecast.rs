@@ -41,11 +41,13 @@ impl DiskForecast {
     /// Returns the milliseconds from the last sample until the disk is full, or `None` if there is no trend or too
     /// little history. A short history only yields short-term forecasts.
     pub fn time_until_full(&self) -> Option<Millis> {
-        let (&(started, first), &(now, free)) = (self.0.front()?, self.0.back()?);
+        let &(started, first) = self.0.front()?;
+        let &(now, free) = self.0.back()?;
         // A small disk has a lower threshold.
         let is_trend = first.saturating_sub(free) >= NOISE.min(first / 20).max(1);
         let &(since, before) = self.0.iter().find(|(at, _)| now - at <= RECENT)?;
-        let (span, consumed) = (now - since, before.saturating_sub(free));
+        let span = now - since;
+        let consumed = before.saturating_sub(free);
         if span < MIN_SPAN || consumed == 0 || !is_trend {
             return None;
         }

@@ -291,7 +291,8 @@ mod tests {
     fn locked_database_is_busy_and_not_fatal() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        let (one, two) = (Connection::open(&path).unwrap(), Connection::open(&path).unwrap());
+        let one = Connection::open(&path).unwrap();
+        let two = Connection::open(&path).unwrap();
         two.busy_timeout(std::time::Duration::ZERO).unwrap();
         one.execute_batch("BEGIN IMMEDIATE").unwrap();
         let error = two.execute_batch("BEGIN IMMEDIATE").step("begin").unwrap_err();

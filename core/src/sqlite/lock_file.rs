@@ -200,7 +200,8 @@ mod tests {
     fn lock_file_rejects_links_and_follows_database_permissions() {
         use std::os::unix::fs::{PermissionsExt, symlink};
         let dir = tempfile::tempdir().unwrap();
-        let (db, other) = (dir.path().join("a.db"), dir.path().join("other"));
+        let db = dir.path().join("a.db");
+        let other = dir.path().join("other");
         std::fs::write(&other, "precious").unwrap();
         symlink(&other, lock_path(&db)).unwrap();
         let error = LeaderLock::try_acquire(&db).unwrap_err().to_string();

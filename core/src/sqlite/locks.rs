@@ -152,7 +152,8 @@ impl LockInspector {
 
     fn conflicting_lock(&self, kind: FlockType, start: u64, length: u64) -> Option<Flock> {
         let mut lock = Flock::from(kind);
-        (lock.start, lock.length) = (start, length);
+        lock.start = start;
+        lock.length = length;
         self.0.as_ref()?.with(|file| fcntl_getlk(file, &lock).ok()?)?
     }
 

@@ -129,7 +129,8 @@ fn split_number(text: &[u8]) -> (&str, &[u8]) {
 const LARGE: f64 = (1u32 << 28) as f64;
 
 fn asinh(x: f64) -> f64 {
-    let (a, square) = (x.abs(), x * x);
+    let a = x.abs();
+    let square = x * x;
     let magnitude = if a < 1.0 / LARGE {
         a
     } else if a > LARGE {
@@ -156,7 +157,8 @@ fn acosh(x: f64) -> f64 {
 }
 
 fn atanh(x: f64) -> f64 {
-    let (a, twice) = (x.abs(), 2.0 * x.abs());
+    let a = x.abs();
+    let twice = 2.0 * x.abs();
     let magnitude = if a < 1.0 / LARGE {
         a
     } else if a < 0.5 {

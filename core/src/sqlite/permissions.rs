@@ -95,8 +95,10 @@ pub(crate) fn diagnose_permissions(database: &Path) -> Option<String> {
 /// that user's writes fail. Returns `None` if they would not.
 pub(crate) fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
     let database = database.canonicalize().ok()?;
-    let (file, dir) = (database.metadata().ok()?, parent_dir(&database).metadata().ok()?);
-    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let file = database.metadata().ok()?;
+    let dir = parent_dir(&database).metadata().ok()?;
+    let uid = rustix::process::geteuid().as_raw();
+    let gid = rustix::process::getegid().as_raw();
     // A new file gets the mode of the database, and the group of the directory if that has the setgid bit.
     let group = if dir.mode() & 0o2000 != 0 || platform::ALWAYS_INHERITS_GROUP { dir.gid() } else { gid };
     let is_writable = group == file.gid() && file.mode() & 0o060 == 0o060 || file.mode() & 0o066 == 0o066;
@@ -104,7 +106,8 @@ pub(crate) fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
     if uid == 0 || uid == file.uid() || is_writable {
         return None;
     }
-    let (owner, user) = (SystemAccounts.user_name(file.uid()), SystemAccounts.user_name(uid));
+    let owner = SystemAccounts.user_name(file.uid());
+    let user = SystemAccounts.user_name(uid);
     Some(format!(
         "{} belongs to {owner}, who could not write the -wal and -shm files that {user} would create for it; run outboxd \
          as {owner} or as root, or give the file and its directory a group of both users, with the modes g+rw and g+rwxs",
@@ -125,9 +128,11 @@ fn explain_denial(path: &Path, required: Access, action: &str, reference: Option
             let Ok(metadata) = std::fs::metadata(path) else {
                 return explain_denial(path.parent()?, Access::EXEC_OK, "enter it", None);
             };
-            let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+            let uid = rustix::process::geteuid().as_raw();
+            let gid = rustix::process::getegid().as_raw();
             let user = format!("{} (uid {uid}, gid {gid})", SystemAccounts.user_name(uid));
-            let (owner, group) = (SystemAccounts.user_name(metadata.uid()), SystemAccounts.group_name(metadata.gid()));
+            let owner = SystemAccounts.user_name(metadata.uid());
+            let group = SystemAccounts.group_name(metadata.gid());
             let mode = metadata.mode() & 0o7777;
             let ownership = format!("{shown} belongs to {owner}:{group} with mode {mode:04o}");
             let fix = match reference {

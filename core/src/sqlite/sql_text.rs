@@ -112,7 +112,8 @@ fn table_positions<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = &'a Toke
         &["join", "into", "update", "references", "in", ".", "abort", "fail", "ignore", "replace", "rollback"];
     const AFTER_FROM: &[&str] = &["select", "values", "where", "group", "having", "order", "limit", "set", ";"];
     // Whether a comma separates tables, at this level of parentheses and at each outer one.
-    let (mut in_from, mut outer) = (false, Vec::new());
+    let mut in_from = false;
+    let mut outer = Vec::new();
     let mut expects_table = false;
     tokens.iter().enumerate().filter_map(move |(i, token)| {
         let previous = |words| i > 0 && tokens[i - 1].is_any_of(words);
@@ -141,7 +142,8 @@ pub(crate) fn count_keyword(sql: &str, keyword: &str) -> usize {
 /// Rewrites each `REFERENCES parent` without a column list to `REFERENCES parent(column)`. Returns `None` if there is
 /// no such reference.
 pub(crate) fn add_parent_column(sql: &str, parent: &str, column: &str) -> Option<String> {
-    let (found, mut edited) = (tokens(sql), sql.to_owned());
+    let found = tokens(sql);
+    let mut edited = sql.to_owned();
     // Iterate in reverse, so that an insertion does not move the remaining offsets.
     for (at, pair) in found.windows(2).enumerate().rev() {
         let has_column = found.get(at + 2).is_some_and(|next| next.text == "(");

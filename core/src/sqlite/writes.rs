@@ -140,7 +140,8 @@ impl WriteTracker {
         // With few rows, the commit dominates the time.
         if rows >= *CONTENDED_ROWS.start() {
             let mut state = self.state();
-            let (sample, average) = (hold.div_f64(rows as f64), state.hold_per_row);
+            let sample = hold.div_f64(rows as f64);
+            let average = state.hold_per_row;
             // A moving average. The sample is capped so that a single disk stall has little effect.
             state.hold_per_row = if average.is_zero() { sample } else { (average * 7 + sample.min(average * 4)) / 8 };
         }
@@ -238,7 +239,8 @@ mod tests {
 
     #[test]
     fn relay_outruns_only_while_several_times_faster() {
-        let (writes, mut end) = (WriteTracker::default(), 1_000_000);
+        let writes = WriteTracker::default();
+        let mut end = 1_000_000;
         writes.record_progress(100, end);
         assert!(!writes.outruns_external_writer(), "no other process is writing");
         let mut outruns = |transactions, new_events| {
@@ -257,7 +259,8 @@ mod tests {
 
     #[test]
     fn row_limit_follows_the_measured_hold_time() {
-        let (writes, ms) = (WriteTracker::default(), Duration::from_millis(1));
+        let writes = WriteTracker::default();
+        let ms = Duration::from_millis(1);
         writes.record_hold(100, ms);
         assert_eq!(writes.contended_row_limit(), None, "no other process is writing");
         writes.record_external_commit();

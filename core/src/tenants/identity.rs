@@ -26,7 +26,8 @@ pub fn tenant(conn: &Connection) -> Result<Option<String>> {
 
 /// Returns how the file's source relates to the tenant `name`.
 pub fn ownership(conn: &Connection, name: &str) -> Result<Ownership> {
-    let (stored, source) = (tenant(conn)?, source(conn)?);
+    let stored = tenant(conn)?;
+    let source = source(conn)?;
     if source.is_empty() {
         return Ok(Ownership::Unpublished);
     }
@@ -79,7 +80,8 @@ pub fn assign(tx: &Transaction<'_>, name: &str, source: &str) -> Result<()> {
 
 /// Gives a file a source of its own, and returns it. This releases a file that is held because it is a copy.
 pub fn assign_new_source(tx: &Transaction<'_>, name: &str, actor: &str) -> Result<String> {
-    let (old, new) = (source(tx)?, new_source());
+    let old = source(tx)?;
+    let new = new_source();
     assign(tx, name, &new)?;
     audit::write(tx, actor, "new source", &format!("tenant {name}"), &format!("{old} was replaced by {new}"))?;
     Ok(new)

@@ -276,7 +276,8 @@ impl Inspector<'_> {
     }
 
     fn find_work(&mut self, conn: &Connection, state: &mut FileState) -> Result<()> {
-        let (settings, now) = (self.settings, self.now);
+        let settings = self.settings;
+        let now = self.now;
         let pause = pause::read(conn)?;
         if let Some(pause) = pause {
             // The pause lasts until a daemon removes it.
@@ -380,8 +381,10 @@ fn before_recovery(path: &Path) -> FileState {
 /// Waits a moment for a commit to become visible, or for a closing connection to finish its checkpoint. A write is
 /// reported before either.
 fn wait_for_commit(path: &Path) {
-    let (database, index) = (LockInspector::new(path), LockInspector::new(&sidecar(path, "-shm")));
-    let (started, mut interval) = (Instant::now(), Duration::from_micros(50));
+    let database = LockInspector::new(path);
+    let index = LockInspector::new(&sidecar(path, "-shm"));
+    let started = Instant::now();
+    let mut interval = Duration::from_micros(50);
     while has_frames(path)
         && (index.is_writing() || database.exclusive_holder().is_some())
         && started.elapsed() < COMMIT_WAIT

@@ -82,7 +82,8 @@ pub(super) fn compact(body: Bytes) -> Result<Bytes, String> {
         return Ok(body);
     }
     let mut compacted = Vec::from(body);
-    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     compacted.retain(|byte| {
         is_in_string ^= *byte == b'"' && !is_escaped;
         is_escaped = *byte == b'\\' && !is_escaped;
@@ -110,7 +111,8 @@ mod tests {
 
     #[test]
     fn bodies_are_joined_as_an_array_or_as_lines() {
-        let (a, b) = (item("a", "{}"), item("b", "7"));
+        let a = item("a", "{}");
+        let b = item("b", "7");
         for (batch_format, format, content_type, one, two) in [
             (BatchFormat::Array, BodyFormat::Envelope, JSON, "[{}]", "[{},7]"),
             (BatchFormat::Array, BodyFormat::CloudEvents, "application/cloudevents-batch+json", "[{}]", "[{},7]"),
@@ -126,7 +128,9 @@ mod tests {
 
     #[test]
     fn id_depends_only_on_the_events() {
-        let (a, b, ab) = (item("a", "1"), item("b", "2"), item("ab", "3"));
+        let a = item("a", "1");
+        let b = item("b", "2");
+        let ab = item("ab", "3");
         assert_eq!(batch_id(&[&a, &b]), batch_id(&[&item("a", "4"), &b]));
         assert!([batch_id(&[&a]), batch_id(&[&ab])].iter().all(|other| *other != batch_id(&[&a, &b])));
     }

@@ -169,7 +169,8 @@ impl EndpointHealth {
     }
 
     fn allowed_at(&self, lane: Lane, demand: Demand, settings: &WebhookSettings) -> Option<Millis> {
-        let (in_flight, streak) = (&self.in_flight, self.streak.as_ref());
+        let in_flight = &self.in_flight;
+        let streak = self.streak.as_ref();
         if self.is_down() {
             return self.available_at();
         }
@@ -253,7 +254,8 @@ impl EndpointHealth {
         now: Millis,
         random: f64,
     ) -> bool {
-        let (class, elapsed) = (settings.classify(result), now - attempt.sent_at);
+        let class = settings.classify(result);
+        let elapsed = now - attempt.sent_at;
         let ticket = attempt.ticket.with_others_in_flight(self.in_flight.total);
         let is_overload = self.throttle.record(ticket, attempt.lane, result, elapsed, settings);
         match class {
@@ -303,7 +305,9 @@ impl EndpointHealth {
             // The jitter keeps many daemons from probing in step.
             let mut backoff = Backoff { jitter: random / 4.0, ..streak.down.unwrap_or_default().0 };
             backoff.restart(attempt.tests_connection, now);
-            (streak.down, streak.is_outage, streak.is_reported) = (Some((backoff, max)), true, true);
+            streak.down = Some((backoff, max));
+            streak.is_outage = true;
+            streak.is_reported = true;
             self.retry_after = self.retry_after.max(now + limited(delay));
             return self.end_search();
         }
@@ -318,7 +322,8 @@ impl EndpointHealth {
     }
 
     fn end_search(&mut self) {
-        (self.oldest_failures, self.is_searching) = (None, false);
+        self.oldest_failures = None;
+        self.is_searching = false;
     }
 
     /// Returns whether the newest untried events take turns with the oldest.
@@ -365,7 +370,8 @@ impl EndpointHealth {
     /// Allows a probe at once, because an operator may have fixed the cause.
     pub(super) fn probe_now(&mut self) {
         if let Some(streak) = &mut self.streak {
-            (streak.untried.failed_at, streak.retries) = (None, Backoff::default());
+            streak.untried.failed_at = None;
+            streak.retries = Backoff::default();
             streak.down.iter_mut().for_each(|(backoff, _)| backoff.failed_at = None);
         }
     }

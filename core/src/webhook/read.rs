@@ -147,7 +147,8 @@ impl ReadOutput<Box<PendingEvent>> {
             (prepared, false)
         };
         let ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep } = self;
-        let ((due, has_due_left), (new, has_new_left)) = (convert(due), convert(new));
+        let (due, has_due_left) = convert(due);
+        let (new, has_new_left) = convert(new);
         let has_more_new = has_more_new || has_new_left;
         let next_due = if has_due_left { DueTimes::NOW } else { next_due };
         Box::new(ReadOutput { generation, control, new, has_more_new, due, next_due, outdated, sweep })
@@ -156,7 +157,10 @@ impl ReadOutput<Box<PendingEvent>> {
 
 impl ReadEvent<Box<PendingEvent>> {
     fn new(event: Box<PendingEvent>, eligibility: Eligibility) -> Self {
-        let (seq, key, event_id, created) = (event.seq, event.key.clone(), event.event_id.clone(), event.created);
+        let seq = event.seq;
+        let key = event.key.clone();
+        let event_id = event.event_id.clone();
+        let created = event.created;
         Self {
             seq,
             key,
@@ -229,7 +233,8 @@ impl ReadJob {
         const SELECT: &str =
             "SELECT seq, aggregate_type, aggregate_id, due_at, state = 'pending', attempts, last_error_at
             FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due WHERE webhook = ?1 AND seq > ?2";
-        let (webhook, lane) = (&*self.fence.webhook, due.lane);
+        let webhook = &*self.fence.webhook;
+        let lane = due.lane;
         let order = match lane {
             Lane::Oldest => "due_at = 0 ORDER BY seq",
             Lane::Newest => "due_at = 0 ORDER BY seq DESC",
@@ -237,10 +242,13 @@ impl ReadJob {
         };
         let mut statement = conn.prepare_cached(&format!("{SELECT} AND {order}")).step(STEP)?;
         let mut found = statement.query((webhook, due.after)).step(STEP)?;
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some(row) = found.next().step(STEP)? {
-            let (seq, key) = (row.get(0).step(STEP)?, rows::key(row, 1).step(STEP)?);
-            let (due_at, is_pending): (Millis, bool) = (row.get(3).step(STEP)?, row.get(4).step(STEP)?);
+            let seq = row.get(0).step(STEP)?;
+            let key = rows::key(row, 1).step(STEP)?;
+            let due_at: Millis = row.get(3).step(STEP)?;
+            let is_pending: bool = row.get(4).step(STEP)?;
             if due_at > self.now || count >= due.limit || bytes >= limits::WEBHOOK_READ_BYTES {
                 *output.next_due.of(lane) = Some(due_at);
                 break;
@@ -254,7 +262,8 @@ impl ReadJob {
             match if is_head { rows::read_event(conn, seq)? } else { None } {
                 Some(event) if !is_scheduled(conn, &event, self.now)? => {
                     bytes += event.approx_size();
-                    let (attempts, failed_at): (u32, Option<Millis>) = (row.get(5).step(STEP)?, row.get(6).step(STEP)?);
+                    let attempts: u32 = row.get(5).step(STEP)?;
+                    let failed_at: Option<Millis> = row.get(6).step(STEP)?;
                     let failure = failed_at.map(|at| LastFailure { at, wait: due_at.saturating_sub(at) });
                     output.due.push(ReadEvent { attempts, failure, lane, ..ReadEvent::new(event, Eligibility::Ready) });
                 }

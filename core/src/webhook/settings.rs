@@ -93,7 +93,8 @@ mod tests {
     #[test]
     fn configured_statuses_override_the_defaults_and_deliver_no_batch() {
         use ResultClass::{Ambiguous, Delivered, Rejected};
-        let (delivered_statuses, rejected_statuses) = (vec![200, 404, 410], vec![409]);
+        let delivered_statuses = vec![200, 404, 410];
+        let rejected_statuses = vec![409];
         let settings = WebhookSettings { delivered_statuses, rejected_statuses, ..WebhookSettings::new("crm") };
         let classes = |events| {
             [200, 404, 410, 409, 422, 500].map(|status| {

@@ -284,7 +284,8 @@ impl WebhookStateMachine {
     /// Takes what the machine has learned. Call this after [`WebhookEffect::Drained`].
     pub fn take_memory(&mut self) -> Option<EndpointMemory> {
         let control = self.control.or(self.recalled);
-        let (health, last_success) = (std::mem::take(&mut self.sender.health), self.sender.last_success);
+        let health = std::mem::take(&mut self.sender.health);
+        let last_success = self.sender.last_success;
         let batch_limits = std::mem::take(&mut self.sender.batch_limits);
         self.sender.in_flight.is_empty().then_some(EndpointMemory { health, last_success, control, batch_limits })
     }
@@ -295,7 +296,9 @@ impl WebhookStateMachine {
         self.sender.is_tenant = true;
         if let Some(EndpointMemory { health, last_success, control, batch_limits }) = memory {
             self.sender.batch_limits = batch_limits;
-            (self.sender.health, self.sender.last_success, self.recalled) = (health, last_success, control);
+            self.sender.health = health;
+            self.sender.last_success = last_success;
+            self.recalled = control;
         }
     }
 
@@ -314,7 +317,8 @@ impl WebhookStateMachine {
     ) {
         let step = &mut Step { now: clocks.now, monotonic: clocks.monotonic, random, effects, wake_at: None };
         if let Phase::Created(delay) = self.phase {
-            (self.phase, self.reader.not_before) = (Phase::Running, clocks.monotonic + delay);
+            self.phase = Phase::Running;
+            self.reader.not_before = clocks.monotonic + delay;
         }
         self.follow_clock(clocks);
         match input {
@@ -401,7 +405,9 @@ impl WebhookStateMachine {
 
     /// Stops sending until a job that starts from now on has confirmed it.
     fn withdraw_confirmation(&mut self) {
-        (self.confirmed_until, self.reader.confirms_until, self.writer.confirms_until) = (0, 0, 0);
+        self.confirmed_until = 0;
+        self.reader.confirms_until = 0;
+        self.writer.confirms_until = 0;
         self.reader.needs_control = true;
     }
 

@@ -45,7 +45,8 @@ pub(super) fn event_facts(conn: &Connection, seq: Seq, now: Millis) -> Result<Op
         status = 'pending' AND attempt_count IS 0 OR status = 'published' AND stream IS ?2,
         status = 'pending' AND stream IS ?2 FROM outbox_events WHERE seq = ?1";
     let read = |row: &Row<'_>| {
-        let (created, is_untried): (_, bool) = (rows::timestamp(row, 1)?, row.get(2)?);
+        let created: _ = rows::timestamp(row, 1)?;
+        let is_untried: bool = row.get(2)?;
         let is_ahead = |at: &Millis| is_untried && *at > now && created.is_none_or(|created| *at > created);
         Ok(EventFacts { scheduled_at: rows::timestamp(row, 0)?.filter(is_ahead), was_reset: row.get(3)? })
     };
@@ -65,7 +66,9 @@ const COLUMNS: &str = "seq, state = 'pending', state = 'scheduled', due_at, last
 
 impl StoredDelivery {
     fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
-        let (seq, is_pending, is_scheduled) = (row.get(0)?, row.get(1)?, row.get(2)?);
+        let seq = row.get(0)?;
+        let is_pending = row.get(1)?;
+        let is_scheduled = row.get(2)?;
         Ok(Self { seq, is_pending, is_scheduled, due_at: row.get(3)?, failed_at: row.get(4)? })
     }
 

@@ -135,7 +135,9 @@ impl Throttle {
         let is_overload = is_load && ticket.has_company;
         if is_overload && ticket.number > self.last_before_cut {
             self.limit = (self.limit(settings) / 2).max(1);
-            (self.threshold, self.credit, self.last_before_cut) = (self.limit, 0, self.last);
+            self.threshold = self.limit;
+            self.credit = 0;
+            self.last_before_cut = self.last;
         }
         is_overload
     }
@@ -151,7 +153,8 @@ impl Throttle {
         // A slow response suggests that requests queue up at the endpoint.
         self.credit += if is_slow { 1 } else { SLOW_GROWTH };
         if self.limit < self.threshold || self.credit >= self.limit * SLOW_GROWTH {
-            (self.limit, self.credit) = (self.limit + 1, 0);
+            self.limit = self.limit + 1;
+            self.credit = 0;
         }
     }
 

@@ -209,13 +209,15 @@ impl Window {
     /// other lanes exist to find out which events an endpoint refuses.
     pub(super) fn pop_batch(&mut self, lane: Lane, ceiling: usize) -> Option<Vec<Delivery>> {
         let first = self.pop(lane)?;
-        let (limit, mut bytes) = (first.batch_limit, first.request.body.len());
+        let limit = first.batch_limit;
+        let mut bytes = first.request.body.len();
         let mut events = vec![first];
         if lane != Lane::Oldest {
             return Some(events);
         }
         for origin in [Origin::Row(lane), Origin::Outbox] {
-            let (queue, mut index) = (&mut self.ready[origin.index()], 0);
+            let queue = &mut self.ready[origin.index()];
+            let mut index = 0;
             while let Some(next) = queue.events.get(index).filter(|_| events.len() < limit.min(ceiling)) {
                 let total = bytes + next.request.body.len();
                 let fits = batch::body_size(events.len() + 1, total) <= limits::WEBHOOK_BATCH_BYTES;
@@ -283,7 +285,8 @@ impl Window {
             job.unfinished.push(entry.remove());
         }
         job.results = std::mem::take(&mut self.results);
-        (job.from, job.to) = (self.position, self.finished_up_to());
+        job.from = self.position;
+        job.to = self.finished_up_to();
         self.position = job.to;
     }
 

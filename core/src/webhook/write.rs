@@ -155,7 +155,8 @@ impl WriteJob {
         const UPDATE: &str = "UPDATE outboxd_webhook_deliveries
             SET state = ?3, blocks = ?4, due_at = ?5, attempts = ?6, last_error = ?7, last_error_at = ?8
             WHERE webhook = ?1 AND seq = ?2 AND state = 'pending'";
-        let (webhook, seq) = (&*self.fence.webhook, result.seq);
+        let webhook = &*self.fence.webhook;
+        let seq = result.seq;
         let values = match &result.outcome {
             Outcome::Requeued => return Ok(()),
             Outcome::Retry { attempts, reason, failed_at, due_at } => {

@@ -166,7 +166,8 @@ fn every_place_loses_the_data_of_the_aggregate_and_keeps_that_of_its_neighbor() 
         db.write(|tx| operations::discard(tx, "ann", &[format!("{id}-1")], "test", false));
         let payload = change(id, id, "updated");
         db.receive(&payload, "stored");
-        let (letter, lane) = (db.receive(&payload, "dead"), format!("shop\nasset\n{id}"));
+        let letter = db.receive(&payload, "dead");
+        let lane = format!("shop\nasset\n{id}");
         db.wait(&lane, &payload, Some(letter));
         db.wait(&lane, &payload, None);
         db.wait(&format!("\u{1}assets\n\"{id}\""), &payload, None);
@@ -248,7 +249,8 @@ fn emptied_event_is_neither_verified_nor_sent_again() {
     db.run("UPDATE outboxd_webhooks SET position = 1");
     db.empty(false);
     assert_eq!((db.tables_with(MARK), db.inventory().events), (vec![], vec![1]));
-    let (page, ids) = (PageRequest { after: 0, rows: 10, bytes: 1_000 }, ["p1-1".to_owned()]);
+    let page = PageRequest { after: 0, rows: 10, bytes: 1_000 };
+    let ids = ["p1-1".to_owned()];
     assert_eq!(replay::read_verifiable(&db.conn, None, page).unwrap(), []);
     assert_eq!(replay::read_replayable(&db.conn, 0, None, page).unwrap(), []);
     let missing = MissingEvent { event_id: ids[0].clone(), stream_seq: 1, new_id: true, found_at: None };
@@ -332,7 +334,8 @@ fn unprocessed_inbound_deletion_still_takes_effect() {
     db.wait(lane, &change("p1", "e1", "updated"), Some(letter));
     db.wait(lane, &change("p1", "e2", "deleted"), None);
     let mut both = change("p1", "e3", "deleted");
-    (both["data"], both["capture"]["image"]) = (json!({"before": both["data"], "after": null}), json!("both"));
+    both["data"] = json!({"before": both["data"], "after": null});
+    both["capture"]["image"] = json!("both");
     db.receive(&both, "stored");
     assert_eq!((db.undelivered(), db.erase(false), db.tables_with(MARK)), (vec![], 0, vec![]));
     let waiting = db.texts("SELECT retry_at || ' ' || (CAST(payload AS TEXT) ->> 'data') FROM outboxd_inbox_waiting");

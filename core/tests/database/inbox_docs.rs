@@ -84,7 +84,8 @@ impl Drop for Worker {
 #[test]
 fn example_worker_reacts_within_milliseconds_and_survives_a_crash() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, program) = (dir.path().join("a.db"), dir.path().join("worker.py"));
+    let path = dir.path().join("a.db");
+    let program = dir.path().join("worker.py");
     maintenance::init(&path, "hub", false).unwrap();
     let conn = Connection::open(&path).unwrap();
     conn.busy_timeout(Duration::from_secs(30)).unwrap();

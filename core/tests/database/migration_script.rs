@@ -71,7 +71,8 @@ fn creates_what_db_init_creates_and_can_be_repeated() {
 
 #[test]
 fn blank_lines_separate_the_statements_too() {
-    let (script, database) = (migration_script(), Database::with(""));
+    let script = migration_script();
+    let database = Database::with("");
     assert_eq!(script.split("\n\n").count(), script.split(STATEMENT_SEPARATOR).count());
     for statement in script.split("\n\n") {
         database.conn.execute(statement, []).unwrap();

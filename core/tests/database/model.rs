@@ -179,11 +179,16 @@ impl Model {
         known.attempts += 1;
         match result {
             AttemptResult::Published => {
-                (known.status, known.stream_seq, known.has_reason) = ("published", Some(stream_seq as i64), false);
+                known.status = "published";
+                known.stream_seq = Some(stream_seq as i64);
+                known.has_reason = false;
                 self.next_stream_seq += 1;
             }
             AttemptResult::Retry => known.has_reason = true,
-            AttemptResult::Failed => (known.status, known.has_reason) = ("failed", true),
+            AttemptResult::Failed => {
+                known.status = "failed";
+                known.has_reason = true;
+            }
         }
     }
 

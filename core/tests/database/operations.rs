@@ -305,7 +305,8 @@ fn interrupted_search_finds_each_event_once_even_if_the_clock_jumped() {
         DELETE FROM outbox_events WHERE seq BETWEEN 120 AND 140;
         COMMIT",
     );
-    let (since, before) = (NOW - 150_000, NOW - 50_000);
+    let since = NOW - 150_000;
+    let before = NOW - 50_000;
     let range =
         format!("created_at >= '{}' AND created_at < '{}'", time::format_stored(since), time::format_stored(before));
     for status in [None, Some(StatusFilter::Pending), Some(StatusFilter::Failed), Some(StatusFilter::Published)] {
@@ -593,7 +594,9 @@ fn retention_scans_in_chunks_and_stops_at_recent_rows() {
     let mut db = new_database();
     db.run(&format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000)
         INSERT INTO outboxd_audit (at, actor, verb, target) SELECT CASE WHEN i <= 450 THEN '{}' ELSE '{}' END, 'a', 'v', 't' FROM n", time::format_stored(NOW - 10_000), time::format_stored(NOW)));
-    let (mut cursor, mut pieces, mut gone) = (0, 0, 0);
+    let mut cursor = 0;
+    let mut pieces = 0;
+    let mut gone = 0;
     loop {
         let found = retention::find_expired(&db.conn, RetentionClass::Audit, NOW - 5_000, cursor, 100).unwrap();
         cursor = found.cursor;

@@ -161,7 +161,10 @@ impl Harness {
 
     /// Feeds an input to the state machine and runs database jobs until none is left. Returns the number of writes.
     fn feed(&mut self, input: PublisherInput) -> usize {
-        let (mut inputs, mut effects, mut reads, mut writes) = (VecDeque::from([input]), Vec::new(), 0, 0);
+        let mut inputs = VecDeque::from([input]);
+        let mut effects = Vec::new();
+        let mut reads = 0;
+        let mut writes = 0;
         while let Some(input) = inputs.pop_front() {
             let Self { now, clock_jump, last_ack, .. } = *self;
             let monotonic = now + clock_jump;
@@ -176,7 +179,8 @@ impl Harness {
             self.machine.step(input, &env, &mut || 0.5, &mut effects);
             for effect in effects.drain(..) {
                 self.trace += &format!("{effect:?}\n");
-                let (conn, write_error) = (&mut self.conn, self.write_error.as_ref());
+                let conn = &mut self.conn;
+                let write_error = self.write_error.as_ref();
                 if matches!(effect, PublisherEffect::Read(_) | PublisherEffect::ReadAndLease(_)) {
                     reads += 1;
                     assert!(reads < 100, "the publisher keeps reading");
@@ -383,7 +387,8 @@ fn effects_are_deterministic() {
         harness.complete_all(no_ack);
         harness.trace
     };
-    let (first, second) = (run_scenario(), run_scenario());
+    let first = run_scenario();
+    let second = run_scenario();
     let differs = first.lines().zip(second.lines()).find(|(a, b)| a != b);
     assert!(first.len() == second.len() && differs.is_none(), "{differs:?}");
 }

@@ -283,7 +283,8 @@ fn dropped_index_is_restored_and_the_deliveries_stay() {
 
 #[test]
 fn dropped_tables_stop_retention_until_init_recreates_them() {
-    let (positions, deliveries) = (webhooks::WEBHOOKS.name, webhooks::DELIVERIES.name);
+    let positions = webhooks::WEBHOOKS.name;
+    let deliveries = webhooks::DELIVERIES.name;
     for dropped in [&[positions][..], &[deliveries], &[positions, deliveries]] {
         let db = TestDb::without_stream(&["billing"]);
         db.emit("abcd");

@@ -59,7 +59,8 @@ impl TestDb {
             let event_types = ids(&[if *name == "picky" { "order.*" } else { "*" }]);
             Arc::new(WebhookSettings { event_types, ..WebhookSettings::new(name) })
         };
-        let (webhooks, has_stream) = (names.iter().map(settings).collect::<Vec<_>>(), self.has_stream);
+        let webhooks = names.iter().map(settings).collect::<Vec<_>>();
+        let has_stream = self.has_stream;
         self.write(|tx| store::register(tx, &webhooks, has_stream));
     }
 
@@ -75,7 +76,8 @@ impl TestDb {
     fn advance(&mut self, webhook: &str, to: Seq, queued: &[Seq]) {
         let key = AggregateKey::new("order", "a");
         self.write(|tx| {
-            let (from, queue) = (store::get(tx, webhook)?.unwrap().position, Queue { webhook, key: &key });
+            let from = store::get(tx, webhook)?.unwrap().position;
+            let queue = Queue { webhook, key: &key };
             assert!(store::advance(tx, webhook, from, to)?);
             queued.iter().try_for_each(|seq| deliveries::insert(tx, queue, *seq, None))?;
             deliveries::promote(tx, queue)?;
@@ -382,7 +384,8 @@ fn removal_takes_several_transactions_and_corrects_the_summary() {
     while !db.write(|tx| removal::remove_step(tx, "ann", "picky", step, NOW)) {
         let rows = db.rows("picky");
         assert!(rows.is_empty() || rows.starts_with("1:failed 2:pending"), "a queue keeps its head");
-        (step.given_up, steps) = (None, steps + 1);
+        step.given_up = None;
+        steps = steps + 1;
     }
     assert!(steps >= 4, "{steps}");
     let others = "SELECT group_concat(seq || status, ' ' ORDER BY seq) FROM outbox_events WHERE status <> 'published'";
@@ -408,7 +411,8 @@ fn narrowed_list_shows_the_state_at_the_webhook() {
 
     let filter = EventFilter { webhook: Some("picky".into()), ..EventFilter::default() };
     let page = browse::list(&db.conn, &filter, 10, Duration::from_secs(60), NOW).unwrap();
-    let (newest, failed) = (&page.events[0], &page.events[4]);
+    let newest = &page.events[0];
+    let failed = &page.events[4];
     assert_eq!(
         (failed.waiting, failed.line.attempt_count, failed.line.last_error.as_deref()),
         (3, 3, Some("HTTP 422"))

@@ -129,7 +129,9 @@ impl Simulator {
 
     pub(crate) fn connect(&mut self, daemon: usize) {
         self.last_id += 1;
-        let (number, stream, now) = (self.last_id, self.stream.name, self.now);
+        let number = self.last_id;
+        let stream = self.stream.name;
+        let now = self.now;
         let state = ConnectionState::Unusable { since: now, reason: "the stream has not been probed yet".into() };
         let fresh = SimConnection::disconnected(self.instant());
         self.daemons[daemon].connection =
@@ -188,7 +190,8 @@ impl Simulator {
             return;
         }
         connection.number = 0;
-        let (requests, stream) = (std::mem::take(&mut connection.in_flight), connection.stream);
+        let requests = std::mem::take(&mut connection.in_flight);
+        let stream = connection.stream;
         self.set_connection_state(
             daemon,
             ConnectionState::Down { since: self.now, reason: "the connection was lost".into() },
@@ -233,7 +236,8 @@ impl Simulator {
                 return self.crash(daemon);
             }
             let service_time = service_time + self.pace_of_refused(&messages);
-            let (delay, is_stopped) = (self.rng.between(1, 20), self.stalls_on_rejection(&messages));
+            let delay = self.rng.between(1, 20);
+            let is_stopped = self.stalls_on_rejection(&messages);
             let Daemon { connection, draining, .. } = &mut self.daemons[daemon];
             if connection.number != generation || connection.state.capabilities().is_none() || is_stopped {
                 self.report_result(daemon, incarnation, request_id, PublishResult::NotSent, "");
@@ -251,7 +255,9 @@ impl Simulator {
             connection.next_id += 1;
             connection.sent += messages.len() as u64;
             connection.last_arrival = (connection.last_arrival + service_time).max(self.now + delay);
-            let (id, number, at) = (connection.next_id, connection.number, connection.last_arrival);
+            let id = connection.next_id;
+            let number = connection.number;
+            let at = connection.last_arrival;
             let stream = connection.stream;
             connection.in_flight.insert(id, InFlightRequest { incarnation, request_id, messages: messages.clone() });
             self.schedule(at - self.now, SimEvent::ServerReceive { daemon, connection: number, stream, id, messages });
@@ -272,7 +278,8 @@ impl Simulator {
         }
         if self.open_connection(daemon, connection).is_none() {
             // Data in transit on a lost connection is dropped, or arrives now, or arrives late among newer requests.
-            let (now, delay) = (self.now, self.rng.between(1, 2_000));
+            let now = self.now;
+            let delay = self.rng.between(1, 2_000);
             let arrival = self.rng.pick(&[None, None, Some(now), Some(now + delay)]);
             match *self.late_arrivals.entry(connection).or_insert(arrival) {
                 None => return,
@@ -307,7 +314,8 @@ impl Simulator {
         if self.faults.silent || ack_fault == Some(AckFault::Lost) {
             return;
         }
-        let (now, delay) = (self.now, self.rng.between(1, 20));
+        let now = self.now;
+        let delay = self.rng.between(1, 20);
         let Some(open) = self.open_connection(daemon, connection) else { return };
         open.last_reply = open.last_reply.max(now + delay);
         // A delayed ack, such as one that waits for replicas, is overtaken by later ones.
@@ -381,7 +389,8 @@ impl Simulator {
     }
 
     pub(crate) fn expire(&mut self, daemon: usize, connection: u64, id: u64) {
-        let (now, ack_wait) = (self.now, self.plan.ack_wait);
+        let now = self.now;
+        let ack_wait = self.plan.ack_wait;
         let Some(open) = self.open_connection(daemon, connection) else { return };
         if !open.in_flight.contains_key(&id) {
             return;
@@ -509,7 +518,8 @@ impl Simulator {
             return;
         }
         let mut comparison = Reconciliation::begin(self.database.conn(), epoch).expect("the outbox");
-        let (mut before, stream) = (u64::MAX, self.daemons[daemon].connection.stream);
+        let mut before = u64::MAX;
+        let stream = self.daemons[daemon].connection.stream;
         comparison.former_stream.take_if(|former| former == stream);
         while !comparison.is_done() {
             let former = comparison.former_stream.clone();
@@ -529,7 +539,8 @@ impl Simulator {
         let (ready, waiting) =
             std::mem::take(&mut connection.no_responders).into_iter().partition(|entry| entry.1 < probe_number);
         connection.no_responders = waiting;
-        let (ready, number): (Vec<(u64, u64)>, _) = (ready, connection.number);
+        let ready: Vec<(u64, u64)> = ready;
+        let number: _ = connection.number;
         for (id, _) in ready {
             self.complete_request(daemon, number, id, error_codes::no_responders(is_usable));
         }

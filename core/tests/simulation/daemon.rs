@@ -111,7 +111,8 @@ impl Configuration {
 
     /// Returns a configuration for the simulation of webhooks, in which only the leader election reads it.
     pub(crate) fn with_lease(lease: Millis) -> Self {
-        let (format, rate_settings) = (BodyFormat::Envelope, RateSettings::ALL[0]);
+        let format = BodyFormat::Envelope;
+        let rate_settings = RateSettings::ALL[0];
         Self { subject: 0, format, hold: true, rate_settings, publishers: 1, lease, ack_wait: 1_000 }
     }
 
@@ -198,7 +199,8 @@ impl Simulator {
             LeaderEffect::TickAfter(delay) => self.step_leader_after(daemon, millis(delay), LeaderInput::Tick),
             LeaderEffect::Poll { max_lease } => {
                 let heartbeats = store::read_heartbeats(self.database.conn(), self.system_time(), max_lease);
-                let (lock, delay) = (Ok(self.try_lock(daemon)), self.rng.between(0, 3));
+                let lock = Ok(self.try_lock(daemon));
+                let delay = self.rng.between(0, 3);
                 self.step_leader_after(daemon, delay, LeaderInput::Polled { lock, heartbeats });
             }
             LeaderEffect::Write(job, delay) => {
@@ -226,7 +228,8 @@ impl Simulator {
             }
             LeaderEffect::StartPublisher { publisher: index, epoch, machine, .. } => {
                 self.last_id += 1;
-                let (incarnation, machine) = (self.last_id, *machine);
+                let incarnation = self.last_id;
+                let machine = *machine;
                 let publisher = SimPublisher { index, incarnation, epoch, machine, alarm: None, is_drained: false };
                 self.daemons[daemon].publishers.push(publisher);
                 self.send_input(daemon, incarnation, 0, PublisherInput::Wake);
@@ -256,14 +259,17 @@ impl Simulator {
             if holder.is_alive {
                 return None;
             }
-            (holder.lock, crashed) = (None, holder.has_crashed);
+            holder.lock = None;
+            crashed = holder.has_crashed;
         }
         Some(*self.daemons[daemon].lock.get_or_insert(crashed))
     }
 
     /// Runs a job of the leader election state machine on the writer.
     fn run_leader_job(&mut self, daemon: usize, job: Box<LeaderJob>) {
-        let (now, system_time, bug) = (self.instant(), self.system_time(), self.bug);
+        let now = self.instant();
+        let system_time = self.system_time();
+        let bug = self.bug;
         let result = if self.faults.disk_is_full {
             disk_full()
         } else {
@@ -378,7 +384,8 @@ impl Simulator {
 
     /// Feeds an input to a publisher's state machine and performs its effects.
     pub(crate) fn step_publisher(&mut self, daemon: usize, incarnation: u64, input: PublisherInput) {
-        let (now, max_rows_per_write) = (self.system_time(), self.rng.one_in(4).then_some(16));
+        let now = self.system_time();
+        let max_rows_per_write = self.rng.one_in(4).then_some(16);
         let Self { daemons, rng, effects, trace, .. } = self;
         let Daemon { publishers, connection, last_ack, .. } = &mut daemons[daemon];
         let Some(publisher) = publishers.iter_mut().find(|publisher| publisher.incarnation == incarnation) else {
@@ -387,7 +394,8 @@ impl Simulator {
         if let Some(trace) = trace {
             trace.push(trace_line(self.now, &format!("{daemon}.{incarnation} < {}", trace::format_input(&input))));
         }
-        let (link, last_ack) = (&connection.state, *last_ack);
+        let link = &connection.state;
+        let last_ack = *last_ack;
         let facts = PublisherEnv {
             now,
             monotonic: self.now,
@@ -485,7 +493,8 @@ impl Simulator {
     }
 
     fn submit_read(&mut self, daemon: usize, incarnation: u64, job: ReaderJob) {
-        let (delay, job) = (self.rng.between(0, 3), Box::new(job));
+        let delay = self.rng.between(0, 3);
+        let job = Box::new(job);
         self.schedule(delay, SimEvent::Read { daemon, incarnation, job });
     }
 

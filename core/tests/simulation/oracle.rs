@@ -212,7 +212,8 @@ impl Oracle {
         for (id, entry) in &mut self.entries {
             let (state, rejections) = snapshot.get(id).copied().unwrap_or((ExpectedState::Lost, 0));
             // The restored row has its old attempt count, even if an operator has retried it since.
-            (entry.state, entry.rejections) = (state, entry.rejections.max(rejections));
+            entry.state = state;
+            entry.rejections = entry.rejections.max(rejections);
             if entry.state != ExpectedState::Present
                 && let Some(unpublished) = self.unpublished.get_mut(&entry.aggregate)
             {
@@ -262,9 +263,11 @@ impl Oracle {
         };
         let live_copies =
             entry.copies.iter().filter(is_live).map(|earlier_copy| earlier_copy.seq).collect::<BTreeSet<_>>().len();
-        let (is_first, row_seq, discarded) =
-            (entry.copies.is_empty(), entry.seq, entry.state == ExpectedState::Discarded);
-        let (allowed, aggregate) = (entry.replays, entry.aggregate.clone());
+        let is_first = entry.copies.is_empty();
+        let row_seq = entry.seq;
+        let discarded = entry.state == ExpectedState::Discarded;
+        let allowed = entry.replays;
+        let aggregate = entry.aggregate.clone();
         // The relay may still publish an event that the database has since lost, so its order is not checked.
         let is_ordered = is_first && !entry.scheduled && entry.state != ExpectedState::Lost;
         let is_same = entry.payloads.iter().any(|payload| contains_payload(&copy.body, payload));

@@ -142,7 +142,9 @@ pub(crate) const MIN_FAULTS: i64 = 3;
 impl SeedPlan {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
-        let (mut commits, mut events, mut at) = (Vec::new(), 0, 0);
+        let mut commits = Vec::new();
+        let mut events = 0;
+        let mut at = 0;
         let aggregates = rng.between(2, 6);
         // Bursts are large enough to trigger atomic batches, either of one aggregate or, with a slow server, of many.
         let burst =

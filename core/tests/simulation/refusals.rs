@@ -83,7 +83,9 @@ impl Simulator {
         let Some(refusals) = self.plan.refusals else { return };
         match step {
             RefusalStep::Prepare => {
-                (self.faults.next_ack, self.faults.next_read_delay, self.stream.unknown_errors) = (None, 0, 0);
+                self.faults.next_ack = None;
+                self.faults.next_read_delay = 0;
+                self.stream.unknown_errors = 0;
                 self.configuration.rate_settings = RateSettings::ALL[0];
                 self.reload();
                 self.write_event_for(1);

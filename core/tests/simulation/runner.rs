@@ -73,7 +73,8 @@ fn shrink<S: Simulation>(seed: u64, invariant: S::Invariant) -> BTreeSet<usize> 
             let remaining: BTreeSet<usize> = smallest.iter().copied().filter(|step| !chunk.contains(step)).collect();
             let outcome = S::run(&Scenario { seed, only: Some(remaining.clone()) }, None, false);
             if outcome.violation.is_some_and(|found| found.invariant == invariant) {
-                (smallest, is_shorter) = (remaining, true);
+                smallest = remaining;
+                is_shorter = true;
             }
         }
         chunk_size = if is_shorter && chunk_size == 1 { 1 } else { chunk_size / 2 };
@@ -97,9 +98,11 @@ fn failure_report<S: Simulation>((seed, violation): Failure<S>) -> String {
 
 /// Runs a range of seeds on all cores. Returns the first failure and the fault coverage.
 fn run_seeds<S: Simulation>(seeds: Range<u64>, bug: Option<S::Bug>) -> (Option<Failure<S>>, Coverage<S>) {
-    let (next, threads) = (AtomicU64::new(seeds.start), std::thread::available_parallelism().map_or(1, usize::from));
+    let next = AtomicU64::new(seeds.start);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let worker = || {
-        let (mut failed, mut coverage) = (None, Coverage::<S>::new());
+        let mut failed = None;
+        let mut coverage = Coverage::<S>::new();
         while failed.is_none() {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds.end {
@@ -164,7 +167,8 @@ pub(crate) fn run_command<S: Simulation>(arguments: &[String]) {
         let verdict = outcome.violation.map_or("all invariants hold".into(), |violation| format!("{violation:?}"));
         return println!("{}\n\nseed {seed}: {verdict}", outcome.trace.join("\n"));
     }
-    let (first, count) = (number("--from").unwrap_or(1), number("--seeds").unwrap_or(10_000));
+    let first = number("--from").unwrap_or(1);
+    let count = number("--seeds").unwrap_or(10_000);
     if arguments.iter().any(|argument| argument == "--plants") {
         return find_injected_bugs::<S>(count);
     }

@@ -506,7 +506,8 @@ impl Simulator {
 
     /// Runs an application transaction that inserts events.
     pub(crate) fn write_events(&mut self, commit: &PlannedCommit) {
-        let (now, first) = (self.system_time(), self.next_event);
+        let now = self.system_time();
+        let first = self.next_event;
         self.next_event += commit.events.len();
         let result = self.database.write(|tx| {
             let mut rows = Vec::new();
@@ -523,7 +524,8 @@ impl Simulator {
                     format!("committed {}", rows.iter().map(format_row).collect::<Vec<_>>().join(", "))
                 });
                 for WrittenEvent { id, seq, aggregate, payload, planned } in rows {
-                    let (scheduled, poisoned) = (planned.delay.is_some(), planned.poison.is_some());
+                    let scheduled = planned.delay.is_some();
+                    let poisoned = planned.poison.is_some();
                     self.oracle.on_commit(id, seq, aggregate, payload, scheduled, poisoned);
                 }
                 self.notify_commit();

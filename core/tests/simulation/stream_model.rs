@@ -154,7 +154,8 @@ impl StreamModel {
         for message in messages {
             self.last_seq += 1;
             let WireMessage { head, payload, .. } = message.clone();
-            let (subject, msg_id) = (head.subject().to_owned(), head.msg_id().to_owned());
+            let subject = head.subject().to_owned();
+            let msg_id = head.msg_id().to_owned();
             self.ids.insert(msg_id.clone(), (self.last_seq, now));
             self.messages.insert(self.last_seq, StoredMessage { subject, msg_id, body: payload, head, stored_at: now });
         }
@@ -186,7 +187,8 @@ impl StreamModel {
         let first = page.last().map_or(0, |(seq, _)| **seq);
         let to_event = |(seq, message): (&u64, &StoredMessage)| {
             let StoredMessage { subject, head, stored_at: at, .. } = message.clone();
-            let (stored_at, headers) = (at * 1_000_000, head.headers().collect());
+            let stored_at = at * 1_000_000;
+            let headers = head.headers().collect();
             StoredEvent::from_message(
                 &InboundMessage { stream_seq: *seq, subject, stored_at, headers, ..InboundMessage::default() },
                 source,
@@ -228,7 +230,8 @@ mod tests {
     use super::*;
 
     fn message(id: &str) -> WireMessage {
-        let (payload, event) = (Bytes::from_static(b"{}"), Bytes::from_static(b"{}"));
+        let payload = Bytes::from_static(b"{}");
+        let event = Bytes::from_static(b"{}");
         WireMessage { head: MessageHead::new("events.a1", id, 0), payload, event }
     }
 

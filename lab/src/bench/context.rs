@@ -158,7 +158,8 @@ impl BenchFixture {
     pub(super) fn fill_with(&self, events: &mut EventGenerator, count: usize) -> Result<(), LabError> {
         let mut application = self.application()?;
         let size = events.clone().next_event().payload.len().max(1);
-        let (chunk, mut left) = ((4_000_000 / size).clamp(1, 1_000), count);
+        let chunk = (4_000_000 / size).clamp(1, 1_000);
+        let mut left = count;
         while left > 0 {
             wait::check_interrupted()?;
             application.commit(&events.take(left.min(chunk)))?;

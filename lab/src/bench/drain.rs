@@ -147,7 +147,8 @@ fn drain_once(
 ) -> Result<(f64, Throughput, Vec<StoredMessage>), LabError> {
     let mut fixture = ctx.fixture("drain")?;
     fixture.fill(events, aggregates)?;
-    let (before, start) = (fixture.nats.cpu_seconds()?, now_ns());
+    let before = fixture.nats.cpu_seconds()?;
+    let start = now_ns();
     let DrainResult { elapsed, cpu, .. } = drain_backlog(&mut fixture)?;
     let server_cpu = fixture.nats.cpu_seconds()? - before;
     let messages = verified_messages(&fixture)?;
@@ -185,9 +186,10 @@ pub(super) fn drain_backlog(fixture: &mut BenchFixture) -> Result<DrainResult, L
     fixture.node.spawn()?;
     probe.wait_until_drained(0, DRAIN_TIMEOUT)?;
     let elapsed = start.elapsed();
-    let (cpu, (_, peak_resident)) = (fixture.node.cpu_seconds()?, fixture.node.resident_bytes()?);
-    let (published, events) =
-        (application::count_by_status(&fixture.node.database(), "published")?, fixture.expected.count());
+    let cpu = fixture.node.cpu_seconds()?;
+    let (_, peak_resident) = fixture.node.resident_bytes()?;
+    let published = application::count_by_status(&fixture.node.database(), "published")?;
+    let events = fixture.expected.count();
     ensure(published == events as i64, || format!("{published} of {events} events were published"))?;
     fixture.node.stop_cleanly()?;
     Ok(DrainResult { elapsed, cpu, peak_resident })
@@ -204,7 +206,8 @@ fn raw_once(
     let server_cpu = nats.cpu_seconds()? - before;
     let stored = client.count("EVENTS")?;
     ensure(stored == events as u64, || format!("{stored} of {events} raw messages were stored"))?;
-    let (rate, cpu) = (rate(events, timing.elapsed), micros_per_event(timing.cpu, events));
+    let rate = rate(events, timing.elapsed);
+    let cpu = micros_per_event(timing.cpu, events);
     Ok(Throughput { rate, cpu, server_cpu: micros_per_event(server_cpu, events) })
 }
 
@@ -223,7 +226,8 @@ fn concurrent_baselines(
     messages: &[StoredMessage],
     aggregates: usize,
 ) -> Result<f64, LabError> {
-    let (fixture, events) = (ctx.fixture("both")?, messages.len());
+    let fixture = ctx.fixture("both")?;
+    let events = messages.len();
     fixture.fill(events, aggregates)?;
     let database = fixture.node.database();
     let run_sqlite = || sqlite_baseline::lease_and_record(&database, events);

@@ -49,7 +49,8 @@ pub(super) fn erase(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     let hold = sample(&metrics, "outboxd_write_lock_longest_seconds{holder=\"operator\"}")
         .ok_or_else(|| LabError::failed("the daemon's metrics have no write lock times for operators"))?;
     fixture.node.stop_cleanly()?;
-    let (time, longest) = (median(&times), times.iter().copied().fold(0.0, f64::max));
+    let time = median(&times);
+    let longest = times.iter().copied().fold(0.0, f64::max);
     ctx.target_row("time of the command", &format!("{time:.0} ms"), "below 1 s", time < millis(TARGET));
     ctx.row("", "", &format!("max {longest:.0} ms · {EVENTS_PER_AGGREGATE} events per aggregate"));
     let is_short = hold < TARGET_P99_HOLD.as_secs_f64();

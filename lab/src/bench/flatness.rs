@@ -36,7 +36,8 @@ struct DaemonUnderTest {
 }
 
 pub(super) fn flatness(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
-    let (history, events) = (ctx.options.history, ctx.options.events);
+    let history = ctx.options.history;
+    let events = ctx.options.events;
     ctx.heading_with_profile(&format!(
         "flatness: {} events with and without a history of {} published, {} failed and {} retrying rows",
         format_thousands(events as f64),
@@ -57,9 +58,11 @@ pub(super) fn flatness(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         let note = format!("without history {}", format_thousands(empty.rates[round - 1]));
         ctx.row(&format!("round {round}"), &format_rate(long.rates[round - 1]), &note);
     }
-    let (polled, polled_empty) = (long.poll()?, empty.poll()?);
+    let polled = long.poll()?;
+    let polled_empty = empty.poll()?;
     let ratios: Vec<f64> = long.rates.iter().zip(&empty.rates).map(|(with, without)| with / without).collect();
-    let (ratio, poll_ratio) = (median(&ratios), polled_empty / polled);
+    let ratio = median(&ratios);
+    let poll_ratio = polled_empty / polled;
     for (name, daemon) in [("with history, median", &long), ("without history, median", &empty)] {
         let note = format!("CPU {:.1} us/event; from the first message", median(&daemon.cpu));
         ctx.row(name, &format_rate(median(&daemon.rates)), &note);
@@ -67,7 +70,8 @@ pub(super) fn flatness(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ctx.target_row("with / without", &format!("{ratio:.2}"), "at least 0.9", ratio >= TARGET_RATIO);
     ctx.row("poll with history", &format!("{polled:.1} us"), &format!("without history {polled_empty:.1} us"));
     ctx.target_row("poll without / with", &format!("{poll_ratio:.2}"), "at least 0.9", poll_ratio >= TARGET_RATIO);
-    let (start, start_empty) = (millis(long.startup_time), millis(empty.startup_time));
+    let start = millis(long.startup_time);
+    let start_empty = millis(empty.startup_time);
     let note = format!("without history {start_empty:.0} ms; from process start to the newest event");
     ctx.row("startup with history", &format!("{start:.0} ms"), &note);
     let resident = long.fixture.node.resident_bytes()?.1 as f64 / f64::from(1 << 20);
@@ -109,7 +113,8 @@ impl DaemonUnderTest {
         // The relay yields the write lock for a second after another process commits.
         sleep_interruptibly(Duration::from_millis(1_100))?;
         let nats = self.fixture.nats.url();
-        let (sent, cpu) = (Client::connect(&nats)?.count("EVENTS")?, self.fixture.node.cpu_seconds()?);
+        let sent = Client::connect(&nats)?.count("EVENTS")?;
+        let cpu = self.fixture.node.cpu_seconds()?;
         self.fixture.node.cli(&["resume"])?.ok()?;
         self.probe.wait_until_drained(before, DRAIN_TIMEOUT)?;
         let end = now_ns();

@@ -76,7 +76,8 @@ pub(super) fn impact(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
 }
 
 fn measure_workload(ctx: &BenchContext<'_>, name: &str, interval: Duration) -> Result<Value, LabError> {
-    let (duration, backlog) = (ctx.options.duration / 2, ctx.options.events * BACKLOG_FACTOR);
+    let duration = ctx.options.duration / 2;
+    let backlog = ctx.options.events * BACKLOG_FACTOR;
     ctx.heading_with_profile(&format!(
         "impact: an application commits one row per transaction, {name}, while the relay drains {} events, {:.0} s",
         format_thousands(backlog as f64),
@@ -92,7 +93,9 @@ fn measure_workload(ctx: &BenchContext<'_>, name: &str, interval: Duration) -> R
         ensure(probe.published_count()? > 0, || "none")
     })?;
     let daemon = fixture.node.daemon()?.id();
-    let (before, cpu, start) = (probe.published_count()?, fixture.node.cpu_seconds()?, Instant::now());
+    let before = probe.published_count()?;
+    let cpu = fixture.node.cpu_seconds()?;
+    let start = Instant::now();
     let sampler = LockSampler::start(&fixture.node.database(), daemon)?;
     let with_relay = measure_commits(&fixture, "beside", interval, duration)?;
     let has_backlog = !probe.is_drained_after(0)?;

@@ -38,7 +38,8 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "inbox: a second node applies {} events to `assets`, one savepoint or statement each, synchronous=full",
         format_thousands(events as f64)
     ));
-    let (mut rounds, mut grown_rates) = (Vec::new(), Vec::new());
+    let mut rounds = Vec::new();
+    let mut grown_rates = Vec::new();
     for round in 1..=ctx.options.rounds.max(1) {
         let mut fixture = ctx.fixture("inbox")?;
         fixture.fill(events, AGGREGATES)?;
@@ -109,7 +110,8 @@ pub(super) fn apply(node: &mut Node, events: usize) -> Result<ApplyResult, LabEr
         let first = processed()?;
         ensure(first > 0, || "none yet").map(|()| first)
     })?;
-    let (steady_start, cpu) = (Instant::now(), node.cpu_seconds()?);
+    let steady_start = Instant::now();
+    let cpu = node.cpu_seconds()?;
     wait::until("all events to be applied", DRAIN_TIMEOUT, || {
         let applied = processed()?;
         ensure(applied >= events as i64, || format!("{applied} of {events}"))

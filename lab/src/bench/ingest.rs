@@ -21,7 +21,9 @@ pub(super) fn ingest(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ));
     let mut generator = EventGenerator::new("asset", AGGREGATES).with_payload_size(PAYLOAD_BYTES);
     let batches: Vec<Vec<NewEvent>> = (0..events.div_ceil(BATCH)).map(|_| generator.take(BATCH)).collect();
-    let (mut http, mut direct, mut cpu) = (vec![], vec![], vec![]);
+    let mut http = vec![];
+    let mut direct = vec![];
+    let mut cpu = vec![];
     for round in 1..=ctx.options.rounds.max(1) {
         let (http_rate, cpu_used) = measure_http(ctx, &batches)?;
         let direct_rate = measure_direct_insert(ctx, &batches)?;
@@ -35,7 +37,9 @@ pub(super) fn ingest(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         cpu.push(cpu_used);
     }
     let ratios: Vec<f64> = http.iter().zip(&direct).map(|(h, d)| h / d).collect();
-    let (rate, direct_median, ratio) = (median(&http), median(&direct), median(&ratios));
+    let rate = median(&http);
+    let direct_median = median(&direct);
+    let ratio = median(&ratios);
     let target = "at least 10,000 ev/s, from the first request to the last response";
     ctx.target_row("HTTP, median", &format_rate(rate), target, rate >= 10_000.0);
     let note = format!("the same batches, {BATCH} per transaction, no HTTP");
@@ -61,7 +65,8 @@ fn measure_http(ctx: &BenchContext<'_>, batches: &[Vec<NewEvent>]) -> Result<(f6
     fixture.node.set("relay.enabled", false).set("http.listen", "127.0.0.1:0");
     fixture.node.start()?;
     let mut connection = fixture.node.http_with_key()?;
-    let (before, start) = (fixture.node.cpu_seconds()?, Instant::now());
+    let before = fixture.node.cpu_seconds()?;
+    let start = Instant::now();
     for body in &bodies {
         wait::check_interrupted()?;
         let response = connection.post("/v1/events", "application/x-ndjson", body)?;
@@ -93,7 +98,8 @@ fn to_ndjson(batch: &[NewEvent]) -> String {
 
 /// Checks that all events were inserted and returns their number.
 fn verify_count(database: &Path, batches: &[Vec<NewEvent>]) -> Result<usize, LabError> {
-    let (inserted, expected) = (application::count_by_status(database, "pending")?, batches.len() * BATCH);
+    let inserted = application::count_by_status(database, "pending")?;
+    let expected = batches.len() * BATCH;
     ensure(inserted == expected as i64, || format!("{inserted} of {expected} events were inserted"))?;
     Ok(expected)
 }

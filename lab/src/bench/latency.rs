@@ -61,7 +61,8 @@ fn latency_at(ctx: &BenchContext<'_>, per_second: u64) -> Result<Value, LabError
     let round_trip_times = round_trips(&nats.url(), &messages, interval)?;
     let mut results = json!({ "events": count, "per_second": actual_rate, "cpu_us_per_event": cpu });
     for (name, quantile) in PERCENTILES {
-        let (relay, raw) = (millis(percentile(&latencies, quantile)), millis(percentile(&round_trip_times, quantile)));
+        let relay = millis(percentile(&latencies, quantile));
+        let raw = millis(percentile(&round_trip_times, quantile));
         let note = if quantile == 0.5 { "; from the return of COMMIT to the stream's timestamp" } else { "" };
         ctx.row(name, &format!("{relay:.2} ms"), &format!("raw publish and ack {raw:.2} ms{note}"));
         results[format!("{name}_ms")] = relay.into();
@@ -130,7 +131,8 @@ pub(super) fn idle(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
 /// Lets the daemon finish its work, and returns the percentage of one core that it then uses over `duration`.
 pub(super) fn measure_idle_cpu(node: &mut Node, duration: Duration) -> Result<f64, LabError> {
     sleep_interruptibly(IDLE_WARMUP)?;
-    let (before, start) = (node.cpu_seconds()?, Instant::now());
+    let before = node.cpu_seconds()?;
+    let start = Instant::now();
     sleep_interruptibly(duration)?;
     Ok((node.cpu_seconds()? - before) / start.elapsed().as_secs_f64() * 100.0)
 }

@@ -32,7 +32,8 @@ fn measure_backlog(
     aggregates: usize,
     bytes: usize,
 ) -> Result<(Value, BenchFixture), LabError> {
-    let (count, size) = (format_thousands(rows as f64), format_thousands(bytes as f64));
+    let count = format_thousands(rows as f64);
+    let size = format_thousands(bytes as f64);
     ctx.heading_with_profile(&format!("memory: {count} pending rows of {size} bytes, batch = 512"));
     let mut fixture = ctx.fixture("memory")?;
     fixture.node.set("relay.batch", 512);
@@ -41,7 +42,8 @@ fn measure_backlog(
     let drained = drain_backlog(&mut fixture)?;
     let peak = drained.peak_resident as f64 / f64::from(1 << 20);
     ctx.target_row("peak resident memory", &format!("{peak:.1} MiB"), "below 64 MiB", peak < TARGET_PEAK_MIB);
-    let (rate, cpu) = (rate(rows, drained.elapsed), micros_per_event(drained.cpu, rows));
+    let rate = rate(rows, drained.elapsed);
+    let cpu = micros_per_event(drained.cpu, rows);
     ctx.row("drain rate", &format_rate(rate), &format!("CPU {cpu:.1} us/event"));
     let result = json!({
         "rows": rows, "payload_bytes": bytes, "peak_resident_mib": peak,

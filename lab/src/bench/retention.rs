@@ -58,7 +58,8 @@ fn purge(
     let during = producer.map(|producer| CommitStats::collect(producer, elapsed)).transpose()?;
     let histogram = LockHistogram::parse(&metrics, rate(rows, elapsed))?;
     fixture.node.stop_cleanly()?;
-    let (p99, held) = (histogram.quantile(0.99), format!("{:.1} ms", histogram.quantile(0.99) * 1_000.0));
+    let p99 = histogram.quantile(0.99);
+    let held = format!("{:.1} ms", histogram.quantile(0.99) * 1_000.0);
     ctx.target_row(&format!("lock hold time p99, {name}"), &held, "below 5 ms", p99 < TARGET_P99_HOLD.as_secs_f64());
     ctx.row("", "", &histogram.summary());
     Ok((histogram, [alone.unwrap_or_default(), during.unwrap_or_default()]))
@@ -67,7 +68,8 @@ fn purge(
 /// Waits until `rows` rows have been removed and returns the metrics at that time.
 fn wait_until_removed(rows: usize, http: &mut HttpClient) -> Result<String, LabError> {
     const REMOVED: &str = "outboxd_pruned_rows_total{table=\"outbox_events\"}";
-    let (mut before, mut since) = (0.0, Instant::now());
+    let mut before = 0.0;
+    let mut since = Instant::now();
     loop {
         let metrics = http.send("GET", "/metrics", &[], b"")?.body;
         let removed = sample(&metrics, REMOVED).unwrap_or(0.0);
@@ -75,7 +77,8 @@ fn wait_until_removed(rows: usize, http: &mut HttpClient) -> Result<String, LabE
             return Ok(metrics);
         }
         if removed > before {
-            (before, since) = (removed, Instant::now());
+            before = removed;
+            since = Instant::now();
         } else if since.elapsed() > STALL_TIMEOUT {
             return Err(LabError::failed(format!("retention stalled after removing {removed} of {rows} rows")));
         }
@@ -113,13 +116,15 @@ impl LockHistogram {
     /// Returns a quantile in seconds, interpolating linearly within a bucket.
     fn quantile(&self, quantile: f64) -> f64 {
         let rank = self.transactions() * quantile;
-        let (mut lower, mut below) = (0.0, 0.0);
+        let mut lower = 0.0;
+        let mut below = 0.0;
         for (bound, count) in &self.buckets {
             if *count >= rank && *count > below {
                 let bound = bound.min(self.longest).max(lower);
                 return lower + (bound - lower) * (rank - below) / (count - below);
             }
-            (lower, below) = (*bound, *count);
+            lower = *bound;
+            below = *count;
         }
         self.longest
     }

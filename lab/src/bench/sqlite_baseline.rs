@@ -28,7 +28,8 @@ pub(super) fn lease_and_record(database: &Path, events: usize) -> Result<Duratio
     let epoch = lease::current_epoch(&writer)?.unwrap_or_default();
 
     let start = Instant::now();
-    let (mut cursor, mut recorded) = (0, 0);
+    let mut cursor = 0;
+    let mut recorded = 0;
     loop {
         let ahead = rows::read_ahead(&*reader.unchecked_transaction().step("begin to read")?, BATCH, cursor)?;
         cursor = ahead.cursor;

@@ -39,8 +39,8 @@ pub(super) fn compare(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         rounds.push([table, upsert]);
     }
     let [table, upsert] = [(0, "table handler, median"), (1, "SQL upsert, median")].map(|(index, name)| {
-        let (rate, cpu) =
-            (median_of(&rounds, |round| round[index].steady), median_of(&rounds, |round| round[index].cpu));
+        let rate = median_of(&rounds, |round| round[index].steady);
+        let cpu = median_of(&rounds, |round| round[index].cpu);
         ctx.row(name, &format_rate(rate), &format!("CPU {cpu:.1} us/event"));
         json!({ "events_per_second": rate, "cpu_us_per_event": cpu })
     });
@@ -54,7 +54,8 @@ fn publish_changes(fixture: &mut BenchFixture, events: usize) -> Result<(), LabE
     const CHANGE: &str = "WITH RECURSIVE n (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i + 1 < ?1)
         INSERT INTO items SELECT i % ?2, 'item ' || i, i / 8.0, i, hex(randomblob(60)) FROM n WHERE true
         ON CONFLICT (id) DO UPDATE SET name = excluded.name, price = excluded.price, stock = excluded.stock";
-    let (database, node) = (fixture.node.database(), &mut fixture.node);
+    let database = fixture.node.database();
+    let node = &mut fixture.node;
     let conn = application::open(&database)?;
     conn.execute_batch(TABLE).map_err(cannot("create the table"))?;
     node.cli(&["capture", "add", "items"])?.ok()?;

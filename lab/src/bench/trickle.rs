@@ -37,18 +37,20 @@ fn trickle_at(ctx: &BenchContext<'_>, per_second: u64) -> Result<Value, LabError
     ));
     let mut fixture = ctx.fixture("trickle")?;
     fixture.node.start()?;
-    let (mut application, mut events) =
-        (fixture.application()?, EventGenerator::new("asset", 50).with_payload_size(PAYLOAD_BYTES));
+    let mut application = fixture.application()?;
+    let mut events = EventGenerator::new("asset", 50).with_payload_size(PAYLOAD_BYTES);
     let interval = Duration::from_secs(1) / u32::try_from(per_second).unwrap_or(u32::MAX);
     let count = (seconds * per_second) as usize;
     let daemon = fixture.node.daemon()?.id();
     // The first event wakes an idle daemon, so it is not measured.
     application.commit(&events.take(1))?;
     wait_until_published(&mut fixture, 1)?;
-    let (before, woken_before) = (fixture.node.cpu_seconds()?, wakeups(daemon)?);
+    let before = fixture.node.cpu_seconds()?;
+    let woken_before = wakeups(daemon)?;
     let commit_cpu = application.commit_at_interval(&mut events, interval, count)?.as_secs_f64();
     let messages = wait_until_published(&mut fixture, count + 1)?;
-    let (cpu, woken) = (fixture.node.cpu_seconds()? - before, wakeups(daemon)?.saturating_sub(woken_before));
+    let cpu = fixture.node.cpu_seconds()? - before;
+    let woken = wakeups(daemon)?.saturating_sub(woken_before);
     let latency = millis(verify_delivery(&fixture, &messages)?.latency(0.5));
     let trace = SyscallCounter::attach(daemon, "all", &fixture.dir.path().join("calls"))?;
     if trace.is_some() {
@@ -56,12 +58,14 @@ fn trickle_at(ctx: &BenchContext<'_>, per_second: u64) -> Result<Value, LabError
         wait_until_published(&mut fixture, count + 1 + TRACED_EVENTS)?;
     }
     let calls = trace.map(SyscallCounter::finish).transpose()?;
-    let (cpu, commit_cpu, woken) =
-        (micros_per_event(cpu, count) / 1e3, micros_per_event(commit_cpu, count) / 1e3, woken as f64 / count as f64);
+    let cpu = micros_per_event(cpu, count) / 1e3;
+    let commit_cpu = micros_per_event(commit_cpu, count) / 1e3;
+    let woken = woken as f64 / count as f64;
     let calls = calls.map(|calls| calls as f64 / TRACED_EVENTS as f64);
     let ratio = cpu / commit_cpu;
     ctx.row("application CPU", &format!("{commit_cpu:.2} ms"), "per commit");
-    let (name, value) = ("daemon CPU", format!("{cpu:.2} ms"));
+    let name = "daemon CPU";
+    let value = format!("{cpu:.2} ms");
     if per_second == TARGET_RATE {
         let target = format!("at most {TARGET_CPU_MS} ms or {TARGET_CPU_RATIO}x a commit, measured {ratio:.1}x");
         ctx.target_row(name, &value, &target, cpu <= TARGET_CPU_MS || ratio <= TARGET_CPU_RATIO);

@@ -82,7 +82,9 @@ struct WebhookFixture {
 
 impl WebhookFixture {
     fn new(ctx: &BenchContext<'_>, concurrency: usize, batch: Option<usize>) -> Result<Self, LabError> {
-        let (dir, receiver, secret) = (ctx.dir.subdir("webhook")?, Receiver::start()?, SigningSecret::generate());
+        let dir = ctx.dir.subdir("webhook")?;
+        let receiver = Receiver::start()?;
+        let secret = SigningSecret::generate();
         let mut node = Node::without_nats(&ctx.executable, dir.path(), "plant-a")?;
         secret.write(&node.dir().join("secret"))?;
         node.set("log.format", "text").add_webhook(WEBHOOK, &receiver.url());
@@ -94,7 +96,8 @@ impl WebhookFixture {
 
     /// Commits the first `count` of [`backlog`], 1,000 per transaction.
     fn fill(&self, count: usize) -> Result<(), LabError> {
-        let (mut connection, mut events) = (application::open(&self.node.database())?, backlog());
+        let mut connection = application::open(&self.node.database())?;
+        let mut events = backlog();
         for done in (0..count).step_by(1_000) {
             wait::check_interrupted()?;
             application::insert_all(&mut connection, &events.take((count - done).min(1_000)))?;
@@ -161,7 +164,8 @@ fn throughput(ctx: &BenchContext<'_>, workload: &Workload) -> Result<Value, LabE
         ctx.row(&format!("round {number}"), &format_rate(round.rate), &note);
         rounds.push(round);
     }
-    let (rate, bare_rate) = (median_of(&rounds, |round| round.rate), median_of(&rounds, |round| round.bare_rate));
+    let rate = median_of(&rounds, |round| round.rate);
+    let bare_rate = median_of(&rounds, |round| round.bare_rate);
     let cpu = median_of(&rounds, |round| round.cpu_us_per_event);
     let ratio = median_of(&rounds, |round| round.rate / round.bare_rate);
     ctx.row("outboxd, median", &format_rate(rate), &format!("CPU {cpu:.1} us/event; from the first request"));
@@ -193,7 +197,8 @@ fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ctx.heading(&format!(
         "webhook latency: another process commits one event per transaction, {per_second} per second for {seconds} s"
     ));
-    let (count, expected) = (seconds as usize * per_second, ExpectedEvents::default());
+    let count = seconds as usize * per_second;
+    let expected = ExpectedEvents::default();
     let mut fixture = WebhookFixture::new(ctx, INSTANT.concurrency, None)?;
     fixture.node.start()?;
     let mut application =
@@ -210,7 +215,8 @@ fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     let round_trips = bare_client.round_trips(&requests[0].body, BARE_ROUND_TRIPS, COMMIT_INTERVAL)?;
     let mut results = json!({ "events": count });
     for (name, quantile) in PERCENTILES {
-        let (relay, bare) = (millis(report.latency(quantile)), millis(percentile(&round_trips, quantile)));
+        let relay = millis(report.latency(quantile));
+        let bare = millis(percentile(&round_trips, quantile));
         ctx.row(name, &format!("{relay:.2} ms"), &format!("bare request and response {bare:.2} ms"));
         results[format!("{name}_ms")] = relay.into();
         results[format!("bare_{name}_ms")] = bare.into();
@@ -221,7 +227,8 @@ fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
 }
 
 fn memory(ctx: &BenchContext<'_>, batch: Option<usize>) -> Result<Value, LabError> {
-    let (rows, outage) = (ctx.options.pending.max(1), ctx.options.duration / 2);
+    let rows = ctx.options.pending.max(1);
+    let outage = ctx.options.duration / 2;
     ctx.heading(&format!(
         "webhook memory: {} pending events{}; the endpoint is down for {:.1} s and then takes them all",
         format_thousands(rows as f64),

@@ -137,7 +137,8 @@ impl Demo {
         })?;
         console.step("checking plain NATS clients", || {
             self.wait_until_quiet(&subscription)?;
-            let (stored, expected) = (client.count(STREAM)?, self.expected.count());
+            let stored = client.count(STREAM)?;
+            let expected = self.expected.count();
             ensure(stored == expected as u64, || format!("the stream has {stored} of {expected} messages"))?;
             baseline::pull(&self.nats.url(), STREAM, expected, 500)?;
             Ok(format!(
@@ -153,7 +154,8 @@ impl Demo {
         let subscription = client.subscribe("events.>")?;
         let (required_hits, max_rounds) = if self.fast { (2, 12) } else { (5, 25) };
         let mut events = EventGenerator::new("burst", 200);
-        let (mut hits, mut round) = (0, 0);
+        let mut hits = 0;
+        let mut round = 0;
         while hits < required_hits && round < max_rounds {
             round += 1;
             let mut unrecorded = 0;
@@ -218,7 +220,8 @@ impl Demo {
         })?;
         console.step("checking the status", || {
             let status = self.wait_for_status("the status to show the outage", "nats", "connected", false)?;
-            let (pending, failed) = (&status["outbox"]["pending"], &status["outbox"]["failed"]);
+            let pending = &status["outbox"]["pending"];
+            let failed = &status["outbox"]["failed"];
             ensure(failed == 0, || format!("{failed} events failed because of the outage"))?;
             Ok(format!(
                 "outboxd status: disconnected, {pending} pending, {failed} failed; an outage uses up no retries"
@@ -318,7 +321,8 @@ impl Demo {
     /// Waits until every committed event is published by node a and applied by node b.
     pub(super) fn wait_until_delivered(&self) -> Result<(), LabError> {
         let expected = self.expected.count() as i64;
-        let (a, b) = (self.a.database(), self.b.database());
+        let a = self.a.database();
+        let b = self.b.database();
         wait::until("all events to be published and applied", Duration::from_secs(60), || {
             let published = application::count_by_status(&a, "published")?;
             let applied = application::query_i64(&b, "SELECT count(*) FROM demo_effects")?;

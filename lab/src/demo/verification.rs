@@ -19,7 +19,8 @@ impl Demo {
             self.commit(&[NewEvent::asset("last-evt-1", "last", 1, "Last")])?;
             self.wait_until_delivered()?;
             let timeout = Duration::from_secs(30);
-            let (a, b) = (self.a.stop(timeout)?, self.b.stop(timeout)?);
+            let a = self.a.stop(timeout)?;
+            let b = self.b.stop(timeout)?;
             ensure(a.success() && b.success(), || format!("the daemons did not stop cleanly on SIGTERM ({a}, {b})"))?;
             Ok("a last event was delivered; both daemons exited with code 0 on SIGTERM")
         })?;
@@ -29,7 +30,8 @@ impl Demo {
         let report = DeliveryReport::check(&self.expected, &messages);
         let steady: Vec<_> = messages.into_iter().filter(|m| m.header("ce-id").starts_with("steady-")).collect();
         let steady = DeliveryReport::check(&self.expected, &steady);
-        let (a, b) = (self.a.database(), self.b.database());
+        let a = self.a.database();
+        let b = self.b.database();
         let published = application::count_by_status(&a, "published")?;
         let applied =
             application::query_i64(&b, "SELECT count(*) FROM (SELECT DISTINCT asset_id, version FROM demo_effects)")?;

@@ -39,7 +39,8 @@ pub(super) struct WebhookDemo {
 
 impl WebhookDemo {
     pub(super) fn new(executable: &Path, dir: &Path) -> Result<Self, LabError> {
-        let (endpoint, secret) = (Receiver::start()?, SigningSecret::generate());
+        let endpoint = Receiver::start()?;
+        let secret = SigningSecret::generate();
         let mut node = Node::without_nats(executable, dir, "plant-c")?;
         secret.write(&node.dir().join("billing.secret"))?;
         node.set("log.format", "text").set("relay.lease", "5s").add_webhook(WEBHOOK, &endpoint.url());
@@ -97,7 +98,8 @@ impl WebhookDemo {
             let status = self.node.webhook_status(WEBHOOK)?;
             ensure(status["state"] == "outage" && status["pending"] == 300, || status.to_string()).map(|()| status)
         })?;
-        let (pending, failed) = (&status["pending"], &status["failed"]);
+        let pending = &status["pending"];
+        let failed = &status["failed"];
         ensure(failed == 0, || format!("{failed} events failed because of the outage"))?;
         Ok(format!("endpoint stopped; outboxd status: outage, {pending} pending, {failed} failed"))
     }

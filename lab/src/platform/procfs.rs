@@ -40,7 +40,8 @@ pub(crate) fn resident_bytes(id: u32) -> Result<(u64, u64), LabError> {
 /// Returns the resident memory of a process in bytes, without the unmodified pages of its executable.
 pub fn resident_bytes_without_code(id: u32) -> Result<u64, LabError> {
     let executable = std::fs::read_link(format!("/proc/{id}/exe")).map_err(cannot("find the executable"))?;
-    let (mut kib, mut field) = (0, "Rss:");
+    let mut kib = 0;
+    let mut field = "Rss:";
     for line in proc_file(id, "smaps")?.lines() {
         // A mapping starts with its address range, and its fields follow.
         if line.split(' ').next().is_some_and(|word| !word.ends_with(':')) {

@@ -36,7 +36,8 @@ impl Waker {
     /// Commits `count` events and waits until they are published.
     pub fn wake(&mut self, count: usize) -> Result<(), LabError> {
         // The daemon must have time to close a file before its next turn.
-        let (files, outstanding) = (self.files.len(), (self.files.len() / 4).min(MAX_OUTSTANDING));
+        let files = self.files.len();
+        let outstanding = (self.files.len() / 4).min(MAX_OUTSTANDING);
         for _ in 0..count {
             self.wait_for_published(self.committed.saturating_sub(outstanding))?;
             let (name, events) = &mut self.files[self.committed % files];

@@ -158,14 +158,16 @@ fn select(conn: &Connection, which: TableSelection<'_>) -> Result<Vec<String>, S
     let mut tables = backfill::captured_tables(conn)?;
     if which == TableSelection::Missed {
         // A table without triggers is currently missing changes. Select it so that the summary shows the fix.
-        let (missed, holes) = (missed::list(conn)?, capture::inline::gaps(conn)?);
+        let missed = missed::list(conn)?;
+        let holes = capture::inline::gaps(conn)?;
         tables.retain(|table| {
             missed.iter().any(|missed| missed.table == *table)
                 || holes.iter().any(|hole| hole.table == *table && !hole.overtaken)
         });
     }
     if let TableSelection::Incomplete(only) = which {
-        let (finished, missed) = (backfill::finished(conn)?, missed::list(conn)?);
+        let finished = backfill::finished(conn)?;
+        let missed = missed::list(conn)?;
         tables.retain(|table| only.is_none_or(|only| only.eq_ignore_ascii_case(table)));
         tables.retain(|table| !finished.contains(table) || missed.iter().any(|missed| missed.table == *table));
     }
@@ -212,7 +214,8 @@ impl TableResult {
         if error.exit != Exit::Failure {
             return Err(error);
         }
-        (self.skipped, self.detail) = (true, error.message);
+        self.skipped = true;
+        self.detail = error.message;
         Ok(())
     }
 }
@@ -281,7 +284,8 @@ impl<'a> Backfill<'a> {
     fn run(&mut self, result: &mut BackfillProgress) -> Result<(), CliError> {
         if self.is_external {
             super::from_log::backfill(self.context, &result.table, self.kind, &self.progress)?;
-            (self.events, result.finished) = (self.events + result.rows, true);
+            self.events = self.events + result.rows;
+            result.finished = true;
             return Ok(());
         }
         result.rows = 0;

@@ -36,7 +36,9 @@ pub(super) fn backfill(
         Captures::Inline => Ok(None),
         Captures::External(report) => report.backfilled_rows(table),
     };
-    let (conn, mut reader, mut shown) = (direct::open(database)?, None, 0);
+    let conn = direct::open(database)?;
+    let mut reader = None;
+    let mut shown = 0;
     let mut has_daemon = lock_file::has_relay(database);
     while let Some(done) = rows(&conn)? {
         progress.advance(done.saturating_sub(std::mem::replace(&mut shown, done)));

@@ -27,7 +27,8 @@ pub(super) fn compare(
     advice: &Advice,
     source_name: Option<String>,
 ) -> Result<CompareReport, CliError> {
-    let (comparer, mut result) = (Comparer { receiver, options, advice }, None);
+    let comparer = Comparer { receiver, options, advice };
+    let mut result = None;
     sources.visit(Some(receiver), options, |source, plan| {
         let name = source_name.as_ref().unwrap_or(&source.identity.name);
         let mut others = BTreeSet::new();
@@ -142,7 +143,8 @@ impl CompareReport {
     fn advice(&self) -> Vec<String> {
         let CopyBacklog { pending, failed, in_stream, waiting, dead } = self.backlog;
         let Advice { alter, resync, at_source } = &self.advice;
-        let (list_failed, inbox) = (suggest!(EventsList, "--status", "failed").render(at_source), suggest!(InboxList));
+        let list_failed = suggest!(EventsList, "--status", "failed").render(at_source);
+        let inbox = suggest!(InboxList);
         let places = [
             (pending, "pending in the source; is its daemon running?".into()),
             (failed, format!("failed in the source; see `{list_failed}`")),

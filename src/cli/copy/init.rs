@@ -27,7 +27,8 @@ struct SourceTables {
 }
 
 fn read(sources: &Sources<'_>, receiver: Option<&Connection>, options: &CopyOptions) -> Result<SourceTables, CliError> {
-    let (mut setup, mut skipped) = (CopySetup::new(context::now()), BTreeSet::new());
+    let mut setup = CopySetup::new(context::now());
+    let mut skipped = BTreeSet::new();
     let mut needs_backfill = false;
     let failed = sources.visit(receiver, options, |source, plan| {
         setup.add(source.tables(), &source.identity, &plan, options)?;
@@ -61,8 +62,10 @@ pub(super) fn init(
     selection: CopySelection,
     alters: bool,
 ) -> Result<CopyInitialized, CliError> {
-    let (path, advice) = (context.database(), Advice::new(source, context, &selection));
-    let (sources, options) = (Sources::new(source)?, selection.options(Some(context)));
+    let path = context.database();
+    let advice = Advice::new(source, context, &selection);
+    let sources = Sources::new(source)?;
+    let options = selection.options(Some(context));
     require_two_files(source, path, &options)?;
     let outdated = sources.await_captures();
     // A request that the source refuses must not leave a new file behind.
@@ -83,7 +86,8 @@ pub(super) fn init(
     notes.extend(outdated.iter().map(|table| {
         format!("{table}: its capture has not followed the last migration; run this again once the source's daemon has")
     }));
-    let (path, tables) = (path.display().to_string(), setup.table_count() as u64);
+    let path = path.display().to_string();
+    let tables = setup.table_count() as u64;
     notes.extend(needs_backfill.then(|| "the source has rows from before its capture, which no event brings".into()));
     Ok(CopyInitialized { path, tables, notes, differences, needs_resync: needs_resync || needs_backfill, advice })
 }

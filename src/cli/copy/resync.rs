@@ -102,7 +102,8 @@ struct Resync<'a> {
 impl<'a> Resync<'a> {
     fn new(context: &'a Context) -> Result<Self, CliError> {
         let is_external = direct::read(context.database(), Captures::read)?.is_external();
-        let (session, progress) = (Session::new(context), Progress::spinner(context, "resync"));
+        let session = Session::new(context);
+        let progress = Progress::spinner(context, "resync");
         Ok(Self { context, session, progress, pacer: Pacer::default(), is_external })
     }
 
@@ -130,7 +131,8 @@ impl<'a> Resync<'a> {
 
     /// Runs one transaction. It can be repeated, so the command outlasts a restart of the daemon.
     fn step(&mut self, table: &str, id: Option<&str>) -> Result<ResyncStep, CliError> {
-        let (started, mut interval) = (Instant::now(), POLL_INTERVALS[0]);
+        let started = Instant::now();
+        let mut interval = POLL_INTERVALS[0];
         let request = Request::CopyResync { table: table.into(), id: id.map(String::from), idle: false };
         loop {
             match self.session.change(&request) {
@@ -145,7 +147,9 @@ impl<'a> Resync<'a> {
     /// Waits for as long as the relay makes progress towards the first event.
     fn await_start(&self, id: &str) -> Result<(), CliError> {
         let conn = direct::open(self.context.database())?;
-        let (mut fewest, mut progressed_at, mut interval) = (u64::MAX, Instant::now(), POLL_INTERVALS[0]);
+        let mut fewest = u64::MAX;
+        let mut progressed_at = Instant::now();
+        let mut interval = POLL_INTERVALS[0];
         loop {
             match StartState::read(&conn, id)? {
                 StartState::Acknowledged => return Ok(()),
@@ -154,7 +158,10 @@ impl<'a> Resync<'a> {
                     return Err(CliError::unavailable(format!("the first event of the resync has failed: {reason}"))
                         .fix(format!("remove the cause, run `{discard}`, and try again")));
                 }
-                StartState::Pending { ahead } if ahead < fewest => (fewest, progressed_at) = (ahead, Instant::now()),
+                StartState::Pending { ahead } if ahead < fewest => {
+                    fewest = ahead;
+                    progressed_at = Instant::now();
+                }
                 StartState::Pending { .. } if progressed_at.elapsed() > STALL_TIMEOUT => {
                     return Err(CliError::unavailable("the daemon does not publish the first event of the resync")
                         .fix(format!("see `{}` for the reason, and try again", suggest!(Status))));
@@ -176,7 +183,8 @@ impl<'a> Resync<'a> {
     }
 
     fn has_relay_soon(&self) -> bool {
-        let (started, mut interval) = (Instant::now(), POLL_INTERVALS[0]);
+        let started = Instant::now();
+        let mut interval = POLL_INTERVALS[0];
         while !lock_file::has_relay(self.context.database()) && started.elapsed() < STALL_TIMEOUT {
             wait(&mut interval);
         }
@@ -193,8 +201,8 @@ impl Report for ResyncReport {
     fn text(&self, out: &mut Output) {
         let (skipped, done): (Vec<_>, Vec<_>) = self.0.iter().partition(|result| result.skipped);
         out.lines(skipped.iter().map(|result| format!("{}: skipped; {}", result.table, result.detail)));
-        let (rows, tables) =
-            (count(done.iter().map(|result| result.rows).sum(), "row"), count(done.len() as u64, "table"));
+        let rows = count(done.iter().map(|result| result.rows).sum(), "row");
+        let tables = count(done.len() as u64, "table");
         out.line(format!("sent {rows} of {tables}; the status of each copy shows when it is equal"));
     }
 

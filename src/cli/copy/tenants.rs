@@ -50,9 +50,12 @@ pub(super) fn compare(
     options: &CopyOptions,
     advice: &Advice,
 ) -> Result<TenantsReport, CliError> {
-    let (comparer, progress) = (Comparer { receiver, options, advice }, Progress::spinner(context, "compare"));
-    let (mut tenants, mut not_compared) = (Vec::new(), BTreeSet::new());
-    let (mut tables, mut names) = (BTreeMap::<String, TableCopy>::new(), BTreeMap::new());
+    let comparer = Comparer { receiver, options, advice };
+    let progress = Progress::spinner(context, "compare");
+    let mut tenants = Vec::new();
+    let mut not_compared = BTreeSet::new();
+    let mut tables = BTreeMap::<String, TableCopy>::new();
+    let mut names = BTreeMap::new();
     let failed = sources.visit(Some(receiver), options, |source, plan| {
         let name = &source.identity.name;
         progress.set_message(escape_control(name));

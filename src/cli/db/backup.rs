@@ -36,7 +36,8 @@ pub(super) fn backup(context: &Context, file: &Path) -> Result<BackedUp, CliErro
 
 impl Report for BackedUp {
     fn text(&self, out: &mut Output) {
-        let (size, events) = (render::bytes(self.bytes), count(self.events, "event"));
+        let size = render::bytes(self.bytes);
+        let events = count(self.events, "event");
         out.line(format!("{}: {size} with {events}, verified", self.file));
         out.lines(&self.notes);
     }
@@ -77,7 +78,8 @@ pub(super) fn restore(context: &Context, copy: &Path) -> Result<Restored, CliErr
     let progress = Progress::spinner(context, "restore");
     progress.set_message("copying".into());
     let candidate = PreparedRestore::prepare(path, copy)?;
-    let (events, notes) = (candidate.events, candidate.notes.clone());
+    let events = candidate.events;
+    let notes = candidate.notes.clone();
     let source = tenant.map_or(Ok(RestoredSource::Known), |name| identity::keep_source(name, path, &candidate.file))?;
     let has_published = !matches!(source, RestoredSource::Unused);
     let comparison = (has_published && context.uses_nats_with(&[path, &candidate.file])).then(|| {

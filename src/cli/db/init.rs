@@ -31,7 +31,8 @@ pub(super) struct Initialized {
 }
 
 pub(super) fn init(context: &Context, example: bool, json: JsonFlag) -> Result<Initialized, CliError> {
-    let (path, config) = (context.database(), context.config());
+    let path = context.database();
+    let config = context.config();
     if config.tenant.is_some() {
         selection::create_directories(path)?;
     }

@@ -45,7 +45,8 @@ pub(super) fn migrate(
 
 impl Report for Migrated {
     fn text(&self, out: &mut Output) {
-        let (migration, path) = (&self.migration, self.migration.path.display());
+        let migration = &self.migration;
+        let path = self.migration.path.display();
         out.lines(&self.wal_notice);
         match (&migration.plan, &migration.from) {
             (Some(plan), _) if self.dry_run => out.lines(plan_lines(&path.to_string(), plan)),
@@ -88,7 +89,8 @@ fn plan_lines(path: &str, plan: &ConversionPlan) -> Vec<String> {
             render::duration(estimate.as_secs_f64())
         ));
     }
-    let (row_has, pending_row_has) = (["row has", "rows have"], ["pending row has", "pending rows have"]);
+    let row_has = ["row has", "rows have"];
+    let pending_row_has = ["pending row has", "pending rows have"];
     for (rows, [singular, plural], what) in [
         (
             plan.held_aggregates,

@@ -77,7 +77,8 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
         // Without a configuration file, a suggested command must name the outbox.
         LoadOptions { database: Some(context.database().into()), ..load.clone() }.target(Tenants::None).install();
     }
-    let (database, has_stream) = (context.database(), context.config().nats.enabled);
+    let database = context.database();
+    let has_stream = context.config().nats.enabled;
     let directory = DevDirectory::of(database);
     let survey = setup::check(&context, &directory, &tables)?;
     if has_stream {
@@ -138,7 +139,8 @@ fn banner(context: &Context, daemon: &EmbeddedDaemon, port: Option<u16>) -> Stri
     let config = context.config();
     let mut lines = Vec::new();
     if let Some(port) = port {
-        let (name, subjects) = (&config.stream.name, config.stream.subjects.join(" "));
+        let name = &config.stream.name;
+        let subjects = config.stream.subjects.join(" ");
         lines.push(format!("NATS       nats://127.0.0.1:{port} (stream {name}, subjects {subjects})"));
     }
     if !config.http.listen.is_empty() {

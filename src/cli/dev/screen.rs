@@ -29,7 +29,8 @@ pub(super) struct Screen {
 impl Screen {
     /// Prints `first`, then the feed, and `last` at the end.
     pub(super) fn start(database: &Path, feed: Feed, first: String, last: String) -> Self {
-        let ((running, stop), (done, result)) = (mpsc::channel(), mpsc::channel());
+        let (running, stop) = mpsc::channel();
+        let (done, result) = mpsc::channel();
         let database = database.to_owned();
         let thread = std::thread::spawn(move || {
             let followed = render::text(&first).and_then(|_| follow(&database, feed, &stop));
@@ -66,7 +67,9 @@ impl From<StoreError> for PollError {
 /// Prints the feed until `stop` is disconnected or the output fails. Errors of the database may pass, so they only
 /// cause a warning.
 fn follow(database: &Path, mut feed: Feed, stop: &Receiver<()>) -> Result<(), CliError> {
-    let (mut reader, mut reported, mut pause) = (None, String::new(), Duration::ZERO);
+    let mut reader = None;
+    let mut reported = String::new();
+    let mut pause = Duration::ZERO;
     loop {
         let is_last = stop.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected);
         let started = Instant::now();

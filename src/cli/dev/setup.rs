@@ -78,7 +78,8 @@ pub(super) fn already_running(database: &Path) -> CliError {
 
 /// Does the work of `db init` and `capture add`, and returns everything that `dev` has ever added to the database.
 pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, CliError> {
-    let (database, config) = (context.database(), context.config());
+    let database = context.database();
+    let config = context.config();
     let wal_notice = advice::wal_notice(database)?;
     print(|out| out.lines(&wal_notice))?;
     let done = maintenance::init(database, &config.source, false)?;
@@ -92,12 +93,14 @@ pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, Cl
     let additions = dev::record_start(database, new, config.nats.enabled)?;
     print(|out| out.lines(&done.restored))?;
     if let Some(application) = &config.capture.database {
-        let (from, into) = (shell_path(application), shell_path(database));
+        let from = shell_path(application);
+        let into = shell_path(database);
         print(|out| out.line(format!("{from}: gets a change log and triggers; the outbox is in {into}")))?;
         return Ok(additions);
     }
     if done.created_tables {
-        let (tools, settings) = (advice::migration_tools(database)?, ApplicationAdvice::read(database)?);
+        let tools = advice::migration_tools(database)?;
+        let settings = ApplicationAdvice::read(database)?;
         print(|out| {
             out.line(format!("{}: created outboxd's tables", shell_path(database)));
             out.lines(tools);

@@ -70,7 +70,8 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
         found.push(Finding::warn(NAME, format!("{table}: {}", warning.what), fix));
     }
     for withheld in CaptureStatus::new(&stats).withheld {
-        let (table, columns) = (withheld.table, withheld.columns.join(", "));
+        let table = withheld.table;
+        let columns = withheld.columns.join(", ");
         found.push(Finding::ok(
             NAME,
             format!("{table}: withheld pending your review: {columns}; see `{status}`", status = suggest!(Status)),

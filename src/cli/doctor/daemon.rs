@@ -51,7 +51,8 @@ pub(super) fn check(
 
 pub(super) fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> Vec<Finding> {
     const NAME: &str = "daemon";
-    let (pid, uptime) = (status.pid.unwrap_or(0), duration(status.uptime_seconds));
+    let pid = status.pid.unwrap_or(0);
+    let uptime = duration(status.uptime_seconds);
     let mut findings = vec![Finding::ok(NAME, format!("pid {pid}, up {uptime}, {}", status.doing))];
     if status.version != env!("CARGO_PKG_VERSION") {
         let detail = format!("version {} is running, but {} is installed", status.version, env!("CARGO_PKG_VERSION"));

@@ -112,7 +112,8 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));
     let running = daemon::status(&daemon);
     let status = running.cloned().unwrap_or_else(|| with_peers(stored_status(context), context, configured));
-    let (broker, problems) = (BrokerUse::of(context, running), Diagnosis::of_status(&status));
+    let broker = BrokerUse::of(context, running);
+    let problems = Diagnosis::of_status(&status);
     // The counts of a database that cannot be read are not zero.
     let counted = Some(&status).filter(|_| diagnostics.is_some());
     found.extend(nats::check(context, broker, diagnostics.as_ref(), running));

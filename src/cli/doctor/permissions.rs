@@ -113,7 +113,8 @@ fn evaluate_directory(dir: FileStat, has_files: bool, daemon: &Credentials, acco
     if dir.permits(daemon) {
         return Finding::ok(NAME, shown);
     }
-    let (who, path) = (accounts.user_name(daemon.uid), shell_quote(&dir.path));
+    let who = accounts.user_name(daemon.uid);
+    let path = shell_quote(&dir.path);
     let fix = match daemon.groups.contains(&dir.gid) {
         _ if daemon.uid == dir.uid => format!("chmod u+rwx {path}"),
         true => format!("chmod 2770 {path}"),
@@ -140,8 +141,8 @@ fn evaluate(
     let mismatched: Vec<&FileStat> =
         sidecars.iter().filter(|s| file.classes().iter().any(|who| file.permits(who) && !s.permits(who))).collect();
     if !mismatched.is_empty() {
-        let (owner, mode) =
-            (format!("{}:{}", accounts.user_name(file.uid), accounts.group_name(file.gid)), file.mode & 0o666);
+        let owner = format!("{}:{}", accounts.user_name(file.uid), accounts.group_name(file.gid));
+        let mode = file.mode & 0o666;
         return Finding::fail(
             NAME,
             format!("some users who can write {} cannot write {}", shown(&[file]), shown(&mismatched)),
@@ -182,7 +183,8 @@ fn evaluate(
 /// `doctor` reads these files as the invoking user, so its other checks can pass even though the daemon has no access.
 pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Finding {
     const NAME: &str = "secrets";
-    let (nats, http) = (&loaded.config.nats, &loaded.config.http);
+    let nats = &loaded.config.nats;
+    let http = &loaded.config.http;
     let secret = [&nats.password_file, &nats.token_file, &nats.nkey_seed_file, &nats.credentials_file];
     let secret = secret.into_iter().chain([&nats.tls.key_file, &http.token_file]).filter_map(|path| path.as_deref());
     let secret = secret.chain(loaded.config.endpoint_files().flat_map(EndpointFiles::secrets));
@@ -194,7 +196,8 @@ pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Find
     let who = accounts.user_name(reader.uid);
     for path in secret.iter().copied().chain(public).chain([loaded.path.as_path()]) {
         let Some(denied) = first_inaccessible(path, reader) else { continue };
-        let (path, blocker) = (path.display(), denied.path.display());
+        let path = path.display();
+        let blocker = denied.path.display();
         let detail = format!("the daemon's user {who} cannot read {path}: {blocker} is {}", denied.describe(accounts));
         let group = accounts.group_name(accounts.primary_group(reader.uid).unwrap_or(reader.uid));
         let is_ours = denied.path == Path::new("/etc/outboxd");
@@ -303,7 +306,8 @@ mod tests {
     }
 
     fn check_modes(dir: u32, file: u32, sidecars: &[FileStat], writer: &Credentials) -> Finding {
-        let (dir, file) = (at("/srv/data", 1001, 1001, dir), at("/srv/data/app.db", 1001, 1001, file));
+        let dir = at("/srv/data", 1001, 1001, dir);
+        let file = at("/srv/data/app.db", 1001, 1001, file);
         evaluate(&file, &dir, sidecars, writer, &FakeAccounts)
     }
 

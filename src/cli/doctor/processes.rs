@@ -127,7 +127,8 @@ fn version_in(path: &Path) -> Option<SqliteVersion> {
     if file.metadata().ok().is_none_or(|m| !m.is_file() || m.size() > MAX_BINARY_BYTES) {
         return None;
     }
-    let (mut is_sqlite, mut versions) = (false, BTreeSet::new());
+    let mut is_sqlite = false;
+    let mut versions = BTreeSet::new();
     let mut buffer = vec![0; 1 << 20];
     let mut kept = 0;
     loop {

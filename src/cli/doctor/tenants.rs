@@ -44,14 +44,16 @@ pub(super) fn doctor(
     loaded: Option<&LoadedConfig>,
     json: bool,
 ) -> Result<Exit, CliError> {
-    let (context, pattern) = (tenants.context(), tenants.pattern());
+    let context = tenants.context();
+    let pattern = tenants.pattern();
     let daemon = daemon::query_status(context);
     let running = daemon::status(&daemon);
     let pid = running.and_then(|status| status.pid);
     let writer = permissions::daemon_credentials(pid, loaded.map(|loaded| loaded.path.as_path()));
 
     let mut found = TenantFindings::worst_first();
-    let (mut sources, mut users) = (Sources::default(), BTreeSet::new());
+    let mut sources = Sources::default();
+    let mut users = BTreeSet::new();
     let mut problems_of: BTreeMap<TenantName, Vec<Diagnosis>> = BTreeMap::new();
     // The file with the newest event stands for all in the checks of the disk and of NATS.
     let mut sample: Option<(TenantName, DatabaseDiagnostics)> = None;
@@ -103,7 +105,8 @@ pub(super) fn doctor(
     let sample = sample.as_ref().unwrap_or(context);
     shared.extend(diagnostics.map(|diagnostics| database::check_disk(sample.database(), diagnostics)));
     shared.push(processes::check_versions_of(users.into_iter().filter(|user| Some(*user) != pid)));
-    let (broker, mut problems) = (BrokerUse::of(sample, running), Diagnosis::of_status(&status));
+    let broker = BrokerUse::of(sample, running);
+    let mut problems = Diagnosis::of_status(&status);
     shared.extend(
         nats::check(sample, broker, diagnostics, running)
             .into_iter()
@@ -125,7 +128,8 @@ pub(super) fn doctor(
 }
 
 fn check_file(context: &Context, writer: &Credentials) -> FileReport {
-    let (path, name) = (context.database(), context.config().tenant.as_deref().unwrap_or_default());
+    let path = context.database();
+    let name = context.config().tenant.as_deref().unwrap_or_default();
     let mut findings = Vec::from_iter(permissions::check_database(path, writer));
     let (of_database, diagnostics) = database::check(context, &[]);
     findings.extend(of_database.into_iter().filter(|finding| finding.check != database::DISK));

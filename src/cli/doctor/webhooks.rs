@@ -24,7 +24,8 @@ pub(super) fn check(config: &Config, status: Option<&Status>, problems: &[Diagno
 
 /// Builds the webhook's client as the daemon does, and reports what is wrong with it.
 fn check_client(webhook: &Webhook) -> Option<Finding> {
-    let (Webhook { name, url_file, .. }, files) = (webhook, EndpointFiles::from(webhook));
+    let Webhook { name, url_file, .. } = webhook;
+    let files = EndpointFiles::from(webhook);
     // The configuration check warns about such a file, and the daemon may well be able to read it.
     if files.secrets().chain(files.certificates()).any(is_out_of_reach) {
         return None;

@@ -96,7 +96,8 @@ fn with_status(filter: &EventFilter, status: StatusFilter) -> EventFilter {
 /// Without a stream, an event that has failed at one webhook is pending for as long as another is owed it, so the
 /// webhooks are asked too.
 fn select_for_retry(reader: &EventReader<'_>, filter: &EventFilter) -> Result<Selection, CliError> {
-    let (failed, retrying) = (with_status(filter, StatusFilter::Failed), with_status(filter, StatusFilter::Retrying));
+    let failed = with_status(filter, StatusFilter::Failed);
+    let retrying = with_status(filter, StatusFilter::Retrying);
     let is_summarizing = store::is_summarizing(&reader.conn)?;
     let mut ids = select(reader, &failed)?;
     if filter.webhook.is_some() || !is_summarizing {
@@ -155,7 +156,8 @@ fn discard_backlog(
     let webhook = pending.webhook.as_deref().filter(|_| is_shared);
     let progress = Progress::spinner(context, "discard");
     let mut change = BulkChange::new(context, Some(progress.clone()), options.change.json.json);
-    let (mut total, mut affects_copies) = (0, false);
+    let mut total = 0;
+    let mut affects_copies = false;
     let outcome = reader.for_each_page(pending, |events| {
         total += events.len();
         let ids = Vec::from_iter(events.into_iter().map(|event| event.event_id));

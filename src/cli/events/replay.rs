@@ -29,7 +29,9 @@ const PAGE: PageRequest = PageRequest { after: 0, rows: 5_000, bytes: usize::MAX
 
 /// Runs `events replay`.
 pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<RowsReport, CliError> {
-    let (which, dry_run, json) = (&options.which, options.change.dry_run, options.change.json.json);
+    let which = &options.which;
+    let dry_run = options.change.dry_run;
+    let json = options.change.json.json;
     let filter = which.filter()?;
     let reader = EventReader::open(context, &which.matching)?;
     let to_webhooks = which.webhook().is_some() || store::is_summarizing(&reader.conn)?;
@@ -68,18 +70,21 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<RowsR
 
 /// Returns the IDs of the matching events in outbox order.
 fn select(reader: &EventReader<'_>, filter: &EventFilter, to_webhooks: bool) -> Result<Vec<String>, CliError> {
-    let (conn, webhook) = (&reader.conn, filter.webhook.as_deref());
+    let conn = &reader.conn;
+    let webhook = filter.webhook.as_deref();
     if let Some(name) = webhook {
         operations::find_webhook(conn, name)?;
     }
     let read = if to_webhooks { replay::read_created_between } else { replay::read_replayable };
-    let (from, to) = (filter.created_since.unwrap_or(Millis::MIN), filter.created_before.map(|end| end - 1));
+    let from = filter.created_since.unwrap_or(Millis::MIN);
+    let to = filter.created_before.map(|end| end - 1);
     let is_match = |event: &OutboxRecord| {
         filter.aggregate.as_ref().is_none_or(|(kind, id)| *kind == event.aggregate_type && *id == event.aggregate_id)
             && (filter.event_types.is_empty() || matches_event_type(&filter.event_types, &event.event_type))
             && reader.has_subject(event)
     };
-    let (mut ids, mut page) = (Vec::new(), PAGE);
+    let mut ids = Vec::new();
+    let mut page = PAGE;
     loop {
         let events = read(conn, from, to, page)?;
         let Some(last) = events.last() else { return Ok(ids) };

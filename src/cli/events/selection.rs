@@ -109,7 +109,8 @@ impl<'a> EventReader<'a> {
 
     /// Returns the first matching events in the order of `events list`, with the errors of all destinations.
     pub(super) fn first(&self, filter: &EventFilter, limit: u32) -> Result<Vec<EventSummary>, CliError> {
-        let (mut filter, mut found) = (filter.clone(), Vec::new());
+        let mut filter = filter.clone();
+        let mut found = Vec::new();
         loop {
             let page = browse::find_with_all_errors(&self.conn, &filter, limit)?;
             filter.after = page.last().filter(|_| page.len() == limit as usize).map(|last| last.seq);
@@ -127,7 +128,8 @@ impl<'a> EventReader<'a> {
         filter: &EventFilter,
         mut visit: impl FnMut(Vec<EventSummary>) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let (mut filter, end) = (filter.clone(), highest_seq(&self.conn)?);
+        let mut filter = filter.clone();
+        let end = highest_seq(&self.conn)?;
         loop {
             let mut events = browse::find(&self.conn, &filter, PAGE)?;
             events.retain(|event| event.seq <= end);
@@ -178,7 +180,8 @@ mod tests {
         let filter = filter_with(|which| {
             which.matching.aggregate = Some("asset/a/b".into());
             which.older_than = Some(Duration::from_secs(3));
-            (which.from, which.to) = (Some("9s".into()), Some("1s".into()));
+            which.from = Some("9s".into());
+            which.to = Some("1s".into());
         })
         .unwrap();
         assert_eq!(filter.aggregate, Some(("asset".into(), "a/b".into())));

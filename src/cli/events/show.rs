@@ -21,7 +21,8 @@ pub(super) struct ShownEvent {
 }
 
 pub(super) fn show(context: &Context, options: &ShowOptions) -> Result<ShownEvent, CliError> {
-    let (path, id) = (context.database(), options.id.as_deref().unwrap_or_default());
+    let path = context.database();
+    let id = options.id.as_deref().unwrap_or_default();
     let wanted = || options.seq.map_or(EventRef::Id(id), EventRef::Seq);
     let read = |conn: &_| browse::details_at(conn, wanted(), options.webhook.as_deref(), context::now());
     if let Some((event, webhooks)) = direct::read(path, read)? {
@@ -39,7 +40,8 @@ pub(super) fn show(context: &Context, options: &ShowOptions) -> Result<ShownEven
 
 impl Report for ShownEvent {
     fn text(&self, out: &mut Output) {
-        let (event, line) = (&self.event, &self.event.line);
+        let event = &self.event;
+        let line = &self.event.line;
         let fields = [
             ("seq", cell(&line.seq)),
             ("event_id", cell(&line.event_id)),

@@ -22,7 +22,8 @@ const PAGE: u32 = 1_000;
 const MAX_BYTES: usize = 16 << 20;
 
 pub(super) fn tail(context: &Context, options: &TailOptions) -> Result<Exit, CliError> {
-    let (filter, open) = (options.matching.filter()?, || EventReader::open(context, &options.matching));
+    let filter = options.matching.filter()?;
+    let open = || EventReader::open(context, &options.matching);
     let reader = open()?;
     let newest = browse::find(&reader.conn, &EventFilter::default(), 1)?.first().map_or(0, |event| event.seq);
     reader.misspelled_types()?.iter().for_each(|hint| render::stderr(hint));
@@ -80,7 +81,9 @@ fn json_line(event: &EventSummary, payload: Option<&str>) -> String {
 /// Formats an event as one line of text.
 fn format_line(event: &EventSummary, payload: Option<&str>) -> String {
     let EventSummary { seq, event_id, event_type, created_at, .. } = event;
-    let (kind, id, version) = (&event.aggregate_type, &event.aggregate_id, event.aggregate_version);
+    let kind = &event.aggregate_type;
+    let id = &event.aggregate_id;
+    let version = event.aggregate_version;
     let line = render::escape_control(&format!("{created_at} {seq} {event_type} {kind}/{id} v{version} {event_id}"));
     let data = payload.map_or(String::new(), |payload| format!(" {}", event_data::preview(payload)));
     format!("{line}{data}\n")

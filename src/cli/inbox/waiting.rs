@@ -115,7 +115,8 @@ pub(super) fn ids(context: &Context, filter: &WaitingFilter) -> Result<Vec<Waiti
 }
 
 pub(super) fn retry(context: &Context, ids: Vec<WaitingId>) -> Result<RowsReport, CliError> {
-    let (progress, mut finished) = (bulk::progress_bar(context, "retry", ids.len()), 0);
+    let progress = bulk::progress_bar(context, "retry", ids.len());
+    let mut finished = 0;
     let advance = |rows: usize| {
         finished += rows;
         progress.iter().for_each(|progress| progress.advance(rows as u64));

@@ -81,7 +81,8 @@ fn skipped_tables(skipped: &[SkippedTable]) -> Vec<Line> {
 fn withheld_columns(withheld: &WithheldColumns) -> [Line; 3] {
     let WithheldColumns { table, columns, include_command, exclude_command, settings } = withheld;
     let setting = |key: &str, columns: &[String]| {
-        let (columns, name) = (Value::from(columns), Value::from(table.as_str()));
+        let columns = Value::from(columns);
+        let name = Value::from(table.as_str());
         format!("set {key} = {columns} in a [[capture.table]] with name = {name}, and reload")
     };
     let (include, exclude) = match settings {

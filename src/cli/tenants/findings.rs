@@ -127,7 +127,9 @@ impl CheckResults<'_> {
             return vec![passed(check, common, others)];
         }
         let describe = |(key, names): &(Texts, Vec<TenantName>)| {
-            let (first, rest, Finding { detail, fix, .. }) = (&names[0], &names[1..], examples[key]);
+            let first = &names[0];
+            let rest = &names[1..];
+            let Finding { detail, fix, .. } = examples[key];
             let same = if rest.is_empty() { String::new() } else { format!(" (the same for {})", groups::list(rest)) };
             Finding { check, level, detail: format!("{first}: {detail}{same}"), fix: fix.clone() }
         };

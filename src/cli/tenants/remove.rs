@@ -119,11 +119,13 @@ fn wait_for_recovery(context: &Context) -> Result<(), CliError> {
 /// Waits for as long as a daemon makes progress, and fails unless it delivers everything.
 fn wait_for_delivery(context: &Context) -> Result<(), CliError> {
     let progress = Progress::spinner(context, "deliver");
-    let (mut fewest, mut progressed_at) = (u64::MAX, Instant::now());
+    let mut fewest = u64::MAX;
+    let mut progressed_at = Instant::now();
     loop {
         let Undelivered { pending, failed } = Undelivered::of(context.database())?;
         if pending < fewest {
-            (fewest, progressed_at) = (pending, Instant::now());
+            fewest = pending;
+            progressed_at = Instant::now();
         }
         let (what, fix) = if failed > 0 {
             (

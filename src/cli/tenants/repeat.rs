@@ -28,7 +28,8 @@ impl TenantSet {
     ) -> Result<Exit, CliError> {
         let render: fn(&R, &mut Output) = if json { R::json_notes } else { R::text };
         let [mut complete, mut incomplete] = [(); 2].map(|()| Merged::new(&self.pattern, render));
-        let (mut objects, mut incomplete_count) = (Vec::new(), 0);
+        let mut objects = Vec::new();
+        let mut incomplete_count = 0;
         let mut summary = self.visit(label, file_use, command, |name, report| {
             if json {
                 objects.extend(elements(to_json(&report)).into_iter().map(|object| (name.clone(), object)));
@@ -115,7 +116,8 @@ impl<'a, R> Merged<'a, R> {
             description.extend(output.lines().map(|line| format!("  {line}\n")));
         }
         if !others.is_empty() {
-            let (tenants, names) = (count(others.len() as u64, "tenant"), escape_control(&abridged(&others)));
+            let tenants = count(others.len() as u64, "tenant");
+            let names = escape_control(&abridged(&others));
             description += &format!("other output for {tenants} ({names}) is only shown with {flags}\n");
         }
         description

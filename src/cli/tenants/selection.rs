@@ -49,7 +49,8 @@ pub(in crate::cli) fn check(config: &Config, name: &str, presence: Presence) -> 
     }
     let hint = did_you_mean(name, pattern.list().unwrap_or_default());
     let message = format!("there is no tenant {name:?}, because {} does not exist{hint}", path.display());
-    let (list, init) = (suggest!(Tenants), suggest!(DbInit).render(&Target::for_tenant(name)));
+    let list = suggest!(Tenants);
+    let init = suggest!(DbInit).render(&Target::for_tenant(name));
     Err(CliError::unavailable(message).fix(format!("list the tenants with `{list}`, or create this one with `{init}`")))
 }
 

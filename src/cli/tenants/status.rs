@@ -27,11 +27,13 @@ const MAX_PASSES: usize = 5;
 
 /// Reads every file. A locked one is reported instead of being waited for.
 pub(in crate::cli) fn read_table(tenants: &TenantSet) -> TenantTable {
-    let (table, mut sources) = (TenantTable::default(), identity::Sources::default());
+    let table = TenantTable::default();
+    let mut sources = identity::Sources::default();
     // No daemon is about to repair a broken capture, so it is a problem at once.
     let settings = InspectSettings { updates_captures: false, ..tenants.settings.clone() };
     let inspect = |name: &TenantName| {
-        let (path, cache) = (tenants.pattern().path(name), &mut InspectCache::default());
+        let path = tenants.pattern().path(name);
+        let cache = &mut InspectCache::default();
         let mut found = inspect_file(&path, name, &settings, cache, WithStats::Always, context::now());
         found
             .warnings
@@ -78,7 +80,8 @@ fn is_established(path: &Path) -> bool {
 
 /// Adds a tenant's row to the status of its file, which was read without a daemon. The other files are not read.
 pub(in crate::cli) fn complete(status: Status, name: &TenantName, stats: DatabaseStats) -> Status {
-    let (table, now) = (TenantTable::default(), context::now());
+    let table = TenantTable::default();
+    let now = context::now();
     table.set_condition(name, closed_condition(&stats));
     table.set_findings(name, stats, Vec::new(), now);
     if status.database.is_maintenance_unfinished {
@@ -107,8 +110,10 @@ pub(in crate::cli) fn list(context: &Context, json: bool) -> Result<Exit, CliErr
 
 /// Returns the daemon's list, or `None` if no daemon answers.
 fn ask_daemon(context: &Context) -> Result<Option<Vec<TenantSummary>>, CliError> {
-    let (mut tenants, mut seen) = (Vec::new(), HashSet::new());
-    let (mut offset, mut passes) = (0, 1);
+    let mut tenants = Vec::new();
+    let mut seen = HashSet::new();
+    let mut offset = 0;
+    let mut passes = 1;
     loop {
         let page: TenantList =
             match context.send(&Request::Tenants { search: String::new(), offset, limit: usize::MAX }) {
@@ -128,7 +133,8 @@ fn ask_daemon(context: &Context) -> Result<Option<Vec<TenantSummary>>, CliError>
             return Ok(Some(tenants));
         }
         if is_last_page {
-            (offset, passes) = (0, passes + 1);
+            offset = 0;
+            passes = passes + 1;
         }
     }
 }

@@ -122,7 +122,8 @@ impl<'a> Summary<'a> {
         }
         let (common, others) = errors.most_common();
         for (_, names) in common {
-            let (first, rest) = (&names[0], &names[1..]);
+            let first = &names[0];
+            let rest = &names[1..];
             let error = &self.failed[first];
             render::stderr(&format!("outboxd: tenant {}: {error}", escape_control(first)));
             if !rest.is_empty() {

@@ -18,7 +18,8 @@ pub(in crate::cli) fn verify(
     repair: bool,
     as_json: bool,
 ) -> Result<Exit, CliError> {
-    let (now, started) = (context::now(), Instant::now());
+    let started = Instant::now();
+    let now = context::now();
     let since = since.map(|text| time_arg::parse_time(&text, now)).transpose()?;
     let streams = Mutex::new(Streams::new(tenants.context().config())?);
     let job = |context: &Context| {
@@ -33,7 +34,8 @@ pub(in crate::cli) fn verify(
         }
         Verification::new(context, &conn, &streams)?.run(&conn, (total, unproven), since, repair, now)
     };
-    let (mut all, mut mismatched) = (VerifyReport { is_repair: repair, ..VerifyReport::default() }, 0);
+    let mut all = VerifyReport { is_repair: repair, ..VerifyReport::default() };
+    let mut mismatched = 0;
     let file_use = if repair { FileUse::Write } else { FileUse::Read };
     let mut summary = tenants.visit("verify", file_use, job, |name, report| {
         mismatched += usize::from(!report.rows.is_empty());

@@ -57,7 +57,8 @@ impl<'a> Streams<'a> {
                 .fix("try again when NATS is available; the verification is incomplete")
         };
         if !self.verifiers.contains_key(stream) {
-            let (runtime, config) = (&self.runtime, self.config);
+            let runtime = &self.runtime;
+            let config = self.config;
             let inspector = self.inspector.as_ref().and_then(|connected| connected.as_ref().ok());
             let inspector = inspector.ok_or_else(|| CliError::internal("the stream was read before connecting"))?;
             let mut found = runtime.block_on(inspector.verifier(stream, &config.stream.domain)).map_err(incomplete)?;

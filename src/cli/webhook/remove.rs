@@ -15,7 +15,8 @@ use outboxd_core::webhook::removal::{self, RemovalStep};
 
 pub(super) fn remove(load: &LoadOptions, name: &str, dry_run: bool) -> Result<WebhookRemoved, CliError> {
     let context = &Context::load_lenient(load).and_then(maintenance::reject_during_maintenance)?;
-    let (webhooks, uses_nats) = (&context.config().webhooks, context.uses_nats());
+    let webhooks = &context.config().webhooks;
+    let uses_nats = context.uses_nats();
     if context.config().webhook(name).is_some() {
         return Err(CliError::failure(format!("webhook {name} is still configured; nothing was changed"))
             .fix(removal::remedy_if_configured(webhooks.len() == 1 && !uses_nats)));

@@ -62,7 +62,8 @@ fn run(context: &Context, webhook: &Webhook, sample: &TestEvent, args: &TestArgs
     let stored = args.event.as_deref().map(read).transpose()?;
     let client = HttpClient::new(ClientOptions::from(webhook))
         .map_err(|error| CliError::config(format!("webhook {}: {error}", webhook.name)))?;
-    let (tester, runtime) = (WebhookTester::new(webhook, client.outline(), Arc::new(client)), verify::runtime()?);
+    let tester = WebhookTester::new(webhook, client.outline(), Arc::new(client));
+    let runtime = verify::runtime()?;
     let result = runtime.block_on(tester.run(sample, stored.as_deref(), args.dry_run, context::now()));
     // A DNS lookup that has timed out may still be running.
     runtime.shutdown_background();

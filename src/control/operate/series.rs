@@ -175,7 +175,8 @@ mod tests {
     #[tokio::test]
     async fn error_does_not_hide_dead_letters_that_were_retried() {
         let request = |id| Request::InboxRetry { ids: vec![id] };
-        let (done, locked) = (RowOutcome::new(1, RowState::Done, ""), Fault::unavailable("locked", ""));
+        let done = RowOutcome::new(1, RowState::Done, "");
+        let locked = Fault::unavailable("locked", "");
         let steps = [(request(1), Ok(Outcome::Rows(vec![done.clone()]))), (request(2), Err(locked.clone()))];
         let rows = retry_dead_letters(&mut Script(steps.clone().into()), &[1, 2]).await;
         assert_eq!(rows, Ok(vec![done, RowOutcome::left(2, "locked")]));

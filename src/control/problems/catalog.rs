@@ -244,7 +244,8 @@ fn find_in_database<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
         Some(status) if status.state == DaemonState::Halted => found.push(Problem::Halted { status }),
         _ => found.extend(present(&problems.unwritable).map(|why| Problem::Unwritable { why })),
     }
-    let (by, path) = (problems.locked_by.as_str(), facts.status.map_or("", |status| status.database.path.as_str()));
+    let by = problems.locked_by.as_str();
+    let path = facts.status.map_or("", |status| status.database.path.as_str());
     if seconds > LOCKED_LONG_SECONDS {
         found.push(Problem::LockedLong { by, seconds, path });
     } else if seconds > LOCKED_SECONDS {
@@ -365,7 +366,8 @@ fn find_in_inbox<'a>(status: &'a Status, found: &mut Vec<Problem<'a>>) {
     }
     let before = found.len();
     found.extend(inbox.durables.iter().filter_map(|durable| {
-        let (events, reason) = (durable.consumer.waiting, present(&durable.consumer.trouble)?);
+        let events = durable.consumer.waiting;
+        let reason = present(&durable.consumer.trouble)?;
         Some(Problem::InboxWaiting { events, durable: Some(&durable.counts.durable), reason })
     }));
     // Without a running consumer, the database still tells whether events wait for their handler.
@@ -411,7 +413,8 @@ impl Problem<'_> {
                 Description::new("outboxd's tables were dropped", why).in_list(why).in_doctor(why, suggest!(DbInit))
             }
             Self::ObjectsMissing { objects } => {
-                let (all, init) = (objects.join(", "), suggest!(DbInit));
+                let all = objects.join(", ");
+                let init = suggest!(DbInit);
                 let advice = format!("The daemon will restore them shortly; run `{init}` to restore them now.");
                 Description::new("Some of outboxd's views, triggers or indexes are missing", format!("{all}. {advice}"))
                     .with_items(shortlist(objects.iter()), advice)
@@ -486,7 +489,8 @@ impl Problem<'_> {
             .in_doctor("it has closed the database for maintenance", "wait; it reopens the database afterwards"),
             Self::MaintenanceUnfinished {} => {
                 let what = "`outboxd maintenance` was interrupted, so the migration's changes have no events yet";
-                let (fix, finish) = (finish_maintenance(), suggest!(Maintenance, "--", "true"));
+                let fix = finish_maintenance();
+                let finish = suggest!(Maintenance, "--", "true");
                 let detail =
                     format!("Its changes to captured tables have no events yet. Start the daemon, or run `{finish}`.");
                 Description::new("A maintenance was interrupted", detail)
@@ -494,7 +498,8 @@ impl Problem<'_> {
                     .in_doctor(what, fix)
             }
             Self::Paused { until } => {
-                let (end, resume) = (PauseEnd::new(until), suggest!(Resume));
+                let end = PauseEnd::new(until);
+                let resume = suggest!(Resume);
                 let (detail, reason) = match &end {
                     PauseEnd::OnResume => ("Until it is resumed.".to_owned(), format!("you run `{resume}`")),
                     PauseEnd::At(time) => (format!("Until {time}."), time.clone()),
@@ -506,7 +511,8 @@ impl Problem<'_> {
             }
             Self::ReloadRejected { config: ConfigStatus { generation, last_reload_message: why, .. } } => {
                 let advice = format!("Configuration generation {generation} remains in effect.");
-                let (check, reload) = (suggest!(ConfigCheck), suggest!(Reload, "--wait"));
+                let check = suggest!(ConfigCheck);
+                let reload = suggest!(Reload, "--wait");
                 Description::new("The last reload was rejected", format!("{advice} {why}"))
                     .with_items(shortlist(why.lines()), advice)
                     .in_doctor(
@@ -548,14 +554,15 @@ impl Problem<'_> {
                     .in_doctor(backlog(pending, seconds), format!("{} for the cause: {causes}", see_status()))
             }
             Self::EventsFailed { outbox: OutboxCounts { failed, held_aggregates, .. } } => {
-                let (headline, held) =
-                    (format!("{} failed", count(failed, "event")), count(held_aggregates, "aggregate"));
+                let headline = format!("{} failed", count(failed, "event"));
+                let held = count(held_aggregates, "aggregate");
                 let detail = match held_aggregates {
                     0 => "No other events are blocked.".into(),
                     _ => format!("Later events of {held} are blocked until you retry or discard the failed ones."),
                 };
                 let list = suggest!(EventsList, "--status", "failed");
-                let (retry, discard) = (suggest!(EventsRetry, "ID"), suggest!(EventsDiscard, "ID", "--reason", "WHY"));
+                let retry = suggest!(EventsRetry, "ID");
+                let discard = suggest!(EventsDiscard, "ID", "--reason", "WHY");
                 Description::new(&headline, detail).in_list(format!("{headline}; see `{list}`")).in_doctor(
                     format!("{failed} failed, {held} blocked behind a failed event"),
                     format!("see the errors with `{list}`, then run `{retry}` or `{discard}`"),
@@ -581,7 +588,8 @@ impl Problem<'_> {
             }
 
             Self::ChangesUncaptured { problems: DatabaseProblems { uncaptured, uncaptured_tables, .. }, missed } => {
-                let (backfill, list) = (suggest!(CaptureBackfill, "--missed"), suggest!(CaptureList));
+                let backfill = suggest!(CaptureBackfill, "--missed");
+                let list = suggest!(CaptureList);
                 let (advice, fix) = match missed {
                     [] => (format!("`{list}` shows the state of every capture."), format!("see `{list}`")),
                     _ => (
@@ -648,7 +656,8 @@ impl Problem<'_> {
                         "There are too many, so {emptied} of them keep only their subject, sequence and reason."
                     ),
                 };
-                let (list, retry) = (suggest!(InboxList), suggest!(InboxRetry, "ID"));
+                let list = suggest!(InboxList);
+                let retry = suggest!(InboxRetry, "ID");
                 Description::new(count(dead, "inbound dead letter"), detail).in_doctor(
                     format!("{dead} waiting to be retried or discarded"),
                     format!("see the errors with `{list}`, then run `{retry}` or `{}`", suggest!(InboxDiscard, "ID")),

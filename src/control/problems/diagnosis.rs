@@ -55,7 +55,8 @@ impl Diagnosis {
     }
 
     fn of_problem(problem: &Problem<'_>) -> Self {
-        let (kind, description) = (problem.kind(), problem.describe());
+        let kind = problem.kind();
+        let description = problem.describe();
         let Check { name: check, level, .. } = kind.policy().doctor;
         let (detail, fix) = description.doctor.unwrap_or((description.headline, description.detail));
         Self {

@@ -13,7 +13,8 @@ const GIB: u64 = 1 << 30;
 fn fixture() -> (LiveStatus, DatabaseStats) {
     let live = LiveStatus::healthy_leader();
     let mut stats = DatabaseStats::default();
-    (stats.counts.outbox.failed, stats.counts.outbox.held_aggregates) = (1, 1);
+    stats.counts.outbox.failed = 1;
+    stats.counts.outbox.held_aggregates = 1;
     (live, stats)
 }
 
@@ -31,7 +32,8 @@ fn global_problems_come_before_a_failed_event() {
         problem_texts(&fixture),
         ["Publishing is behind: the oldest event has been due for 1m 30s", "1 event failed"]
     );
-    (fixture.0.process.nats.connected, fixture.0.process.nats.reason) = (false, "connection refused".into());
+    fixture.0.process.nats.connected = false;
+    fixture.0.process.nats.reason = "connection refused".into();
     assert_eq!(problem_texts(&fixture), ["NATS is unreachable", "1 event failed"], "the outage explains the delay");
     fixture.0.database.problems.unwritable = "the disk is full".into();
     assert_eq!(problem_texts(&fixture)[..2], ["The database is not writable", "NATS is unreachable"]);

@@ -242,7 +242,8 @@ fn socket_is_next_to_the_database_or_has_a_short_name() {
 #[test]
 fn listener_in_a_world_writable_directory_must_be_a_trusted_user() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, me) = (dir.path().join("s"), rustix::process::geteuid().as_raw());
+    let path = dir.path().join("s");
+    let me = rustix::process::geteuid().as_raw();
     let trusted = |uid| is_trusted_server(&path, uid, Some(4_711));
     assert!(trusted(4_712), "any user who can write to a private directory is trusted");
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o1777)).unwrap();
@@ -252,7 +253,8 @@ fn listener_in_a_world_writable_directory_must_be_a_trusted_user() {
 #[test]
 fn setting_the_socket_mode_does_not_follow_symlinks() {
     let dir = tempfile::tempdir().unwrap();
-    let (other, link) = (dir.path().join("other"), dir.path().join("link"));
+    let other = dir.path().join("other");
+    let link = dir.path().join("link");
     std::fs::write(&other, "precious").unwrap();
     std::fs::set_permissions(&other, std::fs::Permissions::from_mode(0o600)).unwrap();
     std::os::unix::fs::symlink(&other, &link).unwrap();

@@ -86,7 +86,8 @@ impl Reading {
     /// Returns the statistics with their ages and pauses as of `now`.
     pub(super) fn stats_at(&self, now: Millis) -> DatabaseStats {
         let mut stats = self.stats.clone();
-        (stats.counts.outbox, stats.counts.paused_until) = (self.outbox(now), self.paused_until(now));
+        stats.counts.outbox = self.outbox(now);
+        stats.counts.paused_until = self.paused_until(now);
         for webhook in &mut stats.counts.webhooks {
             webhook.backlog = self.backlog(webhook.backlog, now);
             webhook.paused_until.take_if(|until| *until <= now);
@@ -168,7 +169,8 @@ impl<'a> Row<'a> {
             ),
             None => Default::default(),
         };
-        let (unread, parked) = (Reading::default(), entry.parked());
+        let unread = Reading::default();
+        let parked = entry.parked();
         let reading = entry.reading.as_deref().unwrap_or(&unread);
         let DatabaseStats { counts, captures, missing, .. } = &reading.stats;
         let webhooks = counts.webhooks.iter().map(|webhook| WebhookFacts {

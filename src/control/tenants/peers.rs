@@ -62,7 +62,8 @@ impl Peers {
             group.all += 1;
             group.older += u64::from(profile.initialized_at <= introduced_at);
         }
-        let (mut capturing, mut dissenting) = (BTreeMap::<&str, u64>::new(), BTreeMap::<&str, u64>::new());
+        let mut capturing = BTreeMap::<&str, u64>::new();
+        let mut dissenting = BTreeMap::<&str, u64>::new();
         for Group { tables, all, older } in groups.values() {
             tables.captured.iter().for_each(|table| *capturing.entry(table).or_default() += all);
             tables.uncaptured.iter().for_each(|table| *dissenting.entry(table).or_default() += older);
@@ -117,10 +118,11 @@ mod tests {
     fn is_reported(capturing: usize, older: usize, newer: usize) -> bool {
         let mut peers = Peers::default();
         let mut profile = |is_captured: bool, initialized_at| {
-            let (orders, none) = (vec!["orders".to_owned()], Vec::new());
+            let orders = vec!["orders".to_owned()];
+            let none = Vec::new();
             let (captured, uncaptured) = if is_captured { (orders, none) } else { (none, orders) };
-            let (tables, captured_at) =
-                (TableSets { captured, uncaptured, ..TableSets::default() }, is_captured.then_some(20));
+            let tables = TableSets { captured, uncaptured, ..TableSets::default() };
+            let captured_at = is_captured.then_some(20);
             peers.profile(CaptureCoverage { tables, initialized_at: Some(initialized_at), captured_at })
         };
         let kinds = [(profile(true, 10), capturing), (profile(false, 10), older), (profile(false, 30), newer)];

@@ -61,7 +61,8 @@ impl TenantTable {
         let entry = tenants.entries.entry(name.clone()).or_default();
         tenants.is_compared &= ![&entry.condition, &condition].contains(&&Condition::Uninitialized);
         if condition == Condition::Uninitialized {
-            (entry.reading, entry.remembered) = (None, None);
+            entry.reading = None;
+            entry.remembered = None;
         }
         entry.condition = condition;
     }
@@ -150,7 +151,8 @@ impl TenantTable {
 
     /// Returns a reader of [`totals`](Self::totals).
     pub(crate) fn stats_reader(&self, clock: Arc<dyn Clock>, pattern: &TenantPattern) -> StatsReader {
-        let (table, pattern) = (self.clone(), pattern.clone());
+        let table = self.clone();
+        let pattern = pattern.clone();
         Arc::new(move || Box::pin(std::future::ready(Ok(table.totals(&pattern, clock.now())))))
     }
 
@@ -174,7 +176,8 @@ impl TenantTable {
 
     /// Returns for each kind of problem how many tenants have it.
     pub(crate) fn count_problems(&self, now: Millis) -> BTreeMap<ProblemKind, u64> {
-        let (tenants, mut counts) = (self.compared(), BTreeMap::new());
+        let tenants = self.compared();
+        let mut counts = BTreeMap::new();
         for mut kinds in tenants.rows(now).map(Row::kinds) {
             kinds.sort_unstable();
             kinds.dedup();
@@ -195,7 +198,9 @@ impl TenantTable {
     /// Adds the live state of all tenants to the status of all files together.
     pub(super) fn add_live_totals(&self, total: &mut LiveDatabaseStatus, now: Millis) {
         let tenants = self.compared();
-        let (mut parked, mut parked_aggregates, mut readings) = (Vec::new(), 0, 0);
+        let mut parked = Vec::new();
+        let mut parked_aggregates = 0;
+        let mut readings = 0;
         total.last_error = total.last_error.take().or_else(|| tenants.last_error.clone());
         for (name, entry) in &tenants.entries {
             readings += u64::from(entry.reading.is_some());
@@ -213,7 +218,8 @@ impl TenantTable {
                 });
             }
         }
-        (total.parked, total.parked_aggregates) = (vec![parked], vec![parked_aggregates]);
+        total.parked = vec![parked];
+        total.parked_aggregates = vec![parked_aggregates];
         tenants.add_webhooks(total);
         let live = tenants.count(now);
         if total.phase == DatabasePhase::Running && readings > 0 && live.counts.paused == readings {
@@ -240,12 +246,15 @@ impl TenantTable {
             let open = status.snapshot();
             let problems = Target::for_tenant(name).enter(|| open.described_problems());
             let LiveDatabaseStatus { locked_since, parked, parked_aggregates, last_error, .. } = open;
-            (database.problems, database.locked_since, database.last_error) = (problems, locked_since, last_error);
-            (database.parked, database.parked_aggregates) = (parked, parked_aggregates);
+            database.problems = problems;
+            database.locked_since = locked_since;
+            database.last_error = last_error;
+            database.parked = parked;
+            database.parked_aggregates = parked_aggregates;
             stuck.extend(status.loops().stuck().iter().map(ToString::to_string));
         } else if let Some(closed) = entry.remembered.as_ref().filter(|_| entry.parked().is_some()) {
-            (database.parked, database.parked_aggregates) =
-                (vec![closed.parked.clone()], vec![closed.parked_aggregates]);
+            database.parked = vec![closed.parked.clone()];
+            database.parked_aggregates = vec![closed.parked_aggregates];
         }
         database.last_error = database.last_error.take().or_else(|| entry.remembered.as_ref()?.last_error.clone());
         if database.phase == DatabasePhase::Running && stats.counts.paused_until.is_some() {

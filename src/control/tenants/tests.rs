@@ -56,10 +56,13 @@ fn counts_are_summed_and_ages_advance() {
     let table = TenantTable::default();
     for (name, pending, age) in [("a", 2, 1.0), ("b", 5, 3.0), ("scheduled", 1, 0.0)] {
         add(&table, name, |stats| {
-            (stats.counts.outbox.pending, stats.counts.outbox.oldest_pending_age_seconds) = (pending, age);
+            stats.counts.outbox.pending = pending;
+            stats.counts.outbox.oldest_pending_age_seconds = age;
             let mut webhook = WebhookCounts { name: "crm".into(), is_configured: true, ..WebhookCounts::default() };
-            (webhook.backlog.pending, webhook.backlog.oldest_pending_age_seconds) = (pending, age);
-            (stats.published, stats.counts.webhooks) = (10, vec![webhook]);
+            webhook.backlog.pending = pending;
+            webhook.backlog.oldest_pending_age_seconds = age;
+            stats.published = 10;
+            stats.counts.webhooks = vec![webhook];
         });
     }
     let Status { outbox, webhooks, tenants, database, .. } = status(&table, 2_000);

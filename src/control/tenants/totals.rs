@@ -15,7 +15,9 @@ pub(super) fn sum<'a>(readings: impl Iterator<Item = &'a Reading>, now: Millis) 
     let mut total = DatabaseStats::default();
     let mut webhooks: BTreeMap<&str, WebhookCounts> = BTreeMap::new();
     for (index, reading) in readings.enumerate() {
-        let (stats, outbox, sum) = (&reading.stats, reading.outbox(now), &mut total.counts);
+        let stats = &reading.stats;
+        let outbox = reading.outbox(now);
+        let sum = &mut total.counts;
         sum.outbox.pending += outbox.pending;
         sum.outbox.pending_bytes += outbox.pending_bytes;
         sum.outbox.failed += outbox.failed;

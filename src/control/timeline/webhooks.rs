@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn reason_that_an_operator_can_act_on_comes_first() {
         let mut status = LiveStatus::default();
-        (status.database.phase, status.database.relay_role) = (DatabasePhase::Running, RelayRole::Active);
+        status.database.phase = DatabasePhase::Running;
+        status.database.relay_role = RelayRole::Active;
         let mut delivery = WebhookDelivery {
             name: "crm".into(),
             status: EventStatus::Pending,

@@ -120,7 +120,9 @@ mod tests {
     #[test]
     fn time_that_a_tenant_has_waited_counts() {
         let first_check = |age, waited| {
-            let (age, waited, now) = (Duration::from_secs(age), Duration::from_secs(waited), Instant::now());
+            let age = Duration::from_secs(age);
+            let waited = Duration::from_secs(waited);
+            let now = Instant::now();
             checks(Debounce::resume(SettledSchema { stamp: stamp(1), age, waited }, now), now, |_| stamp(1))[0]
         };
         assert_eq!([first_check(3, 3), first_check(0, 10)], [(0, Due::Settled), (0, Due::Busy)]);

@@ -10,7 +10,8 @@ use outboxd_core::suggest;
 pub(super) fn log(notices: Vec<Notice>, application: &Path) {
     let database = application.display();
     let mut changes = BTreeMap::<&str, Vec<String>>::new();
-    let (mut skipped, mut withheld) = (Vec::new(), Vec::new());
+    let mut skipped = Vec::new();
+    let mut withheld = Vec::new();
     for notice in notices {
         let mut changed = |how, table| changes.entry(how).or_default().push(table);
         match notice {

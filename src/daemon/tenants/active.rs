@@ -121,7 +121,8 @@ impl Opening {
         };
         // A standby has nothing to reload: the daemon applies its configuration to all tenants.
         let reload = Arc::new(|| Box::pin(std::future::ready(())) as _);
-        let (handlers, destinations) = (Handlers::default(), self.destinations.clone());
+        let handlers = Handlers::default();
+        let destinations = self.destinations.clone();
         let started = Database::start(context.clone(), config.clone(), handlers, destinations, reload, None).await;
         let mut database = started.map_err(|error| StoreError::Crashed(error.message))?;
         let ingest = self.ingest.for_tenant(store.clone(), context.writer.clone());
@@ -141,8 +142,11 @@ impl Opening {
 
     /// Stores the tenant's name in the file if it is not there yet, and returns the source.
     async fn adopt(&self, store: &Store) -> Result<String, StoreError> {
-        let (name, state, history) = (self.name.clone(), self.state.clone(), self.history.clone());
-        let (may_checkpoint, file) = (self.settings.inspect.checkpoints, store.clone());
+        let name = self.name.clone();
+        let state = self.state.clone();
+        let history = self.history.clone();
+        let may_checkpoint = self.settings.inspect.checkpoints;
+        let file = store.clone();
         // The writer actor has not started, so its connection is free.
         let source = store
             .with_writer(move |conn| {
@@ -160,7 +164,8 @@ impl Opening {
             })
             .await?;
         if let Ownership::Moved { from } = &self.state.ownership {
-            let (tenant, from) = (&*self.name, from.as_deref());
+            let tenant = &*self.name;
+            let from = from.as_deref();
             tracing::info!(tenant, from, source, "the file was renamed or moved in, and keeps its source");
         }
         Ok(source)
@@ -174,7 +179,8 @@ impl Opening {
         requests: &watch::Sender<()>,
         commands: &mut mpsc::UnboundedReceiver<Command>,
     ) -> Result<(), StoreError> {
-        let (opened_at, mut needs_watcher) = (Instant::now(), self.state.is_shared);
+        let opened_at = Instant::now();
+        let mut needs_watcher = self.state.is_shared;
         loop {
             if needs_watcher {
                 let commits = CommitSource::Signal(self.commits.clone());
@@ -216,7 +222,8 @@ impl Opening {
 
     /// Finishes the work in flight, and returns whether all results were recorded.
     async fn drain(&self, database: &Database, services: &DatabaseServices, requests: &watch::Sender<()>) -> bool {
-        let (store, tenant) = (&database.store, &*self.name);
+        let store = &database.store;
+        let tenant = &*self.name;
         let drain = async {
             let _ = tokio::time::timeout(REQUEST_TIMEOUT, requests.closed()).await;
             services.ingest.close().await;

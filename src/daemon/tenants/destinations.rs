@@ -194,7 +194,8 @@ impl EndpointShare for TenantEndpoint {
         self.memory.has_asked.store(true, Ordering::Relaxed);
         let (reply, granted) = oneshot::channel();
         let request = TurnRequest { tenant: self.tenant.clone(), bytes, is_retry };
-        let (webhook, dispatcher) = (self.webhook.clone(), self.dispatcher.clone());
+        let webhook = self.webhook.clone();
+        let dispatcher = self.dispatcher.clone();
         let _ = dispatcher.send(Message::Ask { webhook, request, reply, dispatcher: dispatcher.clone() });
         Box::pin(async move {
             match granted.await {

@@ -111,7 +111,8 @@ impl Inspector {
     pub(super) async fn inspect_open(self, store: &Store) -> Result<Findings, StoreError> {
         let Self { name, with_stats, settings, memory, now } = self;
         let inspect = move |conn: &Connection| {
-            let (path, mut cache) = (settings.pattern.path(&name), std::mem::take(&mut memory.lock().cache));
+            let path = settings.pattern.path(&name);
+            let mut cache = std::mem::take(&mut memory.lock().cache);
             let findings = inspect::inspect_open(conn, &path, &name, &settings.inspect, &mut cache, with_stats, now);
             memory.lock().cache = cache;
             Ok(findings)

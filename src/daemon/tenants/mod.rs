@@ -90,11 +90,13 @@ impl Daemon<Tenants> {
         let broker = BrokerLink::start(config, &shared_status.process, clock)?;
         let status = shared_status.database.clone();
         status.update(|status| {
-            (status.phase, status.relay_role) = (DatabasePhase::Running, RelayRole::Active);
+            status.phase = DatabasePhase::Running;
+            status.relay_role = RelayRole::Active;
             status.rate_limit = describe_rate_limit(config);
         });
-        let ((runner, messages), table, shutdown) =
-            (mpsc::unbounded_channel(), TenantTable::default(), Shutdown::default());
+        let (runner, messages) = mpsc::unbounded_channel();
+        let table = TenantTable::default();
+        let shutdown = Shutdown::default();
         let services =
             TenantServices { pattern: pattern.clone(), table: table.clone(), open: open_tenant(runner.clone()) };
         let totals = services.totals(status.clone(), clock.clone());
@@ -156,7 +158,8 @@ impl Daemon<Tenants> {
     /// Closes all files gracefully and returns the exit code. A file that cannot be drained does not affect the code.
     async fn stop_tenants(mut self) -> Exit {
         self.begin_shutdown();
-        let (ingest, runner) = (self.services.database.ingest.clone(), self.database.runner.clone());
+        let ingest = self.services.database.ingest.clone();
+        let runner = self.database.runner.clone();
         self.database.shutdown.started.cancel();
         let ended = self.database.ended.clone();
         let code = self

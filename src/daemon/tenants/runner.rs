@@ -290,7 +290,8 @@ impl Runner {
         let reason = chain(&error.clone().with_path(&path));
         self.files.entry(name.clone()).or_default().memory.record_failure(reason, FileStamp::read(&path));
         if !error.is_corruption() {
-            let (runner, name) = (self.args.myself.clone(), name.clone());
+            let runner = self.args.myself.clone();
+            let name = name.clone();
             tokio::spawn(
                 tokio::time::sleep(FAILURE_RETRY_DELAY).map(move |()| drop(runner.send(RunnerMsg::Retry(name)))),
             );
@@ -322,7 +323,8 @@ impl Runner {
         match effect {
             SchedulerEffect::Inspect(name, with_stats) => {
                 let memory = self.files.entry(name.clone()).or_default().memory.clone();
-                let (settings, now) = (self.args.settings.clone(), self.args.clock.now());
+                let settings = self.args.settings.clone();
+                let now = self.args.clock.now();
                 self.args.metrics.tenant_inspections(1);
                 let inspector = Inspector { name, with_stats, settings, memory, now };
                 match self.open.get(&inspector.name) {
@@ -355,7 +357,8 @@ impl Runner {
     fn open_file(&mut self, name: &TenantName, state: FileState) {
         let RunnerArgs { settings, destinations, table, metrics, ingest, clock, shutdown, myself, .. } = &self.args;
         let history = self.files.entry(name.clone()).or_default().history.clone();
-        let (commits, status) = (CommitSignal::default(), SharedDatabaseStatus::for_tenant(name.clone()));
+        let commits = CommitSignal::default();
+        let status = SharedDatabaseStatus::for_tenant(name.clone());
         let has_backlog = state.has_backlog;
         if !has_backlog && self.open.values().any(|file| file.has_backlog) {
             destinations.hold_back_backlogs();
@@ -379,7 +382,8 @@ impl Runner {
         table.set_live(name, Some(status.clone()));
         let (commands, mut receiver) = mpsc::unbounded_channel();
         self.open.insert(name.clone(), OpenFile { commands, commits, status, has_backlog, is_closing: false });
-        let (runner, closed) = (myself.clone(), name.clone());
+        let runner = myself.clone();
+        let closed = name.clone();
         tokio::spawn(async move {
             let run = Target::for_tenant(&opening.name).scope(opening.run(&mut receiver));
             let result = AssertUnwindSafe(run).catch_unwind().await;

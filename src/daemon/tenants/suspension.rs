@@ -11,7 +11,8 @@ use outboxd_core::maintenance::lock;
 
 /// Runs until the runner has ended.
 pub(super) async fn follow_maintenance(root: PathBuf, runner: mpsc::UnboundedSender<RunnerMsg>) {
-    let (root, mut was_requested) = (Arc::<Path>::from(root), false);
+    let root = Arc::<Path>::from(root);
+    let mut was_requested = false;
     while !runner.is_closed() {
         let root = root.clone();
         let Ok(request) = tokio::task::spawn_blocking(move || lock::check_directory(&root).err()).await else { return };

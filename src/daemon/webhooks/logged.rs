@@ -20,14 +20,17 @@ pub(super) struct LoggedEndpoint {
 
 impl WebhookEndpoint for LoggedEndpoint {
     fn post(&self, mut request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult> {
-        let (settings, log) = (self.settings.clone(), self.log.clone());
-        let (route, event_ids, tenant) =
-            (request.route.clone(), std::mem::take(&mut request.event_ids), request.tenant.take());
+        let settings = self.settings.clone();
+        let log = self.log.clone();
+        let route = request.route.clone();
+        let event_ids = std::mem::take(&mut request.event_ids);
+        let tenant = request.tenant.take();
         let response = self.client.post(request, now);
         Box::pin(async move {
             let started = Instant::now();
             let result = response.await;
-            let (duration, class) = (started.elapsed(), settings.classify_batch(&result, event_ids.len()));
+            let duration = started.elapsed();
+            let class = settings.classify_batch(&result, event_ids.len());
             log.record(Exchange { sent_at: now, duration, route, event_ids, tenant, result: result.clone(), class });
             result
         })

@@ -97,9 +97,11 @@ impl Tracker {
     /// Handles one batch of notifications, with one notice per tenant. Returns whether another full batch is queued.
     pub(super) fn read_notifications(&mut self) -> bool {
         let Some(notifier) = self.watches.notifier() else { return false };
-        let (watches, root) = (&self.watches, self.watches.root().ok());
+        let watches = &self.watches;
+        let root = self.watches.root().ok();
         // The tenants whose file was written, and those whose path may now lead elsewhere.
-        let (mut written, mut moved) = (HashSet::<TenantName>::default(), HashSet::<TenantName>::default());
+        let mut written = HashSet::<TenantName>::default();
+        let mut moved = HashSet::<TenantName>::default();
         let is_behind = notifier.read(|event| match event {
             DirectoryEvent::Overflow => self.needs_sweep = true,
             DirectoryEvent::Directory(id) if Some(id) == root => self.needs_sweep = true,
@@ -231,7 +233,8 @@ impl Tracker {
 
     /// Watches a tenant's path as it is now, and then stamps its file. Returns the previous and the new state.
     fn refresh(&mut self, name: &TenantName) -> (Seen, Seen) {
-        let (root, path) = (self.pattern.root(), self.pattern.path(name));
+        let root = self.pattern.root();
+        let path = self.pattern.path(name);
         let relative = path.strip_prefix(root).expect("a tenant's path starts with the root");
         let known = self.tenants.remove(name);
         let was_watched = self.polled.remove(name).is_none() && known.is_some();

@@ -57,7 +57,9 @@ impl StallReporter {
     ) {
         let Some(stall) = self.record_failure(false) else { return };
         let error = error.clone().with_path(store.path());
-        let (text, tries, seconds) = (error.to_string(), stall.failures, stall.since.elapsed().as_secs());
+        let text = error.to_string();
+        let tries = stall.failures;
+        let seconds = stall.since.elapsed().as_secs();
         let tenant = shared_status.tenant();
         if tries <= 1 {
             let message = "the database cannot be written; publishing is paused, no events are lost";
@@ -80,7 +82,8 @@ impl StallReporter {
             status.problems.locked_by.clear();
             status.problems.unwritable.clear();
         });
-        let (tenant, seconds) = (shared_status.tenant(), stall.since.elapsed().as_secs_f64());
+        let tenant = shared_status.tenant();
+        let seconds = stall.since.elapsed().as_secs_f64();
         if stall.locked {
             tracing::info!(tenant, seconds, "the database is no longer locked");
         } else {

@@ -43,7 +43,8 @@ async fn produce_without_token_admits_local_producers_and_nothing_else() {
         async |headers: &str, id, version| server.send(Method::POST, "/v1/events", headers, &event(id, version)).await;
     assert_eq!(post(JSON, "e1", 1).await.status, 201);
     assert_eq!(post(&bearer("left-over"), "e2", 2).await.status, 201, "an unknown token is ignored");
-    let (create, asset) = (format!("{JSON}If-None-Match: *\r\n"), "{\"name\":\"n\",\"material\":\"m\"}");
+    let create = format!("{JSON}If-None-Match: *\r\n");
+    let asset = "{\"name\":\"n\",\"material\":\"m\"}";
     assert_eq!(server.send(Method::PUT, "/v1/assets/a", &create, asset).await.status, 201);
     for path in ["/v1/assets/a", "/v1/events/e1"] {
         assert_eq!(server.send(Method::GET, path, "", "").await.status, 200, "{path}");
@@ -93,8 +94,9 @@ async fn named_token_is_limited_to_its_role_and_audited_by_name() {
     let file = dir.path().join("tokens");
     let server = start_server_with(config_with_tokens("127.0.0.1:0", &file)).await;
     let token = |name, role| bearer(&issue(&file, name, role).unwrap());
-    let (shop, grafana, ann) =
-        (token("shop", Role::Produce), token("grafana", Role::Read), token("ann", Role::Operate));
+    let shop = token("shop", Role::Produce);
+    let grafana = token("grafana", Role::Read);
+    let ann = token("ann", Role::Operate);
     assert_eq!(server.send(Method::POST, "/v1/events", &shop, &event("e1", 1)).await.status, 201);
     for other in [&grafana, &ann] {
         let rejected = server.send(Method::POST, "/v1/events", other, &event("e2", 2)).await.problem(403);
@@ -135,7 +137,8 @@ async fn only_health_and_static_files_are_open_on_a_public_address() {
 #[tokio::test]
 async fn unix_socket_requires_a_token_unless_the_peer_is_listed() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, socket) = (dir.path().join("tokens"), dir.path().join("http.sock"));
+    let file = dir.path().join("tokens");
+    let socket = dir.path().join("http.sock");
     let me = rustix::process::geteuid().as_raw();
     std::fs::write(&file, format!("shop produce uid:{}\n", me + 1)).unwrap();
     let server = start_server_with(config_with_tokens(&format!("unix:{}", socket.display()), &file)).await;

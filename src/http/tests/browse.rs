@@ -89,11 +89,13 @@ async fn only_operators_get_previews_and_only_on_request() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("tokens");
     let config = Http { listen: "127.0.0.1:0".into(), tokens: Some(file.clone()), ..Http::default() };
-    let (server, open) = (start_server_with(config).await, start_server("127.0.0.1:0").await);
+    let server = start_server_with(config).await;
+    let open = start_server("127.0.0.1:0").await;
     server.insert_events(1, "'order.placed'");
     open.insert_events(1, "'order.placed'");
     let token = |name, role| format!("Authorization: Bearer {}\r\n", issue(&file, name, role).unwrap());
-    let (reader, operator) = (token("grafana", Role::Read), token("ann", Role::Operate));
+    let reader = token("grafana", Role::Read);
+    let operator = token("ann", Role::Operate);
     for (server, headers, query, is_shown) in [
         (&server, operator.as_str(), "?preview=true", true),
         (&server, &server.key, "?preview=true", true),

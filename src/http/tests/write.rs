@@ -458,7 +458,8 @@ async fn malformed_request_closes_only_its_connection() {
 async fn pipelined_requests_get_responses_in_order() {
     let server = start_server("127.0.0.1:0").await;
     let address = server.address().await;
-    let (mut requests, key) = (String::new(), &server.key);
+    let mut requests = String::new();
+    let key = &server.key;
     for n in 1..=20 {
         let body = event(&format!("e{n}"), n);
         let last = if n == 20 { "Connection: close\r\n" } else { "" };
@@ -536,7 +537,8 @@ impl TestServer {
     async fn post_with_long_timeout(&self, body: &str) -> TestResponse {
         let address = self.address().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
-        let (length, key) = (body.len(), &self.key);
+        let length = body.len();
+        let key = &self.key;
         let request = format!(
             "POST /v1/events HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{key}{JSON}Content-Length: {length}\r\n\r\n{body}"
         );

@@ -123,9 +123,11 @@ impl ConsumerState {
     }
 
     fn prefetch(&mut self) {
-        (self.http.is_reading, self.http.has_more) = (true, false);
-        let (store, inbox, myself) =
-            (self.args.context.store.clone(), Arc::clone(&self.args.inbox), self.myself.clone());
+        self.http.is_reading = true;
+        self.http.has_more = false;
+        let store = self.args.context.store.clone();
+        let inbox = Arc::clone(&self.args.inbox);
+        let myself = self.myself.clone();
         tokio::spawn(async move {
             let result = store.read(move |conn| apply::awaiting_delivery(conn, &inbox)).await;
             // The consumer may have stopped.
@@ -148,8 +150,11 @@ impl ConsumerState {
     }
 
     fn spawn_delivery(&mut self, id: i64) {
-        let (store, client) = (self.args.context.store.clone(), self.http.client.clone());
-        let (inbox, now, myself) = (Arc::clone(&self.args.inbox), self.args.context.clock.now(), self.myself.clone());
+        let store = self.args.context.store.clone();
+        let client = self.http.client.clone();
+        let inbox = Arc::clone(&self.args.inbox);
+        let now = self.args.context.clock.now();
+        let myself = self.myself.clone();
         self.http.tasks.spawn(async move {
             let attempt = deliver(&store, &inbox, &client, id, now).await;
             let _ = myself.cast(ConsumerMsg::DeliveryFinished(id, attempt));

@@ -88,7 +88,8 @@ impl BatchBuffer {
 
     /// Removes the next batch and returns it with the receipt through which the inbox reports its result.
     pub(super) fn take_batch(&mut self, limit: usize) -> (Vec<InboundMessage>, DeliveryReceipt) {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for message in self.collected.iter().take(limit) {
             bytes += message.approx_size();
             if count > 0 && bytes > MAX_BATCH_BYTES {
@@ -192,7 +193,8 @@ mod tests {
 
     #[tokio::test]
     async fn progress_acks_are_due_once_per_interval() {
-        let (now, age) = (Instant::now(), Duration::from_secs(10));
+        let now = Instant::now();
+        let age = Duration::from_secs(10);
         let mut batches = batches(3, now);
         let _receipt = batches.take_batch(1);
         assert!(batches.take_progress_due(now, age).is_empty());

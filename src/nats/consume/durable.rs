@@ -102,7 +102,8 @@ impl DurableConsumer {
         let Some(sequences) = consumer.unacked() else { return Ok(()) };
         let lost = |detail: String| RequestError::Disconnected { what: "requesting redelivery", detail };
         for seq in sequences.clone() {
-            let (reply, nak) = (self.ack_subject(seq, consumer.delivered.consumer_seq), Bytes::from_static(b"-NAK"));
+            let reply = self.ack_subject(seq, consumer.delivered.consumer_seq);
+            let nak = Bytes::from_static(b"-NAK");
             if seq < *sequences.end() {
                 self.api.client.publish(reply, nak).await.map_err(|e| lost(e.to_string()))?;
             } else {

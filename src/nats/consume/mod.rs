@@ -102,11 +102,14 @@ impl MessageSource for JetStreamSource {
         let closing = closed.clone().drop_guard();
         let durable = self.settings.borrow().inbox.durable.clone();
         self.status.update_inbox(&durable, ConsumerStatus::start);
-        let (settings, settings_rx) = (self.settings.borrow().clone(), self.settings.subscribe());
+        let settings = self.settings.borrow().clone();
+        let settings_rx = self.settings.subscribe();
         let context =
             ConsumeContext { sink, settings, settings_rx, status: self.status.clone(), stop: stop.drain.clone() };
         let mut handler = ConsumeHandler { context, history: SessionHistory::default() };
-        let (shutdown, shared_status, name) = (stop.clone(), self.status.clone(), durable.clone());
+        let shutdown = stop.clone();
+        let shared_status = self.status.clone();
+        let name = durable.clone();
         let work = move || {
             let heartbeat = shared_status.loops().register(&format!("inbox {name}"), limits::STALL);
             reconnect::run(&mut handler, &shutdown, Some(&heartbeat));
@@ -116,8 +119,8 @@ impl MessageSource for JetStreamSource {
         };
         if let Err(error) = std::thread::Builder::new().name("outboxd-inbox".into()).spawn(work) {
             self.status.update_inbox(&durable, |status| {
-                (status.state, status.reason) =
-                    (ConsumerState::Failing, format!("cannot start the inbox thread: {error}"));
+                status.state = ConsumerState::Failing;
+                status.reason = format!("cannot start the inbox thread: {error}");
             });
         }
         Box::new(PullHandle { stop, closed })
@@ -172,7 +175,8 @@ impl ConsumeContext {
         let durable = &self.settings.inbox.durable;
         let changed = self.status.update_inbox(durable, |status| {
             let changed = status.connected != connected || status.reason != reason;
-            (status.state, status.connected) = (state, connected);
+            status.state = state;
+            status.connected = connected;
             status.reason = reason.to_owned();
             changed
         });
@@ -228,7 +232,8 @@ mod tests {
     #[test]
     fn actor_only_settings_do_not_restart_the_session() {
         let config = Config::default();
-        let (inbox, settings) = (config.inbox.clone(), |inbox| PullSettings::new(&config, &inbox, "hub"));
+        let settings = |inbox| PullSettings::new(&config, &inbox, "hub");
+        let inbox = config.inbox.clone();
         let source = JetStreamSource::new(settings(inbox.clone()), SharedDatabaseStatus::default());
         let mut receiver = source.settings.subscribe();
         source.reconfigure(settings(Inbox { max_deliver: 3, ..inbox.clone() }));

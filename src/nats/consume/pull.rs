@@ -225,12 +225,14 @@ impl<'a> PullSession<'a> {
 
     fn on_message(&mut self, mut message: Message) -> StepResult {
         let now = Instant::now();
-        (self.liveness.last_received, self.liveness.failed_checks) = (now, 0);
+        self.liveness.last_received = now;
+        self.liveness.failed_checks = 0;
         // Identify deliveries by their reply subject, because a publisher can put any status into a message.
         let reply = message.reply.take();
         let metadata = reply.as_ref().and_then(|reply| deliveries::parse(reply));
         let (Some(metadata), Some(reply)) = (metadata, reply) else { return self.on_status(&message) };
-        (self.paused, self.next_poll) = (false, now + POLL_INTERVAL);
+        self.paused = false;
+        self.next_poll = now + POLL_INTERVAL;
         self.flows();
         self.requests.on_delivered(message.length);
         if !self.ready.deliveries.advance(metadata) {
@@ -354,7 +356,8 @@ impl<'a> PullSession<'a> {
 
     /// Sends a pull request if one is due.
     async fn pull(&mut self) -> StepResult {
-        let (batch, now) = (self.batch_size.get(), Instant::now());
+        let batch = self.batch_size.get();
+        let now = Instant::now();
         if self.batches.is_at_byte_limit() {
             return Ok(());
         }

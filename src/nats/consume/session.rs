@@ -267,7 +267,8 @@ impl SessionSetup<'_> {
             }
         }
         // Binary search for the first message that is newer than the newest one seen.
-        let (mut low, mut high) = (stream.state.first_seq.max(1), stream.state.last_seq.saturating_add(1));
+        let mut low = stream.state.first_seq.max(1);
+        let mut high = stream.state.last_seq.saturating_add(1);
         while low < high {
             let middle = low + (high - low) / 2;
             match reader.first(middle, ">").await?.map(|entry| entry.message) {

@@ -90,7 +90,8 @@ impl PublishSession {
         if let PublishResult::Rejected { class, detail, .. } = &mut result
             && let Some(reason) = self.explain_too_large(id, error)
         {
-            (*class, *detail) = (ErrorClass::Event, reason);
+            *class = ErrorClass::Event;
+            *detail = reason;
         }
         let is_outage = matches!(result, PublishResult::Rejected { class: ErrorClass::Outage, .. });
         self.pipeline.complete(id, result);
@@ -108,7 +109,8 @@ impl PublishSession {
     /// A message that exceeds the stream's `max_bytes` is rejected with the same error as for a full stream.
     fn explain_too_large(&mut self, id: u64, error: &ApiError) -> Option<String> {
         let (size, count) = self.pipeline.in_flight_mut(id).map(|request| (request.size.payload, request.count))?;
-        let (limit, code) = (self.max_message, error.err_code);
+        let limit = self.max_message;
+        let code = error.err_code;
         let limit = if code == error_codes::MESSAGE_TOO_LARGE
             || (code == error_codes::STORE_FAILED && count == 1 && size > limit)
         {
@@ -129,8 +131,9 @@ impl PublishSession {
             return;
         };
         request.comparisons += 1;
-        let (message, context, permits) =
-            (request.message.clone(), self.read_context.clone(), self.comparison_permits.clone());
+        let message = request.message.clone();
+        let context = self.read_context.clone();
+        let permits = self.comparison_permits.clone();
         self.tasks.push(Box::pin(async move {
             let _permit = permits.acquire().await;
             let result = lookup::compare_stored(context, seq, &message.head, &message.event).await;

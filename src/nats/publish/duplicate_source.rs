@@ -61,7 +61,8 @@ impl Peers {
             return false;
         }
         let (_, count, last) = self.0.entry(announcement.instance).or_insert((announcement.host, 0, now));
-        (*count, *last) = (count.saturating_add(1), now);
+        *count = count.saturating_add(1);
+        *last = now;
         *count == 1
     }
 
@@ -115,7 +116,8 @@ async fn monitor_connection(
     let (Ok(payload), Ok(mut others)) = (serde_json::to_vec(own), client.subscribe(subject.to_owned()).await) else {
         return Ok(());
     };
-    let (mut peers, mut fast_rounds) = (Peers::default(), FAST_ANNOUNCEMENTS);
+    let mut peers = Peers::default();
+    let mut fast_rounds = FAST_ANNOUNCEMENTS;
     loop {
         if active() {
             // If the client's queue fills up during an outage, the publish would block forever.
@@ -166,7 +168,8 @@ mod tests {
 
     #[test]
     fn peer_is_reported_after_two_announcements_and_expires() {
-        let (mut peers, start) = (Peers::default(), Instant::now());
+        let mut peers = Peers::default();
+        let start = Instant::now();
         assert!(peers.record(announcement("a"), start));
         assert_eq!(peers.duplicate_host(start, true), None);
         assert!(!peers.record(announcement("a"), start + FAST_INTERVAL));
@@ -176,7 +179,8 @@ mod tests {
 
     #[test]
     fn previous_leader_is_not_reported_after_failover() {
-        let (mut peers, now) = (Peers::default(), Instant::now());
+        let mut peers = Peers::default();
+        let now = Instant::now();
         for _ in 0..MIN_ANNOUNCEMENTS {
             peers.record(announcement("owner"), now);
         }
@@ -186,7 +190,8 @@ mod tests {
 
     #[test]
     fn peer_count_and_announcement_size_are_limited() {
-        let (mut peers, now) = (Peers::default(), Instant::now());
+        let mut peers = Peers::default();
+        let now = Instant::now();
         let new = (0..100_000).filter(|n| peers.record(announcement(&n.to_string()), now)).count();
         assert_eq!((new, peers.0.len()), (limits::KNOWN_RELAYS, limits::KNOWN_RELAYS));
         assert!(

@@ -301,11 +301,14 @@ impl Pipeline {
         }
         request.size = request.size.max(size);
         if last {
-            let (count, size) = (request.count, request.size);
+            let count = request.count;
+            let size = request.size;
             self.batches_in_flight += usize::from(count > 1);
             self.sent += count as u64;
             *self.singles.in_flight(&request.sink) += count;
-            let (sink, request_id, expires) = (request.sink.clone(), request.request_id, now + self.ack_wait);
+            let sink = request.sink.clone();
+            let request_id = request.request_id;
+            let expires = now + self.ack_wait;
             self.in_flight.insert(InFlightRequest {
                 sink,
                 request_id,
@@ -461,7 +464,8 @@ impl Pipeline {
                 PublishResult::Unknown { detail: format!("the connection was lost before the ack: {reason}") };
             push_completion(&mut self.completions, &request.sink, (request.request_id, outcome));
         }
-        (self.batches_in_flight, self.singles) = (0, FairQueue::new());
+        self.batches_in_flight = 0;
+        self.singles = FairQueue::new();
         self.flush();
     }
 
@@ -522,7 +526,9 @@ mod tests {
         for (request_id, subject) in (0..).zip(subjects) {
             let message = SentMessage { head: MessageHead::new(subject, "a:1", 0), event: Bytes::new() };
             *pipeline.singles.in_flight(&sink) += 1;
-            let (sink, expires, size) = (sink.clone(), sent + WAIT, WireSize::default());
+            let sink = sink.clone();
+            let expires = sent + WAIT;
+            let size = WireSize::default();
             pipeline.in_flight.insert(InFlightRequest {
                 sink,
                 request_id,
@@ -560,12 +566,14 @@ mod tests {
 
     #[test]
     fn request_times_out_if_overtaken_or_if_acks_stop() {
-        let (started, second) = (Instant::now(), Duration::from_secs(1));
+        let started = Instant::now();
+        let second = Duration::from_secs(1);
         let (mut pipeline, _reports) = in_flight(&["a", "b", "c", "d"], started);
         let stored = || PublishResult::Stored { stream_seq: 1, duplicate: DuplicateStatus::New };
         // On a slow link, the other messages are still queued.
         pipeline.complete(1, stored());
-        let (last_ack, late) = (started + 4 * second, started + 6 * second);
+        let last_ack = started + 4 * second;
+        let late = started + 6 * second;
         assert_eq!((pipeline.expire(late, last_ack), pipeline.next_expiry(last_ack)), (0, Some(last_ack + WAIT)));
         // The ack for the second request was lost.
         pipeline.complete(3, stored());

@@ -162,7 +162,8 @@ impl PublishSession {
         limits: ProtocolLimits,
     ) -> Self {
         let read_context = ReadContext::new(api.clone(), settings.nats.clone());
-        let (client, api) = (api.client.clone(), Arc::new(api));
+        let client = api.client.clone();
+        let api = Arc::new(api);
         let now = Instant::now();
         Self {
             pipeline: Pipeline::new(inbox, &api.stream, settings.ack_wait, limits),
@@ -378,9 +379,11 @@ impl PublishSession {
         if self.next_check(now).is_none_or(|due| due > now) {
             return;
         }
-        let (number, completed, known_seq) =
-            (self.checks.begin(self.state, now), self.pipeline.settled(), self.validator.highest_known_seq());
-        let (api, settings) = (self.api.clone(), self.settings.clone());
+        let number = self.checks.begin(self.state, now);
+        let completed = self.pipeline.settled();
+        let known_seq = self.validator.highest_known_seq();
+        let api = self.api.clone();
+        let settings = self.settings.clone();
         self.tasks.push(Box::pin(async move {
             let result = stream_setup::check_stream(&api, &settings).await;
             TaskResult::StreamChecked(Box::new(StreamCheck { number, completed, known_seq, result }))
@@ -440,7 +443,8 @@ impl PublishSession {
             self.reporter.set_findings(view.findings);
             self.set_unusable(reason);
         } else if self.health.try_resume(now, self.settings.ack_wait) {
-            (self.last_error, self.state) = (None, SessionState::Up);
+            self.last_error = None;
+            self.state = SessionState::Up;
             self.reporter.report_up(view, self.health.is_on_probation());
         }
     }

@@ -76,8 +76,10 @@ impl CheckSchedule {
     }
 
     pub(super) fn begin(&mut self, state: SessionState, now: Instant) -> u64 {
-        (self.requested, self.last_started) = (false, Some(now));
-        (self.in_progress, self.last) = (self.in_progress + 1, self.last + 1);
+        self.requested = false;
+        self.last_started = Some(now);
+        self.in_progress = self.in_progress + 1;
+        self.last = self.last + 1;
         if state == SessionState::Up {
             self.last_healthy = self.last;
         }
@@ -129,7 +131,8 @@ impl PublishHealth {
             // By then, an event that is sent immediately has been acked or has timed out.
             self.probation_until = Some(now + 2 * ack_wait);
         }
-        (self.silent, self.rejected) = (false, None);
+        self.silent = false;
+        self.rejected = None;
         true
     }
 
@@ -191,7 +194,8 @@ mod tests {
 
     #[test]
     fn detects_replies_after_the_latest_check_started() {
-        let (mut checks, now) = (CheckSchedule::default(), Instant::now());
+        let mut checks = CheckSchedule::default();
+        let now = Instant::now();
         let mut health = PublishHealth::new(now);
         assert!(!health.has_reply_since_check(&checks));
         checks.begin(SessionState::New, now);
@@ -202,7 +206,8 @@ mod tests {
 
     #[test]
     fn checks_overlap_only_during_an_outage() {
-        let (mut checks, now) = (CheckSchedule::default(), Instant::now());
+        let mut checks = CheckSchedule::default();
+        let now = Instant::now();
         assert_eq!(checks.due(SessionState::New, false, now), Some(now));
         checks.begin(SessionState::New, now);
         assert_eq!(checks.due(SessionState::New, false, now), Some(now + limits::PROBE_INTERVAL));
@@ -213,7 +218,8 @@ mod tests {
         checks.request();
         assert_eq!(checks.due(SessionState::Up, false, now), Some(now + MIN_INTERVAL));
         assert_eq!(checks.due(SessionState::Up, true, now), Some(now + MIN_INTERVAL_FOR_ACKS));
-        (checks.last, checks.requested) = (240, false);
+        checks.last = 240;
+        checks.requested = false;
         assert_eq!(
             checks.due(SessionState::Unusable, false, now),
             Some(now + 4 * limits::PROBE_INTERVAL),

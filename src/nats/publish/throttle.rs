@@ -47,7 +47,8 @@ impl Throttle {
         let (end, limit) = self.interval.get_or_insert((now, sent));
         if *end <= now {
             // An atomic batch can overshoot the limit, and then uses up the next intervals too.
-            (*end, *limit) = (now + INTERVAL, sent.min(*limit) + BURST);
+            *end = now + INTERVAL;
+            *limit = sent.min(*limit) + BURST;
         }
         if sent < *limit && in_flight < BURST { Admission::All } else { Admission::NoBacklogs }
     }
@@ -64,7 +65,9 @@ mod tests {
 
     #[test]
     fn only_the_window_applies_without_throttling() {
-        let (mut throttle, now, window) = (Throttle::default(), Instant::now(), PUBLISH_WINDOW as u64);
+        let mut throttle = Throttle::default();
+        let now = Instant::now();
+        let window = PUBLISH_WINDOW as u64;
         assert_eq!(throttle.admit(window - 1, window - 1, now), Admission::All);
         assert_eq!(throttle.admit(window, window, now), Admission::FewInFlight);
         assert_eq!(throttle.next_change(), None);
@@ -72,7 +75,8 @@ mod tests {
 
     #[test]
     fn throttled_backlog_gets_one_burst_per_interval_until_the_throttle_ends() {
-        let (mut throttle, start) = (Throttle::default(), Instant::now());
+        let mut throttle = Throttle::default();
+        let start = Instant::now();
         throttle.engage(start);
         assert_eq!(throttle.admit(500, 0, start), Admission::All);
         assert_eq!(throttle.admit(500 + BURST, 0, start), Admission::NoBacklogs, "although all are acked");
@@ -86,7 +90,8 @@ mod tests {
 
     #[test]
     fn large_batch_uses_up_several_intervals() {
-        let (mut throttle, start) = (Throttle::default(), Instant::now());
+        let mut throttle = Throttle::default();
+        let start = Instant::now();
         throttle.engage(start);
         assert_eq!(throttle.admit(0, 0, start), Admission::All);
         let later = [1, 2, 3].map(|intervals| throttle.admit(3 * BURST, 0, start + INTERVAL * intervals));

@@ -281,7 +281,8 @@ impl PublishWorker {
         let worker_id = shared.next_worker_id.fetch_add(1, Ordering::Relaxed);
         if takeover.is_none() {
             let mut slot = shared.slot();
-            (slot.worker_id, slot.session) = (worker_id, None);
+            slot.worker_id = worker_id;
+            slot.session = None;
         }
         let stop = Shutdown::new();
         let thread = Self { settings: settings.clone(), abort: stop.clone() };

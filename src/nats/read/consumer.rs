@@ -124,7 +124,9 @@ impl TemporaryConsumer {
         let reply = response.reply.as_deref()?;
         let (_, numbers) = reply.split_once(&format!(".{stream}.{}.", self.name))?;
         let mut numbers = numbers.split('.').skip(1).map(|number| number.parse::<u64>().ok());
-        let (stream_seq, delivery, time) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let stream_seq = numbers.next()??;
+        let delivery = numbers.next()??;
+        let time = numbers.next()??;
         let (omitted, added) = match self.content {
             Content::Full => (0, &[][..]),
             Content::Headers => {

@@ -45,7 +45,8 @@ pub(super) async fn read_singly(api: &Api, page: &mut PageRead<'_>, concurrency:
         1
     };
     let _permit = api.room(count.max(1) * largest).await;
-    let (first, filter) = (page.next, page.filter);
+    let first = page.next;
+    let filter = page.filter;
     // Only the first request skips deleted messages. The others would all return the same one.
     let request =
         |seq| if seq == first { json!({ "seq": seq, "next_by_subj": filter }) } else { json!({ "seq": seq }) };

@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn failing_range_is_read_once_a_minute() {
-        let (mut history, now) = (ReadHistory::default(), Instant::now());
+        let mut history = ReadHistory::default();
+        let now = Instant::now();
         for shift in 0..u64::from(MAX_TIMEOUTS) {
             assert!(!history.is_suspended(&(10..=40), now));
             history.on_range_timeout(10 + shift..=40 + shift, now);
@@ -102,7 +103,8 @@ mod tests {
 
     #[test]
     fn rejected_consumer_is_reported_once_and_retried_later() {
-        let (mut history, now) = (ReadHistory::default(), Instant::now());
+        let mut history = ReadHistory::default();
+        let now = Instant::now();
         assert!(history.on_consumer_rejected("denied".into(), now));
         assert_eq!(history.refusal(now), Some("denied"));
         assert_eq!(history.refusal(now + RETRY_INTERVAL), None);

@@ -23,7 +23,8 @@ pub(super) struct MessageIdIndex {
 impl MessageIdIndex {
     /// Reads the messages that were stored since the last call.
     pub(super) async fn update(&mut self, reader: &StreamReader) -> Result<(), RequestError> {
-        let (created, last_seq) = (&reader.info.created, reader.info.state.last_seq);
+        let created = &reader.info.created;
+        let last_seq = reader.info.state.last_seq;
         if *created != self.stream_created || last_seq < self.last_seq {
             *self = Self { stream_created: created.clone(), ..Self::default() };
         }

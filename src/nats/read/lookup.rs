@@ -99,7 +99,8 @@ pub(super) async fn search(
     // Taken before STREAM.INFO, because a concurrent lookup may read beyond the end that it reports.
     let highest = context.lookups.highest();
     let reader = StreamReader::open(context).await?;
-    let (created, last) = (&reader.info.created, reader.info.state.last_seq);
+    let created = &reader.info.created;
+    let last = reader.info.state.last_seq;
     let index = reader.context.lookups.index(created, last < highest, requests);
     let mut search = StreamSearch::new(created, last, requests);
     search.resume(&mut lock(&index));

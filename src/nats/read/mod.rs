@@ -170,7 +170,8 @@ impl StreamReader {
         filter: &str,
         mut each: impl FnMut(StreamEntry) + Send,
     ) -> Result<(), RequestError> {
-        let (next, last) = (self.info.state.first_seq.max(1), self.info.state.last_seq);
+        let next = self.info.state.first_seq.max(1);
+        let last = self.info.state.last_seq;
         // The limit keeps a filter with few messages from getting a consumer.
         let mut page = PageRead { next, last, filter, limit: LONG_RANGE, on_entry: &mut each };
         let mut timeouts = 0;
@@ -308,7 +309,8 @@ impl StreamReader {
     }
 
     async fn read_limited(&self, page: &mut PageRead<'_>) -> Result<(), RequestError> {
-        let (start, range) = (page.next, page.next..=page.last);
+        let start = page.next;
+        let range = page.next..=page.last;
         let is_direct = !self.route.needs_consumer() && self.read_replica(ReplicaRead::Direct, page).await?;
         if is_direct || self.read_replica(ReplicaRead::Consumer(Content::Headers), page).await? {
             // If the replicas return nothing, the stream ends here or the client cannot parse the next message.
@@ -338,11 +340,12 @@ impl StreamReader {
 
     /// Tries to advance the page without the leader. Returns `false` if the method is unavailable.
     async fn read_replica(&self, method: ReplicaRead, page: &mut PageRead<'_>) -> Result<bool, RequestError> {
-        let (start, state) = (page.next, &self.info.state);
+        let start = page.next;
+        let state = &self.info.state;
         let should_exist = page.filter == ALL_SUBJECTS && state.messages > 0 && start <= state.last_seq;
         let attempts = if matches!(method, ReplicaRead::Direct) { DIRECT_ATTEMPTS } else { 1 };
-        let (mut attempts, mut unanswered) =
-            (if should_exist { attempts * EXPECTED_MESSAGE_FACTOR } else { attempts }, false);
+        let mut attempts = if should_exist { attempts * EXPECTED_MESSAGE_FACTOR } else { attempts };
+        let mut unanswered = false;
         loop {
             let Some(result) = self.attempt(method, page).await else { return Ok(false) };
             match result {
@@ -379,7 +382,8 @@ impl StreamReader {
         if !is_available {
             return None;
         }
-        let (api, concurrency) = (self.second_connection().await?, self.concurrency());
+        let api = self.second_connection().await?;
+        let concurrency = self.concurrency();
         Some(match method {
             ReplicaRead::Direct if self.route.batches && page.remaining() > 1 => {
                 while_open(&api, direct::read_batch(&api, page)).await

@@ -121,7 +121,8 @@ impl ReverseScan {
                 }
                 let (events, is_last) = self.filtered_page(0, count, source).await?;
                 if is_last {
-                    (self.stage, self.last) = (Stage::Shared { count }, self.reader.info.state.last_seq);
+                    self.stage = Stage::Shared { count };
+                    self.last = self.reader.info.state.last_seq;
                 }
                 (events, is_last && count == self.filters.len())
             }
@@ -148,7 +149,8 @@ impl ReverseScan {
     }
 
     async fn unfiltered_page(&mut self, source: &str) -> Result<(Vec<StoredEvent>, bool), RequestError> {
-        let (from, mut events) = (self.page_start(), Vec::new());
+        let from = self.page_start();
+        let mut events = Vec::new();
         self.reader
             .scan(from..=self.last, |entry| events.extend(StoredEvent::from_message(&entry.message, source)))
             .await?;
@@ -160,10 +162,13 @@ impl ReverseScan {
     async fn newest_page(&mut self, source: &str) -> Result<(Vec<StoredEvent>, bool), RequestError> {
         // The response could be too large for a leaf node connection.
         if self.reader.is_limited() {
-            (self.stage, self.last) = (Stage::Own { count: 1, is_info_fresh: false }, u64::MAX);
+            self.stage = Stage::Own { count: 1, is_info_fresh: false };
+            self.last = u64::MAX;
             return Ok((Vec::new(), false));
         }
-        let (mut own, mut shared, mut newest) = (Vec::new(), Vec::new(), (0, None));
+        let mut own = Vec::new();
+        let mut shared = Vec::new();
+        let mut newest = (0, None);
         for (index, filter) in self.filters.iter().enumerate() {
             let found = self.reader.context.api.get_message(json!({ "last_by_subj": filter })).await?;
             let Some(message) = found else { continue };
@@ -178,7 +183,8 @@ impl ReverseScan {
             }
         }
         let is_last = own.is_empty() && shared.is_empty();
-        (self.stage, self.last) = (Stage::Own { count: own.len(), is_info_fresh: false }, newest.0.saturating_sub(1));
+        self.stage = Stage::Own { count: own.len(), is_info_fresh: false };
+        self.last = newest.0.saturating_sub(1);
         if !is_last {
             self.filters = [own, shared].concat();
         }
@@ -192,7 +198,9 @@ impl ReverseScan {
         end: usize,
         source: &str,
     ) -> Result<(Vec<StoredEvent>, bool), RequestError> {
-        let (from, mut events, mut most) = (self.page_start(), Vec::new(), 0);
+        let from = self.page_start();
+        let mut events = Vec::new();
+        let mut most = 0;
         for (index, filter) in self.filters.iter().enumerate().take(end).skip(start) {
             let on_entry = &mut |StreamEntry { message, .. }| {
                 if !self.filters[..index].iter().any(|earlier| matches(earlier, &message.subject)) {

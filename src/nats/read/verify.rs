@@ -113,7 +113,8 @@ impl StreamVerifier {
 
     /// Compares each event with the message at its recorded sequence.
     async fn check_recorded_sequences(&self, events: &[PublishedEvent]) -> Result<Vec<SequenceCheck>, RequestError> {
-        let (reader, state) = (&self.reader, &self.reader.info.state);
+        let reader = &self.reader;
+        let state = &self.reader.info.state;
         let absent = |event: &PublishedEvent| match event.stream_seq {
             seq if seq > state.last_seq => Err(format!("the stream ends at {}", state.last_seq)),
             seq if seq < state.first_seq => Err(format!("the stream begins at {}", state.first_seq)),
@@ -214,7 +215,8 @@ async fn check_range(
     range: &[(u64, usize)],
     events: &[PublishedEvent],
 ) -> Result<Vec<(usize, SequenceCheck)>, RequestError> {
-    let (mut checks, mut incomplete) = (Vec::new(), Vec::new());
+    let mut checks = Vec::new();
+    let mut incomplete = Vec::new();
     let (Some(first), Some(last)) = (range.first(), range.last()) else { return Ok(checks) };
     let on_entry = |StreamEntry { message, size, has_payload }| {
         // Several rows can record the same sequence.
@@ -244,6 +246,7 @@ fn compare(event: &PublishedEvent, stored: &InboundMessage) -> SequenceCheck {
     if message::contains_payload(&stored.payload, &event.payload) {
         return Ok(VerifyResult::Matches);
     }
-    let (theirs, ours) = (stored.payload.len(), event.payload.len());
+    let theirs = stored.payload.len();
+    let ours = event.payload.len();
     Ok(VerifyResult::Differs(format!("the payloads differ ({theirs} bytes in the stream, {ours} in the outbox)")))
 }

@@ -107,7 +107,8 @@ impl FileNotifier {
         let is_ready = poll(&mut [PollFd::new(&self.inotify, PollFlags::IN)], Some(&limit)).unwrap_or(0) > 0;
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
-        let (mut is_written, mut has_new_file) = (false, !is_ready && !timeout.is_zero());
+        let mut is_written = false;
+        let mut has_new_file = !is_ready && !timeout.is_zero();
         while let Ok(event) = reader.next() {
             is_written |= event.events().contains(ReadFlags::MODIFY);
             has_new_file |= event.file_name().is_some();

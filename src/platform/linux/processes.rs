@@ -50,7 +50,8 @@ pub(crate) fn process_credentials(pid: u32) -> Option<Credentials> {
         line.split_whitespace().filter_map(|n| n.parse().ok()).collect()
     };
     // The fields are the real, effective, saved and file system IDs.
-    let (uid, gid) = (*numbers("Uid:").get(1)?, *numbers("Gid:").get(1)?);
+    let uid = *numbers("Uid:").get(1)?;
+    let gid = *numbers("Gid:").get(1)?;
     let mut groups = numbers("Groups:");
     groups.push(gid);
     Some(Credentials { uid, groups })

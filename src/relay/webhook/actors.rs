@@ -33,7 +33,8 @@ impl WebhookActors {
         args: &RelayArgs,
         supervisor: &ActorRef<RelayMsg>,
     ) -> ActorResult {
-        let (context, tenant) = (&args.context, args.context.shared_status.tenant());
+        let context = &args.context;
+        let tenant = args.context.shared_status.tenant();
         match command {
             WebhookCommand::Start(assignment) => {
                 let name = assignment.settings.name.clone();
@@ -47,7 +48,8 @@ impl WebhookActors {
                 self.turns.insert(name.clone(), Arc::downgrade(&turn));
                 context.shared_status.update(|status| {
                     let live = status.webhooks.entry(name.clone()).or_default();
-                    (live.outage, live.retry_after) = (None, None);
+                    live.outage = None;
+                    live.retry_after = None;
                 });
                 let machine = WebhookStateMachine::new(assignment);
                 let args = WebhookArgs { machine, shared: args.clone(), supervisor: supervisor.clone(), turn };

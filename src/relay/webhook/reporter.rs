@@ -12,7 +12,8 @@ use outboxd_core::webhook::state_machine::WebhookReport;
 use outboxd_core::webhook::types::ResultClass;
 
 pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookReport, now: Millis) {
-    let (metrics, tenant) = (&context.metrics, context.shared_status.tenant());
+    let metrics = &context.metrics;
+    let tenant = context.shared_status.tenant();
     match report {
         WebhookReport::Completed { result, class, elapsed, created } => {
             let text = sanitize_reason(&result.describe());

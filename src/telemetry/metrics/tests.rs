@@ -91,7 +91,8 @@ fn config_info_shows_only_the_current_generation() {
     shared_status.process.update(|status| (status.config.generation, status.config.digest) = (1, "aa".into()));
     rendered(&metrics, &shared_status);
     shared_status.process.update(|status| {
-        (status.config.generation, status.config.digest) = (2, "bb".into());
+        status.config.generation = 2;
+        status.config.digest = "bb".into();
         status.config.last_reload = LastReload::Rejected;
     });
     let text = rendered(&metrics, &shared_status);

@@ -201,7 +201,8 @@ mod tests {
 
     #[test]
     fn counters_are_kept_per_webhook_until_it_is_forgotten() {
-        let (metrics, status) = (Metrics::new(), SharedStatus::default());
+        let metrics = Metrics::new();
+        let status = SharedStatus::default();
         status.database.update(|status| status.webhooks.insert("idle".into(), Default::default()));
         metrics.webhook_request("billing", ResultClass::Rejected, Duration::from_millis(4));
         metrics.webhook_failed("billing");
@@ -223,7 +224,8 @@ mod tests {
 
     #[test]
     fn gauges_follow_the_statistics_and_are_never_stale() {
-        let (metrics, status) = (Metrics::new(), SharedStatus::default());
+        let metrics = Metrics::new();
+        let status = SharedStatus::default();
         status.database.update(|status| status.relay_role = RelayRole::Active);
         let mut stats = DatabaseStats::default();
         stats.counts.webhooks.push(WebhookCounts {

@@ -15,11 +15,13 @@ impl DatabaseProblems {
         missed: &[MissedChanges],
     ) {
         if !broken.is_empty() || !missed.is_empty() {
-            (self.uncaptured, self.uncaptured_tables) = (describe_gaps(broken, missed), list_gaps(broken, missed));
+            self.uncaptured = describe_gaps(broken, missed);
+            self.uncaptured_tables = list_gaps(broken, missed);
             self.omits_missed_changes = missed.is_empty();
         }
         if !drifted.is_empty() {
-            (self.capture_drift, self.drifted_tables) = (describe_drift(drifted), list_drift(drifted));
+            self.capture_drift = describe_drift(drifted);
+            self.drifted_tables = list_drift(drifted);
             self.needs_more_than_refresh = drifted.iter().any(|problem| !problem.fault.is_refreshable());
         }
     }
@@ -45,7 +47,8 @@ fn describe_gaps(broken: &[CaptureProblem], missed: &[MissedChanges]) -> String 
     }
     if let Some(to) = missed.iter().map(|missed| missed.to).max() {
         let tables = abridged(&Vec::from_iter(missed.iter().map(|missed| &missed.table)));
-        let (from, to) = (format_time(missed.iter().map(|missed| missed.from).min().flatten()), time::rfc3339(to));
+        let from = format_time(missed.iter().map(|missed| missed.from).min().flatten());
+        let to = time::rfc3339(to);
         parts.push(format!(
             "changes to {tables} from {from} to {to} may have no event; run `{}`",
             suggest!(CaptureBackfill, "--missed")

@@ -90,11 +90,13 @@ pub struct ConsumerStatus {
 
 impl ConsumerStatus {
     pub(crate) fn start(&mut self) {
-        (self.state, self.reason) = (ConsumerState::Starting, "not connected yet".into());
+        self.state = ConsumerState::Starting;
+        self.reason = "not connected yet".into();
     }
 
     pub(crate) fn stand_by(&mut self) {
-        (self.state, self.reason) = (ConsumerState::Standby, "standing by: this daemon is not the leader".into());
+        self.state = ConsumerState::Standby;
+        self.reason = "standing by: this daemon is not the leader".into();
     }
 }
 
@@ -429,7 +431,8 @@ mod tests {
     #[test]
     fn endpoint_is_rejecting_until_it_accepts_an_event_of_any_tenant() {
         let retries = Retries { events: 3, since_accepted: 3, lasting: true, ..Retries::default() };
-        let (mut all, mut other) = (Verdicts::default(), Verdicts::default());
+        let mut all = Verdicts::default();
+        let mut other = Verdicts::default();
         assert!(all.is_rejecting(&retries), "after a restart");
         assert!(!all.is_rejecting(&Retries { since_accepted: 2, ..retries.clone() }));
         assert!(!all.is_rejecting(&Retries { lasting: false, ..retries.clone() }));
@@ -449,7 +452,9 @@ mod tests {
         let expected = LiveDatabaseStatus { phase: DatabasePhase::Maintenance, ..shared.snapshot() };
         let _heartbeat = shared.loops().register("writer", Duration::ZERO);
         shared.update(|status| {
-            (status.relay_role, status.locked_since, status.disk_full_at) = (RelayRole::Active, Some(1), Some(2));
+            status.relay_role = RelayRole::Active;
+            status.locked_since = Some(1);
+            status.disk_full_at = Some(2);
             status.problems.locked_by = "process 7".into();
             status.parked_aggregates = vec![3];
         });

@@ -131,9 +131,11 @@ impl LiveProcessStatus {
             self.max_message_bytes = Some(capabilities.max_message_bytes);
         }
         if let Some(Outage { since, reason }) = state.outage() {
-            (self.nats.since, self.nats.reason) = (Some(time::rfc3339(since)), reason);
+            self.nats.since = Some(time::rfc3339(since));
+            self.nats.reason = reason;
         } else if is_new || !self.nats.reason.is_empty() {
-            (self.nats.since, self.nats.reason) = (Some(time::rfc3339(now)), String::new());
+            self.nats.since = Some(time::rfc3339(now));
+            self.nats.reason = String::new();
         }
     }
 }

@@ -63,7 +63,8 @@ mod tests {
     #[test]
     fn stored_state_takes_precedence_over_live_state() {
         let mut webhook = WebhookCounts { name: "billing".into(), is_configured: true, ..WebhookCounts::default() };
-        let (mut counts, mut live) = (Counts::default(), LiveDatabaseStatus::default());
+        let mut counts = Counts::default();
+        let mut live = LiveDatabaseStatus::default();
         assert_eq!(WebhookState::new(&webhook, &counts, &live), WebhookState::Stopped);
         live.relay_role = RelayRole::Standby;
         assert_eq!(WebhookState::new(&webhook, &counts, &live), WebhookState::Standby);

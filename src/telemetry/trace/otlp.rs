@@ -130,12 +130,16 @@ fn link(creation: &CreationContext) -> Option<Link> {
     // The fields are version, trace ID, span ID and flags (W3C Trace Context, section 3.2). Later versions may add
     // more.
     let mut parts = creation.traceparent.trim().split('-');
-    let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+    let version = parts.next()?;
+    let trace = parts.next()?;
+    let span = parts.next()?;
+    let flags = parts.next()?;
     if version.len() != 2 || version == "ff" || trace.len() != 32 || span.len() != 16 || flags.len() != 2 {
         return None;
     }
     let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?);
-    let (trace, span) = (TraceId::from_hex(trace).ok()?, SpanId::from_hex(span).ok()?);
+    let trace = TraceId::from_hex(trace).ok()?;
+    let span = SpanId::from_hex(span).ok()?;
     let state = creation.tracestate.parse::<TraceState>().unwrap_or_default();
     let context = SpanContext::new(trace, span, flags & TraceFlags::SAMPLED, true, state);
     let id = KeyValue::new("messaging.message.id", creation.event_id.clone());

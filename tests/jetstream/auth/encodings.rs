@@ -35,7 +35,8 @@ fn assert_every_form_connects(settings: &PublishSettings, path: &Path) {
 
 fn check_login(server: &str, secret: &str, key: fn(&mut PublishSettings) -> &mut Option<PathBuf>) {
     let site = TestServer::with_config(server);
-    let (mut settings, path) = (site.settings(), site.write_file("secret", secret));
+    let mut settings = site.settings();
+    let path = site.write_file("secret", secret);
     *key(&mut settings) = Some(path.clone());
     assert_every_form_connects(&settings, &path);
 }

@@ -39,7 +39,8 @@ struct LeafSetup {
 
 impl LeafSetup {
     fn new(restricted: Restricted, change: impl FnOnce(&mut Config)) -> Self {
-        let (port, stores) = (unused_port().expect("a port"), tempfile::tempdir().expect("a directory"));
+        let port = unused_port().expect("a port");
+        let stores = tempfile::tempdir().expect("a directory");
         let users = |name: &str, who| {
             let permissions = if restricted == who { LEAST_PRIVILEGE } else { "" };
             format!(
@@ -142,7 +143,9 @@ fn without_permission_for_consumers_direct_gets_are_used_despite_a_mirror() {
         let client = setup.hub.client();
         let created = client.create_stream("RECENT", &[], |config| {
             config.mirror = Some(Source { name: "EVENTS".into(), ..Source::default() });
-            (config.max_messages, config.allow_direct, config.mirror_direct) = (1, true, true);
+            config.max_messages = 1;
+            config.allow_direct = true;
+            config.mirror_direct = true;
         });
         created.expect("a mirror");
         wait::until("the mirror has caught up", TIMEOUT, || {

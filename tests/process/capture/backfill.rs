@@ -20,13 +20,15 @@ fn backfill_all_opens_no_connection_per_table() {
         let create = |n| format!("CREATE TABLE t{n} (id INTEGER PRIMARY KEY); INSERT INTO t{n} VALUES (1);");
         open(&node).execute_batch(&String::from_iter((0..tables).map(create))).expect("create tables");
         run(&node, "capture add --all");
-        let (backfill, mut strace) = (node.command(&["capture", "backfill", "--all"]), Command::new("strace"));
+        let backfill = node.command(&["capture", "backfill", "--all"]);
+        let mut strace = Command::new("strace");
         strace.current_dir(node.dir()).args(["-f", "-o", "trace", "-e", "trace=/^open"]);
         assert!(strace.arg(backfill.get_program()).args(backfill.get_args()).output().expect("ran").status.success());
         // SQLite reuses descriptors of the database itself, but each connection opens the WAL.
         std::fs::read_to_string(node.dir().join("trace")).expect("a trace").matches("/app.db-wal\"").count()
     };
-    let (few, many) = (opens(2), opens(8));
+    let few = opens(2);
+    let many = opens(8);
     assert!(few > 0 && many == few, "{few} and {many}");
 }
 

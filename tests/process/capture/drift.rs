@@ -55,10 +55,8 @@ fn daemon_updates_captures_after_schema_changes() {
     assert!(problems(&status).is_empty(), "a withheld column is not a problem: {status}");
     run(&node, "status --check");
 
-    let (include, exclude) = (
-        "outboxd capture add people --include totp_secret",
-        "outboxd capture add people --refresh --exclude pin,totp_secret",
-    );
+    let include = "outboxd capture add people --include totp_secret";
+    let exclude = "outboxd capture add people --refresh --exclude pin,totp_secret";
     let assert_column_withheld = |node: &Node| {
         let withheld = json!([{
             "table": "people", "columns": ["totp_secret"], "include_command": include, "exclude_command": exclude

@@ -33,7 +33,8 @@ struct Shop {
 impl Shop {
     /// Creates neither file.
     fn without_file() -> Self {
-        let (site, receiver) = (Site::new(), Receiver::start().expect("start receiver"));
+        let site = Site::new();
+        let receiver = Receiver::start().expect("start receiver");
         let mut node = site.bare_node("shop");
         node.add_webhook("all", &receiver.url()).set("http.listen", "127.0.0.1:0");
         node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["*"]);
@@ -125,7 +126,8 @@ impl Shop {
             found => Err(format!("{found:?}\n{}", self.node.log())),
         });
         self.await_idle();
-        let (mut found, mut expected) = (found(), expected.to_vec());
+        let mut found = found();
+        let mut expected = expected.to_vec();
         found.sort();
         expected.sort_unstable();
         assert_eq!(found, expected, "{}", self.node.log());
@@ -137,7 +139,8 @@ impl Shop {
         let table = application::query_string(&self.node.database(), ROWS).expect("read table");
         let table: BTreeMap<String, Value> = serde_json::from_str(&table).expect("parse JSON");
         eventually("the events to give the table", TIMEOUT, || {
-            let (mut rows, mut versions) = (BTreeMap::new(), BTreeMap::new());
+            let mut rows = BTreeMap::new();
+            let mut versions = BTreeMap::new();
             for event in self.events().iter().filter(|event| event["aggregate_type"] == "notes") {
                 let id = text(&event["aggregate_id"]).to_owned();
                 let version = versions.entry(id.clone()).or_insert(0);

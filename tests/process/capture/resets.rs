@@ -164,7 +164,8 @@ fn capture_erased_by_a_reset_is_reported_until_it_is_refreshed() {
 #[test]
 fn migrations_can_create_the_outbox_and_a_capture_and_rebuild_its_table() {
     let world = World::new();
-    let (draft, mut node) = (world.node("draft"), world.bare_node("shop"));
+    let draft = world.node("draft");
+    let mut node = world.bare_node("shop");
     open(&draft).execute_batch(NOTES).expect("create table");
     let capture = run(&draft, &format!("{CAPTURE} --dry-run"));
     let migrations = format!("BEGIN; {NOTES} {} {capture} DROP TABLE notes; {NOTES} COMMIT", migration_script());

@@ -266,7 +266,8 @@ fn purge(chaos: &mut Chaos) -> Option<String> {
     let mut messages = client.messages("EVENTS").expect("read stream");
     messages.truncate(chaos.rng.random_range(0..=messages.len()));
     let last = messages.last()?.sequence;
-    let (from, purged) = (now_ns(), messages.len());
+    let from = now_ns();
+    let purged = messages.len();
     let purge = client.stream("EVENTS").expect("read stream").purge().sequence(last + 1);
     client.block_on(purge).expect("purge");
     chaos.oracle.purge(messages, from);

@@ -166,7 +166,9 @@ impl Oracle {
 
 impl fmt::Display for Oracle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (discarded, in_doubt, pauses) = (self.discarded.len(), self.in_doubt.len(), self.pauses.len());
+        let discarded = self.discarded.len();
+        let in_doubt = self.in_doubt.len();
+        let pauses = self.pauses.len();
         write!(f, "{discarded} discarded, {in_doubt} in doubt, {} replayed, {pauses} pauses", self.replayed.len())
     }
 }
@@ -214,7 +216,8 @@ mod tests {
     #[test]
     fn oracle_detects_violations() {
         let dir = Workdir::new("oracle").expect("create temp dir");
-        let (database, expected) = (dir.path().join("app.db"), ExpectedEvents::default());
+        let database = dir.path().join("app.db");
+        let expected = ExpectedEvents::default();
         let table = "CREATE TABLE outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
             schema_version, payload_json)";
         rusqlite::Connection::open(&database).expect("create database").execute_batch(table).expect("create table");

@@ -173,7 +173,8 @@ pub(super) fn verify(chaos: &Chaos, messages: &[StoredMessage]) -> Vec<String> {
     let records = query_column(&database, "SELECT event_id FROM processed_events");
     let ids_with_prefix =
         |prefix: &str| records.iter().filter_map(|key| key.strip_prefix(prefix)).collect::<HashSet<&str>>();
-    let (effects_ids, state_ids) = (ids_with_prefix("effects/plant-a:"), ids_with_prefix("plant-a:"));
+    let effects_ids = ids_with_prefix("effects/plant-a:");
+    let state_ids = ids_with_prefix("plant-a:");
     if effects_ids != effects.iter().map(String::as_str).collect() {
         violations.push(format!("{} events are recorded, and {} had an effect", effects_ids.len(), effects.len()));
     }
@@ -209,7 +210,8 @@ fn check_counters(chaos: &Chaos, durable: &str, received: &HashSet<&str>, copies
 
 /// Checks that each event was applied once, and that the events of an aggregate were applied in stream order.
 fn check_effects(effects: &[String], copies: &Copies<'_>) -> Vec<String> {
-    let (mut violations, mut applied) = (Vec::new(), HashSet::new());
+    let mut violations = Vec::new();
+    let mut applied = HashSet::new();
     let mut newest: HashMap<&str, u64> = HashMap::new();
     for id in effects {
         if !applied.insert(id) {

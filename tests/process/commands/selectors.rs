@@ -63,7 +63,8 @@ fn list_retry_discard_and_replay_select_the_same_events() {
 
 #[test]
 fn limit_of_a_list_counts_only_the_events_with_the_subject() {
-    let (site, command) = (Site::new(), "events list --subject events.user.> --limit 1");
+    let site = Site::new();
+    let command = "events list --subject events.user.> --limit 1";
     assert_eq!(run_json(&shop(&site).0, command)[0]["event_id"], "u1");
 }
 

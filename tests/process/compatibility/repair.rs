@@ -47,7 +47,8 @@ fn non_transactional_migration_can_recreate_views() {
     let world = World::new();
     let (mut node, schema) = node_with_views(&world);
     node.start().expect("start daemon");
-    let (conn, views) = (application::open(&node.database()).expect("open database"), query(&node, VIEWS));
+    let conn = application::open(&node.database()).expect("open database");
+    let views = query(&node, VIEWS);
     conn.execute_batch(DROP_VIEWS).expect("drop");
     eventually("the missing view in the log", s(20), || match node.log() {
         log if log.contains("view outboxd_emit") => Ok(()),

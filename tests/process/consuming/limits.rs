@@ -85,7 +85,8 @@ fn lowest_of_server_account_and_stream_limits_applies() {
             jetstream: server.into(),
             ..ServerOptions::default()
         });
-        let (client, mut node) = (world.client(), consumer(&world));
+        let client = world.client();
+        let mut node = consumer(&world);
         create_stream(&client, &stream);
         publish(&world, &mut EventGenerator::new("asset", 3), 120);
         node.start().expect("start daemon");
@@ -98,7 +99,8 @@ fn lowest_of_server_account_and_stream_limits_applies() {
 #[test]
 fn waiting_events_do_not_count_against_max_ack_pending() {
     let world = World::new();
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({ "consumer_limits": { "max_ack_pending": 2 } }));
     let database = application::open(&node.database()).expect("open database");
     database.execute_batch("ALTER TABLE effects RENAME TO later").expect("rename table");
@@ -112,7 +114,8 @@ fn waiting_events_do_not_count_against_max_ack_pending() {
 #[test]
 fn consumer_limits_survive_update_and_recreation() {
     let world = World::new();
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({}));
     let limits = json!({
         "max_ack_pending": 20, "max_batch": 10, "max_bytes": 2_000, "max_expires": SECOND, "max_waiting": 1,
@@ -148,7 +151,8 @@ fn consumer_limits_survive_update_and_recreation() {
 #[test]
 fn max_waiting_of_one_does_not_stall_a_backlog() {
     let world = World::new();
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "max_waiting": 1, "max_ack_pending": 3 }));
     publish(&world, &mut EventGenerator::new("asset", 3), 100);
@@ -159,12 +163,14 @@ fn max_waiting_of_one_does_not_stall_a_backlog() {
 #[test]
 fn limits_lowered_during_session_apply_to_next_pull() {
     let world = World::new();
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({}));
     node.set("inbox.batch", 10).start().expect("start daemon");
     await_pulling(&node);
     let pulls = client.subscribe(PULLS).expect("subscribe");
-    let (mut events, mut total) = (EventGenerator::new("asset", 3), 0);
+    let mut events = EventGenerator::new("asset", 3);
+    let mut total = 0;
     for limit in [json!({ "max_batch": 5 }), json!({ "max_expires": 10 * SECOND }), json!({ "max_bytes": 3_000 })] {
         edit_consumer(&client, &limit);
         publish(&world, &mut events, 30);
@@ -178,10 +184,12 @@ fn limits_lowered_during_session_apply_to_next_pull() {
 #[test]
 fn tiny_max_expires_does_not_cause_busy_loop() {
     let world = World::new();
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "max_expires": SECOND / 100 }));
-    let (pulls, start) = (client.subscribe(PULLS).expect("subscribe"), Instant::now());
+    let pulls = client.subscribe(PULLS).expect("subscribe");
+    let start = Instant::now();
     node.start().expect("start daemon");
     eventually("eleven requests", s(20), || if pulls.count() > 10 { Ok(()) } else { Err(pulls.count()) });
     assert!(start.elapsed() >= s(2), "eleven requests in {:?}", start.elapsed());
@@ -192,7 +200,8 @@ fn tiny_max_expires_does_not_cause_busy_loop() {
 #[test]
 fn unexplained_pull_rejection_is_logged_and_consumer_is_updated() {
     let world = World::new();
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({}));
     node.set("inbox.batch", 2).start().expect("start daemon");
     await_pulling(&node);
@@ -208,7 +217,8 @@ fn account_consumer_limit_is_reported_in_log_status_and_doctor() {
     let world = World::with_server_config(
         "accounts { A { jetstream { max_consumers: 1 }, users: [{ user: a }] } }\nno_auth_user: a",
     );
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "durable_name": "other" }));
     publish(&world, &mut EventGenerator::new("asset", 3), 5);
@@ -225,7 +235,8 @@ fn account_consumer_limit_is_reported_in_log_status_and_doctor() {
 fn consumer_pause_is_reported_and_survives_restarts() {
     const UNTIL: &str = "2999-01-01T00:00:00Z";
     let mut world = World::new();
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({}));
     let mut events = EventGenerator::new("asset", 3);
     publish(&world, &mut events, 5);
@@ -268,7 +279,8 @@ fn consumer_pause_is_reported_and_survives_restarts() {
 #[test]
 fn consumer_resume_is_detected_without_messages() {
     let world = World::new();
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({}));
     create_consumer(&client, &json!({ "pause_until": "2999-01-01T00:00:00Z" }));
     node.start().expect("start daemon");
@@ -280,7 +292,8 @@ fn consumer_resume_is_detected_without_messages() {
 #[test]
 fn delete_markers_are_skipped_and_advance_position() {
     let world = World::new();
-    let (client, mut node) = (world.client(), consumer(&world));
+    let client = world.client();
+    let mut node = consumer(&world);
     create_stream(&client, &json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 600 * SECOND }));
     node.start().expect("start daemon");
     await_pulling(&node);

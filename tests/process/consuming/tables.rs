@@ -36,7 +36,8 @@ fn await_equal(source: &Node, copy: &Node, table: &str) {
 #[test]
 fn one_table_handler_keeps_a_database_equal() {
     let world = World::new();
-    let (mut site, mut hub) = (world.node("site"), world.node("hub"));
+    let mut site = world.node("site");
+    let mut hub = world.node("hub");
     site.set("relay.format", "cloudevents").write_config().expect("write config");
     hub.set("relay.enabled", false).add_handler("*", "table", "").write_config().expect("write config");
     sql(&hub, STORES);

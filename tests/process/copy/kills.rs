@@ -48,9 +48,13 @@ fn merged_copy_ends_equal_through_kills() {
 fn converges(receiver: Receiver) {
     let seed = std::env::var("OUTBOXD_COPY_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().expect("a seed"));
     println!("OUTBOXD_COPY_SEED={seed}");
-    let (world, mut generator, mut rng) = (World::new(), Generator::new(seed), StdRng::seed_from_u64(seed));
-    let (mut source, mut copy) = (world.bare_node("site"), world.bare_node("hub"));
-    let (schema, tables) = (generator.schema(), generator.tables());
+    let world = World::new();
+    let mut generator = Generator::new(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut source = world.bare_node("site");
+    let mut copy = world.bare_node("hub");
+    let schema = generator.schema();
+    let tables = generator.tables();
     source.init(&[]).expect("db init");
     sql(&source, &schema);
     let application = open(&source);

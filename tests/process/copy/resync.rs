@@ -55,7 +55,8 @@ fn await_confirmation(copy: &Node) -> Value {
 }
 
 fn repairs_the_copy_and_spares_webhooks(kind: Kind) {
-    let (world, receiver) = (World::new(), Receiver::start().expect("a receiver"));
+    let world = World::new();
+    let receiver = Receiver::start().expect("a receiver");
     let (source, copy) = start(&world, kind, 3, Some(&receiver));
     assert!(run(&copy, &["status"]).contains("t: not yet confirmed by a resync"));
     sql(&copy, DAMAGE);
@@ -91,7 +92,8 @@ fn survives_writes_and_kills(kind: Kind) {
     let world = World::new();
     let (mut source, mut copy) = start(&world, kind, 3_000, None);
     sql(&copy, DAMAGE);
-    let (application, is_done) = (open(&source), &AtomicBool::new(false));
+    let application = open(&source);
+    let is_done = &AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(move || {
             for id in (10..2_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {

@@ -6,7 +6,8 @@ use super::{Pair, open, run, sql};
 
 /// Returns the part of the script that creates the tables, after running all of it twice on an empty database.
 fn script(pair: &Pair, options: &[&str]) -> (String, Connection) {
-    let (script, conn) = (pair.succeeds("schema", options), Connection::open_in_memory().expect("open"));
+    let script = pair.succeeds("schema", options);
+    let conn = Connection::open_in_memory().expect("open");
     conn.execute_batch(&script.repeat(2)).expect(&script);
     let (tables, _) = script.split_once("\n-- what the source has now").expect(&script);
     (tables.into(), conn)

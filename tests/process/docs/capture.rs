@@ -48,7 +48,8 @@ impl Operator {
 
 #[test]
 fn capture_page_runs_from_the_first_event_to_the_removal() {
-    let (mut operator, receiver) = (Operator::without_config(), Receiver::start().expect("a receiver"));
+    let mut operator = Operator::without_config();
+    let receiver = Receiver::start().expect("a receiver");
     let text = page("docs/capture.md").replace("https://example.com/events", &receiver.url());
     operator.run_block(&text, "--capture-from");
     let mut event = receiver.wait_for_accepted(1, s(20)).expect("an event")[0].json();
@@ -85,7 +86,8 @@ fn documented_declarations_skip_rename_exclude_and_withhold() {
 
 #[test]
 fn documented_move_keeps_the_source_and_the_versions() {
-    let (mut operator, text) = (Operator::new(), page("docs/capture/moving.md"));
+    let mut operator = Operator::new();
+    let text = page("docs/capture/moving.md");
     operator.write_config("[database]\npath = \"shop.db\"\n");
     operator.change_shop(ORDERS);
     operator.run("OUTBOXD_SOURCE=shop outboxd db init; outboxd capture add orders");

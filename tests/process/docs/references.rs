@@ -46,7 +46,8 @@ fn missing_pages_and_anchors_are_detected() {
 
 #[test]
 fn relative_links_resolve() {
-    let (mut checked, mut broken) = (0, Vec::new());
+    let mut checked = 0;
+    let mut broken = Vec::new();
     for (name, text) in text_files().iter().filter(|(name, _)| name.ends_with(".md")) {
         let path = Path::new(REPOSITORY).join(name);
         let directory = path.parent().expect("a parent directory");
@@ -70,7 +71,8 @@ fn relative_links_resolve() {
 #[test]
 fn mentioned_pages_exist() {
     let is_path_char = |c: char| c.is_ascii_alphanumeric() || "/._-#".contains(c);
-    let (mut checked, mut missing) = (0, Vec::new());
+    let mut checked = 0;
+    let mut missing = Vec::new();
     for (name, text) in text_files() {
         for word in text.split(|c| !is_path_char(c)) {
             let target = word.trim_start_matches(['.', '/']).trim_end_matches(['.', '#']);

@@ -40,7 +40,8 @@ fn async_persistence_is_a_warning_in_doctor_and_log() {
 #[test]
 fn interest_retention_is_a_warning_while_a_subject_has_no_consumer() {
     let world = World::new();
-    let (client, node) = (world.client(), world.node("plant-a"));
+    let client = world.client();
+    let node = world.node("plant-a");
     client.create_stream("EVENTS", &["events.>"], |c| c.retention = RetentionPolicy::Interest).expect("create stream");
     add_consumer(&client, durable("orders", "events.order.>"));
     let report = DoctorReport::run(&node);
@@ -60,7 +61,8 @@ fn interest_retention_is_a_warning_while_a_subject_has_no_consumer() {
 #[test]
 fn consumer_limits_that_block_inbox_or_lose_events_are_reported() {
     let world = World::new();
-    let (client, mut node) = (world.client(), world.node("plant-b"));
+    let client = world.client();
+    let mut node = world.node("plant-b");
     node.set("relay.enabled", false).add_handler("*", "store", "").write_config().expect("write config");
     let limited =
         |c: &mut async_nats::jetstream::stream::Config| (c.retention, c.max_consumers) = (RetentionPolicy::Interest, 1);
@@ -101,7 +103,8 @@ fn stream_in_another_account_is_not_a_failure() {
 #[test]
 fn events_can_be_copied_by_sourcing_but_not_by_republish() {
     let world = World::new();
-    let (client, mut node) = (world.client(), world.node("plant-a"));
+    let client = world.client();
+    let mut node = world.node("plant-a");
     let republish =
         Republish { source: "events.*.>".into(), destination: "copy.{{wildcard(1)}}.>".into(), headers_only: false };
     let republishing =

@@ -16,8 +16,9 @@ const PEOPLE: &str = "CREATE TABLE people (id TEXT PRIMARY KEY, note TEXT, passw
 fn external_capture_loses_the_row_from_its_change_log_too() {
     let site = Site::new();
     let mut node = site.bare_node("shop");
-    let (receiver, application, outbox) =
-        (site.webhook(&mut node, "crm"), node.database(), node.dir().join("outboxd.db"));
+    let receiver = site.webhook(&mut node, "crm");
+    let application = node.database();
+    let outbox = node.dir().join("outboxd.db");
     node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["*"]);
     File::create(&application).expect("create file");
     sql(&application, PEOPLE);
@@ -61,7 +62,8 @@ fn secret_that_is_excluded_after_a_backfill_is_not_sent() {
     );
     cli(&node, "capture add people").ok().expect("captured");
     // The warning appears while the backfill is still waiting for the write lock.
-    let (lock, errors) = (application::open(&node.database()).expect("open database"), world.path().join("errors"));
+    let lock = application::open(&node.database()).expect("open database");
+    let errors = world.path().join("errors");
     lock.execute_batch("BEGIN IMMEDIATE").expect("lock");
     let mut command = node.command(&["capture", "backfill", "--all"]);
     command.stdout(std::process::Stdio::null()).stderr(File::create(&errors).expect("create file"));

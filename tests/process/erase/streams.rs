@@ -10,7 +10,8 @@ use crate::support::{World, count_by_status, eventually, s};
 #[test]
 fn messages_are_found_under_earlier_subjects_and_without_their_rows() {
     let world = World::new();
-    let (mut shop, mut other) = (world.node("shop"), world.node("other"));
+    let mut shop = world.node("shop");
+    let mut other = world.node("other");
     publish(&mut other, &["p1"]);
     for subject in ["events.{aggregate_type}.{aggregate_id}.{event}", "events.all", "events.{event}.{aggregate_id}"] {
         shop.set("relay.subject", subject);
@@ -48,7 +49,8 @@ fn messages_are_found_under_subjects_that_no_template_gives() {
 #[test]
 fn erasure_waits_for_pending_events_and_durable_consumers_unless_forced() {
     let world = World::new();
-    let (mut node, client) = (world.node("shop"), world.client());
+    let mut node = world.node("shop");
+    let client = world.client();
     publish(&mut node, &["p1"]);
     node.stop(s(20)).expect("stopped");
     let stream = client.stream("EVENTS").expect("the stream");
@@ -57,7 +59,8 @@ fn erasure_waits_for_pending_events_and_durable_consumers_unless_forced() {
             pull::Config { durable_name: Some(name.into()), filter_subject: filter.into(), ..Default::default() };
         client.block_on(stream.create_consumer(config)).expect("create consumer")
     };
-    let (search, _) = (consumer("search", ""), consumer("billing", "events.orders.>"));
+    let search = consumer("search", "");
+    let _ = consumer("billing", "events.orders.>");
     let assert_refused = |reason: &str| {
         let (code, message) = erase(&node, "");
         let message = message.to_string();
@@ -135,7 +138,8 @@ fn missing_rights_are_reported() {
         {user: blind, password: a, permissions: {publish: {deny: ["$JS.API.CONSUMER.LIST.>"]}}},
         {user: reader, password: a, permissions: {publish: {deny: ["$JS.API.STREAM.MSG.DELETE.>"]}}}] }"#;
     let world = World::with_server_config(users);
-    let (mut node, client) = (world.node("shop"), world.client());
+    let mut node = world.node("shop");
+    let client = world.client();
     publish(&mut node, &["p1"]);
     node.stop(s(20)).expect("stopped");
     let config =

@@ -30,13 +30,15 @@ fn each_row_records_its_own_sequence_when_messages_are_reordered() {
 
     let mut group: Vec<NewEvent> = EventGenerator::new("group", GROUP).take(GROUP);
     for (index, kind) in [(3, "order"), (GROUP - 1, "last")] {
-        (group[index].aggregate_type, group[index].event_type) = (kind.into(), format!("{kind}.created"));
+        group[index].aggregate_type = kind.into();
+        group[index].event_type = format!("{kind}.created");
     }
     application.commit(&group).expect("committed");
     client.block_on(async {
         let both = tokio::time::timeout(s(30), async { diverted.next().await.zip(last.next().await) });
         let (order, _) = both.await.expect("in time").expect("both messages");
-        let (reply, headers) = (order.reply.expect("a reply subject"), order.headers.expect("headers"));
+        let reply = order.reply.expect("a reply subject");
+        let headers = order.headers.expect("headers");
         route.publish_with_reply_and_headers("events.routed", reply, headers, order.payload).await.expect("forwarded");
     });
     await_published(&node, BACKLOG + GROUP, s(30));

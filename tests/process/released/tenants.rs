@@ -117,7 +117,8 @@ fn assert_continues(fixture: &Path) {
         let copy = scenario::dump(&fleet.hub.database(), &["outboxd_inbox_waiting", "processed_events", "users"]);
         (TENANTS.map(|tenant| scenario::dump(&fleet.file(tenant), &tables)), copy)
     };
-    let (before, sources) = (stored(&fleet), fleet.sources());
+    let before = stored(&fleet);
+    let sources = fleet.sources();
     for node in [&fleet.node, &fleet.hub] {
         run(node, "db migrate");
         run(node, "db check");

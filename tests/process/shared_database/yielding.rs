@@ -59,7 +59,8 @@ fn leases_and_row_updates_do_not_fail_deferred_transactions_with_polling() {
 fn edit_beside_the_relay(watch: &str) {
     let world = World::new();
     let node = start_relay(&world, watch);
-    let (editor, mut application) = (open_with_table(&node), world.application(&node));
+    let editor = open_with_table(&node);
+    let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 10);
     let failed = (0..ROUNDS).filter(|_| {
         application.commit(&events.take(1)).expect("committed");
@@ -78,7 +79,8 @@ fn inbox_does_not_fail_deferred_transactions() {
     node.add_handler("asset.*", "sql", "INSERT INTO pages VALUES (:event_id)");
     let editor = open_with_table(&node);
     node.start().expect("daemon starts");
-    let (client, mut events) = (world.client(), EventGenerator::new("asset", 10));
+    let client = world.client();
+    let mut events = EventGenerator::new("asset", 10);
     let mut publish = || {
         let event = events.next_event();
         client.publish(&format!("events.asset.{}.created", event.aggregate_id), &[], event.payload.as_bytes())
@@ -102,7 +104,8 @@ fn inbox_does_not_fail_deferred_transactions() {
 fn continuous_readers_do_not_delay_the_relay() {
     let world = World::new();
     let node = start_relay(&world, "auto");
-    let (client, mut application) = (world.client(), world.application(&node));
+    let client = world.client();
+    let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 10);
     let [permanent, first, second] = [(); 3].map(|()| application::open(&node.database()).expect("a reader"));
     const READ: &str = "BEGIN; SELECT count(*) FROM outbox_events";
@@ -111,7 +114,8 @@ fn continuous_readers_do_not_delay_the_relay() {
         let (_running, stopped) = mpsc::channel::<()>();
         scope.spawn(move || {
             // Each transaction begins before the other one ends.
-            let (mut reading, mut idle) = (first, second);
+            let mut reading = first;
+            let mut idle = second;
             reading.execute_batch(READ).expect("read");
             while stopped.recv_timeout(Duration::from_micros(100)) == Err(RecvTimeoutError::Timeout) {
                 idle.execute_batch(READ).expect("read");

@@ -151,7 +151,8 @@ fn file_is_untouched_until_it_has_our_tables() {
 #[test]
 fn idle_file_is_complete_without_its_wal() {
     let mut saas = Saas::start(&["a"]);
-    let (path, copy) = (saas.tenants.path("a"), saas.node.dir().join("copy.db"));
+    let path = saas.tenants.path("a");
+    let copy = saas.node.dir().join("copy.db");
     // The application closes first, so its commits are left in the WAL for the daemon.
     let application = saas.open("a");
     application.execute_batch(EMIT).expect("emit");
@@ -270,7 +271,8 @@ fn file_that_replaces_an_open_one_does_not_inherit_its_wal() {
 #[test]
 fn older_copy_that_is_written_over_the_file_continues_with_higher_versions() {
     let mut saas = Saas::start(&["a"]);
-    let (path, backup) = (saas.tenants.path("a"), saas.node.dir().join("backup.db"));
+    let path = saas.tenants.path("a");
+    let backup = saas.node.dir().join("backup.db");
     let first = saas.emit("a");
     saas.await_closed(1);
     std::fs::copy(&path, &backup).expect("back up");

@@ -27,7 +27,8 @@ struct Run {
 
 impl Run {
     fn start(pattern: &str, files: usize, daemons: usize) -> Self {
-        let (world, receiver) = (World::new(), Receiver::start().expect("start receiver"));
+        let world = World::new();
+        let receiver = Receiver::start().expect("start receiver");
         let mut node = world.node("saas");
         node.add_webhook("billing", &receiver.url()).limit_descriptors(1_024);
         let tenants = Tenants::configure(&mut node, pattern).expect("configure tenants");

@@ -16,7 +16,8 @@ pub(super) fn entries(tenants: &Tenants, prefix: &str) -> Vec<String> {
 
 #[test]
 fn pending_events_are_delivered_before_the_files_are_removed() {
-    let (world, receiver) = (World::new(), Receiver::start().expect("a receiver"));
+    let world = World::new();
+    let receiver = Receiver::start().expect("a receiver");
     receiver.always(Response::ok().after(std::time::Duration::from_millis(300)));
     let (mut node, tenants) = node_with(&world, FLAT, &["a", "other"]);
     node.add_webhook("slow", &receiver.url()).start().expect("the daemon starts");

@@ -108,7 +108,8 @@ impl Workload {
     }
 
     fn create(&mut self) -> usize {
-        let (file, name) = (self.files.len(), format!("t{}", self.files.len()));
+        let file = self.files.len();
+        let name = format!("t{}", self.files.len());
         self.tenants.create(&name).expect("create tenant");
         self.files.push(TenantFile { events: EventGenerator::new(&name, 3), names: vec![name] });
         self.present.push(file);
@@ -141,7 +142,8 @@ impl Workload {
     fn rename(&mut self, file: usize) {
         self.disconnect(file);
         let tenant = &mut self.files[file];
-        let (path, name) = (self.tenants.path(tenant.name()), format!("t{file}-{}", tenant.names.len()));
+        let path = self.tenants.path(tenant.name());
+        let name = format!("t{file}-{}", tenant.names.len());
         // A directory is renamed atomically. A file and its WAL are not, so nobody else may use them meanwhile.
         let _exclusive = (path.parent() == Some(&self.tenants.root())).then(|| lock_exclusively(&path));
         self.tenants.rename(tenant.name(), &name).expect("rename tenant");
@@ -169,7 +171,8 @@ impl Workload {
         let mut sources = HashMap::new();
         let mut files = HashMap::new();
         for message in messages {
-            let (tenant, source) = (message.header("Outboxd-Tenant"), message.header("ce-source"));
+            let tenant = message.header("Outboxd-Tenant");
+            let source = message.header("ce-source");
             let file = self.verify_tenant(message.header("ce-id"), tenant);
             assert!(message.subject.starts_with(&format!("events.{tenant}.asset.")), "{message:?}");
             assert_eq!(*sources.entry(file).or_insert(source), source, "{tenant} changed its source");

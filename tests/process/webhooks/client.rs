@@ -34,7 +34,8 @@ impl Fixture {
     }
 
     fn file(&self, name: &str, contents: impl AsRef<[u8]>) -> Option<PathBuf> {
-        let (path, temporary) = (self.dir.path().join(name), self.dir.path().join("new"));
+        let path = self.dir.path().join(name);
+        let temporary = self.dir.path().join("new");
         std::fs::write(&temporary, contents).unwrap();
         std::fs::rename(temporary, &path).unwrap();
         Some(path)
@@ -95,7 +96,8 @@ fn assert_no_response(result: PostResult, expected: &str) {
 /// Starts a TCP server that passes each connection to `serve`, and returns its address.
 fn tcp_server(serve: impl Fn(TcpStream) + Send + Sync + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, serve) = (listener.local_addr().unwrap().to_string(), Arc::new(serve));
+    let address = listener.local_addr().unwrap().to_string();
+    let serve = Arc::new(serve);
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
             let serve = Arc::clone(&serve);
@@ -143,7 +145,8 @@ pub(super) fn tunnel_proxy(port: u16) -> (String, Arc<Mutex<Vec<String>>>) {
 
 #[test]
 fn request_is_signed_with_each_secret_and_has_the_configured_headers() {
-    let (fixture, ca) = (Fixture::new(), Authority::new());
+    let fixture = Fixture::new();
+    let ca = Authority::new();
     let receiver = Receiver::start_tls(ca.server(&["localhost"])).unwrap();
     assert_delivered(fixture.post_with(ClientOptions {
         url: UrlSource::Inline(format!("https://me:p%40ss@localhost:{}{TARGET}", receiver.port())),
@@ -159,7 +162,8 @@ fn request_is_signed_with_each_secret_and_has_the_configured_headers() {
 
 #[test]
 fn connections_are_reused_after_responses_with_small_bodies() {
-    let (fixture, receiver) = (Fixture::new(), Receiver::start().unwrap());
+    let fixture = Fixture::new();
+    let receiver = Receiver::start().unwrap();
     let client = HttpClient::new(options(&receiver.origin())).unwrap();
     for status in [200, 204, 500].repeat(20) {
         receiver.always(Response::status(status).body(vec![b'x'; if status == 204 { 0 } else { 30_000 }]));
@@ -171,7 +175,8 @@ fn connections_are_reused_after_responses_with_small_bodies() {
 
 #[test]
 fn busy_connection_is_replaced_after_a_minute() {
-    let (fixture, receiver) = (Fixture::new(), Receiver::start().unwrap());
+    let fixture = Fixture::new();
+    let receiver = Receiver::start().unwrap();
     let client = HttpClient::new(options(&receiver.origin())).unwrap();
     let connections_after = |seconds: std::ops::Range<i64>| {
         seconds.for_each(|second| assert_delivered(fixture.post_at(&client, second * 1_000)));
@@ -241,7 +246,8 @@ fn request_is_not_repeated_after_a_new_connection_closes_or_a_response_is_invali
 
 #[test]
 fn request_that_stops_the_server_is_not_reported_as_unsent() {
-    let (fixture, listener) = (Fixture::on_one_thread(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let fixture = Fixture::on_one_thread();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = HttpClient::new(options(&format!("http://{}", listener.local_addr().unwrap()))).unwrap();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
@@ -256,7 +262,8 @@ fn request_that_stops_the_server_is_not_reported_as_unsent() {
 
 #[test]
 fn tls_connection_through_a_proxy_is_recognized_as_reused() {
-    let (fixture, ca) = (Fixture::on_one_thread(), Authority::new());
+    let fixture = Fixture::on_one_thread();
+    let ca = Authority::new();
     let receiver = Receiver::start_tls(ca.server(&["127.0.0.1"])).unwrap();
     let proxy = Some(format!("http://me:hunter2@{}", tunnel_proxy(receiver.port()).0));
     let client = HttpClient::new(ClientOptions { proxy, ..fixture.trusting(&receiver, &ca.pem()) }).unwrap();
@@ -269,7 +276,8 @@ fn tls_connection_through_a_proxy_is_recognized_as_reused() {
 
 #[test]
 fn endless_huge_and_stalled_bodies_do_not_change_the_result() {
-    let (fixture, receiver) = (Fixture::new(), Receiver::start().unwrap());
+    let fixture = Fixture::new();
+    let receiver = Receiver::start().unwrap();
     let client = HttpClient::new(options(&receiver.origin())).unwrap();
     for (status, class) in [(200, ResultClass::Delivered), (422, ResultClass::Rejected)] {
         let response = || Response::status(status);
@@ -283,7 +291,8 @@ fn endless_huge_and_stalled_bodies_do_not_change_the_result() {
 
 #[test]
 fn connections_with_stalled_bodies_are_closed() {
-    let (fixture, (closed, closures)) = (Fixture::new(), std::sync::mpsc::channel());
+    let fixture = Fixture::new();
+    let (closed, closures) = std::sync::mpsc::channel();
     let address = tcp_server(move |mut stream| {
         read_head(&stream);
         stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nok").unwrap();
@@ -297,7 +306,9 @@ fn connections_with_stalled_bodies_are_closed() {
 
 #[test]
 fn redirect_is_reported_and_not_followed() {
-    let (fixture, receiver, other) = (Fixture::new(), Receiver::start().unwrap(), Receiver::start().unwrap());
+    let fixture = Fixture::new();
+    let receiver = Receiver::start().unwrap();
+    let other = Receiver::start().unwrap();
     for (location, expected) in
         [(format!("{}{TARGET}", other.origin()), other.origin()), ("/hunter2/".into(), "another path".into())]
     {
@@ -310,9 +321,11 @@ fn redirect_is_reported_and_not_followed() {
 
 #[test]
 fn secrets_that_the_receiver_echoes_are_removed() {
-    let (fixture, receiver) = (Fixture::new(), Receiver::start().unwrap());
+    let fixture = Fixture::new();
+    let receiver = Receiver::start().unwrap();
     receiver.respond(|request| {
-        let (key, basic) = (request.header("x-api-key"), request.header("authorization"));
+        let key = request.header("x-api-key");
+        let basic = request.header("authorization");
         let echo = format!("no route {}; key {key}; auth {basic}; expected {SECRET}", request.target);
         Response::status(429).header("retry-after", "7").body(echo)
     });
@@ -327,7 +340,8 @@ fn secrets_that_the_receiver_echoes_are_removed() {
 
 #[test]
 fn certificate_problems_are_explained() {
-    let (fixture, ca) = (Fixture::new(), Authority::new());
+    let fixture = Fixture::new();
+    let ca = Authority::new();
     for (server, expected) in [
         (Authority::new().server(&["127.0.0.1"]), "unknown issuer; set ca_file"),
         (ca.server(&["other.example"]), "not valid for this host name"),
@@ -341,7 +355,8 @@ fn certificate_problems_are_explained() {
 
 /// Starts a server with a certificate like that of `openssl req -x509`, and returns it with the certificate.
 fn self_signed_server(host: &str, last_year: i32) -> (Receiver, String) {
-    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::new([host.to_owned()]).unwrap());
+    let key = KeyPair::generate().unwrap();
+    let mut params = CertificateParams::new([host.to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
     let certificate = params.self_signed(&key).unwrap();
@@ -366,7 +381,8 @@ fn self_signed_certificate_is_trusted_only_if_listed_valid_and_for_the_host() {
 
 #[test]
 fn client_certificate_is_presented_and_can_be_rotated() {
-    let (fixture, ca) = (Fixture::new(), Authority::new());
+    let fixture = Fixture::new();
+    let ca = Authority::new();
     let receiver = Receiver::start_tls(ca.server_requiring_client_certificate()).unwrap();
     // These checks are repeated, because the server's alert can be lost when it resets the connection.
     let says = |text| move |it: &PostResult| it.class() == ResultClass::Outage && it.describe().contains::<&str>(text);
@@ -384,7 +400,8 @@ fn client_certificate_is_presented_and_can_be_rotated() {
 
 #[test]
 fn network_problems_are_explained() {
-    let (fixture, ca) = (Fixture::new(), Authority::new());
+    let fixture = Fixture::new();
+    let ca = Authority::new();
     let mut plain = Receiver::start().unwrap();
     let https = |address: &str| ClientOptions {
         ca_file: fixture.file("ca", ca.pem()),
@@ -416,7 +433,8 @@ fn network_problems_are_explained() {
 
 #[test]
 fn https_is_tunneled_through_a_proxy() {
-    let (fixture, ca) = (Fixture::new(), Authority::new());
+    let fixture = Fixture::new();
+    let ca = Authority::new();
     let mut receiver = Receiver::start_tls(ca.server(&["127.0.0.1"])).unwrap();
     let (address, seen) = tunnel_proxy(receiver.port());
     let direct = fixture.trusting(&receiver, &ca.pem());
@@ -433,7 +451,9 @@ fn https_is_tunneled_through_a_proxy() {
 
 #[test]
 fn http_is_forwarded_through_a_proxy() {
-    let (fixture, receiver, proxy) = (Fixture::new(), Receiver::start().unwrap(), Receiver::start().unwrap());
+    let fixture = Fixture::new();
+    let receiver = Receiver::start().unwrap();
+    let proxy = Receiver::start().unwrap();
     let url = format!("http://me:hunter2@127.0.0.1:{}", proxy.port());
     let options = ClientOptions { proxy: Some(url), ..options(&receiver.origin()) };
     assert_delivered(fixture.post_with(options.clone()));
@@ -445,7 +465,9 @@ fn http_is_forwarded_through_a_proxy() {
 
 #[test]
 fn replaced_files_take_effect_and_a_missing_one_stops_requests() {
-    let (fixture, ca, next_ca) = (Fixture::new(), Authority::new(), Authority::new());
+    let fixture = Fixture::new();
+    let ca = Authority::new();
+    let next_ca = Authority::new();
     let [first, second] = [&ca, &next_ca].map(|ca| Receiver::start_tls(ca.server(&["127.0.0.1"])).unwrap());
     let client = HttpClient::new(ClientOptions {
         url: UrlSource::File(fixture.file("url", first.url()).unwrap()),
@@ -471,7 +493,8 @@ fn replaced_files_take_effect_and_a_missing_one_stops_requests() {
 
 #[test]
 fn files_work_however_an_editor_saves_them() {
-    let (fixture, ca) = (Fixture::new(), Authority::new());
+    let fixture = Fixture::new();
+    let ca = Authority::new();
     let receiver = Receiver::start_tls(ca.server_requiring_client_certificate()).unwrap();
     let (cert, key) = ca.client();
     for is_utf16 in [false, true] {
@@ -496,7 +519,8 @@ fn files_work_however_an_editor_saves_them() {
 
 #[test]
 fn unusable_file_is_refused_with_its_key_path_and_remedy() {
-    let (fixture, ca) = (Fixture::new(), Authority::new());
+    let fixture = Fixture::new();
+    let ca = Authority::new();
     let base = || options("http://127.0.0.1");
     let url = |text: &str| ClientOptions { url: UrlSource::File(fixture.file("f", text).unwrap()), ..base() };
     let pair = |key: &str| ClientOptions {

@@ -37,7 +37,8 @@ fn events_arrive_signed_once_and_in_order_over_reused_connections() {
     let receiver = site.webhook(&mut node, "billing");
     node.set_webhook("billing", "concurrency", 4);
     receiver.always(Response::ok().after(Duration::from_millis(5)));
-    let (mut application, mut events) = (site.application(&node), EventGenerator::new("a", 20));
+    let mut application = site.application(&node);
+    let mut events = EventGenerator::new("a", 20);
     application.commit(&events.take(100)).expect("commit");
     application.roll_back(&EventGenerator::new("undone", 1).take(3)).expect("roll back");
     node.start().expect("start");
@@ -63,10 +64,12 @@ fn kill_repeats_at_most_the_last_event_of_an_aggregate() {
     let site = Site::new();
     let mut node = site.node("shop");
     let receiver = site.webhook(&mut node, "billing");
-    let (mut application, mut events) = (site.application(&node), EventGenerator::new("a", 12));
+    let mut application = site.application(&node);
+    let mut events = EventGenerator::new("a", 12);
     for round in 1..=4 {
         // The daemon is killed at full speed, while one response is certainly outstanding.
-        let (before, mut seen) = (receiver.requests().len(), 0);
+        let before = receiver.requests().len();
+        let mut seen = 0;
         receiver.respond(move |_| {
             seen += 1;
             Response::ok().after(if seen == 20 * round { FOREVER } else { Duration::ZERO })
@@ -108,12 +111,15 @@ fn shutdown_waits_for_responses_so_that_nothing_is_repeated() {
 
 #[test]
 fn two_webhooks_and_a_stream_do_not_wait_for_each_other() {
-    let (mut world, ca) = (World::new(), Authority::new());
+    let mut world = World::new();
+    let ca = Authority::new();
     let mut node = world.node("shop");
-    let (billing, mut search) = (add_tls_webhook(&mut node, "billing", &ca), add_tls_webhook(&mut node, "search", &ca));
+    let billing = add_tls_webhook(&mut node, "billing", &ca);
+    let mut search = add_tls_webhook(&mut node, "search", &ca);
     search.stop();
     node.start().expect("start");
-    let (mut application, mut events) = (world.application(&node), EventGenerator::new("a", 5));
+    let mut application = world.application(&node);
+    let mut events = EventGenerator::new("a", 5);
     application.commit(&events.take(50)).expect("commit");
     assert_received(&billing, &world.expected);
     await_published(&node, 50, TIMEOUT);
@@ -138,7 +144,8 @@ fn secret_is_rotated_without_a_request_that_the_endpoint_cannot_verify() {
     let mut node = site.node("shop");
     let receiver = site.webhook(&mut node, "billing");
     node.start().expect("start");
-    let (mut application, mut events) = (site.application(&node), EventGenerator::new("a", 1));
+    let mut application = site.application(&node);
+    let mut events = EventGenerator::new("a", 1);
     let mut next_request = || {
         application.commit(&events.take(1)).expect("commit");
         let request = receiver.wait_for_accepted(site.expected.count(), TIMEOUT).expect("accepted").pop();
@@ -165,7 +172,8 @@ fn secret_is_rotated_without_a_request_that_the_endpoint_cannot_verify() {
 fn event_types_filter_and_body_decide_what_is_sent() {
     let site = Site::new();
     let mut node = site.node("shop");
-    let (chat, audit) = (site.webhook(&mut node, "chat"), site.webhook(&mut node, "audit"));
+    let chat = site.webhook(&mut node, "chat");
+    let audit = site.webhook(&mut node, "audit");
     node.set_webhook("chat", "event_types", vec!["order.*"]);
     node.set_webhook("chat", "filter", "json_extract(:data, '$.total') > 100");
     node.set_webhook("chat", "body", "json_object('text', 'Order ' || :aggregate_id || ' paid')");
@@ -218,7 +226,8 @@ fn rate_limit_is_enforced_until_a_reload_removes_it() {
     let limit = |events: i64| toml::Table::from_iter([("events".to_owned(), events.into())]);
     node.set_webhook("billing", "max_rate", limit(20));
     node.start().expect("start");
-    let (mut application, mut events) = (site.application(&node), EventGenerator::new("a", 40));
+    let mut application = site.application(&node);
+    let mut events = EventGenerator::new("a", 40);
     let start_ns = now_ns();
     application.commit(&events.take(40)).expect("commit");
     let last = receiver.wait_for_accepted(40, TIMEOUT).expect("accepted").pop().expect("a request");
@@ -272,7 +281,8 @@ fn frozen_leader_is_replaced_and_sends_nothing_when_it_resumes() {
 
     // The leader is frozen with a backlog in memory, and finds two responses when it resumes.
     receiver.always(Response::ok().after(s(2)));
-    let (mut application, mut events) = (site.application(&leader), EventGenerator::new("a", 10));
+    let mut application = site.application(&leader);
+    let mut events = EventGenerator::new("a", 10);
     application.commit(&events.take(50)).expect("commit");
     receiver.wait_for_requests(2, TIMEOUT).expect("requests");
     let database = leader.database();

@@ -145,7 +145,8 @@ fn receiver_that_never_answers_times_out_and_costs_no_attempt() {
 
 #[test]
 fn redirect_is_reported_and_not_followed() {
-    let (scenario, elsewhere) = (Scenario::new(), Receiver::start().expect("start receiver"));
+    let scenario = Scenario::new();
+    let elsewhere = Receiver::start().expect("start receiver");
     let location = format!("{}/{PATH_TOKEN}/?key={QUERY_TOKEN}", elsewhere.origin());
     assert_is_outage(scenario, Response::status(307).header("location", location), "redirect");
     assert_eq!(elsewhere.connections(), 0);

@@ -75,7 +75,8 @@ fn reload_adds_changes_and_removes_a_webhook() {
     let mut node = site.node("shop");
     let billing = site.webhook(&mut node, "billing");
     node.start().unwrap();
-    let (mut application, mut events) = (site.application(&node), EventGenerator::new("a", 1));
+    let mut application = site.application(&node);
+    let mut events = EventGenerator::new("a", 1);
     let mut commit = |total: usize| {
         let event = events.next_event();
         application.commit(std::slice::from_ref(&event)).unwrap();
@@ -197,7 +198,8 @@ fn delivery_continues_after_maintenance_with_the_reloaded_webhooks() {
 fn daemon_without_a_broker_is_healthy_and_never_mentions_nats() {
     let site = Site::new();
     let mut node = site.node("shop");
-    let (receiver, broker) = (site.webhook(&mut node, "billing"), UnusedBroker::new());
+    let receiver = site.webhook(&mut node, "billing");
+    let broker = UnusedBroker::new();
     let notify_path = site.path().join("notify");
     let notify = UnixDatagram::bind(&notify_path).unwrap();
     node.set("nats.urls", vec![broker.url()]).set("http.listen", "127.0.0.1:0").set("http.ready_without_nats", false);
@@ -219,7 +221,8 @@ fn daemon_without_a_broker_is_healthy_and_never_mentions_nats() {
     receiver.wait_for_accepted(1, TIMEOUT).unwrap();
     await_published(&node, 1, TIMEOUT);
 
-    let (mut messages, mut buffer) = (String::new(), [0; 2_048]);
+    let mut messages = String::new();
+    let mut buffer = [0; 2_048];
     notify.set_read_timeout(Some(TIMEOUT)).unwrap();
     while !(messages.contains("READY=1") && messages.contains("WATCHDOG=1")) {
         let size = notify.recv(&mut buffer).unwrap();
@@ -245,7 +248,8 @@ fn daemon_without_a_broker_is_healthy_and_never_mentions_nats() {
 fn commands_without_a_configuration_do_not_look_for_nats_after_run_with_webhook() {
     let site = Site::new();
     let node = site.bare_node("shop");
-    let (receiver, broker) = (Receiver::start().unwrap(), UnusedBroker::new());
+    let receiver = Receiver::start().unwrap();
+    let broker = UnusedBroker::new();
     let url = broker.url();
     let run = |arguments: &[&str]| bare_command(&node, arguments).env("OUTBOXD_NATS_URLS", &url).output().unwrap();
     assert!(printed(&run(&["db", "init"])).contains("outboxd run --webhook URL"));
@@ -275,8 +279,10 @@ fn commands_without_a_configuration_do_not_look_for_nats_after_run_with_webhook(
 #[test]
 fn webhook_flag_signs_its_requests_and_survives_a_reload() {
     let site = Site::new();
-    let (node, receiver) = (site.node("shop"), Receiver::start().unwrap());
-    let (mut application, mut events) = (site.application(&node), EventGenerator::new("a", 1));
+    let node = site.node("shop");
+    let receiver = Receiver::start().unwrap();
+    let mut application = site.application(&node);
+    let mut events = EventGenerator::new("a", 1);
     let secret_file = write_file(&node, "secret", SECRET);
     let arguments = ["run", "--webhook", &receiver.url(), "--webhook-secret-file", &secret_file];
     let daemon = spawn_bare(&node, &mut bare_command(&node, &arguments));

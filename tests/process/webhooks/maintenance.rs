@@ -52,7 +52,8 @@ fn daemon_prunes_only_delivered_events_without_a_stream() {
     let receiver = site.webhook(&mut node, "billing");
     receiver.respond(|request| if request.event_id() == "poison" { Response::status(422) } else { Response::ok() });
     node.set("retention.published", "1s").set_webhook("billing", "retry_schedule", Vec::<String>::new());
-    let (poison, blocked) = (NewEvent::asset("poison", "a", 1, "x"), NewEvent::asset("blocked", "a", 2, "x"));
+    let poison = NewEvent::asset("poison", "a", 1, "x");
+    let blocked = NewEvent::asset("blocked", "a", 2, "x");
     let mut application = site.application(&node);
     application.commit(&[poison, blocked]).expect("committed");
     application.commit(&EventGenerator::new("other", 3).take(9)).expect("committed");
@@ -106,7 +107,8 @@ fn check_passes_beside_a_busy_daemon_and_after_it_is_killed() {
         if is_rejected { Response::status(422) } else { Response::ok() }
     });
     node.set_webhook("billing", "retry_schedule", vec!["20ms"]);
-    let (mut application, mut events) = (site.application(&node), EventGenerator::new("a", 10));
+    let mut application = site.application(&node);
+    let mut events = EventGenerator::new("a", 10);
     for round in 0..3 {
         node.start().expect("daemon starts");
         application.commit(&events.take(100)).expect("committed");

@@ -46,7 +46,8 @@ fn await_drained(node: &Node, name: &str) {
 /// Starts a daemon without a stream, at whose webhook `picky` the event `a2` has failed and blocks `a3`.
 fn start_with_failure(site: &Site) -> (Node, Receiver, Receiver) {
     let mut node = site.node("shop");
-    let (easy, picky) = (site.webhook(&mut node, "easy"), site.webhook(&mut node, "picky"));
+    let easy = site.webhook(&mut node, "easy");
+    let picky = site.webhook(&mut node, "picky");
     reject_a2(&mut node, &picky);
     node.start().expect("start");
     site.application(&node).commit(&events(&["a1", "a2", "a3", "b1"])).expect("commit");
@@ -57,9 +58,11 @@ fn start_with_failure(site: &Site) -> (Node, Receiver, Receiver) {
 
 #[test]
 fn rejected_event_blocks_one_aggregate_at_one_webhook_until_it_is_retried() {
-    let (world, ca) = (World::new(), Authority::new());
+    let world = World::new();
+    let ca = Authority::new();
     let mut node = world.node("shop");
-    let (easy, picky) = (add_tls_webhook(&mut node, "easy", &ca), add_tls_webhook(&mut node, "picky", &ca));
+    let easy = add_tls_webhook(&mut node, "easy", &ca);
+    let picky = add_tls_webhook(&mut node, "picky", &ca);
     reject_a2(&mut node, &picky);
     node.start().expect("start");
     world.application(&node).commit(&events(&["a1", "a2", "a3", "b1"])).expect("commit");
@@ -143,7 +146,8 @@ fn plain_discard_unblocks_the_webhook() {
 fn pause_waits_for_the_request_in_flight_and_stops_only_its_webhook() {
     let site = Site::new();
     let mut node = site.node("shop");
-    let (easy, slow) = (site.webhook(&mut node, "easy"), site.webhook(&mut node, "slow"));
+    let easy = site.webhook(&mut node, "easy");
+    let slow = site.webhook(&mut node, "slow");
     slow.always(Response::ok().after(s(1)));
     node.start().expect("start");
     site.application(&node).commit(&events(&["a1"])).expect("commit");

@@ -21,7 +21,8 @@ fn start(node: &mut Node, application: &Connection, table: &str) {
 
 #[test]
 fn rest_collection_follows_its_table_and_an_id_stays_in_its_segment() {
-    let (site, receiver) = (Site::new(), Receiver::start().unwrap());
+    let site = Site::new();
+    let receiver = Receiver::start().unwrap();
     let (mut node, application) = site.recipe("catalog", &receiver.origin());
     write_file(&node, "catalog.headers", "Authorization: Bearer token\n");
     let collection = Arc::new(Mutex::new(BTreeMap::new()));
@@ -61,7 +62,8 @@ fn rest_collection_follows_its_table_and_an_id_stays_in_its_segment() {
 
 #[test]
 fn ndjson_sink_gets_one_row_per_change() {
-    let (site, receiver) = (Site::new(), Receiver::start().unwrap());
+    let site = Site::new();
+    let receiver = Receiver::start().unwrap();
     let (mut node, application) = site.recipe("history", &receiver.origin());
     write_file(&node, "history.headers", "X-ClickHouse-User: outboxd\nX-ClickHouse-Key: password\n");
     start(&mut node, &application, "orders");
@@ -92,7 +94,8 @@ fn ndjson_sink_gets_one_row_per_change() {
 
 #[test]
 fn chat_message_is_sent_only_when_the_column_changes_to_the_value() {
-    let (site, receiver) = (Site::new(), Receiver::start().unwrap());
+    let site = Site::new();
+    let receiver = Receiver::start().unwrap();
     let (mut node, application) = site.recipe("shipped", &receiver.origin());
     write_file(&node, "slack.url", &receiver.url());
     receiver.always(Response::status(200).body("ok"));

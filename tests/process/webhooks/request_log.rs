@@ -70,7 +70,8 @@ fn log_has_every_event_of_a_batch_and_requests_without_a_response() {
     await_webhook(&node, "billing", "the delivery", |webhook| webhook["pending"] == 0);
 
     let requests = log(&node, &["--event", "a-evt-000000002"]);
-    let (last, first) = (&requests[0], &requests[requests.len() - 1]);
+    let last = &requests[0];
+    let first = &requests[requests.len() - 1];
     assert!(last["status"] == 204 && last["events"].as_array().unwrap().len() == 3, "{last}");
     assert!(first["status"].is_null() && first["response"].as_str().unwrap().contains("refused"), "{first}");
     let text = node.cli(&["webhook", "log", "billing"]).unwrap().ok().unwrap();
@@ -99,7 +100,8 @@ fn erasure_empties_the_log() {
     assert_eq!(node.webhook_status("billing").unwrap()["last_response"], "");
 
     deliver("b");
-    let (headers, body) = ([("Content-Type", "application/json")], br#"{"aggregates": ["asset/b"], "reason": "test"}"#);
+    let headers = [("Content-Type", "application/json")];
+    let body = br#"{"aggregates": ["asset/b"], "reason": "test"}"#;
     assert_eq!(node.http_with_key().unwrap().send("POST", "/v1/erase", &headers, body).unwrap().status, 200);
     assert_eq!(log(&node, &[]).len(), 0);
 }

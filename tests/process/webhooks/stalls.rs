@@ -29,7 +29,8 @@ fn run(node: &Node, arguments: &[&str]) -> String {
 /// Creates and drops a table, and waits for the takeover that follows.
 fn change_schema(node: &Node) {
     let epoch = || application::query_i64(&node.database(), "SELECT value FROM outboxd_meta WHERE key = 'epoch'");
-    let (before, database) = (epoch().expect("query"), application::open(&node.database()).expect("open database"));
+    let before = epoch().expect("query");
+    let database = application::open(&node.database()).expect("open database");
     database.execute_batch("BEGIN IMMEDIATE; CREATE TABLE staging (line); DROP TABLE staging; COMMIT").expect("DDL");
     eventually("a takeover", TIMEOUT, || if epoch().expect("query") > before { Ok(()) } else { Err(before) });
 }

@@ -66,9 +66,11 @@ fn exit_code_and_report_follow_the_response() {
 #[test]
 fn daemon_tests_the_webhook_of_its_flag_and_keeps_the_url_to_itself() {
     let site = Site::new();
-    let (node, receiver) = (site.node("shop"), Receiver::start().unwrap());
+    let node = site.node("shop");
+    let receiver = Receiver::start().unwrap();
     node.write_config_text("database.path = 'app.db'\nhttp.listen = ''").unwrap();
-    let (url, secret_file) = (receiver.url() + "?token=hunter2", write_file(&node, "secret", SECRET));
+    let url = receiver.url() + "?token=hunter2";
+    let secret_file = write_file(&node, "secret", SECRET);
     let mut run = node.command(&["run", "--webhook", &url, "--webhook-secret-file", &secret_file]);
     let _daemon = Process::spawn(run.stderr(Stdio::null()), "outboxd run").unwrap();
     await_webhook(&node, "default", "the daemon", |webhook| webhook["state"] == "active");
@@ -140,7 +142,8 @@ fn stored_event_is_previewed_without_secrets_or_sent_without_a_trace() {
 #[test]
 fn system_roots_come_from_the_environment_and_are_needed_only_for_https() {
     let site = Site::new();
-    let (secure, plain) = (Receiver::start_tls(site.ca.server(&["127.0.0.1"])).unwrap(), Receiver::start().unwrap());
+    let secure = Receiver::start_tls(site.ca.server(&["127.0.0.1"])).unwrap();
+    let plain = Receiver::start().unwrap();
     let mut node = site.bare_node("shop");
     let roots = write_file(&node, "roots.pem", &site.ca.pem());
     let test = |node: &Node| test_with(node, &[("SSL_CERT_FILE", &roots), ("SSL_CERT_DIR", "")]);

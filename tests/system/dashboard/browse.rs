@@ -147,7 +147,8 @@ fn counts_of_a_large_backlog_are_marked_as_inexact() {
 fn each_webhook_has_its_own_counts_and_no_subject() {
     let site = Site::new();
     let mut node = site.node("shop");
-    let (billing, _crm) = (site.webhook(&mut node, "billing"), site.webhook(&mut node, "crm"));
+    let billing = site.webhook(&mut node, "billing");
+    let _crm = site.webhook(&mut node, "crm");
     billing.always(Response::status(422));
     node.set("http.listen", "127.0.0.1:0").set_webhook("billing", "retry_schedule", vec!["100ms"]);
     node.start().expect("start");

@@ -25,7 +25,8 @@ fn open(node: &mut Node) -> (Browser, String) {
 
 #[test]
 fn tiles_and_charts_show_a_webhook_that_is_behind_the_stream() {
-    let (world, site) = (World::new(), Site::new());
+    let world = World::new();
+    let site = Site::new();
     let mut node = world.node("shop");
     let crm = add_tls_webhook(&mut node, "crm", &site.ca);
     crm.always(Response::status(503));

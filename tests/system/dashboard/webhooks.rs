@@ -27,7 +27,8 @@ impl Fixture {
     fn new() -> Self {
         let site = Site::new();
         let mut node = site.node("shop");
-        let (billing, crm) = (site.webhook(&mut node, "billing"), site.webhook(&mut node, "crm"));
+        let billing = site.webhook(&mut node, "billing");
+        let crm = site.webhook(&mut node, "crm");
         billing.always(Response::status(422).body(format!("{MARKUP}{}", "x".repeat(300))));
         node.set("http.listen", "127.0.0.1:0").set_webhook("billing", "retry_schedule", vec!["100ms"]);
         node.start().expect("start");

@@ -30,13 +30,14 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     // With two publishers, every event needs a write before it is sent.
     node.set("database.checkpoint", "off").set("relay.publishers", 2);
     node.start().expect("up");
-    let (client, mut application) = (world.client(), world.application(&node));
+    let client = world.client();
+    let mut application = world.application(&node);
     application.connection().execute_batch("PRAGMA wal_autocheckpoint = 0").expect("set");
     let mut events = EventGenerator::new("asset", 100);
     await_undelayed_events(&client, &mut application, &mut events);
 
-    let (replica, log) =
-        (format!("file://{}", world.path().join("replica").display()), world.path().join("litestream.log"));
+    let replica = format!("file://{}", world.path().join("replica").display());
+    let log = world.path().join("litestream.log");
     let config = world.path().join("litestream.yml");
     let replicate = |options: &str| {
         let text = format!("dbs: [{{path: {:?}, replica: {{url: {replica:?}}}, {options}}}]", node.database());

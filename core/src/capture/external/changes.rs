@@ -73,8 +73,8 @@ impl Logged {
     fn read(row: &rusqlite::Row<'_>, width: usize) -> rusqlite::Result<Self> {
         let note = row.get_ref(3)?.as_str().unwrap_or_default();
         let (replaced, headers) = note.split_once(log::HEADERS).map_or((note, None), |(list, json)| (list, Some(json)));
-        let (replaced, headers) =
-            (replaced.split(',').filter_map(|seq| seq.parse().ok()).collect(), headers.map(String::from));
+        let replaced = replaced.split(',').filter_map(|seq| seq.parse().ok()).collect();
+        let headers = headers.map(String::from);
         let values = (FIRST_VALUE..FIRST_VALUE + width)
             .map_while(|index| row.get_ref(index).ok())
             .map(OwnedValue::from)
@@ -110,7 +110,8 @@ impl Changes {
             conn.prepare_cached("SELECT * FROM outboxd_changes WHERE seq > ?1 ORDER BY seq").step(STEP)?;
         let mut rows = statement.query([after.seq]).step(STEP)?;
         let mut batch = Self { position: after, ..Self::default() };
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some(row) = rows.next().step(STEP)? {
             if count == limit || bytes >= BATCH_BYTES {
                 return Ok(batch);
@@ -212,7 +213,10 @@ fn find_replaced(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlit
         match (conflicts.iter_mut().find(|conflict| conflict.row.key(layout) == logged.key(layout)), entry) {
             (Some(conflict), Some(Entry::Deleted)) => conflict.is_reported = true,
             (Some(conflict), Some(Entry::Conflicting)) => *conflict = Conflict { row: logged, is_reported: false },
-            (Some(conflict), _) => (conflict.row.values, conflict.is_reported) = (logged.values, false),
+            (Some(conflict), _) => {
+                conflict.row.values = logged.values;
+                conflict.is_reported = false;
+            }
             (None, _) if change.replaced.contains(&logged.seq) => {
                 conflicts.push(Conflict { row: logged, is_reported: false })
             }

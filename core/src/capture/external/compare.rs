@@ -307,7 +307,9 @@ impl Scanner {
         let mut known = StoredHashes::new(own, chunk.capture)?;
         let mut statement = application.prepare_cached(&self.scan(after))?;
         let mut rows = statement.query(params_from_iter(after))?;
-        let (mut id, mut bytes, mut events) = (Vec::new(), 0, 0);
+        let mut id = Vec::new();
+        let mut bytes = 0;
+        let mut events = 0;
         while let Some(found) = rows.next()? {
             let values = |count| (0..count).map(|index| found.get_ref_unwrap(index));
             row::write_id(values(layout.key_len()), &mut id);
@@ -359,7 +361,8 @@ impl Scanner {
         chunk: &mut Chunk,
     ) -> rusqlite::Result<Option<Vec<u8>>> {
         const HASHES: &str = "SELECT id, key, layout FROM outboxd_log_rows WHERE capture = ?1 AND id > ?2 ORDER BY id";
-        let (mut statement, mut find) = (own.prepare_cached(HASHES)?, application.prepare_cached(&self.find)?);
+        let mut statement = own.prepare_cached(HASHES)?;
+        let mut find = application.prepare_cached(&self.find)?;
         let mut rows = statement.query((chunk.capture, row::text(after)))?;
         let mut found_id = Vec::new();
         while let Some(known) = rows.next()? {

@@ -80,9 +80,11 @@ impl<'a> EventWriter<'a> {
     }
 
     pub(super) fn write(&mut self, event: &Draft<'_>) -> rusqlite::Result<()> {
-        let (aggregate_type, id) = (event.layout.aggregate_type(), text(&event.row.id));
+        let aggregate_type = event.layout.aggregate_type();
+        let id = text(&event.row.id);
         let version = self.versions.next(aggregate_type, &id)?;
-        let (event_id, event_type) = (event.id(self.salt), format!("{aggregate_type}.{}", event.kind.as_str()));
+        let event_id = event.id(self.salt);
+        let event_type = format!("{aggregate_type}.{}", event.kind.as_str());
         self.payload.clear();
         event.write_envelope(&event_id, &event_type, version, &mut self.payload);
         self.insert

@@ -262,7 +262,9 @@ impl<'a> Batch<'a> {
             }
             // Webhooks skip this event, so it does not replace the one above.
             if let Some(resync) = &mut comparison.resync {
-                let (kind, before, headers) = (EventKind::Snapshot, Some(&row.values[..]), resync_headers.as_deref());
+                let kind = EventKind::Snapshot;
+                let before = Some(&row.values[..]);
+                let headers = resync_headers.as_deref();
                 let origin = row::digest(origin, resync.id.as_bytes());
                 self.events.write(&Draft { layout, hidden, kind, row, before, at, origin, headers }).step(STEP)?;
                 resync.end.rows += 1;

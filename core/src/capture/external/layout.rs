@@ -145,7 +145,8 @@ impl Layout {
 
     /// Returns whether the events of both have the same columns, in whatever order.
     pub(super) fn has_columns_of(&self, other: &Self) -> bool {
-        let (own, others) = (&self.definition.labels, &other.definition.labels);
+        let own = &self.definition.labels;
+        let others = &other.definition.labels;
         own.len() == others.len() && own.iter().all(|label| others.contains(label))
     }
 }

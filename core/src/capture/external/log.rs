@@ -91,7 +91,8 @@ fn read_marker(conn: &Connection) -> Result<Option<(Marker, Position)>> {
     let read = |row: &rusqlite::Row<'_>| {
         let json = row.get_ref(2)?.as_str().ok().filter(|_| row.get(1) == Ok(MARKER_OP));
         let marker = json.and_then(|json| serde_json::from_str::<Marker>(json).ok());
-        let (seq, fingerprint) = (row.get(0)?, row.get(3).unwrap_or(0));
+        let seq = row.get(0)?;
+        let fingerprint = row.get(3).unwrap_or(0);
         Ok(marker.map(|marker| (Position { log: marker.log, seq, fingerprint }, marker)))
     };
     let first = conn.fetch_optional("SELECT seq, op, v1, v2 FROM outboxd_changes ORDER BY seq LIMIT 1", [], read);
@@ -144,7 +145,8 @@ fn fingerprint_at(conn: &Connection, seq: i64) -> Result<Option<i64>> {
 pub(super) fn ensure(tx: &Transaction<'_>, width: usize) -> Result<()> {
     // The type BLOB converts no value.
     let column = |i| format!("v{i} BLOB");
-    let (width, existing) = (width.max(2), schema::columns(tx, TABLE).step(WRITE)?.len());
+    let width = width.max(2);
+    let existing = schema::columns(tx, TABLE).step(WRITE)?.len();
     if existing == 0 {
         let values = Vec::from_iter((1..=width).map(column)).join(", ");
         let sql =

@@ -326,7 +326,8 @@ impl<'a> Planner<'a> {
     }
 
     fn capture(&mut self, previous: Option<(i64, &Record)>, spec: CaptureSpec, plan: &TriggerPlan, changes_key: bool) {
-        let (table, objects) = (&plan.table, self.schema.of(&plan.table));
+        let table = &plan.table;
+        let objects = self.schema.of(&plan.table);
         let layout = Layout::of(plan);
         let triggers = triggers::generate(plan, &layout, objects.has_other_triggers());
         let needs_triggers = !objects.has_exactly(&triggers);

@@ -247,7 +247,8 @@ impl Report {
             let (_, record) = self.find(name)?;
             table::trigger_plan(application, &record.table, &record.spec).map(PublishedTable::from)
         };
-        let (mut published, mut skipped) = (tables.iter().map(describe).collect::<Result<Vec<_>>>()?, Vec::new());
+        let mut published = tables.iter().map(describe).collect::<Result<Vec<_>>>()?;
+        let mut skipped = Vec::new();
         for name in self.tables().iter().filter(|_| tables.is_empty()) {
             match split_rejection(describe(name))? {
                 Ok(table) => published.push(table),

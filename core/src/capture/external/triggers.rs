@@ -141,7 +141,8 @@ impl Generator<'_> {
     fn trigger(&self, kind: &str, event: &str, condition: Option<String>, body: &[String]) -> (String, String) {
         let name = name(kind, &self.plan.table);
         let when = condition.map(|condition| format!(" WHEN {condition}")).unwrap_or_default();
-        let (table, body) = (quote(&self.plan.table), body.join(";\n"));
+        let table = quote(&self.plan.table);
+        let body = body.join(";\n");
         let sql = format!("CREATE TRIGGER {} {event} ON {table}{when} BEGIN\n{body};\nEND", quote(&name));
         (name, sql)
     }
@@ -222,7 +223,8 @@ impl Generator<'_> {
     /// Each has its own query, because SQLite may scan the table for an OR with a COLLATE in it. The LIMIT keeps it from
     /// compiling the rest of the statement once per query.
     fn log_union(&self, op: &str, conditions: &[String]) -> String {
-        let (table, found) = (quote(&self.plan.table), self.found_key());
+        let table = quote(&self.plan.table);
+        let found = self.found_key();
         let key = self.plan.key_of("x").into_iter().zip(&found).map(|(value, name)| format!("{value} {name}"));
         // A condition falls back on these if a column is dropped. An expression may fail on any other value than NULL.
         let operands =
@@ -285,7 +287,8 @@ impl Generator<'_> {
     /// The search goes back to the start of the statement or to the previous search, so that it is linear for a statement
     /// with many rows. If that search may be one of a nested statement, it goes a little further.
     fn replaced(&self) -> String {
-        let (plan, op) = (self.plan, |entry| self.layout.op(entry));
+        let plan = self.plan;
+        let op = |entry| self.layout.op(entry);
         let start = format!(
             "SELECT seq FROM {TABLE} WHERE at IS NOT {NOW} OR replaced IS NOT NULL AND op IN ({}, {}) ORDER BY seq DESC LIMIT 1",
             op(Entry::Inserted),

@@ -73,7 +73,8 @@ pub fn write_chunk(
 ) -> Result<BackfillProgress> {
     let (table, spec) = find(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
     let plan = installed_plan(tx, &table, spec)?;
-    let (mut cursor, event_type) = (load_cursor(tx, &table, kind)?, kind.event_type(&plan));
+    let mut cursor = load_cursor(tx, &table, kind)?;
+    let event_type = kind.event_type(&plan);
     if cursor.is_empty() {
         audit::write(tx, actor, "capture backfill", &table, &format!("begun: every row as {event_type}"))?;
     }
@@ -112,7 +113,8 @@ pub(crate) fn write_rows(
     let mut writer = BatchWriter::prepare(tx, plan, event_type, headers, cursor)?;
     let mut written = WrittenRows { rows: 0, events: 0, is_finished: false };
     // The size of the rows is unknown, so the first batch is one row.
-    let (mut elapsed, mut size) = (Duration::ZERO, 1);
+    let mut elapsed = Duration::ZERO;
+    let mut size = 1;
     loop {
         // Compiling the statements does not count: for a wide table it alone would use up the time.
         let started = Instant::now();
@@ -241,7 +243,8 @@ impl<'a> BatchWriter<'a> {
             Ok(statement) => Ok(statement),
             Err(error) => refuse_if_unreadable(&plan.table, &error).and(Err(error).step(STEP)),
         };
-        let (table, size) = (quote(&plan.table), format!("?{}", cursor.len() + 1));
+        let table = quote(&plan.table);
+        let size = format!("?{}", cursor.len() + 1);
         let columns = cursor_columns(plan).into_iter().map(|(column, _)| column).collect::<Vec<_>>().join(", ");
         let rows = format!("{} {}", where_after(plan, cursor), order_by(plan));
         let [versions, events] = plan.snapshots(event_type, headers, &format!("{rows} LIMIT {size}"));

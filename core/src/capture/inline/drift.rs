@@ -113,7 +113,8 @@ impl Drift {
 
     /// Like [`Drift::plan`], but separates a refusal, which concerns one table, from a failure of the database.
     pub(crate) fn try_plan(&self, conn: &Connection) -> Result<Result<(CaptureSpec, TriggerPlan), CaptureFault>> {
-        let (name, table) = (&self.name, &self.installed.table);
+        let name = &self.name;
+        let table = &self.installed.table;
         if !self.table_exists {
             return Ok(Err(CaptureFault::NoTable { table: name.clone() }));
         }

@@ -43,7 +43,8 @@ impl TriggerPlan {
         let events = union(|EventQuery { id, event_type, data, source }| {
             format!("SELECT {id} AS id, {event_type} AS type, {data} AS data {source}")
         });
-        let (ty, uuid) = (literal(&self.aggregate_type), uuid());
+        let ty = literal(&self.aggregate_type);
+        let uuid = uuid();
         let members = format!(
             "'event_id', event_id, 'event_type', type, 'schema_version', 1, 'aggregate_type', {ty}, 'aggregate_id', id, \
              'aggregate_version', version, 'occurred_at', strftime('%Y-%m-%dT%H:%M:%fZ', 'now')"

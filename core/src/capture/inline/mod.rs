@@ -116,7 +116,8 @@ pub(crate) fn add_on_trial(
         let mut exposed = plan.columns.clone();
         exposed.retain(|column| plan.image != Image::Key && !base.publishes(column));
         let exposed = (!exposed.is_empty()).then(|| format!("newly published: {}", exposed.join(", ")));
-        (result.detail, result.missed) = (detail.into_iter().chain(exposed).collect::<Vec<_>>().join("; "), missed);
+        result.detail = detail.into_iter().chain(exposed).collect::<Vec<_>>().join("; ");
+        result.missed = missed;
     } else {
         result.detail = note_existing_events(tx, &spec.aggregate_type)?;
     }

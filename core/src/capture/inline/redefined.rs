@@ -50,7 +50,8 @@ pub(crate) fn find(
 ) -> Result<Vec<String>> {
     let remembered = remembered(conn, aggregate_type);
     let current = if remembered.is_empty() { Definitions::new() } else { current(conn, table)? };
-    let (mut found, mut highest) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut highest = 0;
     for column in columns {
         let name = column.to_ascii_lowercase();
         let position = before.iter().position(|known| known.eq_ignore_ascii_case(column)).unwrap_or(usize::MAX);

@@ -111,7 +111,8 @@ impl TriggerPlan {
     }
 
     fn after_update(&self) -> Vec<String> {
-        let (old, new) = (self.id("OLD"), self.id("NEW"));
+        let old = self.id("OLD");
+        let new = self.id("NEW");
         let replaced = self.saved(&self.ty(), &new);
         // Keys that differ only in case are different aggregates, whatever the column's collation.
         let same = format!("{old} IS {new} COLLATE BINARY");
@@ -122,7 +123,8 @@ impl TriggerPlan {
             self.deleted(&format!(" AND NOT ({same})")),
             self.written(&format!("{same} OR {replaced} IS NOT NULL"), &before),
         ]));
-        let (unless, is_gone) = (self.unless_refreshed(), self.is_gone("outboxd_capture_rows"));
+        let unless = self.unless_refreshed();
+        let is_gone = self.is_gone("outboxd_capture_rows");
         body.push(self.delete_saved(&format!("aggregate_id IN ({old}, {new}){unless} OR {is_gone}")));
         if self.updates_itself {
             body.push(format!(
@@ -201,7 +203,8 @@ impl TriggerPlan {
 
     /// The deletion of `OLD`, under a condition that begins with AND.
     fn deleted(&self, condition: &str) -> EventQuery {
-        let (id, row) = (self.id("OLD"), self.old_image());
+        let id = self.id("OLD");
+        let row = self.old_image();
         let source = format!("WHERE {id} IS NOT NULL{condition}");
         let data = self.deleted_data(&row, &self.key_types(&self.key_of("OLD")));
         EventQuery { id, event_type: self.event_type("deleted"), data, source }
@@ -256,7 +259,8 @@ impl TriggerPlan {
 
     /// `OLD.name` would follow a rename, so `by_name` reads the row from the table before it changes.
     fn save_old(&self) -> String {
-        let (id, key) = (self.id("OLD"), self.key_of("OLD"));
+        let id = self.id("OLD");
+        let key = self.key_of("OLD");
         let columns = if self.skip_unchanged { self.columns.iter().collect() } else { self.image_columns() };
         format!(
             "INSERT INTO outboxd_capture_rows (aggregate_type, aggregate_id, data) SELECT {}, {id}, {} \

@@ -15,7 +15,8 @@ use crate::capture::{CaptureFault, split_rejection};
 use crate::sqlite::error::Result;
 
 pub(in crate::capture) fn overview(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
-    let (started, missed) = (Instant::now(), missed::list(conn)?);
+    let started = Instant::now();
+    let missed = missed::list(conn)?;
     let describe = |(table, recorded): (String, CaptureSpec)| -> Result<CaptureOverview> {
         let backfill = position::read(conn, &table, &recorded, time_limit.saturating_sub(started.elapsed()))?;
         let refreshed = Drift::detect(conn, table.clone(), recorded.clone(), Initiator::Operator)?;
@@ -48,7 +49,8 @@ pub(in crate::capture) fn overview(conn: &Connection, time_limit: Duration) -> R
 }
 
 pub(in crate::capture) fn published(conn: &Connection, tables: &[String]) -> Result<PublishedTables> {
-    let (mut published, mut skipped) = (Vec::<PublishedTable>::new(), Vec::new());
+    let mut published = Vec::<PublishedTable>::new();
+    let mut skipped = Vec::new();
     for table in tables {
         let Drift { name, recorded, .. } = capture_of(conn, table, false)?.ok_or_else(|| not_captured(conn, table))?;
         let table = describe(conn, &Drift::detect(conn, name, recorded, Initiator::Daemon)?)?;

@@ -32,7 +32,8 @@ impl PlanCache {
 
     /// Returns the plan for a row, given the current schema.
     pub(super) fn get(&self, conn: &Connection, row: &Row<'_>) -> Result<Arc<WritePlan>, HandlerError> {
-        let (shape, schema_cookie) = (shape(row), schema::cookie(conn)?);
+        let shape = shape(row);
+        let schema_cookie = schema::cookie(conn)?;
         let mut state = self.state.lock();
         if state.schema_cookie != schema_cookie || state.plans.len() >= limits::TABLE_PLANS {
             *state = CachedPlans { schema_cookie, ..CachedPlans::default() };

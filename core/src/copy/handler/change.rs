@@ -119,7 +119,9 @@ impl<'a> RowChange<'a> {
             let parsed = json::members(object, |name, raw| members.push((name, raw)));
             parsed.map(|()| members).map_err(|_| lacks("a row in data, as a JSON object"))
         };
-        let (is_deletion, metadata, mut row) = (verb == "deleted", Metadata::read(envelope), members(data)?);
+        let is_deletion = verb == "deleted";
+        let metadata = Metadata::read(envelope);
+        let mut row = members(data)?;
         let image = metadata.as_ref().map(|metadata| metadata.image);
         if image.map_or_else(|| is_pair(&row), |image| image == Image::Both) {
             let side = if is_deletion { "before" } else { "after" };

@@ -26,7 +26,8 @@ pub(super) fn adapt(
     table: &TargetTable,
     change: &mut RowChange<'_>,
 ) -> Result<bool, HandlerError> {
-    let (is_complete, row) = (change.is_complete(), &mut change.row);
+    let is_complete = change.is_complete();
+    let row = &mut change.row;
     let copy = arrival.session.find(arrival.tx, arrival.origin(&table.name))?;
     let shape = copy.as_ref().and_then(|copy| copy.shape.as_ref());
     if let Some(later) = shape.filter(|shape| arrival.is_before(shape.at)) {
@@ -90,7 +91,8 @@ fn add_columns(
             quote(first)
         )));
     }
-    let (name, declared) = (quote(&table.name), if table.is_strict { " ANY" } else { "" });
+    let name = quote(&table.name);
+    let declared = if table.is_strict { " ANY" } else { "" };
     let has_rows = arrival.tx.prepare(&format!("SELECT 1 FROM main.{name}"))?.exists([])?;
     for column in new {
         arrival.tx.execute_batch(&format!("ALTER TABLE main.{name} ADD COLUMN {}{declared}", quote(column)))?;

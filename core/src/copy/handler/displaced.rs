@@ -79,7 +79,8 @@ pub(super) fn remove_where(
     table: &str,
     is_unwanted: impl Fn(&Row<'_>) -> Result<bool, HandlerError>,
 ) -> Result<u64, HandlerError> {
-    let (sql, mut removed) = (format!("SELECT id FROM outboxd_inbox_waiting WHERE {IS_OF_TABLE}"), 0);
+    let sql = format!("SELECT id FROM outboxd_inbox_waiting WHERE {IS_OF_TABLE}");
+    let mut removed = 0;
     for id in tx.fetch_all(&sql, [lanes(table)], |row| row.get(0))? {
         let Some(displaced) = waiting::get(tx, id)? else { continue };
         let event = identify(&displaced.message).map_err(HandlerError::failed)?;
@@ -98,7 +99,8 @@ pub(super) fn store(
     (plan, row): (&WritePlan, &Row<'_>),
     reason: &str,
 ) -> Result<(), HandlerError> {
-    let (mut data, mut types) = (Map::new(), Map::new());
+    let mut data = Map::new();
+    let mut types = Map::new();
     for (name, value) in &row.columns {
         let (json, class) = value.encode();
         data.insert(name.to_string(), json);
@@ -115,16 +117,20 @@ pub(super) fn store(
     })
     .to_string();
     // The member is spelled as the triggers do, which `identify` relies on.
-    let (start, table, types) = (&envelope[..envelope.len() - 1], json!(plan.table.name), json!(types));
+    let start = &envelope[..envelope.len() - 1];
+    let table = json!(plan.table.name);
+    let types = json!(types);
     let payload = format!(r#"{start},"capture":{{"table":{table},"key":{},"types":{types}}}}}"#, json!(key));
     let original = context.message;
     // The original may have been a structured CloudEvent.
     let headers = original.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("content-type")).collect();
     let message = InboundMessage { headers, payload: payload.into(), ..original.clone() };
     // The rest of the batch often resolves the conflict, so the first retry follows at once.
-    let (retry_at, reason) = (Some(context.now), text::sanitize_reason(reason));
+    let retry_at = Some(context.now);
+    let reason = text::sanitize_reason(reason);
     let wait = WaitState { retry_at, failures: 0, reason, dead_letter: None };
-    let (inbox, lane) = (context.settings.stored_name(), lane(plan, row));
+    let inbox = context.settings.stored_name();
+    let lane = lane(plan, row);
     Ok(waiting::upsert(tx, inbox, None, Some(&lane), (context.stream, &message), &wait, context.now)?)
 }
 

@@ -99,7 +99,8 @@ impl TableHandler {
     /// Directs a change to the configured table, with `label` in the source column.
     fn direct<'a>(&'a self, mut change: RowChange<'a>, label: &'a str) -> RowChange<'a> {
         if let Some(table) = &self.target.table {
-            (change.row.table, change.row.fallback) = (table.into(), None);
+            change.row.table = table.into();
+            change.row.fallback = None;
         }
         if let Some(column) = &self.target.source_column {
             change.row.columns.push((column.into(), SqlValue::Text(label.into())));
@@ -117,7 +118,8 @@ impl TableHandler {
             Ok(_) | Err(_) => return attempt.map(Some),
         }
         let Some(table) = routing::find_table(arrival, &change.row.table)? else { return attempt.map(Some) };
-        (change.row.table, change.row.fallback) = (table.name.clone().into(), None);
+        change.row.table = table.name.clone().into();
+        change.row.fallback = None;
         if !columns::adapt(arrival, &table, change)? {
             return Ok(None);
         }
@@ -126,7 +128,8 @@ impl TableHandler {
 
     /// Writes or deletes a row, or displaces it.
     fn write(&self, arrival: &Arrival<'_>, plan: &Arc<WritePlan>, change: RowChange<'_>) -> Result<(), HandlerError> {
-        let (Arrival { tx, event, context, .. }, RowChange { is_deletion, image, mut row }) = (arrival, change);
+        let Arrival { tx, event, context, .. } = arrival;
+        let RowChange { is_deletion, image, mut row } = change;
         let mut displaced = displaced::take(tx, context, &displaced::lane(plan, &row))?;
         if is_deletion {
             return plan.delete(tx, &row);
@@ -217,7 +220,8 @@ impl Handler for TableHandler {
         if let Some((name, _)) = plan.key(&change.row).find(|(_, value)| **value == SqlValue::Null) {
             return Err(HandlerError::Failed(format!("the key column {name:?} is null")));
         }
-        let (key, path) = (RowKey::new(tx, &plan, &change.row)?, Path::of(event, context, &source_table));
+        let key = RowKey::new(tx, &plan, &change.row)?;
+        let path = Path::of(event, context, &source_table);
         if path.includes(&plan.table) {
             // An echo still uses up a version of its row.
             let copy = arrival.session.find(tx, arrival.origin(&plan.table.name))?;

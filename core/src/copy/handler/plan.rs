@@ -159,7 +159,8 @@ impl WritePlan {
     /// Gives a row another value in the source column. Returns false if a unique constraint does not allow that.
     pub(super) fn relabel(&self, conn: &Connection, row: &Row<'_>, label: &str) -> Result<bool, HandlerError> {
         let Some(column) = self.source_column.map(|at| quote(&self.table.columns[at].name)) else { return Ok(false) };
-        let (table, number) = (quote(&self.table.name), self.key.len() + 1);
+        let table = quote(&self.table.name);
+        let number = self.key.len() + 1;
         let sql = format!("UPDATE OR IGNORE main.{table} SET {column} = ?{number} WHERE {}", self.condition);
         let values = self.key(row).map(|(_, value)| value.clone()).chain([SqlValue::Text(label.into())]);
         Ok(conn.execute_cached(&sql, params_from_iter(values))? > 0)

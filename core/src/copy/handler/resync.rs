@@ -62,7 +62,8 @@ fn start(arrival: &Arrival<'_>, copy: &CopiedTable, id: &str, marker: Start) -> 
     const BEGIN: &str =
         "UPDATE outboxd_copy_tables SET generation = generation + 1, arrived = 0, is_recent = 0 WHERE id = ?1";
     let Arrival { tx, context, .. } = *arrival;
-    let (version, at) = (arrival.event.aggregate_version.unwrap_or(0), arrival.at.unwrap_or(0));
+    let version = arrival.event.aggregate_version.unwrap_or(0);
+    let at = arrival.at.unwrap_or(0);
     if arrival.is_replay() || copy.resync.as_ref().is_some_and(|latest| version <= latest.version && at <= latest.at) {
         return Ok(false);
     }

@@ -42,7 +42,8 @@ impl AbsentTable {
 /// # Errors
 /// [`HandlerError::LeftOut`] if the table of that name is the copy's own, because it was not selected.
 pub(super) fn later_name(arrival: &Arrival<'_>, name: &str) -> std::result::Result<Option<String>, HandlerError> {
-    let (origin, session) = (arrival.origin(name), arrival.session);
+    let origin = arrival.origin(name);
+    let session = arrival.session;
     if arrival.target.table.is_some() || session.find(arrival.tx, origin)?.is_some() {
         return Ok(None);
     }

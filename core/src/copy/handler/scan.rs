@@ -84,7 +84,8 @@ impl KeyScan {
         let label = self.label().map(|label| SqlValue::Text(label.into()));
         let values = Vec::from_iter([label].into_iter().chain(cursor.iter().cloned().map(Some)));
         let mut statement = conn.prepare_cached(&sql)?;
-        let (mut found, mut page) = (statement.query(params_from_iter(values))?, Vec::new());
+        let mut found = statement.query(params_from_iter(values))?;
+        let mut page = Vec::new();
         while let Some(stored) = found.next()? {
             let columns =
                 self.names.iter().enumerate().map(|(at, name)| (name.into(), stored.get_ref_unwrap(at).into()));

@@ -92,7 +92,9 @@ impl CopySession {
 
     /// Performs what the handlers have left, and returns their notices. `inbox` sweeps the resyncs that are complete.
     pub(super) fn perform_effects(&self, tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<Vec<CopyNotice>> {
-        let (mut notices, mut relayed, mut arrivals) = (Vec::new(), Vec::new(), HashMap::<_, i64>::default());
+        let mut notices = Vec::new();
+        let mut relayed = Vec::new();
+        let mut arrivals = HashMap::<_, i64>::default();
         for effect in std::mem::take(&mut self.0.borrow_mut().effects) {
             match effect {
                 Effect::Notice(notice) => notices.push(notice),
@@ -179,7 +181,8 @@ impl CopySession {
         }
         copy.set_divergence(tx, &divergence)?;
         self.invalidate();
-        let (table, source) = (copy.table.clone(), copy.source_name().to_owned());
+        let table = copy.table.clone();
+        let source = copy.source_name().to_owned();
         self.push(Effect::Notice(CopyNotice::Diverged { table, source, why: divergence.to_string() }));
         Ok(())
     }

@@ -122,7 +122,8 @@ fn for_each_partition(
     state::create_tables(tx)?;
     let enforcement = EnforcementGuard::new(tx);
     enforcement.set(Enforcement { foreign_keys: false, triggers: false })?;
-    let (mut changed, mut is_known) = (Vec::new(), false);
+    let mut changed = Vec::new();
+    let mut is_known = false;
     for partition in Partition::all(tx, name).map_err(HandlerError::into_store_error)? {
         is_known |= !partition.chosen.is_empty();
         let Some(rows) = change(&partition).map_err(HandlerError::into_store_error)? else { continue };

@@ -190,7 +190,8 @@ impl CopyStatus {
         if !state::exists(conn)? {
             return Ok(None);
         }
-        let (mut tables, mut sources) = (BTreeMap::<String, TableSummary>::new(), SourceNames::default());
+        let mut tables = BTreeMap::<String, TableSummary>::new();
+        let mut sources = SourceNames::default();
         let mut statement = conn.prepare_cached(SQL).step(READ)?;
         for entry in statement.query_map([OWN_CHANGES], |row| Entry::read(row, now)).step(READ)? {
             let entry = entry.step(READ)?;

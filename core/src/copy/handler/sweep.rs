@@ -77,7 +77,8 @@ pub(crate) struct Sweeper<'a> {
 impl Sweeper<'_> {
     /// Sweeps for a while. With the `failure` of the previous transaction, the sweep that may have caused it is given up.
     pub(crate) fn run(&self, failure: Option<&str>) -> Result<()> {
-        let (tx, deadline) = (self.tx, Instant::now() + TIME_BUDGET);
+        let tx = self.tx;
+        let deadline = Instant::now() + TIME_BUDGET;
         while let Some(mut progress) = Progress::next(tx, self.inbox.name())? {
             let copy = CopiedTable::get(tx, progress.copy)?;
             let resync =
@@ -142,7 +143,8 @@ impl Sweeper<'_> {
     ) -> std::result::Result<Option<Outcome>, HandlerError> {
         // A change after the scan began follows the first marker in the stream, unless that was published again.
         const IS_OVERTAKEN: &str = "SELECT 1 FROM outboxd_copy_rows WHERE copy = ?1 AND generation < ?2 AND at > ?3";
-        let (tx, is_first) = (self.tx, progress.cursor.is_empty());
+        let tx = self.tx;
+        let is_first = progress.cursor.is_empty();
         let rivals = copy.rivals(tx)?;
         if target.table.is_none() && copy.is_replaced(&rivals) {
             return Ok(Some(Outcome::Abandoned(Divergence::ReplacedTable)));
@@ -196,7 +198,9 @@ impl Sweeper<'_> {
         displaced::wake(self.tx, &copy.table, self.now).step(WRITE)?;
         copy.settle(self.tx, is_swept.then_some(end.scanned_at))?;
         self.session.invalidate();
-        let (table, source, removed) = (copy.table.clone(), copy.source_name().into(), is_swept.then_some(removed));
+        let table = copy.table.clone();
+        let source = copy.source_name().into();
+        let removed = is_swept.then_some(removed);
         self.session.push(Effect::Notice(CopyNotice::Resynced { table, source, removed }));
         Ok(())
     }

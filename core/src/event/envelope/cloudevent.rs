@@ -169,7 +169,8 @@ pub fn parse_binary_mode(
 
 /// Whether a JSON object is a structured CloudEvent. An object with an `event_id` is an envelope, whatever else it has.
 pub(crate) fn is_structured(object: &str) -> bool {
-    let (mut has_version, mut has_event_id) = (false, false);
+    let mut has_version = false;
+    let mut has_event_id = false;
     let parsed = json::members(object, |name, _| {
         has_version |= name == "specversion";
         has_event_id |= name == "event_id";
@@ -181,7 +182,8 @@ pub(crate) fn is_structured(object: &str) -> bool {
 pub(crate) fn parse_structured_mode(text: &str, own_source: &str) -> Result<SubmittedEvent, EnvelopeError> {
     super::expect_object(text)?;
     super::check_size(text.len())?;
-    let (mut attributes, mut duplicate) = (Attributes::new(), None);
+    let mut attributes = Attributes::new();
+    let mut duplicate = None;
     let collect = |name, raw| {
         // A null value means that the attribute is not set.
         if raw != "null" && attributes.insert(Cow::clone(&name), Cow::Borrowed(raw)).is_some() {
@@ -239,7 +241,8 @@ fn validate(attributes: &Attributes<'_>, data: Data, own_source: &str) -> Result
         None => return Err(EnvelopeError::member("specversion", "is missing")),
     }
     attributes.values().try_for_each(|raw| super::check_portable("", "an attribute", raw))?;
-    let (id, source) = (required("id")?, required("source")?);
+    let id = required("id")?;
+    let source = required("source")?;
     let event_id = event_id(&source, &id, own_source);
     if let Some(reason) = super::id_problem(&event_id) {
         return Err(EnvelopeError::member("id", format!("and source form the event_id, which {reason}")));

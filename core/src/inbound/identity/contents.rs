@@ -216,7 +216,10 @@ impl<'a> Parsed<'a> {
 
 /// Returns the maximum nesting depth of brackets outside strings, in one pass and without recursion.
 fn depth(text: &[u8]) -> usize {
-    let (mut current, mut max, mut quoted, mut escaped) = (0usize, 0usize, false, false);
+    let mut current = 0usize;
+    let mut max = 0usize;
+    let mut quoted = false;
+    let mut escaped = false;
     for byte in text {
         match (quoted, byte) {
             (true, _) if escaped => escaped = false,

@@ -259,7 +259,8 @@ fn huge_version_does_not_suppress_another_source() {
         from_source(4, "plant", 4),
         from_source(5, "plant", 3),
     ];
-    let (applied, stale) = (Disposition::Applied, Disposition::Stale);
+    let applied = Disposition::Applied;
+    let stale = Disposition::Stale;
     assert_eq!(fixture.apply(all), [applied.clone(), applied.clone(), stale.clone(), applied.clone(), stale.clone()]);
     let version = limits::MAX_FOLLOWED_VERSION + 2;
     assert_eq!(fixture.text(asset), format!("plant 4 at {version}"), "the version increases with each change");
@@ -599,7 +600,8 @@ fn batch_from_another_stream_changes_nothing() {
 fn second_inbox_has_its_own_dedupe_records() {
     let mut second = inbox_settings(&[("*", HandlerAction::Store)]);
     // The inbox has a new durable consumer but keeps its name.
-    (second.has_unprefixed_keys, second.durable) = (false, "hub-2".into());
+    second.has_unprefixed_keys = false;
+    second.durable = "hub-2".into();
     let mut fixture = Fixture::new(second);
     fixture.conn.execute("INSERT INTO processed_events (event_id) VALUES ('plant:e-a-1')", []).unwrap();
     assert_eq!(fixture.apply(vec![event(1, "a", 1)]), [Disposition::Stored]);
@@ -670,7 +672,8 @@ fn dead_letters_are_listed_shown_retried_and_discarded() {
     assert_eq!((shown.payload.as_str(), shown.payload_bytes), ("x", 1));
     assert!(matches!(messages::show(&fixture.conn, 99), Err(StoreError::NotFound(_))));
 
-    let (first, second) = (rows[0].id, rows[1].id);
+    let first = rows[0].id;
+    let second = rows[1].id;
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
     let still = messages::retry(&tx, &inboxes, first, NOW).unwrap();
@@ -709,7 +712,8 @@ fn stale_dead_letter_stays_dead_after_a_retry() {
 #[test]
 fn resolving_a_dead_letter_does_not_retry_the_next_one() {
     let mut held = inbox_settings(&[("order.*", HandlerAction::Store)]);
-    (held.block_on_dead, held.unmatched) = (true, UnmatchedPolicy::Dead);
+    held.block_on_dead = true;
+    held.unmatched = UnmatchedPolicy::Dead;
     let mut fixture = Fixture::new(held);
     assert!(fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]).iter().all(|v| matches!(v, Disposition::Dead(_))));
     let tx = fixture.conn.transaction().unwrap();
@@ -722,7 +726,8 @@ fn resolving_a_dead_letter_does_not_retry_the_next_one() {
 #[test]
 fn deleting_a_dead_letter_with_sql_unblocks_its_aggregate() {
     let mut held = inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
-    (held.block_on_dead, held.retry) = (true, HandlerRetryPolicy::new(1));
+    held.block_on_dead = true;
+    held.retry = HandlerRetryPolicy::new(1);
     let mut fixture = Fixture::new(held);
     let dispositions = fixture.apply(vec![event(1, "a", 100), event(2, "a", 2)]);
     assert!(matches!(dispositions[..], [Disposition::Dead(_), Disposition::Waiting(_)]), "{dispositions:?}");

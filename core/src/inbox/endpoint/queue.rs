@@ -168,7 +168,8 @@ mod tests {
 
     #[test]
     fn history_is_bounded_and_keeps_queued_events() {
-        let (mut queue, now) = (DeliveryQueue::default(), Instant::now());
+        let mut queue = DeliveryQueue::default();
+        let now = Instant::now();
         queue.record_failure(0, None, 0);
         queue.retry_later(0, now);
         for dead_letter in 1..3 * limits::INBOX_WAITING as i64 {

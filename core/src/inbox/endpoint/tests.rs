@@ -155,7 +155,8 @@ fn accepted_events_are_sent_oldest_first() {
 
 #[test]
 fn outage_is_probed_with_one_event_and_counts_no_failures() {
-    let (mut fixture, limit) = (Fixture::new(), limits::HTTP_DELIVERIES as i64);
+    let mut fixture = Fixture::new();
+    let limit = limits::HTTP_DELIVERIES as i64;
     assert_eq!(fixture.start(0..100), (0..limit).collect::<Vec<_>>());
     assert!((0..limit).all(|event| fixture.finish(event, refused_connection()).is_none()));
     let mut pauses = Vec::new();

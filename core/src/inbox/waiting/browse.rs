@@ -214,7 +214,8 @@ pub fn groups(conn: &Connection, inboxes: &Inboxes, filter: &WaitingFilter, now:
     let mut events = 0;
     let groups = filter.fetch(conn, (COLUMNS, &rest), |row| {
         events = row.get::<_, i64>(0)?.unsigned_abs();
-        let (inbox, event_type): (String, String) = (row.get(2)?, row.get(3)?);
+        let inbox: String = row.get(2)?;
+        let event_type: String = row.get(3)?;
         Ok(WaitingGroup {
             events: row.get::<_, i64>(1)?.unsigned_abs(),
             handler: inboxes.by_stored_name(&inbox).and_then(|inbox| inbox.describe_handler(&event_type)),
@@ -285,7 +286,8 @@ fn read_details(row: &Row<'_>, inboxes: &Inboxes, now: Millis) -> rusqlite::Resu
     let message = messages::read_message(row)?;
     let event = identify(&message).ok();
     let event = event.as_ref();
-    let (inbox, since): (String, Option<Millis>) = (row.get("inbox")?, row.get("since")?);
+    let inbox: String = row.get("inbox")?;
+    let since: Option<Millis> = row.get("since")?;
     let event_type = event.map_or_else(|| row.get("event_type"), |event| Ok(event.event_type.to_string()))?;
     let summary = WaitingRow {
         id: WaitingId(row.get("id")?),

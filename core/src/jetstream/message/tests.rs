@@ -216,10 +216,8 @@ fn invalid_id_headers_and_subject_are_rejected() {
 #[test]
 fn replay_changes_only_the_message_id() {
     let row = PendingEvent { replay: 3, ..event() };
-    let (first, again) = (
-        super::build_message(&event(), "plant", &template(), BodyFormat::Envelope).unwrap(),
-        super::build_message(&row, "plant", &template(), BodyFormat::Envelope).unwrap(),
-    );
+    let first = super::build_message(&event(), "plant", &template(), BodyFormat::Envelope).unwrap();
+    let again = super::build_message(&row, "plant", &template(), BodyFormat::Envelope).unwrap();
     assert_eq!(again.head.msg_id(), format!("{}:r3", first.head.msg_id()));
     assert_eq!(
         (again.head.lines(), again.head.subject(), &again.payload),

@@ -81,7 +81,8 @@ impl SearchIndex {
     pub fn cover(&mut self, Range { mut start, mut end }: Range<u64>) {
         while let Some((&from, &to)) = self.covered.range(..=end).next_back().filter(|(_, to)| **to >= start) {
             self.covered.remove(&from);
-            (start, end) = (start.min(from), end.max(to));
+            start = start.min(from);
+            end = end.max(to);
         }
         self.covered.insert(start, end);
         self.highest = self.highest.max(end.saturating_sub(1));

@@ -4,7 +4,8 @@ use super::*;
 const CREATED: &str = "2026-01-01T00:00:00Z";
 
 fn lookup(id: &str, lower_bound: u64) -> LookupRequest {
-    let (subjects, stream_created) = (vec!["events.a".into()], CREATED.into());
+    let subjects = vec!["events.a".into()];
+    let stream_created = CREATED.into();
     LookupRequest { subjects, msg_id: format!("s:{id}"), payload: "{}".into(), lower_bound, stream_created }
 }
 
@@ -75,7 +76,8 @@ fn index_applies_to_one_source_in_one_stream() {
 
 #[test]
 fn suspended_search_keeps_its_progress_when_the_index_overflows() {
-    let (read, last) = (CAPACITY as u64, 2 * CAPACITY as u64);
+    let read = CAPACITY as u64;
+    let last = 2 * CAPACITY as u64;
     let first = [lookup("a", 5)];
     let mut index = SearchIndex::new(CREATED, &first);
     (6..read + 6).for_each(|seq| index.record(&format!("s:{seq}"), at(seq)));

@@ -43,7 +43,8 @@ impl LeaderElection {
             return;
         }
         leader.webhooks.push(settings.name.clone());
-        let (epoch, may_overlap) = (leader.epoch, leader.may_overlap || has_crashed);
+        let epoch = leader.epoch;
+        let may_overlap = leader.may_overlap || has_crashed;
         let assignment = Assignment { settings, epoch, generation: leader.outbox_generation, may_overlap };
         self.push(LeaderEffect::Webhooks(WebhookCommand::Start(assignment)));
     }

@@ -83,7 +83,8 @@ fn keep_counters(tx: &Transaction<'_>, replaced: &Connection) -> Result<u64> {
     const HAS_EVENT: &str =
         "SELECT 1 FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version = ?3";
     const STEP: &str = "copy the version counters";
-    let (mut advanced, captures) = (0, Restored::read(tx, replaced)?);
+    let mut advanced = 0;
+    let captures = Restored::read(tx, replaced)?;
     for sql in [EVENTS, COUNTERS] {
         let mut statement = replaced.prepare(sql).step(STEP)?;
         let mut rows = statement.query([limits::MAX_FOLLOWED_VERSION]).step(STEP)?;

@@ -34,7 +34,8 @@ impl RetentionClock {
         let elapsed = Millis::try_from(now.duration_since(self.started_at).as_millis()).unwrap_or(Millis::MAX / 2);
         let offset = wall - elapsed;
         if now.duration_since(self.period_start) >= TRUST_PERIOD {
-            (self.min_offsets, self.period_start) = ([offset, self.min_offsets[0]], now);
+            self.min_offsets = [offset, self.min_offsets[0]];
+            self.period_start = now;
         }
         self.min_offsets[0] = self.min_offsets[0].min(offset);
         self.min_offsets[0].min(self.min_offsets[1]) + elapsed
@@ -55,7 +56,8 @@ impl ProcessTime {
     /// Reads the clock of this process, which starts with the first call.
     pub fn read(wall: Millis) -> Self {
         static CLOCK: Mutex<Option<RetentionClock>> = Mutex::new(None);
-        let (mut clock, now) = (CLOCK.lock(), Instant::now());
+        let mut clock = CLOCK.lock();
+        let now = Instant::now();
         let clock = clock.get_or_insert_with(|| RetentionClock::new(wall, wall, now));
         let uptime = Millis::try_from(now.duration_since(clock.started_at).as_millis()).unwrap_or(Millis::MAX / 2);
         Self { wall, trusted: clock.now(wall, now), uptime }
@@ -69,7 +71,8 @@ mod tests {
     #[test]
     fn forward_clock_jump_is_trusted_only_after_a_day() {
         const HOUR: Millis = 3_600_000;
-        let (start, wall) = (Instant::now(), 1_800_000_000_000);
+        let start = Instant::now();
+        let wall = 1_800_000_000_000;
         let mut clock = RetentionClock::new(wall, wall, start);
         let mut at = |hours: Millis, jump: Millis| {
             let now = start + Duration::from_secs(hours.unsigned_abs() * 3_600);
@@ -85,7 +88,9 @@ mod tests {
     #[test]
     fn clock_that_is_ahead_at_startup_expires_nothing_early() {
         const HOUR: Millis = 3_600_000;
-        let (start, wall, ahead) = (Instant::now(), 1_800_000_000_000, 9_000 * HOUR);
+        let start = Instant::now();
+        let wall = 1_800_000_000_000;
+        let ahead = 9_000 * HOUR;
         let mut clock = RetentionClock::new(wall + ahead, wall, start);
         let later = |hours: u64| start + Duration::from_secs(hours * 3_600);
         assert_eq!(clock.now(wall + ahead + HOUR, later(1)), wall + HOUR);

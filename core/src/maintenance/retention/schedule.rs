@@ -90,11 +90,14 @@ fn oldest(conn: &Connection, class: RetentionClass) -> Result<Option<Millis>> {
     const STEP: &str = "find the oldest row";
     let Some(mut statement) = class.prepare_scan(conn)? else { return Ok(None) };
     let mut rows = statement.query([0, SCAN_ROWS]).step(STEP)?;
-    let (mut oldest, mut inserted, mut seen) = (None::<Millis>, None, 0);
+    let mut oldest = None::<Millis>;
+    let mut inserted = None;
+    let mut seen = 0;
     while let Some(row) = rows.next().step(STEP)? {
         seen += 1;
         inserted = timestamp(row, 2).step(STEP)?.or(inserted);
-        let (is_deletable, is_undelivered): (bool, bool) = (row.get(3).step(STEP)?, row.get(4).step(STEP)?);
+        let is_deletable: bool = row.get(3).step(STEP)?;
+        let is_undelivered: bool = row.get(4).step(STEP)?;
         if is_deletable && !is_undelivered {
             oldest = oldest.into_iter().chain(timestamp(row, 1).step(STEP)?).min();
         }

@@ -418,7 +418,8 @@ fn a_damaged_baseline_is_reported_and_an_incomplete_one_is_deleted() {
 
 #[test]
 fn the_baseline_of_a_tenant_is_not_applied_to_the_next_one() {
-    let (old, new) = (Shop::new(), Shop::new());
+    let old = Shop::new();
+    let new = Shop::new();
     old.sql("INSERT INTO outboxd_meta VALUES ('tenant', 'acme')");
     new.sql(
         "DELETE FROM orders; DELETE FROM outbox_events; UPDATE outboxd_meta SET value = 'new' WHERE key = 'source'",

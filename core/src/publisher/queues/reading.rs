@@ -354,7 +354,8 @@ impl AggregateQueues {
         if queue.last_modification >= modification {
             return false;
         }
-        (queue.last_modification, queue.freshness) = (modification, Freshness::Stale);
+        queue.last_modification = modification;
+        queue.freshness = Freshness::Stale;
         self.reschedule(&event.key);
         true
     }

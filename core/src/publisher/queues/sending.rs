@@ -91,7 +91,8 @@ impl AggregateQueues {
             RequestKind::Unbatched | RequestKind::Exclusive => (1, options.max_bytes),
         };
         let is_lookup = kind == RequestKind::Lookup;
-        let (mut rows, mut bytes) = (LeasedEvents::new(), 0);
+        let mut rows = LeasedEvents::new();
+        let mut bytes = 0;
         while let Some(row) = queue.ready.front() {
             bytes += row.event.approx_size();
             let has_room = rows.len() < max_rows && bytes <= max_bytes;
@@ -286,7 +287,8 @@ impl AggregateQueues {
     /// Returns the in-doubt rows and the unsent rows. Rows with [`LeasedEvent::in_doubt_since`] count as unrecorded, as
     /// in [`AggregateQueues::park`].
     pub fn release_all(&mut self) -> (Vec<LeasedEvent>, Vec<LeasedEvent>) {
-        let (mut in_doubt, mut unsent) = (Vec::new(), Vec::new());
+        let mut in_doubt = Vec::new();
+        let mut unsent = Vec::new();
         let non_empty = self.queues.iter().filter(|(_, queue)| !queue.ready.is_empty());
         let mut keys: Vec<AggregateKey> = non_empty.map(|(key, _)| key.clone()).collect();
         // The map's iteration order differs between processes, and the effects must be deterministic.

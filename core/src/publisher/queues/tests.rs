@@ -118,7 +118,8 @@ fn quarantined_rows_are_delayed_and_sent_alone() {
 #[test]
 fn scheduled_overflow_keeps_the_earliest_and_rereads_the_rest() {
     let mut queues = AggregateQueues::new(true, true);
-    let (limit, week) = (limits::SCHEDULED as Seq, NOW + 7 * 86_400_000);
+    let limit = limits::SCHEDULED as Seq;
+    let week = NOW + 7 * 86_400_000;
     for seq in 1..=limit + 10 {
         assert_eq!(queues.admit(&row(seq, 0, Some(week + seq)), false, NOW), Admission::Scheduled);
     }

@@ -68,7 +68,8 @@ pub struct TypeCount {
 pub fn counts(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> Result<EventCounts> {
     // In one snapshot, an event that changes its state is counted once.
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("count the events")?;
-    let (mut by_type, mut types_complete) = (HashMap::new(), true);
+    let mut by_type = HashMap::new();
+    let mut types_complete = true;
     let mut count = |status| -> Result<StateCount> {
         let in_state = EventFilter { status: Some(status), event_types: Vec::new(), after: None, ..filter.clone() };
         let (events, complete) = scan(conn, &in_state, time_limit)?;
@@ -95,7 +96,8 @@ pub fn counts(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> 
 
 /// Returns the matching events among the first [`MAX_ROWS`], and whether those were all.
 fn scan(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> Result<(Vec<EventSummary>, bool)> {
-    let (scanned, started) = (Cell::new(1), Instant::now());
+    let scanned = Cell::new(1);
+    let started = Instant::now();
     // An interrupted query returns nothing, so a slow scan stops earlier and keeps what it has found.
     let is_at_limit = || {
         let rows = scanned.replace(scanned.get() + 1);

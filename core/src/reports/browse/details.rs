@@ -107,7 +107,8 @@ pub fn details<'a>(conn: &Connection, event: impl Into<EventRef<'a>>, now: Milli
     let leases: Vec<(i64, Millis, String, Millis)> = conn.fetch_all(LEASES, [now], |r| r.try_into()).step(STEP)?;
     for (token, expires_at, seqs, leased_at) in leases {
         if lease::rows_in_lease(conn, &seqs, leased_at)?.contains(&event.line.seq) {
-            (event.lease, event.lease_expires_at) = (Some(token), Some(time::format_stored(expires_at)));
+            event.lease = Some(token);
+            event.lease_expires_at = Some(time::format_stored(expires_at));
         }
     }
     Ok(Some(event))

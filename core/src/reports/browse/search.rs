@@ -52,7 +52,8 @@ pub fn newer(conn: &Connection, filter: &EventFilter, after: Seq, limit: u32) ->
     let is_of_aggregate = |line: &EventSummary| {
         filter.aggregate.as_ref().is_none_or(|(kind, id)| *kind == line.aggregate_type && *id == line.aggregate_id)
     };
-    let (mut lines, mut last) = (Vec::new(), after);
+    let mut lines = Vec::new();
+    let mut last = after;
     while let Some(row) = rows.next().step(STEP)? {
         last = row.get(SEQ).step(STEP)?;
         lines.extend(select(filter, webhook.as_mut(), row)?.filter(is_of_aggregate));
@@ -91,7 +92,8 @@ pub(super) fn search(
                 lines.extend(select(filter, webhook.as_mut(), row)?);
             }
             if lines.len() >= limit as usize || should_stop() {
-                let (seq, created_at) = (row.get(SEQ).step(STEP)?, text(row, CREATED_AT).step(STEP)?.into_owned());
+                let seq = row.get(SEQ).step(STEP)?;
+                let created_at = text(row, CREATED_AT).step(STEP)?.into_owned();
                 return Ok((lines, Some(SearchCursor { seq, created_at })));
             }
         }

@@ -45,7 +45,8 @@ fn failed_event_and_blocked_events_refer_to_each_other() {
 
 /// Repeats a search until it is complete. Returns the event IDs and the number of searches.
 fn search_all(conn: &Connection, mut filter: EventFilter, time_limit: Duration) -> (Vec<String>, u32) {
-    let (mut ids, mut searches) = (Vec::new(), 0);
+    let mut ids = Vec::new();
+    let mut searches = 0;
     loop {
         let found = list(conn, &filter, 10, time_limit, NOW).unwrap();
         ids.extend(found.events.into_iter().map(|event| event.line.event_id));

@@ -107,7 +107,8 @@ impl<'a> WebhookView<'a> {
 
 /// Adds the last error at each webhook to that of the stream, as in `too large; crm: HTTP 410`.
 pub(super) fn add_errors(conn: &Connection, lines: &mut [EventSummary]) -> Result<()> {
-    let (webhooks, is_summarizing) = (store::list(conn)?, store::is_summarizing(conn)?);
+    let webhooks = store::list(conn)?;
+    let is_summarizing = store::is_summarizing(conn)?;
     for line in lines {
         let mut errors = Vec::new();
         for webhook in &webhooks {

@@ -132,7 +132,9 @@ fn count_blocked(conn: &Connection, webhook: &StoredWebhook, failed: &EventSumma
         WHERE aggregate_type = ?2 AND aggregate_id = ?3 AND aggregate_version > ?4 AND +seq > ?6
             AND NOT EXISTS (SELECT 1 FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq = e.seq) LIMIT ?5";
     const STEP: &str = "count blocked events";
-    let (name, kind, id) = (&webhook.name, &failed.aggregate_type, &failed.aggregate_id);
+    let name = &webhook.name;
+    let kind = &failed.aggregate_type;
+    let id = &failed.aggregate_id;
     let queued: u32 =
         conn.fetch_one(QUEUED, (name, kind, id, failed.seq, MAX_BLOCKED_COUNT), |row| row.get(0)).step(STEP)?;
     let [kind, id] = StoredText::aggregate(conn, kind, id).step(STEP)?;

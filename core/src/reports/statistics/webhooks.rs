@@ -168,11 +168,13 @@ fn unread_events(conn: &Connection, webhook: &StoredWebhook, now: Millis) -> rus
         return scan(conn, webhook, start, end, now);
     }
     let mut unread = scan(conn, webhook, start, start + SCAN_LIMIT, now)?;
-    let (mut pending, mut scheduled) = (0, 0);
+    let mut pending = 0;
+    let mut scheduled = 0;
     for index in 0..SAMPLES {
         let last = end - rest / SAMPLES * index;
         let sample = scan(conn, webhook, last - SAMPLE_LENGTH, last, now)?;
-        (pending, scheduled) = (pending + sample.pending, scheduled + sample.scheduled);
+        pending = pending + sample.pending;
+        scheduled = scheduled + sample.scheduled;
         unread.due_since = earliest(unread.due_since, sample.due_since);
     }
     let scale = |count: u64| (count as f64 / (SAMPLES * SAMPLE_LENGTH) as f64 * rest as f64).round() as u64;

@@ -46,7 +46,8 @@ mod tests {
 
     /// Each check has the commit counter, and the second of the last external commit.
     fn run<const N: usize>(checks: [(u32, Option<u64>); N]) -> [bool; N] {
-        let (mut detector, start) = (IdleDetector::default(), Instant::now());
+        let mut detector = IdleDetector::default();
+        let start = Instant::now();
         checks.map(|(count, second)| {
             detector.is_idle(Commits { count, last_external: second.map(|s| start + Duration::from_secs(s)) })
         })

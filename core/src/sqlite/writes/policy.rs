@@ -118,7 +118,8 @@ impl YieldPolicy {
 
     /// Records that another process has changed the schema.
     pub(crate) fn schema_changed(&mut self, now: Instant) {
-        (self.grace, self.grace_until) = (GRACE, now + GRACE_PERIOD);
+        self.grace = GRACE;
+        self.grace_until = now + GRACE_PERIOD;
     }
 
     /// Decides whether to write. Called before the write lock is taken, and again once it is held.

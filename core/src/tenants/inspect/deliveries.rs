@@ -40,7 +40,9 @@ struct LongSweep {
 
 impl Inspector<'_> {
     pub(super) fn find_deliveries(&mut self, conn: &Connection, state: &mut FileState, is_paused: bool) -> Result<()> {
-        let (settings, checks, now) = (self.settings, &mut self.cache.webhooks, self.now);
+        let settings = self.settings;
+        let checks = &mut self.cache.webhooks;
+        let now = self.now;
         if !settings.has_stream && settings.webhooks.is_empty() {
             return Ok(());
         }
@@ -120,7 +122,8 @@ impl WebhookChecks {
         let modifications = insert_count(conn, "outboxd_touched")?;
         let earlier = self.sweeps.extract_if(.., |sweep| sweep.webhook == webhook).last();
         let earlier = earlier.filter(|sweep| sweep.modifications == modifications).map(|sweep| sweep.next);
-        let (mut next, mut outdated) = (earlier.flatten().or(Some(SweepCursor::START)), Vec::new());
+        let mut next = earlier.flatten().or(Some(SweepCursor::START));
+        let mut outdated = Vec::new();
         for _ in 0..SWEEP_PAGES {
             let Some(cursor) = next else { break };
             let following = sweep::scan(conn, webhook, cursor, now, &mut outdated)?;

@@ -86,7 +86,9 @@ pub(super) fn find_due(
     let blocks = settings.ordered && settings.block_on_failure;
     let mut statement = conn.prepare_cached(SQL).step(STEP)?;
     let mut found = statement.query((scan.cursor, limits::PAYLOAD_BYTES as i64, blocks)).step(STEP)?;
-    let (mut scanned, mut skipped, mut due) = (0, 0, 0);
+    let mut scanned = 0;
+    let mut skipped = 0;
+    let mut due = 0;
     while scanned < SCAN_ROWS
         && due <= limits::TENANT_BACKLOG
         && let Some(row) = found.next().step(STEP)?
@@ -96,7 +98,8 @@ pub(super) fn find_due(
         if scan.is_due(row, settings, due == 0, now).step(STEP)? {
             due += 1;
         } else if due == 0 {
-            (scan.cursor, skipped) = (row.get(0).step(STEP)?, skipped + 1);
+            scan.cursor = row.get(0).step(STEP)?;
+            skipped = skipped + 1;
         }
     }
     let is_unfinished = due == 0 && scanned == SCAN_ROWS;
@@ -122,7 +125,8 @@ impl OutboxScan {
         now: Millis,
     ) -> rusqlite::Result<bool> {
         let aggregate = BuildHasherDefault::<DefaultHasher>::default().hash_one((text(row, 1)?, text(row, 2)?));
-        let (is_oversized, is_blocked): (bool, bool) = (row.get(6)?, row.get(7)?);
+        let is_oversized: bool = row.get(6)?;
+        let is_blocked: bool = row.get(7)?;
         if is_blocked || self.waiting.contains(&aggregate) {
             return Ok(false);
         }

@@ -94,7 +94,8 @@ impl Inspector<'_> {
     }
 
     pub(super) fn check_schema(&mut self, conn: &Connection) -> Result<SchemaCheck> {
-        let (stamp, updates_captures) = (SchemaStamp::read(conn)?, self.settings.updates_captures);
+        let stamp = SchemaStamp::read(conn)?;
+        let updates_captures = self.settings.updates_captures;
         // A copy of a template has no sidecar file yet. Nothing is written beside a file that is only inspected.
         if self.is_open && self.cache.saved_captures.replace(stamp) != Some(stamp) {
             sidecar::save(conn);

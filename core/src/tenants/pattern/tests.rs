@@ -41,7 +41,8 @@ fn every_placeholder_stands_for_the_same_name() {
 
 #[test]
 fn sidecars_and_hidden_files_are_not_tenants() {
-    let (bare, suffixed) = (pattern("/data/{tenant}"), pattern("/data/{tenant}.db"));
+    let bare = pattern("/data/{tenant}");
+    let suffixed = pattern("/data/{tenant}.db");
     for suffix in ["-wal", "-shm", "-journal", ".outboxd.lock", ".schema-5.bak", ".replaced-20260101-wal", ".part-7"] {
         assert_eq!(name_of(&bare, format!("/data/a{suffix}")), None, "{suffix}");
         assert_eq!(name_of(&suffixed, format!("/data/a.db{suffix}")), None, "{suffix}");

@@ -195,12 +195,14 @@ impl Tenant {
     }
 
     pub(super) fn set_requested(&mut self, is_requested: bool, now: Millis) {
-        (self.is_requested, self.requested_until) = (is_requested, now + LINGER);
+        self.is_requested = is_requested;
+        self.requested_until = now + LINGER;
     }
 
     /// Records the start of an inspection. `could_open` means that nothing would keep the file from being opened.
     pub(super) fn start_inspection(&mut self, could_open: bool, clocks: Clocks) -> WithStats {
-        (self.inspecting, self.polls.1) = (self.wanted.take(), None);
+        self.inspecting = self.wanted.take();
+        self.polls.1 = None;
         let is_stalled = self.stalls > 0 || self.refusals > 0;
         match self.phase {
             Phase::Closed if could_open && self.inspecting == Some(Cause::Notified) && !is_stalled => {
@@ -226,7 +228,8 @@ impl Tenant {
         self.locked_since = (is_locked && !may_have_committed).then(|| self.locked_since.unwrap_or(now));
         let work = |state: &FileState| (state.last_seq, state.tasks.clone());
         let before = self.state().map(work);
-        (self.found, self.is_outdated) = (Some(inspection), false);
+        self.found = Some(inspection);
+        self.is_outdated = false;
         if self.state().map(work) != before {
             self.cancel_backoff();
         }
@@ -240,7 +243,8 @@ impl Tenant {
             self.refusals = 0;
         }
         if self.state().is_some_and(|state| state.tasks.iter().all(|(_, due)| *due > clocks.system)) {
-            (self.stalls, self.refusals) = (0, 0);
+            self.stalls = 0;
+            self.refusals = 0;
         }
         let is_fruitless = self.phase != Phase::Closed || self.work_class(clocks, unavailable).is_none();
         let streak = if now - self.fruitless.1 < GRACE { self.fruitless.0 } else { 0 };
@@ -279,23 +283,31 @@ impl Tenant {
         if self.closed_at.is_none_or(|at| now - at >= LINGER) {
             self.active_since = now;
         }
-        (self.polls, self.fruitless) = ((0, Some(now + START_TIME)), (0, now));
-        (self.settles_at, self.next_stats_at) = (now + SETTLING_TIME, now + MAX_POLL_INTERVAL);
+        self.polls = (0, Some(now + START_TIME));
+        self.fruitless = (0, now);
+        self.settles_at = now + SETTLING_TIME;
+        self.next_stats_at = now + MAX_POLL_INTERVAL;
         Some(state)
     }
 
     pub(super) fn on_closed(&mut self, outcome: CloseOutcome, clocks: Clocks, unavailable: &BTreeSet<Task>) {
         let now = clocks.monotonic;
-        (self.phase, self.is_outdated, self.inspecting, self.fruitless) = (Phase::Closed, true, None, (0, now));
+        self.phase = Phase::Closed;
+        self.is_outdated = true;
+        self.inspecting = None;
+        self.fruitless = (0, now);
         self.settles_at = now + SETTLING_TIME;
-        (self.closed_at, self.checkpoint_attempts, self.started_late_at) = (Some(now), 0, None);
+        self.closed_at = Some(now);
+        self.checkpoint_attempts = 0;
+        self.started_late_at = None;
         self.request_inspection(Cause::FollowUp);
         if outcome == CloseOutcome::Failure {
             self.failed_until = now + doubled(20, self.failures, MAX_RETRY_DELAY);
             self.failures = self.failures.saturating_add(1);
             return;
         }
-        (self.failures, self.stalled_until) = (0, 0);
+        self.failures = 0;
+        self.stalled_until = 0;
         self.refusals = if outcome == CloseOutcome::Refused { self.refusals.saturating_add(1) } else { 0 };
         // A lock has a backoff of its own.
         let class = self.work_class(clocks, unavailable).filter(|_| self.locked_since.is_none());
@@ -312,7 +324,8 @@ impl Tenant {
 
     /// Decides what to do with the tenant now, and when to decide again.
     pub(super) fn plan(&mut self, right: &SourceRight, clocks: Clocks, unavailable: &BTreeSet<Task>) -> Plan {
-        let (mut plan, now) = (Plan::default(), clocks.monotonic);
+        let mut plan = Plan::default();
+        let now = clocks.monotonic;
         if self.polls.1.is_some_and(|at| plan.has_reached(at, now)) {
             self.polls.1 = None;
             // A lock that has lasted this long is not that of an ordinary commit.
@@ -385,7 +398,8 @@ impl Tenant {
     fn condition(&self, right: &SourceRight, clocks: Clocks, plan: &mut Plan) -> Condition {
         let mut has_lasted =
             |since: Option<Millis>| since.is_some_and(|since| plan.has_reached(since + GRACE, clocks.monotonic));
-        let (is_locked, is_duplicate) = (has_lasted(self.locked_since), has_lasted(self.duplicate_since));
+        let is_locked = has_lasted(self.locked_since);
+        let is_duplicate = has_lasted(self.duplicate_since);
         // Every new file is unavailable until it has not been written for a moment.
         let stays_unavailable = has_lasted(self.locked_since.map(|since| since + COPY_PAUSE));
         match (&self.found, right) {

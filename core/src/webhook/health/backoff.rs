@@ -38,7 +38,8 @@ pub(super) struct Backoff {
 
 impl Backoff {
     pub(super) fn restart(&mut self, grows: bool, now: Millis) {
-        (self.doublings, self.failed_at) = (self.doublings.saturating_add(grows.into()), Some(now));
+        self.doublings = self.doublings.saturating_add(grows.into());
+        self.failed_at = Some(now);
     }
 
     pub(super) fn ends_at(&self, first: Millis, max: Millis) -> Millis {

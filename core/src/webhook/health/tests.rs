@@ -53,7 +53,8 @@ impl Sender {
     /// Sends requests that get this result at once, and returns how long each had to wait.
     fn waits(&mut self, lane: Lane, result: &PostResult, count: usize) -> Vec<Millis> {
         let send = |_| {
-            let (before, attempt) = (self.now, self.start(&[lane]));
+            let before = self.now;
+            let attempt = self.start(&[lane]);
             self.finish(attempt, result);
             self.now - before
         };
@@ -63,8 +64,10 @@ impl Sender {
     /// Sends an endless backlog of numbered events for `duration`, and retries each failure after 200 ms. `endpoint`
     /// returns the time and the result of a request. Returns the numbers of successes and of failures.
     fn run(&mut self, duration: Millis, mut endpoint: impl FnMut(usize, Millis) -> (Millis, PostResult)) -> [usize; 2] {
-        let (mut in_flight, mut retries) = (BTreeMap::new(), VecDeque::<(Millis, usize)>::new());
-        let (mut events, mut totals) = (0.., [0; 2]);
+        let mut in_flight = BTreeMap::new();
+        let mut retries = VecDeque::<(Millis, usize)>::new();
+        let mut events = 0..;
+        let mut totals = [0; 2];
         while self.now < duration {
             let has_retry = retries.front().is_some_and(|(at, _)| *at <= self.now);
             let lanes = if has_retry { &[Lane::Oldest, Lane::Retry][..] } else { &[Lane::Oldest] };
@@ -122,7 +125,8 @@ fn short_runs_of_refused_events_cost_little_once_the_endpoint_has_worked() {
 
 #[test]
 fn search_alternates_between_the_ends_until_one_of_the_oldest_succeeds() {
-    let (mut sender, both) = (Sender::new(), [Lane::Oldest, Lane::Newest]);
+    let mut sender = Sender::new();
+    let both = [Lane::Oldest, Lane::Newest];
     while !sender.health.is_searching() {
         sender.waits(Lane::Oldest, &status(403), 1);
     }
@@ -168,7 +172,8 @@ fn only_a_resume_ends_a_requested_break() {
 #[test]
 fn endpoint_with_one_worker_is_not_flooded() {
     for work in [300, 1_000, 3_000, 10_000] {
-        let (mut free_at, capacity) = (0, 2_000);
+        let mut free_at = 0;
+        let capacity = 2_000;
         let [delivered, abandoned] = Sender::new().run(work * capacity, |_, now| {
             free_at = now.max(free_at) + work;
             if free_at <= now + TIMEOUT { (free_at, status(204)) } else { (now + TIMEOUT, timed_out()) }
@@ -180,7 +185,8 @@ fn endpoint_with_one_worker_is_not_flooded() {
 #[test]
 fn rate_limit_without_a_burst_is_approached() {
     for (max_rate, least, most_refused) in [(40, 2_390, 0), (0, 1_800, 1_800)] {
-        let (mut sender, mut free_at) = (Sender::new(), 0);
+        let mut sender = Sender::new();
+        let mut free_at = 0;
         sender.settings.max_rate = MaxRate { events: max_rate, bytes: 0 };
         let [delivered, refused] = sender.run(60_000, |_, now| {
             let is_allowed = now >= free_at;

@@ -83,7 +83,8 @@ fn pass_discarded(tx: &Transaction<'_>, webhook: &StoredWebhook, now: Millis) ->
     const PASS: &str = "DELETE FROM outboxd_webhook_deliveries
         WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3 AND state = 'discarded'";
     const STEP: &str = "pass discarded events";
-    let (name, from) = (webhook.name.as_str(), webhook.position);
+    let name = webhook.name.as_str();
+    let from = webhook.position;
     let read = |row: &Row<'_>| {
         let is_unmatched = !matches_event_type(&webhook.event_types, &text(row, 1)?);
         Ok((row.get::<_, Seq>(0)?, row.get::<_, Option<bool>>(2)?.unwrap_or(is_unmatched)))

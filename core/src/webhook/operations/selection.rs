@@ -92,7 +92,8 @@ impl Selection {
         ids: &[String],
         decide: impl Fn(&mut SelectedEvent) -> Result<(), String>,
     ) -> Result<Self> {
-        let (mut selection, mut seen) = (Self::default(), HashSet::new());
+        let mut selection = Self::default();
+        let mut seen = HashSet::new();
         for id in ids.iter().filter(|id| seen.insert(*id)) {
             let event = read_event(conn, webhooks, id)?.ok_or_else(|| "there is no such event".to_owned());
             match event.and_then(|mut event| decide(&mut event).map(|()| event)) {

@@ -75,7 +75,8 @@ fn rate_holds_for_all_tenants_together() {
         SharedEndpoint::new(WebhookSettings { max_rate: MaxRate { events: 2, bytes: 0 }, ..settings(16) });
     ask(&mut endpoint, "a", false, 2);
     ask(&mut endpoint, "b", false, 1);
-    let (mut now, mut sent) = (Some(1_000), Vec::new());
+    let mut now = Some(1_000);
+    let mut sent = Vec::new();
     while let Some(at) = now {
         sent.extend(grant(&mut endpoint, at).1.into_iter().map(|tenant| (at, tenant)));
         now = endpoint.next_change(at);
@@ -85,7 +86,8 @@ fn rate_holds_for_all_tenants_together() {
 
 #[test]
 fn unreachable_endpoint_gets_one_probe_at_a_time_with_backoff() {
-    let (mut endpoint, refused) = (endpoint(16), PostResult::NotSent("connection refused".into()));
+    let mut endpoint = endpoint(16);
+    let refused = PostResult::NotSent("connection refused".into());
     post(&mut endpoint, "a", false, &refused, &mut 0);
     ask(&mut endpoint, "b", false, 10);
     let mut now = 0;
@@ -108,7 +110,8 @@ fn unreachable_endpoint_gets_one_probe_at_a_time_with_backoff() {
 #[test]
 fn only_lasting_failures_of_several_tenants_in_a_row_are_an_outage() {
     for code in [429, 500, 503] {
-        let (mut endpoint, now) = (endpoint(16), &mut 0);
+        let mut endpoint = endpoint(16);
+        let now = &mut 0;
         for (tenant, code) in [("a", code), ("a", code), ("b", code), ("c", 204), ("d", code), ("e", code)] {
             post(&mut endpoint, tenant, false, &status(code), now);
         }
@@ -122,7 +125,8 @@ fn only_lasting_failures_of_several_tenants_in_a_row_are_an_outage() {
 
 #[test]
 fn tenants_that_always_fail_do_not_delay_the_others() {
-    let (mut endpoint, now) = (endpoint(16), &mut 0);
+    let mut endpoint = endpoint(16);
+    let now = &mut 0;
     ["a", "b", "c"].into_iter().for_each(|tenant| post(&mut endpoint, tenant, false, &status(500), now));
     (0..12).for_each(|_| post(&mut endpoint, "a", true, &status(500), now));
     ask(&mut endpoint, "b", true, 1);
@@ -134,7 +138,8 @@ fn tenants_that_always_fail_do_not_delay_the_others() {
 
 #[test]
 fn tenant_behind_hundreds_that_are_refused_waits_for_about_a_second() {
-    let (mut endpoint, now) = (endpoint(1), &mut 0);
+    let mut endpoint = endpoint(1);
+    let now = &mut 0;
     for number in 0..300 {
         endpoint.enqueue(TurnRequest { tenant: number.to_string().into(), bytes: 10, is_retry: false }, "refused");
     }

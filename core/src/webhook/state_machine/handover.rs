@@ -71,7 +71,8 @@ impl WebhookStateMachine {
         if assignment.settings != self.settings {
             self.reconfigure(assignment.settings.clone(), step);
         }
-        (self.phase, self.next_assignment) = (Phase::Suspended, Some(assignment));
+        self.phase = Phase::Suspended;
+        self.next_assignment = Some(assignment);
     }
 
     /// Starts the next epoch once the jobs of the last one have ended.
@@ -95,7 +96,8 @@ impl WebhookStateMachine {
         self.reader.not_before = step.monotonic + assignment.start_delay();
         self.fence = assignment.fence();
         self.recalled = self.control.take().or(self.recalled);
-        (self.phase, self.confirmed_until) = (Phase::Running, 0);
+        self.phase = Phase::Running;
+        self.confirmed_until = 0;
     }
 
     pub(super) fn inherit(&mut self, key: AggregateKey, fingerprint: Fingerprint, outcome: Outcome) {
@@ -115,7 +117,9 @@ impl WebhookStateMachine {
         if self.sender.has_inherited {
             for sent in self.sender.events_mut() {
                 if sent.ownership == Ownership::Inherited && sent.delivery.fingerprint == delivery.fingerprint {
-                    (sent.ownership, sent.is_outdated, sent.delivery) = (Ownership::Own, false, delivery);
+                    sent.ownership = Ownership::Own;
+                    sent.is_outdated = false;
+                    sent.delivery = delivery;
                     return;
                 }
                 if sent.delivery.seq == delivery.seq || sent.delivery.key == delivery.key {

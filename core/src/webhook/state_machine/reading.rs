@@ -159,7 +159,8 @@ impl Reader {
 impl WebhookStateMachine {
     /// Returns whether the window should get more events of this origin.
     pub(super) fn is_low(&self, origin: Origin) -> bool {
-        let (ready, is_searching) = (self.window.ready(origin), self.sender.health.is_searching());
+        let ready = self.window.ready(origin);
+        let is_searching = self.sender.health.is_searching();
         let has_few = match origin {
             Origin::Row(Lane::Oldest) if is_searching => ready == 0,
             // Newer events replace those that are ready.
@@ -267,9 +268,11 @@ impl WebhookStateMachine {
                 return;
             }
         }
-        let (is_sweeping, scheduled_until) = (job.sweep.is_some(), job.scheduled_after.map(|_| job.now));
+        let is_sweeping = job.sweep.is_some();
+        let scheduled_until = job.scheduled_after.map(|_| job.now);
         self.reader.outstanding = Some(OutstandingRead { is_sweeping, scheduled_until, ..Default::default() });
-        (self.reader.needs_control, self.reader.confirms_until) = (false, step.monotonic + CONFIRMATION);
+        self.reader.needs_control = false;
+        self.reader.confirms_until = step.monotonic + CONFIRMATION;
         step.effects.push(WebhookEffect::Read(job));
     }
 
@@ -281,7 +284,9 @@ impl WebhookStateMachine {
                 self.take_in(*output, &read, step);
             }
             unused => {
-                (self.reader.has_new, self.reader.needs_control, self.reader.next_due) = (true, true, DueTimes::NOW);
+                self.reader.has_new = true;
+                self.reader.needs_control = true;
+                self.reader.next_due = DueTimes::NOW;
                 if let Err(error) = unused {
                     self.reader.not_before = step.monotonic + RETRY_DELAY;
                     step.report(WebhookReport::DatabaseError("cannot read events for a webhook; retrying", error));
@@ -299,7 +304,8 @@ impl WebhookStateMachine {
         output.next_due.of(Lane::Newest).take_if(|_| output.due.iter().any(|event| event.lane == Lane::Newest));
         self.reader.expect_due(output.next_due);
         if read.is_sweeping {
-            (self.reader.sweep, self.reader.last_sweep_page) = (output.sweep, step.monotonic);
+            self.reader.sweep = output.sweep;
+            self.reader.last_sweep_page = step.monotonic;
         }
         match read.scheduled_until {
             Some(until) if output.outdated.is_empty() => self.reader.scheduled_until = until,
@@ -319,7 +325,8 @@ impl WebhookStateMachine {
         let has_capacity = self.capacity(Origin::Outbox) > 0;
         for event in output.new {
             if self.must_wait_for(&event.key, step) && event.content != Prepared::Skip {
-                (self.reader.has_new, self.reader.awaited) = (true, Some(event.key));
+                self.reader.has_new = true;
+                self.reader.awaited = Some(event.key);
                 break;
             }
             self.window.pass(event.seq);
@@ -341,7 +348,8 @@ impl WebhookStateMachine {
             Prepared::Skip => Outcome::Skipped,
             Prepared::Invalid(reason) => self.fail(seq, event_id, attempts.saturating_add(1), &reason, step),
             Prepared::Send(request) => {
-                let (fingerprint, request) = (Fingerprint::new(seq, created, &request), Arc::new(request));
+                let fingerprint = Fingerprint::new(seq, created, &request);
+                let request = Arc::new(request);
                 self.window.activate(seq, &key, Some(fingerprint));
                 let batch_size = if request.is_batch_item { self.batch_size() } else { 1 };
                 let batch_limit = self.sender.batch_limits.of(seq, batch_size);

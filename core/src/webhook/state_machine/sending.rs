@@ -90,7 +90,8 @@ impl WebhookStateMachine {
                 return true;
             }
             let Some(deliveries) = window.pop_batch(lane, sender.batch_limits.ceiling()) else { break };
-            let (seq, mut request) = (deliveries[0].seq, deliveries[0].request.clone());
+            let seq = deliveries[0].seq;
+            let mut request = deliveries[0].request.clone();
             if request.is_batch_item {
                 let items = Vec::from_iter(deliveries.iter().map(|delivery| &*delivery.request));
                 request = Arc::new(batch::join(&items, settings));
@@ -152,13 +153,16 @@ impl WebhookStateMachine {
     pub(super) fn on_posted(&mut self, seq: Seq, result: PostResult, step: &mut Step<'_>) {
         let Some(InFlight { mut events, attempt, .. }) = self.sender.end_request(seq) else { return };
         let Sender { health, last_success, batch_limits, .. } = &mut self.sender;
-        let (class, is_alone) = (self.settings.classify_batch(&result, events.len()), events.len() == 1);
-        let (elapsed, was_failing) = (step.monotonic - attempt.sent_at, health.is_failing());
+        let class = self.settings.classify_batch(&result, events.len());
+        let is_alone = events.len() == 1;
+        let elapsed = step.monotonic - attempt.sent_at;
+        let was_failing = health.is_failing();
         let created = events.iter().map(|sent| sent.delivery.created).collect();
         // A success proves that the endpoint works only if it was sent after the event's previous failure.
         let failure = events[0].delivery.failure.filter(|_| is_alone);
         let others_succeed = failure.is_some_and(|failure| *last_success >= Some(failure.at));
-        let (now, random) = (step.monotonic, (step.random)());
+        let now = step.monotonic;
+        let random = (step.random)();
         let counts = health.record(attempt, &result, others_succeed, &self.settings, now, random);
         if let Some(until) = result.endpoint_delay().and(health.retry_after(now)) {
             step.report(WebhookReport::RetryAfter(step.system_time(until)));
@@ -182,7 +186,8 @@ impl WebhookStateMachine {
         match self.sender.health.failing_since() {
             None if was_failing => step.report(WebhookReport::Recovered),
             Some(since) if matches!(class, ResultClass::Outage | ResultClass::Ambiguous) => {
-                let (since, reason) = (step.system_time(since), sanitize_reason(&result.describe()));
+                let since = step.system_time(since);
+                let reason = sanitize_reason(&result.describe());
                 step.report(WebhookReport::Failing { since, reason, is_new: !was_failing });
             }
             _ => {}

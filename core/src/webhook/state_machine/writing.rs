@@ -58,7 +58,8 @@ impl Writer {
     /// Starts afresh in a new epoch, and returns the results of the write that has failed, if any. It may have committed
     /// all the same, so they are void if an operator has acted since, and may have queued their events again.
     pub(super) fn restart(&mut self, control: Option<Control>) -> Vec<DeliveryResult> {
-        let (failed, revision) = (self.job().cloned(), self.revision);
+        let failed = self.job().cloned();
+        let revision = self.revision;
         let pause = self.pause.take().or_else(|| failed.as_ref()?.pause.clone());
         *self = Self { pause, ..Self::default() };
         let is_valid = control.is_some_and(|control| control.revision == revision);
@@ -82,7 +83,8 @@ impl Writer {
 
     fn submit(&mut self, job: Arc<WriteJob>, step: &mut Step<'_>) {
         step.effects.push(WebhookEffect::Write(job.clone()));
-        (self.outstanding, self.confirms_until) = (Some((job, WriteState::Running)), step.monotonic + CONFIRMATION);
+        self.outstanding = Some((job, WriteState::Running));
+        self.confirms_until = step.monotonic + CONFIRMATION;
     }
 }
 
@@ -135,7 +137,8 @@ impl WebhookStateMachine {
             idle_revision: is_idle.then_some(control.revision),
         };
         window.fill(&mut job, flush);
-        (writer.deadline, writer.revision) = (None, control.revision);
+        writer.deadline = None;
+        writer.revision = control.revision;
         writer.submit(Arc::new(job), step);
     }
 

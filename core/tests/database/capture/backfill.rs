@@ -28,10 +28,12 @@ impl TestDb {
 
     /// Runs a backfill to completion and returns the number of events and transactions.
     fn backfill(&mut self, table: &str) -> (i64, usize) {
-        let (mut rows, mut slices) = (0, 0);
+        let mut rows = 0;
+        let mut slices = 0;
         loop {
             let told = self.slice(table);
-            (rows, slices) = (rows + told.rows, slices + 1);
+            rows = rows + told.rows;
+            slices = slices + 1;
             if told.finished {
                 return (rows, slices);
             }
@@ -89,7 +91,8 @@ fn events_equal_those_of_a_no_op_update() {
         let mut file = with_existing_rows(3, PLAIN, &definition);
         file.run("UPDATE t SET id = id");
         file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Updated, Duration::MAX)).unwrap();
-        let (data, history) = (file.data(), file.history());
+        let data = file.data();
+        let history = file.history();
         assert_eq!(data[..3], data[3..]);
         assert_eq!(history[3..], ["t.updated 1 2", "t.updated 2 2", "t.updated 3 2"]);
     }
@@ -116,7 +119,8 @@ fn backfill_resumes_after_a_kill_and_starts_over_once_finished() {
     let rows = browse::audit_entries(&file.conn, 9).unwrap();
     assert!(rows[..4].iter().all(|r| r.verb == "capture backfill" && r.target == "t"), "{rows:?}");
     let told: Vec<&str> = rows[..4].iter().rev().map(|r| r.detail.as_str()).collect();
-    let (begun, finished) = ("begun: every row as t.snapshot", "finished");
+    let begun = "begun: every row as t.snapshot";
+    let finished = "finished";
     assert_eq!(told, [begun, finished, begun, finished]);
 }
 
@@ -246,7 +250,8 @@ fn a_renamed_and_a_dropped_table_are_refused_with_their_remedies() {
 #[test]
 fn large_table_is_backfilled_in_short_transactions() {
     let mut file = with_existing_rows(20_000, PLAIN, &of("t"));
-    let (mut holds, mut rows) = (Vec::new(), 0);
+    let mut holds = Vec::new();
+    let mut rows = 0;
     loop {
         let began = Instant::now();
         let told = file.slice("t");

@@ -46,7 +46,8 @@ fn excluded_column_leaves_the_unsent_events_with_any_image() {
         file.capture(&CaptureOptions { image: Some(image), refresh: kind == Kind::Inline, ..without_phone() });
         assert_eq!(finish(file.outbox()), (2, 0), "{kind:?} {image:?}");
         assert!(!has_phone(&file).contains(&true), "{:?}", file.payloads());
-        let (old, new) = (json!({"id": 1, "before": 0.1}), json!({"id": 1, "before": "9007199254740993"}));
+        let old = json!({"id": 1, "before": 0.1});
+        let new = json!({"id": 1, "before": "9007199254740993"});
         assert_eq!(file.data()[1], if image == Image::Both { json!({"before": old, "after": new}) } else { new });
         let error = file.outbox().execute_batch("UPDATE outbox_events SET payload_json = '1'").unwrap_err();
         assert!(error.to_string().contains("cannot be changed"), "the trigger is back: {error}");

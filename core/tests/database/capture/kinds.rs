@@ -82,8 +82,8 @@ impl Daemon {
         write: &mut dyn FnMut(Job) -> Result<Vec<Notice>>,
         is_written: bool,
     ) -> Result<Next> {
-        let (now, clock) =
-            (self.started.0 + self.elapsed.get(), self.started.1 + self.elapsed.get().as_millis() as Millis);
+        let now = self.started.0 + self.elapsed.get();
+        let clock = self.started.1 + self.elapsed.get().as_millis() as Millis;
         let clock = if self.has_real_time.get() { real_time() } else { clock };
         self.reader.borrow_mut().step(write, is_written, now, clock)
     }

@@ -203,7 +203,8 @@ fn other_application_is_refused_until_the_former_file_is_gone() {
     file.restore(None);
     file.settle();
     assert_eq!(file.history(), ["t.created 1 1", "t.updated 1 2"]);
-    (file.conn, file.path) = (connect(&moved), moved);
+    file.conn = connect(&moved);
+    file.path = moved;
     assert!(refusal(&file.other_daemon("second.db", false)).contains("there can be only one"));
 }
 

@@ -39,7 +39,9 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     let clause = || prop::sample::select(vec!["", "OR REPLACE", "OR REPLACE", "OR IGNORE"]);
-    let (small, column, name) = (|| 0u8..4, || 0usize..8, || 0..NAMES.len());
+    let small = || 0u8..4;
+    let column = || 0usize..8;
+    let name = || 0..NAMES.len();
     prop_oneof![
         8 => (clause(), small(), [small(), small(), small()]).prop_map(|(clause, id, values)| Step::Insert { clause, id, values }),
         4 => (clause(), column(), small(), small()).prop_map(|(clause, column, value, id)| Step::Update { clause, column, value, id }),
@@ -96,7 +98,9 @@ impl DatabasePair {
     }
 
     fn sql(&self, step: &Step) -> String {
-        let (t, columns, hidden) = (self.table(), self.columns(), self.hidden());
+        let t = self.table();
+        let columns = self.columns();
+        let hidden = self.hidden();
         let pick = |i: &usize| columns.get(i % columns.len().max(1)).map_or("nothing", String::as_str);
         match step {
             Step::Insert { clause, id, values } => {
@@ -118,7 +122,8 @@ impl DatabasePair {
                 format!("ALTER TABLE {t} RENAME COLUMN {} TO \"{}\"", pick(column), NAMES[*name])
             }
             Step::CreateIndex { form, columns: [first, second] } => {
-                let (first, second) = (pick(first), pick(second));
+                let first = pick(first);
+                let second = pick(second);
                 let definition = match form {
                     0 => format!("({first})"),
                     1 => format!("({first} COLLATE NOCASE DESC, {second})"),
@@ -168,7 +173,8 @@ impl DatabasePair {
         if self.kind == Kind::External {
             self.check_comparison();
         }
-        (self.is_current, self.known) = (true, self.published_rows());
+        self.known = self.published_rows();
+        self.is_current = true;
         self.renamed.clear();
         let indexes =
             texts(&self.plain, "SELECT sql FROM sqlite_master WHERE type = 'index' AND sql IS NOT NULL").concat();
@@ -180,7 +186,8 @@ impl DatabasePair {
         let values = |rows: &BTreeMap<String, Value>| -> BTreeMap<String, Value> {
             rows.iter().map(|(id, row)| (id.clone(), without_nulls(row))).collect()
         };
-        let (before, table) = (values(&self.known), values(&self.published_rows()));
+        let before = values(&self.known);
+        let table = values(&self.published_rows());
         let differing =
             BTreeSet::from_iter(before.keys().chain(table.keys()).filter(|id| before.get(*id) != table.get(*id)));
         assert_eq!(self.captured.history().len(), differing.len(), "{:?}", self.captured.payloads());
@@ -199,7 +206,8 @@ impl DatabasePair {
             self.read_events();
             return self.captured.reload_schema();
         }
-        let (sql, columns) = (self.sql(step), self.columns());
+        let sql = self.sql(step);
+        let columns = self.columns();
         let pick = |i: &usize| columns.get(i % columns.len().max(1)).cloned().unwrap_or_default();
         let needs_following = match step {
             // The documented exception: a column is renamed and dropped before the capture has followed.
@@ -214,7 +222,8 @@ impl DatabasePair {
         if needs_following {
             self.follow();
         }
-        let (expected, actual) = (self.plain.execute_batch(&sql), self.captured.conn.execute_batch(&sql));
+        let expected = self.plain.execute_batch(&sql);
+        let actual = self.captured.conn.execute_batch(&sql);
         assert_eq!(actual.is_ok(), expected.is_ok(), "{sql}: {actual:?}");
         let table = self.table();
         if self.kind == Kind::External {
@@ -239,7 +248,8 @@ impl DatabasePair {
         for payload in self.captured.payloads() {
             assert!(!payload.contains("HIDDEN"), "{payload}");
             let event: Value = serde_json::from_str(&payload).unwrap();
-            let (id, data) = (event["aggregate_id"].as_str().unwrap().to_owned(), &event["data"]);
+            let id = event["aggregate_id"].as_str().unwrap().to_owned();
+            let data = &event["data"];
             let row = if self.image == Image::Both { &data["after"] } else { data };
             let before = match event["event_type"] == "t.deleted" {
                 true => self.known.remove(&id),

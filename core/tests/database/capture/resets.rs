@@ -193,7 +193,8 @@ fn database_that_db_init_creates_inherits_no_captures() {
 #[test]
 fn damaged_sidecar_is_replaced_and_uninstall_removes_it() {
     let file = captured_users();
-    let (path, intact) = (sidecar::path(&file.path), std::fs::read(sidecar::path(&file.path)).unwrap());
+    let intact = std::fs::read(sidecar::path(&file.path)).unwrap();
+    let path = sidecar::path(&file.path);
     std::fs::write(&path, "{\"users\": [".repeat(500)).unwrap();
     assert_eq!(file.faults(), []);
     sidecar::save(&file.conn);

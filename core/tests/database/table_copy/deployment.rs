@@ -47,11 +47,14 @@ pub(super) struct CopyBackup {
 impl Deployment {
     /// Captures the tables, which must be empty. The copy has none yet.
     pub(super) fn without_copy(kind: Kind, tables: &str, target: TableTarget) -> Self {
-        let (source, copy) = (kind.file(tables), Receiver::with_target("", target));
+        let source = kind.file(tables);
+        let copy = Receiver::with_target("", target);
         if kind == Kind::External {
             source.daemon().has_real_time.set(true);
         }
-        let (options, random, budget) = (CopyOptions::default(), Generator::new(0), Duration::ZERO);
+        let options = CopyOptions::default();
+        let random = Generator::new(0);
+        let budget = Duration::ZERO;
         let mut this =
             Self { kind, source, published: 0, stream: Vec::new(), purged: 0, copy, options, random, budget };
         this.tables().iter().for_each(|table| this.capture(table));
@@ -98,7 +101,8 @@ impl Deployment {
     /// Publishes, and applies what the stream has after the copy's position.
     pub(super) fn deliver(&mut self) -> Vec<Disposition> {
         self.publish();
-        let (mut next, mut dispositions) = (self.purged.max(self.copy.seq as usize), Vec::new());
+        let mut next = self.purged.max(self.copy.seq as usize);
+        let mut dispositions = Vec::new();
         while next < self.stream.len() {
             let end = self.stream.len().min(next + 1 + self.random.below(self.stream.len() - next + 8));
             dispositions.extend(self.copy.apply_after(next as u64, &self.stream[next..end]));
@@ -147,7 +151,9 @@ impl Deployment {
     }
 
     fn setup(&self) -> CopySetup {
-        let (source, outbox, copy) = (&self.source.conn, self.source.outbox(), &self.copy.site);
+        let source = &self.source.conn;
+        let outbox = self.source.outbox();
+        let copy = &self.copy.site;
         let mut setup = CopySetup::new(tick());
         let plan = CopyPlan::read_with_outbox(source, outbox, Some(&copy.conn), &self.options).unwrap();
         let identity = SourceIdentity { source: SOURCE.into(), name: SOURCE.into() };
@@ -229,7 +235,8 @@ impl Deployment {
     pub(super) fn difference(&self) -> Option<String> {
         self.tables().into_iter().find_map(|table| {
             let query = format!("SELECT {} FROM {table}", self.columns(&table).join(", "));
-            let (source, copy) = (dump(&self.source.conn, &query), dump(&self.copy.site.conn, &query));
+            let source = dump(&self.source.conn, &query);
+            let copy = dump(&self.copy.site.conn, &query);
             (source != copy).then(|| format!("{query}\nsource: {source:?}\ncopy:   {copy:?}"))
         })
     }

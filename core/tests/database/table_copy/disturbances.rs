@@ -67,7 +67,9 @@ fn run(site: &Deployment, sql: &str) {
 fn write(site: &mut Deployment, statements: usize) {
     for _ in 0..statements {
         let table = pick(site, &site.tables());
-        let (columns, id, unique) = (site.columns(&table), site.random.below(ROWS), site.random.below(ROWS));
+        let columns = site.columns(&table);
+        let id = site.random.below(ROWS);
+        let unique = site.random.below(ROWS);
         let values: String = columns[2..].iter().map(|_| format!(", {}", pick(site, &VALUES))).collect();
         let sql = match site.random.below(5) {
             0 => format!("DELETE FROM {table} WHERE id = {id}"),
@@ -117,10 +119,13 @@ impl Scenario {
 
     fn disturb(&mut self, disturbance: Disturbance) {
         println!("-- {disturbance:?}");
-        let (tables, site) = (self.site.tables(), &mut self.site);
+        let tables = self.site.tables();
+        let site = &mut self.site;
         let table = pick(site, &tables);
         let columns = site.columns(&table);
-        let (column, declared, value) = (pick(site, &columns[2..]), pick(site, &TYPES), pick(site, &VALUES));
+        let column = pick(site, &columns[2..]);
+        let declared = pick(site, &TYPES);
+        let value = pick(site, &VALUES);
         match disturbance {
             Disturbance::AddColumn => {
                 // The name may be that of a column that was dropped.
@@ -192,7 +197,8 @@ impl Scenario {
         let mut is_shown = false;
         for message in &self.site.stream[first..] {
             let event = identify(message).unwrap();
-            let (table, version) = (event.aggregate_type.unwrap(), event.aggregate_version.unwrap());
+            let table = event.aggregate_type.unwrap();
+            let version = event.aggregate_version.unwrap();
             if table == "outboxd_resync" || message.headers.iter().any(|header| header == ("Nats-Msg-Id", "replay")) {
                 continue;
             }

@@ -31,7 +31,9 @@ fn capture_member_names_the_table_the_key_and_the_ambiguous_values() {
 #[test]
 fn reals_arrive_with_all_their_bits() {
     const REALS: &str = "CREATE TABLE reals (id INTEGER PRIMARY KEY, value)";
-    let (mut source, mut copy, mut random) = (Site::captured(REALS), Receiver::new(REALS), Generator::new(1));
+    let mut source = Site::captured(REALS);
+    let mut copy = Receiver::new(REALS);
+    let mut random = Generator::new(1);
     for _ in 0..2_000 {
         let value = f64::from_bits(random.below(usize::MAX) as u64);
         source.conn.prepare_cached("INSERT INTO reals (value) VALUES (?1)").unwrap().execute([value]).unwrap();
@@ -43,7 +45,8 @@ fn reals_arrive_with_all_their_bits() {
 #[test]
 fn update_of_only_the_storage_class_is_a_change() {
     const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, value)";
-    let (mut source, mut copy) = (Site::new("site", TABLE), Receiver::new(TABLE));
+    let mut source = Site::new("site", TABLE);
+    let mut copy = Receiver::new(TABLE);
     source.capture("t", CaptureOptions { skip_unchanged: Some(true), ..CaptureOptions::default() });
     let events =
         source.change("INSERT INTO t VALUES (1, 'ab'); UPDATE t SET value = x'ab'; UPDATE t SET value = x'ab'");
@@ -57,7 +60,8 @@ const FILE_CHANGES: &str = "INSERT INTO files VALUES (x'01', 9007199254740993, 9
 
 #[test]
 fn structured_cloudevent_is_applied_like_its_envelope() {
-    let (mut source, mut copy) = (Site::captured(FILES), Receiver::new(FILES));
+    let mut source = Site::captured(FILES);
+    let mut copy = Receiver::new(FILES);
     for event in source.change(FILE_CHANGES).iter().map(envelope) {
         let outer = json!({"specversion": "1.0", "id": event["event_id"], "source": "site", "type": event["event_type"],
             "data": event});
@@ -69,7 +73,8 @@ fn structured_cloudevent_is_applied_like_its_envelope() {
 #[test]
 fn event_without_the_member_gets_key_and_types_from_the_receiver() {
     for image in [Image::After, Image::Both] {
-        let (mut source, mut copy) = (Site::new("site", FILES), Receiver::new(FILES));
+        let mut source = Site::new("site", FILES);
+        let mut copy = Receiver::new(FILES);
         source.capture("files", CaptureOptions { image: Some(image), ..CaptureOptions::default() });
         for event in source.change(FILE_CHANGES) {
             let (start, _) = str::from_utf8(&event.payload).unwrap().split_once(",\"capture\":").unwrap();

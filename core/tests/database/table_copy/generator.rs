@@ -126,7 +126,8 @@ impl Generator {
         let (constraints, unique_index) = self.pick(&UNIQUES);
         let options = [("STRICT", is_strict), ("WITHOUT ROWID", self.below(3) == 0)];
         let options: Vec<&str> = options.iter().filter(|(_, is_set)| *is_set).map(|(option, _)| *option).collect();
-        let (name, storage) = (quote(TABLE_NAMES[index]), self.pick(&["VIRTUAL", "STORED"]));
+        let name = quote(TABLE_NAMES[index]);
+        let storage = self.pick(&["VIRTUAL", "STORED"]);
         self.schema += &format!(
             "CREATE TABLE {name} ({}, twice INTEGER AS (u * 2) {storage}, PRIMARY KEY ({}){constraints}) {};\n",
             definitions.join(", "),
@@ -158,7 +159,8 @@ impl Generator {
     /// Returns one or more statements, without transaction control.
     pub(crate) fn statement(&mut self) -> String {
         let table = self.below(self.tables.len());
-        let (name, width) = (quote(self.tables[table].name), self.tables[table].columns.len());
+        let name = quote(self.tables[table].name);
+        let width = self.tables[table].columns.len();
         let conflict = self.pick(&["", "", "OR REPLACE", "OR IGNORE"]);
         let row = format!("k0 = {}", self.value(table, 0));
         match self.below(12) {

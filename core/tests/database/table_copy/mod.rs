@@ -182,7 +182,8 @@ impl Receiver {
             dedupe_retention: Duration::ZERO,
             handlers,
         };
-        let (stream, stream_created) = ("EVENTS".into(), "t".into());
+        let stream = "EVENTS".into();
+        let stream_created = "t".into();
         let start = InboxPosition { stream, stream_created, acked_seq: 0, last_seen: MessageMarker::default() };
         let site = Site::new(source, tables);
         let inbox = Inbox::new(settings, &Handlers::new(), &TableCopier);
@@ -246,7 +247,8 @@ impl Receiver {
 
     /// Forgets what the inbox has cached, and continues after the stream sequence `seq`.
     fn restart(&mut self, seq: u64) {
-        (self.inbox, self.seq) = (Inbox::new(self.inbox.settings.clone(), &Handlers::new(), &TableCopier), seq);
+        self.inbox = Inbox::new(self.inbox.settings.clone(), &Handlers::new(), &TableCopier);
+        self.seq = seq;
     }
 
     fn status(&self) -> CopyStatus {

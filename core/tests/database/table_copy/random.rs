@@ -19,10 +19,12 @@ pub(super) fn shuffle(random: &mut Generator, events: Vec<InboundMessage>) -> Ve
         let name = identify(&message).map(|event| format!("{:?}", (event.aggregate_type, event.aggregate_id))).unwrap();
         aggregates.entry(name).or_default().push_back(message);
     }
-    let (mut queues, mut shuffled) = (Vec::from_iter(aggregates.into_values()), Vec::new());
+    let mut queues = Vec::from_iter(aggregates.into_values());
+    let mut shuffled = Vec::new();
     while !queues.is_empty() {
         // Long runs put the last state of one row beside the first state of another.
-        let (index, longest) = (random.below(queues.len()), [1, 3, 50][random.below(3)]);
+        let index = random.below(queues.len());
+        let longest = [1, 3, 50][random.below(3)];
         let count = (1 + random.below(longest)).min(queues[index].len());
         shuffled.extend(queues[index].drain(..count));
         queues.retain(|queue| !queue.is_empty());
@@ -44,7 +46,8 @@ fn run_statements(random: &mut Generator, source: &Site, count: usize) {
 fn check(seed: u64) -> usize {
     let mut random = Generator::new(seed);
     println!("seed {seed}\n{}", random.schema());
-    let (mut source, mut copy) = (Site::new("site", &random.schema()), Receiver::new(&random.schema()));
+    let mut source = Site::new("site", &random.schema());
+    let mut copy = Receiver::new(&random.schema());
     run_statements(&mut random, &source, 30);
     for (index, table) in random.tables().iter().enumerate() {
         let options = CaptureOptions {

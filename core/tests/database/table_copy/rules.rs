@@ -9,7 +9,8 @@ const SEATS: &str = "CREATE TABLE seats (id INTEGER PRIMARY KEY, code TEXT UNIQU
 
 #[test]
 fn stale_state_of_one_row_does_not_evict_the_final_state_of_another() {
-    let (mut source, mut copy) = (Site::captured(SEATS), Receiver::new(SEATS));
+    let mut source = Site::captured(SEATS);
+    let mut copy = Receiver::new(SEATS);
     let first = source.change("INSERT INTO seats VALUES (1, 'x'); UPDATE seats SET code = 'y'");
     copy.apply(&source.change("INSERT INTO seats VALUES (2, 'x')"));
     copy.apply(&first[..1]);
@@ -40,7 +41,8 @@ fn rows_that_swap_values_keep_the_columns_of_the_receiver() {
 
 #[test]
 fn lasting_conflict_waits_until_the_other_row_is_removed() {
-    let (mut source, mut copy) = (Site::captured(SEATS), Receiver::new(SEATS));
+    let mut source = Site::captured(SEATS);
+    let mut copy = Receiver::new(SEATS);
     copy.site.run("INSERT INTO seats VALUES (8, 'x'), (9, 'y')");
     copy.apply(&source.change("INSERT INTO seats VALUES (1, 'x'), (2, 'y'); DELETE FROM seats WHERE id = 2"));
     (0..3).for_each(|_| copy.retry());
@@ -55,7 +57,8 @@ fn lasting_conflict_waits_until_the_other_row_is_removed() {
 fn keys_that_differ_in_case_are_different_rows() {
     const TAGS: &str = "CREATE TABLE tags (name TEXT COLLATE NOCASE PRIMARY KEY)";
     for is_retried in [false, true] {
-        let (mut source, mut copy) = (Site::captured(TAGS), Receiver::new(TAGS));
+        let mut source = Site::captured(TAGS);
+        let mut copy = Receiver::new(TAGS);
         copy.apply(&source.change("INSERT INTO tags VALUES ('a')"));
         for event in source.change("UPDATE tags SET name = 'A'").into_iter().rev() {
             copy.apply(&[event]);
@@ -71,7 +74,8 @@ const FAMILY: &str = "CREATE TABLE parent (id INTEGER PRIMARY KEY);
 
 #[test]
 fn foreign_keys_neither_reject_nor_cascade() {
-    let (mut source, mut copy) = (Site::captured(FAMILY), Receiver::new(FAMILY));
+    let mut source = Site::captured(FAMILY);
+    let mut copy = Receiver::new(FAMILY);
     let parent = source.change("INSERT INTO parent VALUES (1); DELETE FROM parent; INSERT INTO parent VALUES (1)");
     copy.apply(&source.change("INSERT INTO child VALUES (1, 1)"));
     copy.apply(&parent);
@@ -114,7 +118,8 @@ fn only_search_indexes_and_inbound_captures_fire_by_default() {
         CREATE TRIGGER added AFTER INSERT ON notes BEGIN INSERT INTO search (rowid, body) VALUES (NEW.id, NEW.body); END;
         CREATE TRIGGER changed AFTER UPDATE ON notes BEGIN UPDATE search SET body = NEW.body WHERE rowid = NEW.id; END;
         CREATE TRIGGER removed AFTER DELETE ON notes BEGIN DELETE FROM search WHERE rowid = OLD.id; END;";
-    let (mut source, mut last) = (Site::captured(NOTES), Receiver::new(NOTES));
+    let mut source = Site::captured(NOTES);
+    let mut last = Receiver::new(NOTES);
     let handlers = vec![("*".into(), HandlerAction::Table(TableTarget::default()))];
     let mut middle = Receiver::named("middle", &format!("{NOTES}{SEARCH}"), handlers);
     middle.site.capture("notes", CaptureOptions { inbound: Some(true), ..CaptureOptions::default() });

@@ -21,7 +21,8 @@ fn merged() -> TableTarget {
 
 #[test]
 fn events_wait_for_a_missing_table_key_or_column() {
-    let (mut source, mut copy) = (Site::captured(ORDERS), Receiver::new(""));
+    let mut source = Site::captured(ORDERS);
+    let mut copy = Receiver::new("");
     copy.apply(&source.change(&format!("{INSERT} UPDATE orders SET total = 7")));
     for (reason, fix) in [
         ("no such table: orders; create it with", "CREATE TABLE orders (id INT, code TEXT, own NOT NULL)"),
@@ -38,7 +39,8 @@ fn events_wait_for_a_missing_table_key_or_column() {
 
 #[test]
 fn type_and_key_options_do_not_change_the_copy() {
-    let (aggregate_type, key) = (Some("order".into()), Some(vec!["code".into()]));
+    let aggregate_type = Some("order".into());
+    let key = Some(vec!["code".into()]);
     let mut source = orders_with(CaptureOptions { aggregate_type, key, ..CaptureOptions::default() });
     let events =
         source.change(&format!("{INSERT} UPDATE orders SET id = 5 WHERE id = 1; DELETE FROM orders WHERE id = 2"));
@@ -72,8 +74,10 @@ fn event_with_only_a_key_can_delete_but_not_write() {
 fn source_column_keeps_sources_and_tenants_apart() {
     const ALL: &str = "CREATE TABLE orders (id INTEGER, code TEXT, total REAL, site TEXT, PRIMARY KEY (site, id),
         UNIQUE (site, code))";
-    let (mut north, mut south) = (Site::captured(ORDERS), Site::captured(ORDERS));
-    (north.source, south.source) = ("north", "south");
+    let mut north = Site::captured(ORDERS);
+    let mut south = Site::captured(ORDERS);
+    north.source = "north";
+    south.source = "south";
     let mut events = south.change(&format!("{INSERT} DELETE FROM orders WHERE id = 1; UPDATE orders SET code = 'a'"));
     events.iter_mut().for_each(|event| event.headers.push("Outboxd-Tenant", "Z%C3%BCrich"));
     let mut copy = Receiver::with_target(ALL, merged());

@@ -74,7 +74,8 @@ fn tenant_with_the_name_of_an_earlier_one_is_reported_and_keeps_its_own_rows() {
 
 #[test]
 fn renamed_tenant_is_reported_and_its_later_rows_survive_the_move() {
-    let (mut hub, mut tenant) = (hub(), source("one"));
+    let mut hub = hub();
+    let mut tenant = source("one");
     let early = tenant.change("INSERT INTO t VALUES (1, 'old'), (2, 'old'), (3, 'old')");
     hub.apply(&of_tenant("acme", early.clone()));
     hub.apply(&of_tenant("inc", tenant.change("UPDATE t SET v = 'new' WHERE id = 1; DELETE FROM t WHERE id = 2")));
@@ -89,7 +90,9 @@ fn renamed_tenant_is_reported_and_its_later_rows_survive_the_move() {
 
 #[test]
 fn tenants_that_swap_their_names_or_return_to_one_can_be_moved() {
-    let (mut hub, mut one, mut two) = (hub(), source("one"), source("two"));
+    let mut hub = hub();
+    let mut one = source("one");
+    let mut two = source("two");
     hub.apply(&of_tenant("y", one.change("INSERT INTO t VALUES (1, 'one'), (2, 'one')")));
     hub.apply(&of_tenant("z", two.change("INSERT INTO t VALUES (3, 'two'), (4, 'two')")));
     hub.apply(&of_tenant("z", one.change("UPDATE t SET v = v WHERE id = 1")));
@@ -109,7 +112,8 @@ fn tenants_that_swap_their_names_or_return_to_one_can_be_moved() {
 
 #[test]
 fn move_ignores_a_source_that_only_init_has_named() {
-    let (mut hub, mut tenant) = (hub(), source("one"));
+    let mut hub = hub();
+    let mut tenant = source("one");
     hub.apply(&of_tenant("acme", tenant.change("INSERT INTO t VALUES (1, 'a'), (2, 'b')")));
     hub.site.run(
         "INSERT INTO outboxd_copy_tables (table_name, label, source, aggregate_type, source_column)
@@ -146,7 +150,8 @@ fn changes_end_after_one_trip_around_a_ring() {
 
 #[test]
 fn two_nodes_that_write_one_table_say_that_it_can_stay_different() {
-    let (mut a, mut b) = (relay("a"), relay("b"));
+    let mut a = relay("a");
+    let mut b = relay("b");
     let events =
         [a.site.change("INSERT INTO t VALUES (1, 'a')"), b.site.change("INSERT INTO t VALUES (1, 'b')")].concat();
     for node in [&mut a, &mut b] {

@@ -24,12 +24,15 @@ fn one_turn(
     memory: &mut Option<EndpointMemory>,
     now: Millis,
 ) -> usize {
-    let (epoch, generation) = (lease::take_over(tx, false).unwrap(), OutboxGeneration::read(tx).unwrap());
+    let epoch = lease::take_over(tx, false).unwrap();
+    let generation = OutboxGeneration::read(tx).unwrap();
     let builder = RequestBuilder::new(settings.clone(), "acme");
     let mut machine =
         WebhookStateMachine::new(Assignment { settings: settings.clone(), epoch, generation, may_overlap: false });
     machine.serve_tenant(memory.take());
-    let (mut inputs, mut effects, mut size) = (VecDeque::from([WebhookInput::Tick]), Vec::new(), 0);
+    let mut inputs = VecDeque::from([WebhookInput::Tick]);
+    let mut effects = Vec::new();
+    let mut size = 0;
     while let Some(input) = inputs.pop_front() {
         machine.step(input, WebhookEnv { now, monotonic: 0 }, &mut || 0.5, &mut effects);
         for effect in effects.drain(..) {

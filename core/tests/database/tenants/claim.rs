@@ -11,7 +11,8 @@ use super::{TenantFile, events};
 
 /// Claims the file and commits an event, which stays in the WAL.
 fn claim_with_event(file: &TenantFile) -> (FileClaim, Connection) {
-    let (claim, conn) = (FileClaim::acquire(&file.path).unwrap(), file.connect());
+    let claim = FileClaim::acquire(&file.path).unwrap();
+    let conn = file.connect();
     conn.execute_batch(&events("a", 1)).unwrap();
     // Otherwise a rename within the same tick of the clock would look like a write.
     std::fs::File::open(&file.path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
@@ -30,8 +31,10 @@ fn count_events(path: &Path) -> i64 {
 
 #[test]
 fn file_and_path_are_claimed_once() {
-    let (file, other) = (TenantFile::new(), TenantFile::new());
-    let (claim, renamed) = (FileClaim::acquire(&file.path).unwrap(), file.dir.path().join("b.db"));
+    let file = TenantFile::new();
+    let other = TenantFile::new();
+    let claim = FileClaim::acquire(&file.path).unwrap();
+    let renamed = file.dir.path().join("b.db");
     std::fs::rename(&file.path, &renamed).unwrap();
     std::fs::copy(&other.path, &file.path).unwrap();
     for path in [&renamed, &file.path] {
@@ -51,7 +54,8 @@ fn wal_is_emptied_without_the_exclusive_lock_that_deletes_it() {
     FileClaim::acquire(&file.path).unwrap().release(true);
     assert_eq!(wal_bytes(&file.path), Some(0));
 
-    let ((claim, conn), copy) = (claim_with_event(&file), file.dir.path().join("copy.db"));
+    let (claim, conn) = claim_with_event(&file);
+    let copy = file.dir.path().join("copy.db");
     let wal = claim.wal_identity();
     claim.close(conn, wal, true);
     assert_eq!(wal_bytes(&file.path), Some(0));
@@ -62,8 +66,10 @@ fn wal_is_emptied_without_the_exclusive_lock_that_deletes_it() {
 #[test]
 fn wal_follows_a_renamed_file() {
     let file = TenantFile::new();
-    let ((claim, conn), renamed) = (claim_with_event(&file), file.dir.path().join("b.db"));
-    let (wal, before) = (claim.wal_identity(), std::fs::read(&file.path).unwrap());
+    let (claim, conn) = claim_with_event(&file);
+    let renamed = file.dir.path().join("b.db");
+    let wal = claim.wal_identity();
+    let before = std::fs::read(&file.path).unwrap();
     std::fs::rename(&file.path, &renamed).unwrap();
     claim.close(conn, wal, true);
     assert_eq!(file.file_names(), ["b.db", "b.db-wal"]);
@@ -74,7 +80,8 @@ fn wal_follows_a_renamed_file() {
 #[test]
 fn wal_does_not_follow_a_file_that_was_written_under_its_new_name() {
     let file = TenantFile::new();
-    let ((claim, conn), renamed) = (claim_with_event(&file), file.dir.path().join("b.db"));
+    let (claim, conn) = claim_with_event(&file);
+    let renamed = file.dir.path().join("b.db");
     let wal = claim.wal_identity();
     std::fs::rename(&file.path, &renamed).unwrap();
     let contents = std::fs::read(&renamed).unwrap();
@@ -85,7 +92,8 @@ fn wal_does_not_follow_a_file_that_was_written_under_its_new_name() {
 
 #[test]
 fn wal_is_not_applied_to_a_replacement() {
-    let (file, replacement) = (TenantFile::new(), TenantFile::new());
+    let file = TenantFile::new();
+    let replacement = TenantFile::new();
     replacement.execute(&events("b", 50));
     let (claim, conn) = claim_with_event(&file);
     let wal = claim.wal_identity();
@@ -98,7 +106,8 @@ fn wal_is_not_applied_to_a_replacement() {
 
 #[test]
 fn replacement_keeps_the_wal_that_came_with_it() {
-    let (file, replacement) = (TenantFile::new(), TenantFile::new());
+    let file = TenantFile::new();
+    let replacement = TenantFile::new();
     replacement.execute(&events("b", 50));
     drop(claim_with_event(&replacement));
     let (claim, conn) = claim_with_event(&file);

@@ -69,7 +69,8 @@ fn source_that_was_restored_from_the_lock_file_is_kept() {
 fn new_source_is_audited() {
     let mut file = TenantFile::new();
     let source = file.write(|tx| identity::assign_new_source(tx, "acme", "ann"));
-    let (state, entry) = (file.state(), audit::list(&file.connect(), 1).unwrap().remove(0));
+    let state = file.state();
+    let entry = audit::list(&file.connect(), 1).unwrap().remove(0);
     assert_eq!((&*state.source, state.ownership), (&*source, Ownership::Own));
     assert_eq!((&*entry.actor, entry.detail), ("ann", format!("template was replaced by {source}")));
 }

@@ -61,9 +61,11 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// Returns whether a new publisher leases a row at `now`.
 fn publishes(tx: &Transaction<'_>, file: &TenantFile, now: Millis) -> bool {
-    let (ordered, block_on_failure) = (file.settings.ordered, file.settings.block_on_failure);
+    let ordered = file.settings.ordered;
+    let block_on_failure = file.settings.block_on_failure;
     let settings = Arc::new(RelaySettings { ordered, block_on_failure, ..(*rules()).clone() });
-    let (epoch, generation) = (lease::take_over(tx, false).unwrap(), OutboxGeneration::read(tx).unwrap());
+    let epoch = lease::take_over(tx, false).unwrap();
+    let generation = OutboxGeneration::read(tx).unwrap();
     rows::clear_modified(tx, i64::MAX).unwrap();
     let mut machine = PublisherStateMachine::new(0, Partitioning::new(1), epoch, generation, settings, false);
     let env = PublisherEnv {
@@ -74,7 +76,8 @@ fn publishes(tx: &Transaction<'_>, file: &TenantFile, now: Millis) -> bool {
         max_rows_per_write: None,
         tracing_enabled: false,
     };
-    let (mut inputs, mut effects) = (VecDeque::from([PublisherInput::Wake]), Vec::new());
+    let mut inputs = VecDeque::from([PublisherInput::Wake]);
+    let mut effects = Vec::new();
     while let Some(input) = inputs.pop_front() {
         machine.step(input, &env, &mut || 0.5, &mut effects);
         for effect in effects.drain(..) {
@@ -91,10 +94,12 @@ fn publishes(tx: &Transaction<'_>, file: &TenantFile, now: Millis) -> bool {
 
 /// Runs a new webhook until it is idle, with the system clock stopped. Returns whether it had anything to do.
 fn delivers(tx: &Transaction<'_>, file: &TenantFile, now: Millis, status: u16) -> bool {
-    let (epoch, generation) = (lease::take_over(tx, false).unwrap(), OutboxGeneration::read(tx).unwrap());
+    let epoch = lease::take_over(tx, false).unwrap();
+    let generation = OutboxGeneration::read(tx).unwrap();
     let settings = file.settings.webhooks[0].clone();
     let mut machine = WebhookStateMachine::new(Assignment { settings, epoch, generation, may_overlap: false });
-    let (mut effects, mut has_acted) = (Vec::new(), false);
+    let mut effects = Vec::new();
+    let mut has_acted = false;
     for monotonic in (0..900).step_by(100) {
         let mut inputs = VecDeque::from([WebhookInput::Tick]);
         while let Some(input) = inputs.pop_front() {
@@ -166,7 +171,9 @@ proptest! {
         let mut file = TenantFile::new();
         file.add_webhook(WEBHOOK);
         let settings = &mut file.settings;
-        (settings.has_stream, settings.ordered, settings.block_on_failure) = (has_stream, ordered, block_on_failure);
+        settings.has_stream = has_stream;
+        settings.ordered = ordered;
+        settings.block_on_failure = block_on_failure;
         file.write(|tx| store::register(tx, &file.settings.webhooks, has_stream));
         let mut conn = file.connect();
         for step in &steps {

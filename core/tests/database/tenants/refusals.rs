@@ -177,7 +177,8 @@ fn refused_backlogs_leave_their_slots_to_a_healthy_one_although_they_grow() {
 fn repaired_tenant_waits_one_round_and_refused_ones_are_not_reopened_without_pause() {
     let mut daemon = Daemon::with_refused_tenants(false);
     daemon.run_while(|daemon| daemon.now < 10 * SETTLED);
-    let (start, openings) = (daemon.now, daemon.openings);
+    let start = daemon.now;
+    let openings = daemon.openings;
     daemon.change("t20", |file| file.work = Some((deliver(), 20)));
     let waited = daemon.run_while(|daemon| daemon.files["t20"].work.is_some());
     // The longest delay, and a turn of one second for each of the others in a quarter of the slots.

@@ -13,7 +13,9 @@ fn openings(commits: &[Millis]) -> Vec<(Millis, Millis)> {
     let notice = || SchedulerInput::Notice(FileNotice::Changed("a".into()));
     let mut scheduler = Scheduler::new(1, at(0));
     scheduler.step(SchedulerInput::Notice(FileNotice::ListingComplete), at(0));
-    let (mut openings, mut opened_at, mut is_pending) = (Vec::new(), None, false);
+    let mut openings = Vec::new();
+    let mut opened_at = None;
+    let mut is_pending = false;
     for now in 0..10_000 {
         let mut inputs = vec![SchedulerInput::Tick];
         if commits.contains(&now) {

@@ -143,8 +143,10 @@ fn query(conn: &Connection, sql: &str) -> String {
 
 #[test]
 fn statements_have_the_same_results_as_with_the_released_triggers() {
-    let (current, released) = (in_memory(""), in_memory(RELEASED));
-    let (mut inserted, mut errors) = (0, BTreeSet::new());
+    let current = in_memory("");
+    let released = in_memory(RELEASED);
+    let mut inserted = 0;
+    let mut errors = BTreeSet::new();
     for sql in statements(4_000) {
         let run = |conn: &Connection| {
             conn.execute("DELETE FROM outboxd_touched", []).unwrap();
@@ -230,6 +232,7 @@ fn no_repair_leaves_a_mix_of_released_and_current_triggers() {
 fn insert_compiles_to_fewer_instructions() {
     const EXPLAIN: &str = "EXPLAIN INSERT INTO outbox_events DEFAULT VALUES";
     let count = |conn: Connection| conn.prepare(EXPLAIN).unwrap().query_map([], |_| Ok(())).unwrap().count();
-    let (current, released) = (count(in_memory("")), count(in_memory(RELEASED)));
+    let current = count(in_memory(""));
+    let released = count(in_memory(RELEASED));
     assert!(current * 4 <= released * 3, "{current} instructions, and {released} with the released triggers");
 }

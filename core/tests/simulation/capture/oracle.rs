@@ -252,7 +252,8 @@ impl Oracle {
     }
 
     pub(super) fn check_converged(&mut self) {
-        let (table, known) = (&self.rows, &self.consumer.rows);
+        let table = &self.rows;
+        let known = &self.consumer.rows;
         let differing = table.keys().chain(known.keys()).find(|row| table.get(*row) != known.get(*row));
         let detail =
             differing.map(|row| format!("{row} is {:?}, but its events give {:?}", table.get(row), known.get(row)));

@@ -114,7 +114,8 @@ impl Simulator {
             ..Declarations::default()
         };
         let mut settings = ReaderSettings::new(application.clone(), outbox.clone(), declarations);
-        (settings.batch_rows, settings.chunk_rows) = (plan.batch_rows, plan.chunk_rows);
+        settings.batch_rows = plan.batch_rows;
+        settings.chunk_rows = plan.chunk_rows;
         if let Some(bug) = bug {
             bug.misconfigure(&mut settings);
         }
@@ -164,14 +165,16 @@ impl Simulator {
         self.oracle.check_converged();
         let recovered_at = self.now;
         self.run_until_quiet_for(recovery_time + QUIET_TIME);
-        let (length, last_job_at) = (self.application.log().len(), self.last_job_at);
+        let length = self.application.log().len();
+        let last_job_at = self.last_job_at;
         self.oracle.check(length == 1 && last_job_at < recovered_at, Invariant::Quiet, || {
             format!("the log has {length} rows, and the last job was at {last_job_at}")
         });
     }
 
     fn begin(&mut self) {
-        let (start, ReaderSettings { batch_rows, chunk_rows, .. }) = (self.start, self.settings.clone());
+        let start = self.start;
+        let ReaderSettings { batch_rows, chunk_rows, .. } = self.settings.clone();
         let journal_mode = self.application.journal_mode;
         self.note(|| format!("{start:?}, {journal_mode}, batches of {batch_rows} rows, chunks of {chunk_rows}"));
         // The first step creates the reader's tables. The second notices that the file is missing, or captures it.
@@ -229,12 +232,14 @@ impl Simulator {
         let is_frozen = self.bug == Some(InjectedBug::TimersNeverFire) && self.application.journal_mode == "wal";
         let elapsed = if is_frozen { 0 } else { self.now };
         let now = self.started + Duration::from_millis(elapsed.unsigned_abs());
-        let (is_written, clock) = (std::mem::take(&mut self.is_written), (EPOCH + self.now) | 1);
+        let is_written = std::mem::take(&mut self.is_written);
+        let clock = (EPOCH + self.now) | 1;
         let result = reader.step(&mut |job| self.write(&job), is_written, now, clock);
         for notice in reader.take_notices() {
             self.note(|| format!("  {notice:?}"));
         }
-        let (is_planned, write_error) = (reader.is_planned(), reader.write_error().cloned());
+        let is_planned = reader.is_planned();
+        let write_error = reader.write_error().cloned();
         self.reader = Some(reader);
         if let Some(step) = self.interruption.take() {
             // The daemon was dead by the time that the reader closed the file.

@@ -114,7 +114,8 @@ impl Simulator {
     }
 
     fn change_file(&mut self, tenant: usize, action: Action) {
-        let (now, delay) = (self.system_time(), self.rng.between(1, 8_000));
+        let now = self.system_time();
+        let delay = self.rng.between(1, 8_000);
         let Some(file) = &mut self.files[tenant] else { return };
         let (lock, events, duration) = match action {
             Action::Connect => return file.is_shared = !file.is_shared,
@@ -132,8 +133,10 @@ impl Simulator {
             Action::ExclusiveLock => (Lock::Exclusive, vec![0], delay),
             _ => return,
         };
-        let (inode, writes) = (file.inode, !events.is_empty());
-        (file.lock, file.committing) = (Some(lock), events);
+        let inode = file.inode;
+        let writes = !events.is_empty();
+        file.lock = Some(lock);
+        file.committing = events;
         file.written_at = (writes && self.checkpoints).then_some(self.now).or(file.written_at);
         self.after(duration, Event::Unlock { inode });
         if action == Action::Overflow {

@@ -131,7 +131,8 @@ impl Simulator {
         let is_stuck = |file: &File| file.is_rejected && !file.pending.is_empty();
         let present = || files.iter().enumerate().filter_map(|(tenant, file)| Some((tenant, file.as_ref()?)));
         for (tenant, file) in present().filter(|(_, file)| !is_stuck(file)) {
-            let (left, is_done) = (file.pending.len(), file.pending.is_empty() || is_held(tenant, self));
+            let left = file.pending.len();
+            let is_done = file.pending.is_empty() || is_held(tenant, self);
             self.check(is_done, Invariant::Published, || format!("{tenant} has {left} pending events"));
         }
         for (tenant, file) in files.iter().enumerate().filter(|(_, file)| !file.as_ref().is_some_and(is_stuck)) {

@@ -85,11 +85,13 @@ pub(super) struct SeedPlan {
 impl SeedPlan {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
-        let (tenants, max_open) = (rng.between(2, 12), rng.between(1, 6));
+        let tenants = rng.between(2, 12);
+        let max_open = rng.between(1, 6);
         // A seed with few kinds of faults reaches states that the others would destroy.
         let mut actions = vec![Action::Commit; 4];
         actions.extend(Action::ALL.iter().filter(|_| rng.one_in(3)));
-        let (mut at, mut tenant) = (0, 0);
+        let mut at = 0;
+        let mut tenant = 0;
         let steps = (0..rng.between(20, 80)).map(|_| {
             // Short gaps on one tenant hit the moments at which its file is inspected, opened or closed.
             let longest_gap = rng.pick(&[5, 30, 30, 300, 3_000]);

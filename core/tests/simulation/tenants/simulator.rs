@@ -285,7 +285,9 @@ impl Simulator {
             if expected.ownership == Ownership::Unpublished {
                 file.source = new_source;
             }
-            (file.stored_name, opening.inode, opening.source) = (Some(tenant), Some(file.inode), file.source);
+            file.stored_name = Some(tenant);
+            opening.inode = Some(file.inode);
+            opening.source = file.source;
         }
         self.check_source(tenant, opening.source);
         self.open.insert(tenant, opening);
@@ -293,7 +295,8 @@ impl Simulator {
     }
 
     fn work(&mut self, tenant: usize) {
-        let (now, is_outage) = (self.system_time(), self.is_outage);
+        let now = self.system_time();
+        let is_outage = self.is_outage;
         let opening = self.open.get_mut(&tenant).unwrap();
         let Some(file) = self.files[tenant].as_mut().filter(|file| Some(file.inode) == opening.inode) else {
             return self.finish_opening(tenant, CloseOutcome::Failure);
@@ -303,7 +306,8 @@ impl Simulator {
         }
         let is_possible = !is_outage && !file.is_rejected && !file.is_damaged && file.lock.is_none();
         if is_possible && file.pending.extract_if(.., |due| *due <= now).take(BATCH).count() > 0 {
-            (file.has_published, opening.has_published) = (true, true);
+            file.has_published = true;
+            opening.has_published = true;
             // The daemon's own writes are announced too, and are missing only if the watcher polls.
             if !self.rng.one_in(4) {
                 self.notify(tenant);

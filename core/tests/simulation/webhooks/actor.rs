@@ -96,7 +96,8 @@ impl Simulator {
     }
 
     pub(crate) fn start_actor(&mut self, daemon: usize, assignment: Assignment) {
-        let (settings, epoch) = (assignment.settings.clone(), assignment.epoch);
+        let settings = assignment.settings.clone();
+        let epoch = assignment.epoch;
         let is_suspended =
             |id: &usize| self.actors[*id].is_configured() && self.actors[*id].settings().name == settings.name;
         if let Some(actor) = self.actors_of(daemon).into_iter().find(is_suspended) {
@@ -215,11 +216,14 @@ impl Simulator {
             self.actors[id].preparer = self.preparer(settings.clone());
         }
         if let WebhookInput::Reassign(assignment) = &input {
-            (self.actors[id].epoch, self.actors[id].repeats_write) = (assignment.epoch, false);
+            self.actors[id].epoch = assignment.epoch;
+            self.actors[id].repeats_write = false;
         }
         let checked = self.actors[id].pacing.on_input(&input, self.now, matches!(self.stage, Stage::Idle(_)));
         self.oracle.report(checked);
-        let (input, now, mut effects) = (self.corrupt_input(input), self.system_time(), Vec::new());
+        let input = self.corrupt_input(input);
+        let now = self.system_time();
+        let mut effects = Vec::new();
         let Actor { machine, clock_lag, .. } = &mut self.actors[id];
         let env = WebhookEnv { now, monotonic: self.now - *clock_lag };
         machine.step(input, env, &mut || self.rng.next_f64(), &mut effects);
@@ -243,7 +247,8 @@ impl Simulator {
         match effect {
             WebhookEffect::Read(job) => {
                 self.fault_point(FaultPoint::BeforeRead, actor, None);
-                let (job, preparer) = (Box::new(job), self.actors[actor].preparer.clone());
+                let job = Box::new(job);
+                let preparer = self.actors[actor].preparer.clone();
                 let delay = self.rng.between(0, 3);
                 self.schedule(delay, SimEvent::Daemon(daemon, DaemonEvent::Read { actor, job, preparer }));
             }
@@ -343,7 +348,8 @@ impl Simulator {
     fn post(&mut self, actor: usize, seq: Seq, request: &WebhookRequest) {
         let seqs = receiver::events_in(request);
         let Actor { webhook, epoch, pacing, preparer, requests, .. } = &mut self.actors[actor];
-        let (webhook, is_retry) = (*webhook, seqs.len() == 1 && self.oracle.was_refused(*webhook, seq));
+        let is_retry = seqs.len() == 1 && self.oracle.was_refused(*webhook, seq);
+        let webhook = *webhook;
         let poison = seqs.iter().find_map(|seq| self.oracle.poison(webhook, *seq));
         self.oracle.check_request(&seqs, request, &preparer.settings);
         seqs.iter().for_each(|seq| self.oracle.on_send(webhook, *epoch, *seq, poison.is_none() || seqs.len() == 1));
@@ -355,7 +361,8 @@ impl Simulator {
         let exchange = self.receivers[webhook].handle(poison, self.now, &mut self.rng);
         self.fault_point(FaultPoint::Request, actor, Some(seqs[self.now as usize % seqs.len()]));
         if let Some(delay) = exchange.processed_after {
-            let (is_late, delay) = (delay > TIMEOUT, self.corrupt_arrival(delay));
+            let is_late = delay > TIMEOUT;
+            let delay = self.corrupt_arrival(delay);
             seqs.into_iter().for_each(|seq| self.schedule(delay, SimEvent::Arrival { actor, seq, is_late }));
         }
         self.reply(actor, exchange.result_after, WebhookInput::Posted(seq, exchange.result));

@@ -32,7 +32,8 @@ impl Simulator {
         const SQL: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
                 event_type, schema_version, payload_json, created_at, available_at)
             VALUES ('e' || ?1, 'order', ?2, ?1, ?3, 1, json_object('seq', ?1), ?4, ?5)";
-        let (now, first) = (self.system_time(), self.oracle.events.len() as Seq + 1);
+        let now = self.system_time();
+        let first = self.oracle.events.len() as Seq + 1;
         let insert = |tx: &Transaction<'_>| {
             events.iter().zip(first..).try_for_each(|(event, seq)| {
                 let [created, due] = [now, now + event.delay.unwrap_or(0)].map(time::format_stored);
@@ -152,7 +153,8 @@ impl Simulator {
     }
 
     pub(crate) fn discard(&mut self, webhook: Option<usize>, seqs: &[Seq]) {
-        let (name, ids) = (webhook.map(|webhook| WEBHOOKS[webhook]), event_ids(seqs));
+        let name = webhook.map(|webhook| WEBHOOKS[webhook]);
+        let ids = event_ids(seqs);
         let result = self.transact(|tx, now| match name {
             Some(name) => operations::discard(tx, OPERATOR, name, &ids, "a test", now),
             None => operations::discard_everywhere(tx, OPERATOR, &ids, "a test", true),

@@ -249,7 +249,8 @@ impl Simulator {
     }
 
     fn run_leader_job(&mut self, daemon: usize, job: LeaderJob) {
-        let (now, system_time) = (self.started + Duration::from_millis(self.now.unsigned_abs()), self.system_time());
+        let now = self.started + Duration::from_millis(self.now.unsigned_abs());
+        let system_time = self.system_time();
         let result = if self.now < self.faults.writes_fail_until {
             disk_full()
         } else {
@@ -257,7 +258,8 @@ impl Simulator {
         };
         if let Ok(LeaderInput::TakeoverFinished(Some(leadership))) = &result {
             self.log(|| format!("daemon {daemon} takes over, may overlap: {}", leadership.may_overlap));
-            (self.oracle.epoch, self.oracle.leader) = (leadership.epoch, daemon);
+            self.oracle.epoch = leadership.epoch;
+            self.oracle.leader = daemon;
         }
         if let Ok(LeaderInput::TakeoverFinished(Some(_)) | LeaderInput::WebhooksRegistered { .. }) = result {
             self.sync_database();

@@ -214,7 +214,8 @@ impl Simulator {
     pub(crate) fn write_results(&mut self, job: &WriteJob) -> Result<Fenced<WriteOutput>> {
         const PUBLISH: &str = "UPDATE outbox_events SET status = 'published', stream = '<webhooks>' WHERE seq = ?1";
         let Some(bug) = self.bug else { return self.database.write(|tx| job.run(tx)) };
-        let (mut job, mut published) = (job.clone(), Vec::new());
+        let mut job = job.clone();
+        let mut published = Vec::new();
         if bug == InjectedBug::SkipsFencing {
             job.fence.epoch = self.oracle.epoch;
         }

@@ -203,7 +203,9 @@ impl Oracle {
     }
 
     pub(crate) fn set_time(&mut self, now: Millis, system_time: Millis) {
-        (self.now, self.system_time, self.latest_time) = (now, system_time, self.latest_time.max(system_time));
+        self.now = now;
+        self.system_time = system_time;
+        self.latest_time = self.latest_time.max(system_time);
         while let Some((_, seq)) = self.held.first().copied().filter(|(at, _)| *at <= system_time) {
             self.held.pop_first();
             self.event_mut(seq).is_held = false;
@@ -296,7 +298,8 @@ impl Oracle {
     pub(crate) fn on_delete(&mut self, seq: Seq) {
         self.held.retain(|(_, held)| *held != seq);
         let event = self.event_mut(seq);
-        (event.is_deleted, event.is_reset) = (true, false);
+        event.is_deleted = true;
+        event.is_reset = false;
     }
 
     /// W1 also binds retention.
@@ -328,7 +331,8 @@ impl Oracle {
     /// Notes what the settings make of an event that a webhook has read.
     pub(crate) fn on_read(&mut self, webhook: usize, seq: Seq, settings: &WebhookSettings) {
         let Event { planned, deliveries, .. } = self.event_mut(seq);
-        let (delivery, matches) = (&mut deliveries[webhook], planned.matches(seq, settings));
+        let delivery = &mut deliveries[webhook];
+        let matches = planned.matches(seq, settings);
         delivery.was_selected |= matches;
         delivery.was_skipped |= !matches;
         delivery.allowed_attempts += u32::from(settings.body.is_some() && planned.event_type == EventType::Broken);
@@ -361,7 +365,8 @@ impl Oracle {
         self.webhooks[webhook].sending_epoch = epoch;
         let successes = self.webhooks[webhook].successes;
         let delivery = &mut self.event_mut(seq).deliveries[webhook];
-        (delivery.was_sent, delivery.successes_at_send) = (true, successes);
+        delivery.was_sent = true;
+        delivery.successes_at_send = successes;
         delivery.was_tried |= is_tried;
     }
 
@@ -375,7 +380,8 @@ impl Oracle {
     }
 
     fn check_sent_event(&self, webhook: usize, epoch: Epoch, seq: Seq) -> Checked {
-        let (event, is_recent) = (self.event(seq), |at: Millis| self.now - at <= CONFIRMATION);
+        let event = self.event(seq);
+        let is_recent = |at: Millis| self.now - at <= CONFIRMATION;
         let delivery = &event.deliveries[webhook];
         ensure(self.is_durable(seq), Invariant::Durable, || "its commit is not on disk".into())?;
         ensure(!event.is_held, Invariant::Scheduled, || "it is not due or was cancelled".into())?;
@@ -419,7 +425,8 @@ impl Oracle {
         let delivery = &mut self.events[seq as usize - 1].deliveries[webhook];
         let is_event_at_fault = match result {
             PostResult::Response { status: 200..=299 | DELIVERED_STATUS, .. } => {
-                (delivery.is_accepted, *successes) = (true, *successes + 1);
+                delivery.is_accepted = true;
+                *successes = *successes + 1;
                 return false;
             }
             PostResult::Response { status: 400 | 413 | 422 | REJECTED_STATUS, .. } => true,
@@ -555,7 +562,8 @@ impl Oracle {
         self.webhooks[webhook].processed.clear();
         self.forget_statuses();
         for delivery in self.events.iter_mut().map(|event| &mut event.deliveries[webhook]) {
-            (delivery.is_finished, delivery.discarded_at) = (false, None);
+            delivery.is_finished = false;
+            delivery.discarded_at = None;
             delivery.requeued_at = delivery.was_sent.then_some(0);
         }
     }
@@ -583,7 +591,8 @@ impl Oracle {
         let Event { deliveries, is_deleted, is_reset, .. } = &mut self.events[seq as usize - 1];
         let delivery = &mut deliveries[webhook];
         let before = delivery.clone();
-        (delivery.row, delivery.is_finished) = (row, is_finished);
+        delivery.row = row;
+        delivery.is_finished = is_finished;
         if (before.row.map(|row| row.state), before.is_finished) != (row.map(|row| row.state), is_finished) {
             self.last_progress = self.now;
         }
@@ -594,7 +603,8 @@ impl Oracle {
             delivery.requeued_at = Some(self.now);
             // A discarded event may have had a request in flight, whose result then counts for the new row.
             if delivery.discarded_at.take().is_none() {
-                (delivery.is_accepted, delivery.allowed_attempts) = (false, 0);
+                delivery.is_accepted = false;
+                delivery.allowed_attempts = 0;
             }
         }
         let Delivery { is_accepted, was_skipped, discarded_at, allowed_attempts, .. } = *delivery;
@@ -602,7 +612,8 @@ impl Oracle {
             && before.row.is_none()
             && delivery.requeued_at.is_none_or(|at| at == 0);
         let is_excused = is_accepted || was_skipped || discarded_at.is_some() || *is_deleted || is_older;
-        let (attempts, name) = (row.map_or(0, |row| row.attempts), WEBHOOKS[webhook]);
+        let attempts = row.map_or(0, |row| row.attempts);
+        let name = WEBHOOKS[webhook];
         let is_counted = cause == Cause::Leader && attempts > before.row.map_or(0, |row| row.attempts);
         let wait = row.and_then(|row| row.retry).map_or(Millis::MAX, |(failed_at, due_at)| due_at - failed_at);
         let checks = [
@@ -744,7 +755,8 @@ fn read_row(conn: &Connection, webhook: usize, seq: Seq) -> Option<Row> {
             other => panic!("a delivery is {other}"),
         };
         let failed_at: Option<Millis> = row.get(3)?;
-        let (has_error, retry) = (failed_at.is_some(), failed_at.zip(row.get(4)?));
+        let has_error = failed_at.is_some();
+        let retry = failed_at.zip(row.get(4)?);
         Ok(Row { state, blocks: row.get(1)?, attempts: row.get(2)?, has_error, retry })
     };
     let mut statement = conn.prepare_cached(SQL).expect("the deliveries");

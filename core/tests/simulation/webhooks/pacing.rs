@@ -93,7 +93,8 @@ impl Pacing {
             outage.allowance -= 1;
             outage.allowance + (now - outage.since) / PROBE_INTERVAL < 0
         });
-        let (count, early) = (self.in_flight.len(), self.next_allowed - now);
+        let count = self.in_flight.len();
+        let early = self.next_allowed - now;
         if let Some(cost) = 1_000_u64.checked_div(settings.max_rate.events) {
             self.next_allowed = self.next_allowed.max(now - BURST_WINDOW) + cost.cast_signed();
         }
@@ -123,7 +124,8 @@ impl Pacing {
             }
             PostResult::Response { status: 410, .. } => self.gone_after = Some(request.pause_commands),
             PostResult::Response { status: 429 | 503, retry_after: Some(wait), .. } => {
-                (self.retry_after, self.is_down) = (self.retry_after.max(now + millis(*wait)), true);
+                self.retry_after = self.retry_after.max(now + millis(*wait));
+                self.is_down = true;
             }
             PostResult::NotSent(_) => self.is_down = true,
             PostResult::Response { .. } | PostResult::NoResponse(_) => self.new_failures += u32::from(is_first_failure),
@@ -134,14 +136,17 @@ impl Pacing {
     }
 
     pub(crate) fn end_outage(&mut self) {
-        (self.outage, self.is_down, self.new_failures) = (None, false, 0);
+        self.outage = None;
+        self.is_down = false;
+        self.new_failures = 0;
         self.in_flight.values_mut().for_each(|request| request.is_probe = false);
     }
 
     /// The actor says that it has been resumed, which needs one of the operators' `commands`.
     pub(crate) fn on_resumed(&mut self, commands: u32) {
         if self.resumes < commands {
-            (self.resumes, self.retry_after) = (self.resumes + 1, 0);
+            self.resumes = self.resumes + 1;
+            self.retry_after = 0;
         }
     }
 
@@ -154,7 +159,8 @@ impl Pacing {
     }
 
     pub(crate) fn on_progress(&mut self, now: Millis) {
-        (self.busy_at, self.idle_steps) = (now, 0);
+        self.busy_at = now;
+        self.idle_steps = 0;
     }
 
     /// Checks that the actor takes few steps that neither have an outside cause nor change the database.
@@ -170,7 +176,8 @@ impl Pacing {
             }
             _ => self.on_progress(now),
         }
-        let (steps, elapsed) = (self.idle_steps, now - self.busy_at);
+        let steps = self.idle_steps;
+        let elapsed = now - self.busy_at;
         ensure(steps <= 50 + elapsed / 1_000, Invariant::Quiet, || format!("{steps} useless steps in {elapsed} ms"))?;
         // A few sweeps may still follow the operator's last command.
         ensure(self.idle_jobs <= 12, Invariant::Quiet, || "the database is used although nothing is left".into())

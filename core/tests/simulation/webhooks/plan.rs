@@ -138,10 +138,12 @@ impl SeedPlan {
         let rng = &mut Rng::new(seed);
         let mut steps = commits(seed, rng);
         let times: Vec<Millis> = steps.iter().map(|(at, _)| *at).collect();
-        let (mut has_standby, may_be_slow) = (false, rng.one_in(3));
+        let mut has_standby = false;
+        let may_be_slow = rng.one_in(3);
         for _ in 0..rng.between(2, 4) {
             // Faults do the most harm in groups, and while there is work.
-            let (mut at, mut fault) = (rng.pick(&times), rng.pick(Fault::ALL));
+            let mut at = rng.pick(&times);
+            let mut fault = rng.pick(Fault::ALL);
             for _ in 0..rng.between(1, 4) {
                 while fault.is_slow() && !may_be_slow {
                     fault = rng.pick(Fault::ALL);
@@ -172,13 +174,15 @@ impl SeedPlan {
 }
 
 fn commits(seed: u64, rng: &mut Rng) -> Vec<(Millis, Step)> {
-    let (aggregates, longest_gap) = (rng.pick(&[1, 2, 4, 12]), rng.pick(&[20, 300, 1_500]));
+    let aggregates = rng.pick(&[1, 2, 4, 12]);
+    let longest_gap = rng.pick(&[20, 300, 1_500]);
     let burst = match seed {
         _ if seed.is_multiple_of(FLOOD_INTERVAL) => (limits::WEBHOOK_WINDOW + 4 * limits::WEBHOOK_READ) as i64,
         _ if rng.one_in(400) => rng.between(limits::WEBHOOK_READ as i64, 2 * limits::WEBHOOK_READ_AHEAD as i64),
         _ => 0,
     };
-    let (mut steps, mut at) = (Vec::new(), 0);
+    let mut steps = Vec::new();
+    let mut at = 0;
     for index in 0..rng.between(4, 8) {
         at += rng.between(0, longest_gap);
         let (count, aggregates) = match index {

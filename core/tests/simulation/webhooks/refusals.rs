@@ -43,7 +43,8 @@ impl Refusals {
 
     /// Plans runs, each with its delay after the previous one, its length, and how its events are refused.
     pub(crate) fn new(runs: impl IntoIterator<Item = (Millis, usize, Option<Misbehavior>)>) -> Self {
-        let (mut at, mut aggregates) = (0, FIRST_AGGREGATE..);
+        let mut at = 0;
+        let mut aggregates = FIRST_AGGREGATE..;
         let commits = runs.into_iter().map(|(delay, length, refusal)| {
             at += delay;
             let event =
@@ -94,7 +95,8 @@ impl Simulator {
         for (seq, at, _) in accepted.iter().filter(|(seq, at, _)| *at < elapsed && !self.oracle.was_tried(0, *seq)) {
             let older = refused.iter().filter(|(other, ..)| other < seq).count();
             let between = (older.min(refused.len() - older) + accepted.len()) as Millis;
-            let (waited, limit) = (elapsed - at, start + (2 * between + 2) * probe);
+            let waited = elapsed - at;
+            let limit = start + (2 * between + 2) * probe;
             checks.push(ensure(waited <= limit, Invariant::Unstalled, || {
                 format!("{seq} has waited {waited} ms for refused events, and {limit} ms are allowed")
             }));

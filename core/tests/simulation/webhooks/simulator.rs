@@ -270,7 +270,8 @@ impl Simulator {
         let waited = self.now - self.oracle.last_progress;
         if let Some(next) = self.next_stage() {
             self.log(|| format!("-- stage {next:?}"));
-            (self.stage, self.oracle.last_progress) = (next, self.now);
+            self.stage = next;
+            self.oracle.last_progress = self.now;
             return self.schedule(100, SimEvent::CheckStage);
         }
         if !matches!(self.stage, Stage::Faults | Stage::Refusals(_)) && waited > PROGRESS_TIMEOUT {

@@ -54,7 +54,8 @@ fn format_result<T>(result: &Result<Fenced<T>>, format_value: impl FnOnce(&T) ->
 pub(crate) fn format_input(input: &WebhookInput) -> String {
     match input {
         WebhookInput::Read(result) => format_result(result, |found| {
-            let (new, due) = (list(&found.new, format_event), list(&found.due, format_event));
+            let new = list(&found.new, format_event);
+            let due = list(&found.due, format_event);
             format!("read: new {new}, due {due}, outdated {:?}, {}", found.outdated, format_control(found.control))
         }),
         WebhookInput::Written(result) => {

@@ -36,12 +36,13 @@ fn compare(ctx: &BenchContext<'_>, max_files: usize, aggregates: usize) -> Resul
     ));
     let mut rounds = Vec::new();
     for round in 1..=ctx.options.rounds.max(1) {
-        let (spread, single) =
-            (drain_spread(ctx, files, per_file, aggregates)?, drain_single(ctx, events, aggregates)?);
+        let spread = drain_spread(ctx, files, per_file, aggregates)?;
+        let single = drain_single(ctx, events, aggregates)?;
         ctx.row(&format!("round {round}"), &format_rate(spread), &format!("one file {}", format_thousands(single)));
         rounds.push((spread, single));
     }
-    let (spread, single) = (median_of(&rounds, |round| round.0), median_of(&rounds, |round| round.1));
+    let spread = median_of(&rounds, |round| round.0);
+    let single = median_of(&rounds, |round| round.1);
     let ratio = median_of(&rounds, |(spread, single)| spread / single);
     ctx.row(&format!("{files} files, median"), &format_rate(spread), "from the first message to the last");
     ctx.row("one file, median", &format_rate(single), "a path without {tenant}");
@@ -70,7 +71,8 @@ fn drain_single(ctx: &BenchContext<'_>, events: usize, aggregates: usize) -> Res
 
 /// Starts the daemon, and returns the rate by the stream's timestamps.
 fn drain(mut fixture: BenchFixture) -> Result<f64, LabError> {
-    let (client, events) = (Client::connect(&fixture.nats.url())?, fixture.expected.count());
+    let client = Client::connect(&fixture.nats.url())?;
+    let events = fixture.expected.count();
     fixture.node.spawn()?;
     wait::until("the backlog to be published", DRAIN_TIMEOUT, || {
         let stored = client.count("EVENTS")?;

@@ -19,7 +19,8 @@ pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ctx.heading_with_profile(&format!(
         "tenants: CPU time of {wakes} wakes, with {TABLES} captured tables and with none"
     ));
-    let (plain, captured) = (cpu_ms_per_wake(ctx, 0, wakes)?, cpu_ms_per_wake(ctx, TABLES, wakes)?);
+    let plain = cpu_ms_per_wake(ctx, 0, wakes)?;
+    let captured = cpu_ms_per_wake(ctx, TABLES, wakes)?;
     ctx.row("no captures", &format!("{plain:.1} ms"), "per wake");
     ctx.row(&format!("{TABLES} captures"), &format!("{captured:.1} ms"), "per wake");
     // The clock of the CPU time has steps of 10 ms, so a few wakes can appear to be free.

@@ -44,7 +44,8 @@ fn measure_files(
     ctx.row("start time", &format!("{start:.2} s"), &format!("until every file was read; CPU {start_cpu:.2} s"));
 
     let cpu = measure_idle_cpu(node, ctx.options.duration)?;
-    let (name, value) = ("CPU, share of one core", format!("{cpu:.2} %"));
+    let name = "CPU, share of one core";
+    let value = format!("{cpu:.2} %");
     match target_cpu {
         Some(target) => ctx.target_row(name, &value, &format!("below {target} %"), cpu < target),
         None => ctx.row(name, &value, ""),

@@ -50,8 +50,11 @@ pub(super) fn measure(ctx: &BenchContext<'_>, files: usize) -> Result<Value, Lab
     wait::until("the backlog to start", TIMEOUT, || {
         ensure(writer.client.count("EVENTS")? > stored, || "nothing was published")
     })?;
-    let (probe, client) = (OutboxProbe::open(&backlog)?, Client::connect(&fleet.fixture.nats.url())?);
-    let (stored, started, mut backlog_rate) = (client.count("EVENTS")?, Instant::now(), 0.0);
+    let probe = OutboxProbe::open(&backlog)?;
+    let client = Client::connect(&fleet.fixture.nats.url())?;
+    let stored = client.count("EVENTS")?;
+    let started = Instant::now();
+    let mut backlog_rate = 0.0;
     let beside = writer.run(|committed| {
         let should_continue = started.elapsed() < ctx.options.duration && !probe.is_drained_after(0)?;
         if !should_continue {
@@ -114,7 +117,9 @@ impl<'a> Writer<'a> {
         &mut self,
         mut should_continue: impl FnMut(usize) -> Result<bool, LabError>,
     ) -> Result<Vec<Duration>, LabError> {
-        let (expected, earlier, files) = (ExpectedEvents::default(), self.committed, self.files.len());
+        let expected = ExpectedEvents::default();
+        let earlier = self.committed;
+        let files = self.files.len();
         while self.committed == earlier || should_continue(self.committed - earlier)? {
             wait::check_interrupted()?;
             let next = Instant::now() + INTERVAL;

@@ -36,15 +36,19 @@ pub(super) fn measure(ctx: &BenchContext<'_>, files: usize) -> Result<Value, Lab
     // The first wake of a file also gives it a source.
     waker.wake(files)?;
 
-    let (mut samples, mut elapsed, mut cpu) = (vec![sample(ctx, &mut fleet, 0)?], Duration::ZERO, 0.0);
+    let mut samples = vec![sample(ctx, &mut fleet, 0)?];
+    let mut elapsed = Duration::ZERO;
+    let mut cpu = 0.0;
     for part in 1..=PARTS {
-        let (started, cpu_before) = (Instant::now(), fleet.fixture.node.cpu_seconds()?);
+        let started = Instant::now();
+        let cpu_before = fleet.fixture.node.cpu_seconds()?;
         waker.wake(per_part)?;
         elapsed += started.elapsed();
         cpu += fleet.fixture.node.cpu_seconds()? - cpu_before;
         samples.push(sample(ctx, &mut fleet, part * per_part)?);
     }
-    let (first, last) = (samples[0], samples[PARTS]);
+    let first = samples[0];
+    let last = samples[PARTS];
     let growth = format!("{:+}", last.descriptors as i64 - first.descriptors as i64);
     ctx.target_row("descriptors", &growth, "flat", last.descriptors <= first.descriptors + TARGET_DESCRIPTOR_GROWTH);
     let memory_ratio = last.resident_bytes as f64 / samples[1].resident_bytes as f64;
@@ -55,14 +59,16 @@ pub(super) fn measure(ctx: &BenchContext<'_>, files: usize) -> Result<Value, Lab
         memory_ratio <= TARGET_MEMORY_RATIO,
     );
 
-    let (per_second, cpu_ms) = (rate(wakes, elapsed), micros_per_event(cpu, wakes) / 1e3);
+    let per_second = rate(wakes, elapsed);
+    let cpu_ms = micros_per_event(cpu, wakes) / 1e3;
     ctx.row("wakes per second", &format_thousands(per_second), &format!("CPU {cpu_ms:.2} ms per wake"));
     let syncs = count_syncs(&mut fleet, &mut waker)?;
     match syncs {
         Some(syncs) => ctx.row("syncs", &format!("{syncs:.1}"), "per wake"),
         None => ctx.row("syncs", "?", "requires strace and root"),
     }
-    let (stored, committed) = (client.count("EVENTS")?, waker.committed());
+    let stored = client.count("EVENTS")?;
+    let committed = waker.committed();
     ensure(stored == committed as u64, || format!("{stored} of {committed} events were stored"))?;
     let series = |value: fn(&ResourceUsage) -> Value| samples.iter().map(value).collect::<Value>();
     Ok(json!({
@@ -85,7 +91,8 @@ fn sample(ctx: &BenchContext<'_>, fleet: &mut Fleet, wakes: usize) -> Result<Res
 
 /// Returns the daemon's syncs per wake, or `None` if it cannot be traced.
 fn count_syncs(fleet: &mut Fleet, waker: &mut Waker) -> Result<Option<f64>, LabError> {
-    let (daemon, summary) = (fleet.fixture.node.daemon()?.id(), fleet.fixture.dir.path().join("syncs"));
+    let daemon = fleet.fixture.node.daemon()?.id();
+    let summary = fleet.fixture.dir.path().join("syncs");
     let Some(counter) = SyscallCounter::attach(daemon, "fsync,fdatasync", &summary)? else { return Ok(None) };
     waker.wake(TRACED_WAKES)?;
     fleet.wait_until_idle()?;

@@ -41,7 +41,8 @@ impl BareClient {
     /// Posts `body` `count` times, once per `interval`, and returns the sorted round-trip times.
     pub(super) fn round_trips(self, body: &Bytes, count: usize, interval: Duration) -> Result<Vec<Duration>, LabError> {
         block_on(async {
-            let (mut times, mut ticks) = (Vec::with_capacity(count), tokio::time::interval(interval));
+            let mut times = Vec::with_capacity(count);
+            let mut ticks = tokio::time::interval(interval);
             for _ in 0..count {
                 ticks.tick().await;
                 let start = Instant::now();

@@ -107,7 +107,8 @@ fn advance(versions: &mut [usize], event_id: &str) -> bool {
     let Some(number) = event_id.rsplit('-').next().and_then(|digits| digits.parse::<usize>().ok()) else {
         return false;
     };
-    let (aggregate, predecessors) = (number % versions.len(), number / versions.len());
+    let aggregate = number % versions.len();
+    let predecessors = number / versions.len();
     let is_next = versions[aggregate] == predecessors;
     versions[aggregate] += usize::from(is_next);
     is_next

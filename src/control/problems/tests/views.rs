@@ -38,7 +38,9 @@ impl Scene {
     fn healthy() -> Self {
         let mut stats = DatabaseStats::default();
         stats.counts.webhooks = vec![WebhookCounts { name: "crm".into(), is_configured: true, ..Default::default() }];
-        let (live, condition, warnings) = (LiveStatus::healthy_leader(), Condition::Active, Vec::new());
+        let live = LiveStatus::healthy_leader();
+        let condition = Condition::Active;
+        let warnings = Vec::new();
         Self { live, stats, condition, warnings, is_stuck: false, is_unfinished: false, is_polled: false }
     }
 
@@ -47,7 +49,8 @@ impl Scene {
         use ProblemKind::*;
         let mut scene = Self::healthy();
         let Self { live: LiveStatus { process, database }, stats, condition, .. } = &mut scene;
-        let (counts, why) = (&mut stats.counts, || "why".to_owned());
+        let counts = &mut stats.counts;
+        let why = || "why".to_owned();
         let retries =
             |events| Some(Box::new(Retries { events, since_accepted: events, lasting: true, ..Default::default() }));
         match kind {
@@ -58,19 +61,31 @@ impl Scene {
             Unwritable => database.problems.unwritable = why(),
             Locked => database.locked_since = Some(NOW - 2_000),
             LockedLong => database.locked_since = Some(NOW - 40_000),
-            NatsUnavailable => (process.nats.connected, process.nats.reason) = (false, why()),
+            NatsUnavailable => {
+                process.nats.connected = false;
+                process.nats.reason = why();
+            }
             StreamLostEvents => database.problems.stream_lost = why(),
             DiskLow => stats.sizes.disk_free_bytes = Some(1),
             DiskFilling => database.disk_full_at = Some(NOW + 180_000),
             WalKept => database.problems.wal_kept = why(),
             Maintenance => database.phase = DatabasePhase::Maintenance,
             MaintenanceUnfinished => scene.is_unfinished = true,
-            Paused => (database.phase, counts.paused_until) = (DatabasePhase::Paused, Some(Millis::MAX)),
+            Paused => {
+                database.phase = DatabasePhase::Paused;
+                counts.paused_until = Some(Millis::MAX);
+            }
             ReloadRejected => process.config.last_reload = LastReload::Rejected,
             SourceShared => database.duplicate_source_host = Some("twin".into()),
-            RelayDisabled => (database.relay_role, counts.outbox.oldest_pending_age_seconds) = (RelayRole::Off, 90.0),
+            RelayDisabled => {
+                database.relay_role = RelayRole::Off;
+                counts.outbox.oldest_pending_age_seconds = 90.0;
+            }
             Late => counts.outbox.oldest_pending_age_seconds = 90.0,
-            Overdue => (process.nats.reason, counts.outbox.oldest_pending_age_seconds) = (why(), 90.0),
+            Overdue => {
+                process.nats.reason = why();
+                counts.outbox.oldest_pending_age_seconds = 90.0;
+            }
             EventsFailed | TenantsDegraded => counts.outbox.failed = 1,
             EventsRetrying => counts.retries = retries(1),
             Parked => {
@@ -106,7 +121,8 @@ impl Scene {
             }
             WebhookGone => {
                 let webhook = &mut counts.webhooks[0];
-                (webhook.paused_until, webhook.pause_reason) = (Some(Millis::MAX), Some(why()));
+                webhook.paused_until = Some(Millis::MAX);
+                webhook.pause_reason = Some(why());
             }
             WebhookPaused => counts.webhooks[0].paused_until = Some(NOW + 1),
             WebhookRejecting => counts.webhooks[0].retries = retries(3),
@@ -128,7 +144,8 @@ impl Scene {
     }
 
     fn table(&self) -> TenantTable {
-        let (table, open) = (TenantTable::default(), SharedDatabaseStatus::for_tenant("a"));
+        let table = TenantTable::default();
+        let open = SharedDatabaseStatus::for_tenant("a");
         table.set_findings(&"b".into(), DatabaseStats { coverage: coverage(true), ..Default::default() }, vec![], NOW);
         table.set_findings(&"a".into(), self.stats.clone(), self.warnings.clone(), NOW);
         table.set_condition(&"a".into(), self.condition.clone());
@@ -153,7 +170,8 @@ impl Scene {
         let mut single = Status::running(&self.live, &self.stats, stuck, NOW);
         single.database.is_maintenance_unfinished = self.is_unfinished;
         single.troubles = problems::list(&single);
-        let (table, pattern) = (self.table(), TenantPattern::parse(Path::new("/none/{tenant}.db")).unwrap().unwrap());
+        let table = self.table();
+        let pattern = TenantPattern::parse(Path::new("/none/{tenant}.db")).unwrap().unwrap();
         let watch_problem = if self.is_polled { "why".into() } else { String::new() };
         let all = Status::running(&LiveStatus::healthy_leader(), &table.totals(&pattern, NOW), vec![], NOW);
         let all = all.with_tenants(TenantsStatus { watch_problem, ..table.status(NOW) });
@@ -188,7 +206,8 @@ fn healthy_daemon_has_no_problem_in_any_view() {
 #[test]
 fn every_problem_of_the_status_is_in_doctor_and_the_metric() {
     for &kind in ProblemKind::ALL {
-        let (policy, statuses) = (kind.policy(), Scene::with(kind).statuses());
+        let policy = kind.policy();
+        let statuses = Scene::with(kind).statuses();
         assert_eq!(statuses.iter().any(|status| lists(status, kind)), policy.status.is_some(), "{kind:?}");
         let is_diagnosed = |status: &Status| Diagnosis::of_status(status).iter().any(|found| found.kind == kind);
         assert!(statuses.iter().any(is_diagnosed), "{kind:?}");
@@ -255,7 +274,8 @@ fn troubleshooting_page_lists_every_kind_with_its_levels() {
     let rows = section.lines().filter(|line| line.starts_with("| `"));
     let documented: BTreeSet<String> = rows.map(|row| row.split('|').skip(1).take(3).collect()).collect();
     let row = |kind: &ProblemKind| {
-        let (policy, name) = (kind.policy(), |level: serde_json::Value| level.as_str().unwrap_or("-").to_owned());
+        let policy = kind.policy();
+        let name = |level: serde_json::Value| level.as_str().unwrap_or("-").to_owned();
         let [status, doctor] = [serde_json::json!(policy.status), serde_json::json!(policy.doctor.level)].map(name);
         format!(" `{}`  {status}  {doctor} ", policy.name)
     };

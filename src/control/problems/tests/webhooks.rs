@@ -7,8 +7,10 @@ use outboxd_core::reports::statistics::{DatabaseStats, Retries, WebhookCounts};
 
 /// Returns a healthy leader with one webhook and no broker.
 fn fixture() -> (LiveStatus, DatabaseStats) {
-    let (mut live, mut stats) = (LiveStatus::healthy_leader(), DatabaseStats::default());
-    (live.process.nats.enabled, live.process.nats.connected) = (false, false);
+    let mut live = LiveStatus::healthy_leader();
+    let mut stats = DatabaseStats::default();
+    live.process.nats.enabled = false;
+    live.process.nats.connected = false;
     stats.counts.webhooks = vec![WebhookCounts { name: "crm".into(), is_configured: true, ..Default::default() }];
     (live, stats)
 }
@@ -48,7 +50,8 @@ fn delay_is_reported_only_without_another_explanation() {
 #[test]
 fn failed_event_is_reported_once_without_a_stream() {
     let (live, mut stats) = fixture();
-    (stats.counts.outbox.failed, stats.counts.webhooks[0].backlog.failed) = (1, 1);
+    stats.counts.outbox.failed = 1;
+    stats.counts.webhooks[0].backlog.failed = 1;
     assert_problem(&live, &stats, "1 event failed at webhook crm", "events retry --webhook crm");
     stats.counts.webhooks[0].is_configured = false;
     assert_problem(&live, &stats, "Webhook crm is no longer configured", "`outboxd webhook remove crm`");

@@ -56,7 +56,8 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         if let Some(turn) = self.turn.take() {
-            let (webhook, result) = (self.webhook.clone(), self.result.take());
+            let webhook = self.webhook.clone();
+            let result = self.result.take();
             let _ = self.dispatcher.send(Message::Finished { webhook, turn, result });
         }
     }
@@ -125,7 +126,8 @@ impl Dispatcher {
                 let now = self.monotonic();
                 let Some(endpoint) = self.endpoints.get_mut(&webhook) else { return };
                 endpoint.finish(turn, result.as_ref(), now, rand::random());
-                let (outage_since, retry_after) = (endpoint.outage_since(now), endpoint.retry_after(now));
+                let outage_since = endpoint.outage_since(now);
+                let retry_after = endpoint.retry_after(now);
                 let clock_offset = self.clock.now() - now;
                 if let Some(result) = result {
                     let class = endpoint.settings().classify(&result);
@@ -159,7 +161,8 @@ impl Dispatcher {
     /// Updates the status with a result, and logs the start and the end of an outage.
     fn record(&self, webhook: &str, result: &PostResult, class: ResultClass, outage_since: Option<Millis>) {
         let is_outage = outage_since.is_some();
-        let (now, reason) = (self.clock.now(), sanitize_reason(&result.describe()));
+        let now = self.clock.now();
+        let reason = sanitize_reason(&result.describe());
         let was_outage = self.status.update(|status| {
             let live = status.webhooks.get_mut(webhook)?;
             let before = live.outage.take();

@@ -95,7 +95,8 @@ impl PullRequests {
         // An oversized message would block all later ones. It is requested alone, without a byte limit.
         let max_bytes = (!self.oversized).then(|| self.max_bytes());
         self.bytes_left = max_bytes.filter(|_| self.credit == 0);
-        (self.credit, self.last_sent) = (self.credit + count, now);
+        self.credit = self.credit + count;
+        self.last_sent = now;
         let body = json!({
             "batch": count,
             "max_bytes": max_bytes.unwrap_or(0),
@@ -158,7 +159,8 @@ mod tests {
     fn request_stays_within_every_limit() {
         let now = Instant::now();
         let body = |config| PullRequests::new(limits(config), 8_000, now).next(BATCH, 0, now).unwrap().body;
-        let (expires, heartbeat) = (nanos(MAX_EXPIRES), nanos(MAX_HEARTBEAT));
+        let expires = nanos(MAX_EXPIRES);
+        let heartbeat = nanos(MAX_HEARTBEAT);
         let usual = json!({ "batch": 256, "max_bytes": 8_000, "expires": expires, "idle_heartbeat": heartbeat });
         assert_eq!(body(json!({ "max_waiting": 512 })), usual);
         assert_eq!(body(json!({ "max_batch": 999, "max_bytes": 9_000, "max_expires": 2 * expires })), usual);

@@ -57,7 +57,8 @@ fn in_journal_modes(modes: &[&'static str], test: fn(Shop)) {
 }
 
 fn write_through_kills(mut shop: Shop) {
-    let (conn, is_done) = (shop.connect(), AtomicBool::new(false));
+    let conn = shop.connect();
+    let is_done = AtomicBool::new(false);
     let changes = std::thread::scope(|scope| {
         let is_done = &is_done;
         let writer = scope.spawn(move || {

@@ -44,7 +44,8 @@ impl Pair {
 
     /// Asserts that two different events of a row never have the same version.
     fn assert_versions_are_unique(&self) {
-        let (mut ids, mut versions) = (HashSet::new(), HashSet::new());
+        let mut ids = HashSet::new();
+        let mut versions = HashSet::new();
         for message in self.world.client().messages("EVENTS").expect("read stream") {
             let event: Value = serde_json::from_slice(&message.payload).expect("parse JSON");
             let version = format!("{} {}", event["aggregate_id"], event["aggregate_version"]);

@@ -86,7 +86,8 @@ impl Observer for Silent {
 #[test]
 fn interrupted_maintenance_is_finished() {
     let mut saas = Saas::prepare(&["a"], capture_people);
-    let (database, settings) = (saas.tenants.path("a"), ConnectionSettings::default());
+    let database = saas.tenants.path("a");
+    let settings = ConnectionSettings::default();
     let maintenance = Maintenance { database: database.clone(), settings, source: String::new(), actor: "ann".into() };
     maintenance.prepare("migrate", true, &Silent).expect("prepare");
     saas.execute("a", "INSERT INTO people VALUES (1, 'Ann')");

@@ -27,7 +27,8 @@ fn wal_is_emptied_although_the_application_stays_connected() {
 #[test]
 fn deferred_transaction_outlasts_the_checkpoint() {
     let saas = Saas::start(&["a"]);
-    let (application, path) = (saas.open("a"), saas.tenants.path("a"));
+    let application = saas.open("a");
+    let path = saas.tenants.path("a");
     let size = || path.metadata().expect("the file").len();
     let before = size();
     application.execute_batch("CREATE TABLE t AS SELECT zeroblob(100000) AS a; BEGIN; SELECT * FROM t").expect("read");
@@ -65,7 +66,8 @@ fn file_is_closed_while_its_events_wait_for_a_retry_or_a_dead_endpoint() {
 #[test]
 fn backup_can_be_copied_over_a_file_that_waits_for_a_response() {
     let (mut saas, receiver) = with_open_file();
-    let (path, backup) = (saas.tenants.path("a"), saas.node.dir().join("backup.db"));
+    let path = saas.tenants.path("a");
+    let backup = saas.node.dir().join("backup.db");
     await_empty_wal(&path);
     std::fs::copy(&path, &backup).expect("back up");
     let larger = "DROP TABLE t; CREATE TABLE restored AS SELECT zeroblob(1000000)";

@@ -50,7 +50,8 @@ fn newer_schema_waits_and_an_older_one_is_upgraded() {
 fn unreadable_file_is_served_once_its_mode_is_fixed() {
     const NOBODY: Option<u32> = Some(65_534);
     let mut saas = Saas::prepare(&["good", "secret"], |_| ());
-    let (good, secret) = (saas.tenants.path("good"), saas.tenants.path("secret"));
+    let good = saas.tenants.path("good");
+    let secret = saas.tenants.path("secret");
     // Root can read anything, but the daemon switches to the owner of the directory.
     if rustix::process::geteuid().is_root() {
         for dir in [saas.world.path(), saas.node.dir()] {

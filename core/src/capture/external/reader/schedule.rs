@@ -342,7 +342,8 @@ impl Schedule {
     fn observe(&mut self, seen: &Observation, now: Instant) {
         let last = seen.log_end();
         if self.activity.is_none_or(|(known, _)| known != last) {
-            (self.activity, self.writing_since) = (Some((last, now)), None);
+            self.activity = Some((last, now));
+            self.writing_since = None;
         }
         self.writing_since = seen.is_writing.then(|| self.writing_since.unwrap_or(now));
         self.transaction = seen.is_writing.then(|| match self.transaction {
@@ -360,7 +361,8 @@ impl Schedule {
 
     fn next_unsettled(&self, seen: &Observation, last: i64, now: Instant) -> Unsettled {
         let settles_at = if seen.plan == PlanState::Redeclared { now } else { now + SETTLE };
-        let (schema, busy_at) = (seen.schema, now + BUSY_INTERVAL);
+        let schema = seen.schema;
+        let busy_at = now + BUSY_INTERVAL;
         match self.unsettled {
             None => Unsettled { schema, settles_at, busy_at, overdue_at: now + MIGRATION_INTERVAL, last },
             Some(known) if self.transaction.is_some_and(|open| open.is_long(now)) => {

@@ -126,7 +126,8 @@ impl Comparison<'_> {
             ON CONFLICT DO UPDATE SET key = coalesce(excluded.key, key), hash = excluded.hash";
         let mut statement = conn.prepare(EVENTS).step(STEP)?;
         let after = if self.is_same_outbox { self.header.last_seq } else { 0 };
-        let (mut events, mut count) = (statement.query([after]).step(STEP)?, 0_u64);
+        let mut events = statement.query([after]).step(STEP)?;
+        let mut count = 0_u64;
         while let Some(event) = events.next().step(STEP)? {
             if count.is_multiple_of(rows::CHECK_INTERVAL) {
                 self.observer.check()?;
@@ -223,7 +224,8 @@ impl Comparison<'_> {
     ) -> Result<usize> {
         let mut query = self.baseline.prepare(query).step(baseline::STEP)?;
         let mut rows = query.query([]).step(baseline::STEP)?;
-        let (mut next, mut written) = (rows.next().step(baseline::STEP)?, 0);
+        let mut next = rows.next().step(baseline::STEP)?;
+        let mut written = 0;
         while next.is_some() {
             self.observer.check()?;
             let tx = self.yielder.begin(conn)?;

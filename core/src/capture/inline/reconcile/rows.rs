@@ -78,10 +78,13 @@ pub(super) fn scan(
     const STEP: &str = "read the rows of a captured table";
     let data = plan.json(&plan.columns.iter().collect::<Vec<_>>(), "x", &plan.metadata("}", &row_types()));
     let json = format!("'{{\"data\":' || {data} || '}}'");
-    let (id, key, table) = (plan.id("x"), plan.key_of("x").join(", "), quote(&plan.table));
+    let id = plan.id("x");
+    let key = plan.key_of("x").join(", ");
+    let table = quote(&plan.table);
     let sql = format!("SELECT {id}, {json}, {key} FROM {table} AS x WHERE {id} IS NOT NULL");
     let mut statement = conn.prepare(&sql).step(STEP)?;
-    let (mut rows, mut count) = (statement.query([]).step(STEP)?, 0_u64);
+    let mut rows = statement.query([]).step(STEP)?;
+    let mut count = 0_u64;
     while let Some(row) = rows.next().step(STEP)? {
         if count.is_multiple_of(CHECK_INTERVAL) {
             observer.check()?;

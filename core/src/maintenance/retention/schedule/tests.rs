@@ -46,7 +46,8 @@ fn expired_rows_are_batched_for_at_most_an_hour() {
 
 #[test]
 fn rows_that_survive_a_round_are_retried_later() {
-    let (conn, time) = (database(), at(START + 2 * WEEK, 2 * DAY));
+    let conn = database();
+    let time = at(START + 2 * WEEK, 2 * DAY);
     write(&conn, |tx| record_leftovers(tx, begin_round(tx, time)?));
     assert_eq!(due(&conn, WEEK, true, time), Some(time.wall + HOUR));
     assert_eq!(due(&conn, 1_000, true, time), Some(time.wall + MIN_RETRY_DELAY));
@@ -63,7 +64,8 @@ fn clock_that_jumps_ahead_expires_nothing() {
 
 #[test]
 fn clock_that_is_ahead_at_startup_is_trusted_after_a_day_or_at_a_later_start() {
-    let (conn, ahead) = (database(), START + 50 * WEEK);
+    let conn = database();
+    let ahead = START + 50 * WEEK;
     write(&conn, |tx| begin_round(tx, at(START, 0)));
     assert_eq!(due(&conn, WEEK, false, at(ahead, 0)), Some(0), "the start has to be recorded");
     for hours in 0..20 {

@@ -25,7 +25,8 @@ impl Writer {
     /// Runs one write after a pause. Returns how long it was delayed.
     fn write(&mut self, pause: u64, others: impl Fn(u64) -> LockState) -> u64 {
         self.now += pause;
-        let (asked, start) = (self.now, self.start);
+        let asked = self.now;
+        let start = self.start;
         let at = |now| start + Duration::from_micros(now);
         loop {
             while self.policy.before_write(others(self.now), at(self.now)) == YieldDecision::Yield
@@ -46,7 +47,8 @@ impl Writer {
 
     /// Writes every 3 ms for a minute. Returns the percentage of the time by which the writes were delayed.
     fn drain(&mut self, others: impl Fn(u64) -> LockState) -> u64 {
-        let (begun, mut delayed) = (self.now, 0);
+        let begun = self.now;
+        let mut delayed = 0;
         while self.now < begun + 60_000 * MS {
             delayed += self.write(3 * MS, &others);
         }
@@ -111,7 +113,8 @@ fn write_rolls_back_when_a_reader_begins_before_commit() {
 
 #[test]
 fn deferred_writer_gets_a_quiet_period_until_forgotten() {
-    let (mut writer, application) = (Writer::new(), deferred(10 * MS, 20 * MS));
+    let mut writer = Writer::new();
+    let application = deferred(10 * MS, 20 * MS);
     assert_eq!(writer.write(0, &application), 10 * MS);
     writer.now = 40 * MS;
     assert_eq!(writer.write(0, &application), 2 * MS);
@@ -165,7 +168,8 @@ fn yielding_stops_for_a_saturated_pool_and_resumes_later() {
     for _ in 0..5 {
         writer.write(2_000 * MS, |_| LockState::default());
     }
-    let (begun, conflicts) = (writer.now, writer.conflicts);
+    let begun = writer.now;
+    let conflicts = writer.conflicts;
     assert_eq!(writer.write(0, |now| deferred(100 * MS, 100 * MS)(now - begun)), 100 * MS);
     assert_eq!(writer.conflicts, conflicts);
 }
@@ -190,7 +194,8 @@ fn schema_change_temporarily_extends_the_wait() {
 #[test]
 fn endless_schema_changes_delay_a_write_for_ten_seconds_at_most() {
     let start = Instant::now();
-    let (mut policy, reading) = (YieldPolicy::new(start), LockState { current: 1, ..LockState::default() });
+    let mut policy = YieldPolicy::new(start);
+    let reading = LockState { current: 1, ..LockState::default() };
     let proceeds_at = (0..60).find(|second| {
         let now = start + Duration::from_secs(*second);
         policy.schema_changed(now);

@@ -17,7 +17,8 @@ fn idle(position: i64, last: i64) -> Observation {
 
 #[test]
 fn idle_file_is_closed_and_later_pruned() {
-    let (mut schedule, start) = (Schedule::default(), Instant::now());
+    let mut schedule = Schedule::default();
+    let start = Instant::now();
     assert_eq!(schedule.decide(&idle(1, 9), start), Action::Read { compare: false });
     assert_eq!(schedule.decide(&idle(9, 9), start), Action::Wait(LINGER));
     let prune_at = start + IDLE - jitter(9);
@@ -45,7 +46,8 @@ fn prunes_rarely_coincide_with_a_script_that_writes_at_any_fixed_interval() {
 
 #[test]
 fn long_log_is_pruned_only_up_to_the_end_of_a_transaction_that_was_read() {
-    let (mut schedule, now) = (Schedule::default(), Instant::now());
+    let mut schedule = Schedule::default();
+    let now = Instant::now();
     for position in [1, 30_000, 49_999] {
         assert_eq!(schedule.decide(&idle(position, 50_000 + position), now), Action::Read { compare: false });
     }
@@ -54,7 +56,8 @@ fn long_log_is_pruned_only_up_to_the_end_of_a_transaction_that_was_read() {
 
 #[test]
 fn what_was_known_about_a_longer_log_does_not_apply_after_a_restore() {
-    let (mut schedule, start) = (Schedule::default(), Instant::now());
+    let mut schedule = Schedule::default();
+    let start = Instant::now();
     assert!(matches!(schedule.decide(&idle(50_000, 50_000), start), Action::Prune { .. }));
     assert_eq!(schedule.decide(&idle(10, 60_000), start), Action::Read { compare: false });
 
@@ -65,7 +68,8 @@ fn what_was_known_about_a_longer_log_does_not_apply_after_a_restore() {
 
 #[test]
 fn repair_waits_for_the_end_of_a_migration_but_not_forever() {
-    let (mut schedule, start) = (Schedule::default(), Instant::now());
+    let mut schedule = Schedule::default();
+    let start = Instant::now();
     let mut repairs = Vec::new();
     for second in 0..12 {
         let seen = Observation { schema: second.min(7), plan: PlanState::Outdated, ..idle(1, 1) };
@@ -78,9 +82,11 @@ fn repair_waits_for_the_end_of_a_migration_but_not_forever() {
 
 /// Returns the first repair after a schema change, with its time in tenths of a second.
 fn first_repair(transaction_at: impl Fn(u32) -> Option<i64>) -> Option<(u32, bool)> {
-    let (mut schedule, start) = (Schedule::default(), Instant::now());
+    let mut schedule = Schedule::default();
+    let start = Instant::now();
     (0..700).find_map(|tenth| {
-        let (is_writing, commits) = (transaction_at(tenth).is_some(), transaction_at(tenth).unwrap_or(-1));
+        let is_writing = transaction_at(tenth).is_some();
+        let commits = transaction_at(tenth).unwrap_or(-1);
         let seen = Observation { plan: PlanState::Outdated, is_writing, commits, ..idle(1, 1) };
         match schedule.decide(&seen, start + tenth * Duration::from_millis(100)) {
             Action::Repair { is_settled } => Some((tenth, is_settled)),
