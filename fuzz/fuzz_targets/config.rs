@@ -37,7 +37,9 @@ fn check_accepted(loaded: &LoadedConfig) {
     let _ =
         (config.relay.retry_policy(), config.relay.template(), config.http.address(), config.inbox_settings("source"));
 
-    config.webhooks.iter().for_each(|webhook| drop(webhook.settings()));
+    for webhook in &config.webhooks {
+        drop(webhook.settings());
+    }
 
     let shown = loaded.to_toml();
     shown.parse::<toml::Table>().unwrap();

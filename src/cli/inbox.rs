@@ -153,12 +153,16 @@ fn select(context: &Context, which: MessageSelector) -> Result<(Selection, Vec<S
     let selection = match (dead.is_empty(), waiting.is_empty(), state) {
         (true, true, Some(SelectedState::Waiting)) => {
             let ids = waiting::ids(context, &filter.for_waiting())?;
-            notes.extend(ids.is_empty().then(|| "no waiting events match".to_owned()));
+            if ids.is_empty() {
+                notes.push("no waiting events match".to_owned());
+            }
             Selection::Waiting(ids)
         }
         (true, true, _) => {
             dead.extend(find(context, "dead", &filter, usize::MAX)?.iter().map(|row| row.id));
-            notes.extend(dead.is_empty().then(|| "no dead letters match".to_owned()));
+            if dead.is_empty() {
+                notes.push("no dead letters match".to_owned());
+            }
             if state.is_none() {
                 notes.extend(waiting::mention(context, "select them with --state waiting")?);
             }

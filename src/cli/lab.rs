@@ -118,7 +118,9 @@ impl PrivateServer {
     /// Prints the errors that the server has logged, and returns its status if it has exited.
     pub(super) fn poll(&mut self) -> Option<ExitStatus> {
         let errors = self.log.try_iter().filter(|line| line.contains("[ERR]") || line.contains("[FTL]"));
-        errors.for_each(|line| render::stderr(&format!("nats-server: {line}")));
+        for line in errors {
+            render::stderr(&format!("nats-server: {line}"));
+        }
         self.process.try_wait()
     }
 

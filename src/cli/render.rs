@@ -43,7 +43,9 @@ impl Listing {
         if tenants.peek().is_some() {
             self.columns.insert(0, "tenant");
         }
-        self.rows.iter_mut().zip(tenants).for_each(|(row, tenant)| row.insert(0, escape_control(tenant)));
+        for (row, tenant) in self.rows.iter_mut().zip(tenants) {
+            row.insert(0, escape_control(tenant));
+        }
         self
     }
 

@@ -60,7 +60,9 @@ impl Output {
     }
 
     pub(super) fn lines(&mut self, lines: impl IntoIterator<Item = impl AsRef<str>>) {
-        lines.into_iter().for_each(|line| self.line(line));
+        for line in lines {
+            self.line(line);
+        }
     }
 
     /// Adds a table, or a note if it is empty.
@@ -74,7 +76,9 @@ impl Output {
     }
 
     pub(super) fn notes(&mut self, notes: impl IntoIterator<Item = impl Into<String>>) {
-        notes.into_iter().for_each(|note| self.note(note));
+        for note in notes {
+            self.note(note);
+        }
     }
 
     /// Prints everything. The notes still appear after standard output has failed.

@@ -186,7 +186,9 @@ pub(crate) fn text(status: &Status) -> String {
     }
     for webhook in &status.webhooks {
         line("webhook", &webhooks::summary(webhook));
-        webhooks::details(webhook).iter().for_each(|detail| line("", detail));
+        for detail in &webhooks::details(webhook) {
+            line("", detail);
+        }
     }
     let connected = match (inbox.connected, inbox.durables.is_empty()) {
         (true, _) => "connected",

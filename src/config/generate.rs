@@ -47,7 +47,9 @@ fn push_key<T>(text: &mut String, key: &Key<T>, prefix: &str) {
     }
     if matches!(key.kind, ValueKind::Handlers) {
         text.push_str(&format!("# [[{}]]\n", key.path));
-        HANDLER_KEYS.iter().for_each(|key| push_key(text, key, "# "));
+        for key in HANDLER_KEYS.iter() {
+            push_key(text, key, "# ");
+        }
     } else {
         // The default subject depends on database.path, so it must stay unset when that is edited.
         let prefix = if key.path == "relay.subject" { "# " } else { prefix };
@@ -106,7 +108,9 @@ fn add_properties<'a, T: 'a>(object: &mut Json, keys: impl Iterator<Item = &'a K
     let mut required = Vec::new();
     for key in keys {
         object["properties"][key.split().1] = property(key);
-        required.extend((key.attribute == Attribute::Required).then_some(key.split().1));
+        if key.attribute == Attribute::Required {
+            required.push(key.split().1);
+        }
     }
     if !required.is_empty() {
         object["required"] = required.into();

@@ -104,7 +104,9 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
     let report = Erasure::new(&order.aggregates, order.dry_run);
     let mut run = Run { front, transactions: Series::default(), order, publishing, report };
     let logged = run.check_log(logged, &mut inventory);
-    inventory.stale_copies.iter().for_each(|aggregate| run.report.leave(Remainder::StaleCopy(aggregate.clone())));
+    for aggregate in &inventory.stale_copies {
+        run.report.leave(Remainder::StaleCopy(aggregate.clone()));
+    }
     let mut messages = run.search_streams(inventory.last_seq).await?;
     let was_delivered = inventory.undelivered.is_empty();
     for ((aggregate, consumer), count) in messages.found.iter().flat_map(|found| &found.unread) {
@@ -115,7 +117,9 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
         run.report.add_obstacles(&inventory.undelivered);
     }
     if order.dry_run || run.report.is_refused() {
-        inventory.rows.iter().for_each(|(place, rows)| run.report.add_removed(place, rows.len() as u64));
+        for (place, rows) in &inventory.rows {
+            run.report.add_removed(place, rows.len() as u64);
+        }
         run.report.add_removed(CHANGE_LOG, logged.as_ref().map_or(0, |logged| logged.rows));
         run.report.add_removed(STREAM, messages.found.iter().map(|found| found.messages.len() as u64).sum());
         run.note(messages.failures, messages.missing_streams);
@@ -216,7 +220,9 @@ impl<F: EraseFrontEnd> Run<'_, F> {
             }
         }
         let newer = last_seq + 1..=self.front.read(generation::highest_seq).await?;
-        messages.found.iter_mut().for_each(|found| found.messages.retain(|_, seq| !newer.contains(seq)));
+        for found in &mut messages.found {
+            found.messages.retain(|_, seq| !newer.contains(seq));
+        }
         Ok(messages)
     }
 
@@ -283,8 +289,12 @@ impl<F: EraseFrontEnd> Run<'_, F> {
     }
 
     fn note(&mut self, failures: Vec<Failure>, missing_streams: Vec<String>) {
-        failures.into_iter().for_each(|failure| self.report.fail(failure));
-        missing_streams.into_iter().for_each(|stream| self.report.leave(Remainder::MissingStream(stream)));
+        for failure in failures {
+            self.report.fail(failure);
+        }
+        for stream in missing_streams {
+            self.report.leave(Remainder::MissingStream(stream));
+        }
     }
 
     async fn prune_log(&mut self, logged: &LoggedRows) -> Result<(), F::Error> {

@@ -192,7 +192,9 @@ impl Database {
         self.actors.reconfigure(SettingsUpdate::Relay(Arc::new(relay_settings(config, &self.source))));
         self.actors.reconfigure(SettingsUpdate::Retention(retention_policy(config)));
         self.monitors.reconfigure(&config.capture);
-        self.log_capture.iter().for_each(|capture| capture.reconfigure(config));
+        for capture in &self.log_capture {
+            capture.reconfigure(config);
+        }
         self.actors.flush().await;
         self.status.update(|status| status.rate_limit = describe_rate_limit(config));
     }

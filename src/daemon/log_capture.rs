@@ -119,7 +119,9 @@ impl LogCapture {
 
     pub(super) fn reconfigure(&self, config: &Config) {
         let outbox = self.settings.borrow().outbox.clone();
-        settings(config, &outbox).into_iter().for_each(|settings| drop(self.settings.send_replace(settings)));
+        for settings in settings(config, &outbox) {
+            drop(self.settings.send_replace(settings));
+        }
     }
 
     /// Stops reading, and closes both files. What has not been read stays in the log.
@@ -152,7 +154,9 @@ impl Worker {
         while !self.stop.is_cancelled() {
             self.heartbeat.expect_within(STEP_TIMEOUT);
             if !*self.is_leader.borrow_and_update() {
-                self.reader.iter_mut().for_each(|reader| reader.close(false));
+                for reader in &mut self.reader {
+                    reader.close(false);
+                }
                 self.context.shared_status.update(|status| status.capture_log = None);
                 // An election takes less than this, so it is a standby.
                 self.started.send_modify(|is_started| *is_started |= began.elapsed() > 2 * MAX_WAIT);

@@ -286,7 +286,9 @@ impl ActorTree {
 
     /// Notifies the consumers that an operator has retried or discarded inbox messages.
     pub(crate) fn inbox_changed(&self) {
-        self.consumers.iter().for_each(|consumer| consumer.cast(ConsumerMsg::WaitingChanged));
+        for consumer in &self.consumers {
+            consumer.cast(ConsumerMsg::WaitingChanged);
+        }
     }
 
     /// Waits until all earlier updates have been forwarded. They apply to everything that is committed afterwards.

@@ -491,7 +491,9 @@ fn run_transaction(
     // `RAISE(ROLLBACK)` undoes the other jobs too.
     let has_culprit = ran.len() > 1 && matches!(&result, Err(error) if database_fault(error).is_none());
     if has_culprit || has_yielded {
-        ran.iter_mut().for_each(|entry| entry.run_alone |= has_culprit);
+        for entry in &mut ran {
+            entry.run_alone |= has_culprit;
+        }
         ran.append(&mut remaining);
         return Ok(TransactionResult {
             remaining: ran,

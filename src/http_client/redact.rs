@@ -33,7 +33,9 @@ impl Redactor {
             |c| if c == '/' { c.into() } else { format!(r"\u{:04x}", u32::from(c)) },
         ];
         if secret.chars().count() >= MIN_CHARS {
-            escapes.into_iter().for_each(|escape| self.add_exact(&escaped(escape)));
+            for escape in escapes {
+                self.add_exact(&escaped(escape));
+            }
         }
     }
 

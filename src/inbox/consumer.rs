@@ -536,7 +536,9 @@ impl ConsumerState {
                 "inbox: events changed nothing; a newer version may already have been applied"
             );
         }
-        result.copy_notices.iter().for_each(|notice| copy_notices::log(durable, notice));
+        for notice in &result.copy_notices {
+            copy_notices::log(durable, notice);
+        }
         report_version_jumps(&mut self.versions, &self.args, &result.versions);
         if result.missed > 0 {
             let events = result.missed;

@@ -264,7 +264,9 @@ impl PublisherState {
                 if let Some((shared, tuning)) = args.broker.shared_tuning().zip(args.machine.tuning(now)) {
                     shared.send_replace(Some(tuning));
                 }
-                self.drain_replies.drain(..).for_each(|reply| drop(reply.send(())));
+                for reply in self.drain_replies.drain(..) {
+                    drop(reply.send(()));
+                }
             }
             PublisherEffect::Fenced => {
                 let _ = args.supervisor.cast(RelayMsg::Input(LeaderInput::Fenced(args.epoch)));

@@ -261,7 +261,9 @@ impl SupervisorState {
             LeaderEffect::StopPublishers => {
                 self.is_leader = false;
                 self.webhooks.suspend();
-                self.publishers.drain(..).flatten().for_each(|publisher| publisher.stop(Some("dismissed".into())));
+                for publisher in self.publishers.drain(..).flatten() {
+                    publisher.stop(Some("dismissed".into()));
+                }
                 // A tenant's parked aggregates are still reported after its file is closed.
                 if tenant.is_none() {
                     status.update(|status| (status.parked, status.parked_aggregates) = Default::default());

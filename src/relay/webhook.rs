@@ -189,7 +189,9 @@ impl WebhookState {
                 {
                     share.remember(self.started_at, memory);
                 }
-                self.drain_replies.drain(..).for_each(|reply| drop(reply.send(())));
+                for reply in self.drain_replies.drain(..) {
+                    drop(reply.send(()));
+                }
                 self.myself.stop(Some("drained".into()));
             }
             WebhookEffect::Fenced(epoch) => {

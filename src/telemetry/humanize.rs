@@ -56,7 +56,9 @@ pub(crate) fn shortlist(lines: impl Iterator<Item = impl Into<String>>) -> Vec<S
     let mut lines = lines.fuse();
     let mut shown: Vec<String> = lines.by_ref().take(SHOWN).map(Into::into).collect();
     let rest = lines.count();
-    shown.extend((rest > 0).then(|| format!("and {rest} more")));
+    if rest > 0 {
+        shown.push(format!("and {rest} more"));
+    }
     shown
 }
 

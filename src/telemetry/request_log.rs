@@ -190,7 +190,9 @@ impl RequestLogs {
     }
 
     pub(crate) fn clear(&self) {
-        self.0.lock().values().for_each(|log| *log.0.lock() = Rings::default());
+        for log in self.0.lock().values() {
+            *log.0.lock() = Rings::default();
+        }
     }
 
     pub(crate) fn replace(&self, logs: BTreeMap<String, RequestLog>) {

@@ -114,7 +114,9 @@ pub(crate) fn follow(
         {
             former.push(label.clone());
         }
-        next.former_names.extend((!former.is_empty()).then(|| (column.clone(), former)));
+        if !former.is_empty() {
+            next.former_names.insert(column.clone(), former);
+        }
         if role == ColumnRole::Withheld && before != ColumnRole::Withheld {
             changes.withheld.push(column.clone());
         }

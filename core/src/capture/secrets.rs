@@ -248,7 +248,9 @@ pub(crate) fn words(name: &str) -> Vec<String> {
             }
             word.extend(letter.to_lowercase());
         }
-        words.extend((!word.is_empty()).then_some(word));
+        if !word.is_empty() {
+            words.push(word);
+        }
     }
     words
 }

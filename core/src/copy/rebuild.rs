@@ -51,7 +51,9 @@ fn replace(
     let is_former = |column: &str| differences.contains(&SchemaDifference::FormerColumn { column: column.into() });
     for difference in differences {
         if let SchemaDifference::OwnColumn { column } = difference {
-            existing.column(column).map_or(Ok(()), |own| ddl.add_own_column(tx, own))?;
+            if let Some(own) = existing.column(column) {
+                ddl.add_own_column(tx, own)?;
+            }
         }
     }
     let lost = copy_rows(tx, ddl, existing)?;

@@ -222,7 +222,9 @@ impl SetupResult {
 
     /// Gives a table the columns of all its sources, which are in the middle of a migration.
     fn merge(&mut self, tx: &Transaction<'_>, table: &str, definitions: &[TableDdl]) -> Result<()> {
-        definitions.iter().try_for_each(|ddl| self.add(tx, ddl))?;
+        for ddl in definitions {
+            self.add(tx, ddl)?;
+        }
         self.notes.push(format!(
             "{table}: its sources define it in {} ways, so it was not compared; run this again when all are migrated",
             definitions.len()

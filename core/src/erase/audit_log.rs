@@ -94,7 +94,9 @@ pub(super) fn find(conn: &Connection, aggregates: &Aggregates, _: &mut Inventory
             let discard: Discard = serde_json::from_str(&text(entry, 3).step(FIND)?).unwrap_or_default();
             let is_inbound = discard.message.is_some();
             let holds_data = discard.holds_data_of(aggregates);
-            discarded.extend((holds_data && is_inbound).then(|| target.into_owned()));
+            if holds_data && is_inbound {
+                discarded.insert(target.into_owned());
+            }
             holds_data
         };
         if holds_data {

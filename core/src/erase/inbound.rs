@@ -142,7 +142,9 @@ fn find(conn: &Connection, sql: &str, aggregates: &Aggregates, inventory: &mut I
         if treatment == Treatment::Delete && row.unapplied_change(conn)?.is_some() {
             inventory.stale_copies.insert(aggregate.clone());
         }
-        found.extend((treatment != Treatment::Keep).then_some(row.id));
+        if treatment != Treatment::Keep {
+            found.push(row.id);
+        }
     }
     // Removing an event releases those behind it, so they go first.
     found.sort_unstable_by(|a, b| b.cmp(a));

@@ -73,8 +73,12 @@ pub(super) fn find_events(conn: &Connection, aggregates: &Aggregates, inventory:
         for event in read_events(conn, COLUMNS, aggregate, OutboxRow::read)? {
             let undelivered = event.undelivered(conn, &webhooks)?;
             inventory.events.push(event.seq);
-            found.extend((!event.is_emptied || !undelivered.is_empty()).then_some(event.seq));
-            undelivered.into_iter().for_each(|what| inventory.add_undelivered(aggregate, what));
+            if !event.is_emptied || !undelivered.is_empty() {
+                found.push(event.seq);
+            }
+            for what in undelivered {
+                inventory.add_undelivered(aggregate, what);
+            }
         }
     }
     // Deleting an undelivered event releases those behind it, so they go first.

@@ -94,7 +94,9 @@ pub(super) fn select(conn: &Connection, sql: &str, aggregates: &Aggregates) -> R
     let mut found = Vec::new();
     for row in statement.query_map([], |row| Ok((row.get::<_, i64>(0)?, rows::key(row, 1)?))).step(FIND)? {
         let (id, aggregate) = row.step(FIND)?;
-        found.extend(aggregates.contains(&aggregate).then_some(id));
+        if aggregates.contains(&aggregate) {
+            found.push(id);
+        }
     }
     Ok(found)
 }

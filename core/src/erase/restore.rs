@@ -90,10 +90,14 @@ fn repeat(tx: &Transaction<'_>, erasures: &[AuditEntry]) -> Result<Aggregates> {
     let inventory = Inventory::read(tx, &aggregates)?;
     let eraser = Eraser::new(tx, true)?;
     for (place, (_, rows)) in PLACES.iter().zip(inventory.rows) {
-        rows.into_iter().try_for_each(|row| (place.erase)(&eraser, row).map(drop))?;
+        for row in rows {
+            (place.erase)(&eraser, row)?;
+        }
     }
     if !eraser.is_outbox_referenced {
-        inventory.events.into_iter().try_for_each(|seq| outbound::prune(tx, seq))?;
+        for seq in inventory.events {
+            outbound::prune(tx, seq)?;
+        }
     }
     Ok(aggregates)
 }

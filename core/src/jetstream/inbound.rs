@@ -57,7 +57,9 @@ impl<N: AsRef<str>, V: AsRef<str>> FromIterator<(N, V)> for InboundHeaders {
         let text = String::with_capacity(USUAL_BYTES);
         let ends = Vec::with_capacity(USUAL_FIELDS);
         let mut headers = Self { text, ends, is_truncated: false };
-        fields.into_iter().for_each(|(name, value)| headers.push(name.as_ref(), value.as_ref()));
+        for (name, value) in fields {
+            headers.push(name.as_ref(), value.as_ref());
+        }
         headers
     }
 }

@@ -210,7 +210,9 @@ impl ProtocolLimits {
     }
 
     fn end_search(&mut self) {
-        self.states.iter_mut().for_each(|state| state.suspects.clear());
+        for state in &mut self.states {
+            state.suspects.clear();
+        }
     }
 }
 

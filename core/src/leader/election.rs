@@ -393,7 +393,9 @@ impl LeaderElection {
                     may_overlap,
                 });
                 self.push(LeaderEffect::BecomeLeader { epoch, claim });
-                (0..self.partitioning.publishers).for_each(|publisher| self.start_publisher(publisher, None));
+                for publisher in 0..self.partitioning.publishers {
+                    self.start_publisher(publisher, None);
+                }
                 self.on_webhooks_registered(webhooks);
             }
             (Role::TakingOver(LeadershipClaim::Reclaim(lost_epoch)), None) => {

@@ -233,7 +233,9 @@ pub fn find_expired(
         let is_undelivered: bool = row.get(4).step(STEP)?;
         let is_new = timestamp(row, 2).step(STEP)?.is_some_and(|written| written >= before);
         if is_undelivered {
-            found.undelivered.extend((!is_new).then_some(found.cursor));
+            if !is_new {
+                found.undelivered.push(found.cursor);
+            }
         } else if is_deletable && timestamp(row, 1).step(STEP)?.is_some_and(|at| at < before) {
             found.ids.push(found.cursor);
         }

@@ -123,7 +123,9 @@ impl Maintenance {
     /// Opens the database, and converts it back to WAL mode if necessary.
     fn open(&self, observer: &dyn Observer) -> Result<Connection> {
         let opened = connection::open(&self.database, Access::Write, &self.settings)?;
-        opened.notes.iter().for_each(|note| observer.info(note));
+        for note in &opened.notes {
+            observer.info(note);
+        }
         Ok(opened.conn)
     }
 
@@ -139,10 +141,9 @@ impl Maintenance {
     /// of outboxd.
     fn repair_schema(&self, conn: &Connection, observer: &dyn Observer) -> Result<()> {
         if schema::inspect(conn)? != SchemaLayout::Empty || schema::was_initialized(conn)? {
-            maintenance::init(&self.database, &self.source, false)?
-                .restored
-                .iter()
-                .for_each(|what| observer.warn(what));
+            for what in maintenance::init(&self.database, &self.source, false)?.restored.iter() {
+                observer.warn(what);
+            }
         }
         schema::require_current(conn, &self.database)?;
         for difference in schema::differences(conn)? {
@@ -161,7 +162,9 @@ impl Maintenance {
             // Whether a backfill is needed is known only after the comparison.
             let facts: Vec<String> = differences.iter().map(Difference::resolved).collect();
             observer.info(&format!("{table}: {}", facts.join("; ")));
-            warnings.iter().for_each(|warning| observer.warn(&format!("{table}: {warning}")));
+            for warning in warnings {
+                observer.warn(&format!("{table}: {warning}"));
+            }
         }
         Ok(updated)
     }

@@ -185,7 +185,9 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         .step("count the events")?;
     for webhook in store::list(conn)? {
         let owed = removal::count_unfinished(conn, &webhook.name)?.pending;
-        plan.undelivered.extend((owed > 0).then_some((webhook.name, owed)));
+        if owed > 0 {
+            plan.undelivered.push((webhook.name, owed));
+        }
     }
     Ok(plan)
 }

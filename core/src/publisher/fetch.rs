@@ -287,8 +287,12 @@ impl PublisherStateMachine {
             Ok(Fenced::Lost) => return self.stop_fenced(cx),
             Err(error) => {
                 cx.report_database_error("cannot read the outbox; retrying", error);
-                stale.iter().for_each(|key| self.queues.invalidate(key));
-                requested.iter().for_each(|requested| self.queues.request_again(requested, cx.now));
+                for key in &stale {
+                    self.queues.invalidate(key);
+                }
+                for requested in &requested {
+                    self.queues.request_again(requested, cx.now);
+                }
                 self.fetcher.at_end = false;
                 return self.fetcher.back_off(cx.now);
             }
@@ -378,7 +382,9 @@ impl PublisherStateMachine {
             return self.lease(unleased, cx);
         }
         // These rows may precede a leased one, so the next read requests them by `seq`.
-        unleased.iter().for_each(|found| self.queues.lease_failed(&found.event));
+        for found in &unleased {
+            self.queues.lease_failed(&found.event);
+        }
         self.on_lease_granted(leased, &[grant], expires_at);
     }
 
@@ -421,7 +427,9 @@ impl PublisherStateMachine {
         if let Some(error) = error {
             cx.report_database_error("cannot lease a batch of events; retrying", error);
         }
-        rows.iter().for_each(|found| self.queues.lease_failed(&found.event));
+        for found in rows {
+            self.queues.lease_failed(&found.event);
+        }
         if rows.is_empty() {
             // The rows were to be read in the same transaction, so the cursor has not passed them.
             self.fetcher.at_end = false;

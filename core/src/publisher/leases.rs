@@ -208,7 +208,9 @@ impl Leases {
     pub(super) fn shift_deadlines(&mut self, by: Millis, until: Millis) {
         let deadlines = self.held.values_mut().map(|lease| &mut lease.expires_at);
         let open = self.open.as_mut().map(|open| &mut open.closes_at);
-        deadlines.chain(&mut self.renewal).chain(open).for_each(|expiry| *expiry = (*expiry - by).min(until));
+        for expiry in deadlines.chain(&mut self.renewal).chain(open) {
+            *expiry = (*expiry - by).min(until);
+        }
     }
 
     /// Returns the tokens of all leases in ascending order.

@@ -280,7 +280,9 @@ impl ResultBuffer {
         if let WriteState::Backoff { retry_at, .. } = &mut self.state {
             *retry_at = now.min(*retry_at);
         }
-        self.postponed.iter_mut().for_each(|(due, _)| *due = now.min(*due));
+        for (due, _) in &mut self.postponed {
+            *due = now.min(*due);
+        }
     }
 }
 

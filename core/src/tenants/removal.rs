@@ -135,7 +135,9 @@ impl TenantFiles {
             Err(_) if force => None,
             Err(error) => return Err(error),
         };
-        self.list().iter().try_for_each(|file| remove_file(file))?;
+        for file in &self.list() {
+            remove_file(file)?;
+        }
         // This fails for a directory in which the application keeps other files.
         let _ = self.directories.iter().try_for_each(std::fs::remove_dir);
         Ok(())
@@ -163,7 +165,9 @@ pub fn clear_name(database: &Path, now: Millis) -> Result<Option<PathBuf>> {
         let wal = sidecar(database, "-wal");
         std::fs::rename(&wal, kept).map_err(|error| cannot_remove(&wal, &error))?;
     }
-    side_files(database).iter().try_for_each(|file| remove_file(file))?;
+    for file in &side_files(database) {
+        remove_file(file)?;
+    }
     Ok(kept)
 }
 

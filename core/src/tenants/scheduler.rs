@@ -234,7 +234,9 @@ impl Scheduler {
     }
 
     fn close_all(&mut self) {
-        self.open.clone().iter().for_each(|name| self.close(name));
+        for name in &self.open.clone() {
+            self.close(name);
+        }
     }
 
     fn on_notice(&mut self, name: &TenantName, cause: Cause) {
@@ -255,7 +257,9 @@ impl Scheduler {
         }
         let rivals = self.update_claim(name);
         self.advance(name);
-        rivals.iter().for_each(|rival| self.advance(rival));
+        for rival in &rivals {
+            self.advance(rival);
+        }
     }
 
     fn update(&mut self, name: &TenantName, change: impl FnOnce(&mut Tenant)) {

@@ -231,13 +231,17 @@ impl EndpointHealth {
             tests_connection: self.is_down(),
             ticket: self.throttle.start(bytes, self.in_flight.total, settings, now),
         };
-        self.in_flight.counters_of(attempt).for_each(|counter| *counter += 1);
+        for counter in self.in_flight.counters_of(attempt) {
+            *counter += 1;
+        }
         attempt
     }
 
     /// Registers the end of a request, whether or not it was sent.
     pub(super) fn release(&mut self, attempt: Attempt) {
-        self.in_flight.counters_of(attempt).for_each(|counter| *counter -= 1);
+        for counter in self.in_flight.counters_of(attempt) {
+            *counter -= 1;
+        }
     }
 
     /// Learns from the result of a request that has been [released](Self::release). Returns whether it counts as an
@@ -372,7 +376,9 @@ impl EndpointHealth {
         if let Some(streak) = &mut self.streak {
             streak.untried.failed_at = None;
             streak.retries = Backoff::default();
-            streak.down.iter_mut().for_each(|(backoff, _)| backoff.failed_at = None);
+            if let Some((backoff, _)) = &mut streak.down {
+                backoff.failed_at = None;
+            }
         }
     }
 

@@ -284,7 +284,9 @@ pub fn discard_everywhere(
 
 fn dequeue_everywhere(tx: &Transaction<'_>, selection: &Selection) -> Result<()> {
     for event in &selection.events {
-        event.states.iter().try_for_each(|(webhook, _)| dequeue(tx, webhook, event))?;
+        for (webhook, _) in &event.states {
+            dequeue(tx, webhook, event)?;
+        }
     }
     if !selection.events.is_empty() {
         bump_revision(tx, None)?;

@@ -91,7 +91,9 @@ impl CaptureReport {
         if self.tables.is_empty() {
             out.line("no tables are captured");
         }
-        self.tables.iter().for_each(|table| self.describe(table, !table.sql.is_empty(), out));
+        for table in &self.tables {
+            self.describe(table, !table.sql.is_empty(), out);
+        }
         if !self.dry_run && self.tables.iter().filter(|table| table.missed).count() > 1 {
             out.line(format!("`{}` backfills all of these tables", suggest!(CaptureBackfill, "--missed")));
         }
@@ -105,7 +107,9 @@ impl CaptureReport {
         }
         let scripts = self.tables.iter().filter(|table| !table.sql.is_empty());
         let remarks = self.tables.iter().filter(|table| table.sql.is_empty() && !table.detail.is_empty());
-        scripts.chain(remarks).for_each(|table| self.describe(table, self.dry_run, out));
+        for table in scripts.chain(remarks) {
+            self.describe(table, self.dry_run, out);
+        }
         let states = [CaptureState::Captured, CaptureState::Refreshed, CaptureState::Unchanged, CaptureState::Skipped];
         let totals = states.into_iter().filter_map(|state| {
             let tables = self.tables.iter().filter(|table| table.state == state).count();
@@ -141,7 +145,9 @@ impl Serialize for BackfilledCaptures {
 impl Report for BackfilledCaptures {
     fn text(&self, out: &mut Output) {
         self.added.text(out);
-        self.backfilled.iter().for_each(|report| report.text(out));
+        for report in &self.backfilled {
+            report.text(out);
+        }
     }
 
     fn exit(&self) -> Exit {

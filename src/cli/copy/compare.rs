@@ -42,9 +42,9 @@ pub(super) fn compare(
             progress.set_message(escape_control(table));
             progress.advance(1);
         })?);
-        report
-            .not_compared
-            .extend((!others.is_empty()).then(|| Omission::OtherSources { names: Vec::from_iter(others) }));
+        if !others.is_empty() {
+            report.not_compared.push(Omission::OtherSources { names: Vec::from_iter(others) });
+        }
         Ok(())
     })?;
     result.ok_or_else(|| CliError::internal("there is no source"))

@@ -88,7 +88,9 @@ pub(super) fn init(
     }));
     let path = path.display().to_string();
     let tables = setup.table_count() as u64;
-    notes.extend(needs_backfill.then(|| "the source has rows from before its capture, which no event brings".into()));
+    if needs_backfill {
+        notes.push("the source has rows from before its capture, which no event brings".into());
+    }
     Ok(CopyInitialized { path, tables, notes, differences, needs_resync: needs_resync || needs_backfill, advice })
 }
 

@@ -164,5 +164,7 @@ fn require_merged(plan: CopyPlan) -> Result<CopyPlan, CliError> {
 
 /// Prints the captured tables that a plan leaves out.
 pub(super) fn print_skipped<'a>(lines: impl IntoIterator<Item = &'a String>) {
-    lines.into_iter().for_each(|line| render::stderr(&escape_control(line)));
+    for line in lines {
+        render::stderr(&escape_control(line));
+    }
 }

@@ -76,7 +76,9 @@ pub(super) fn compare(
     // A source that is no tenant has its own id as its name.
     let (strangers, gone): (Vec<_>, Vec<_>) = others.into_iter().partition(|(name, sources)| sources.contains(name));
     let strangers = Vec::from_iter(strangers.into_iter().map(|(name, _)| name));
-    not_compared.extend((!strangers.is_empty()).then_some(Omission::OtherSources { names: strangers }));
+    if !strangers.is_empty() {
+        not_compared.insert(Omission::OtherSources { names: strangers });
+    }
     let left_behind = Vec::from_iter(gone.into_iter().map(|(name, sources)| LeftBehind {
         name,
         renamed_to: sources.iter().find_map(|source| names.get(source)).cloned(),
@@ -91,7 +93,9 @@ impl Report for TenantsReport {
     fn text(&self, out: &mut Output) {
         let unequal = Vec::from_iter(self.tenants.iter().filter(|report| !report.equal));
         let (shown, others) = unequal.split_at(unequal.len().min(TENANTS_SHOWN));
-        shown.iter().for_each(|report| report.text(out));
+        for report in shown {
+            report.text(out);
+        }
         if !others.is_empty() {
             let names = Vec::from_iter(others.iter().flat_map(|report| &report.source_name));
             out.line(format!("the copy also differs for {}; --json has the details", abridged(&names)));

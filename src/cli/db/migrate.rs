@@ -68,7 +68,9 @@ impl Report for Migrated {
         }
         out.lines(migration.plan.iter().flat_map(|plan| &plan.warnings).map(|warning| format!("warning: {warning}")));
         out.lines(&migration.notes);
-        self.advice.iter().for_each(|advice| advice.text(out));
+        for advice in &self.advice {
+            advice.text(out);
+        }
     }
 }
 

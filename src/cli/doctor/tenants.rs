@@ -77,7 +77,9 @@ pub(super) fn doctor(
     }
     found.add_errors(&mut summary);
     let duplicates = sources.duplicates();
-    shared.extend(duplicates.is_empty().then(|| Finding::ok("source", "no two files publish under the same source")));
+    if duplicates.is_empty() {
+        shared.push(Finding::ok("source", "no two files publish under the same source"));
+    }
     for (name, of) in duplicates {
         let detail = format!("it has the same source as tenant {of}, so its events are not published");
         let fix = format!(

@@ -26,7 +26,9 @@ pub(super) fn tail(context: &Context, options: &TailOptions) -> Result<Exit, Cli
     let open = || EventReader::open(context, &options.matching);
     let reader = open()?;
     let newest = browse::find(&reader.conn, &EventFilter::default(), 1)?.first().map_or(0, |event| event.seq);
-    reader.misspelled_types()?.iter().for_each(|hint| render::stderr(hint));
+    for hint in &reader.misspelled_types()? {
+        render::stderr(hint);
+    }
     drop(reader);
     let mut after = options.after.unwrap_or(newest);
     loop {

@@ -119,7 +119,9 @@ pub(super) fn retry(context: &Context, ids: Vec<WaitingId>) -> Result<RowsReport
     let mut finished = 0;
     let advance = |rows: usize| {
         finished += rows;
-        progress.iter().for_each(|progress| progress.advance(rows as u64));
+        for progress in &progress {
+            progress.advance(rows as u64);
+        }
     };
     let rows = control::drive(series::retry_waiting(&mut Session::new(context), ids, advance));
     rows.map(RowsReport::of).map_err(|error| bulk::after_rows(error, finished))

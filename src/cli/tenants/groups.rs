@@ -30,7 +30,9 @@ impl<K: Ord> Groups<K> {
     /// Returns the most common results, and the tenants that have any other. All names are sorted.
     pub(super) fn most_common(self) -> (Vec<(K, Vec<TenantName>)>, Vec<TenantName>) {
         let mut groups: Vec<(K, Vec<TenantName>)> = self.0.into_iter().collect();
-        groups.iter_mut().for_each(|(_, names)| names.sort());
+        for (_, names) in &mut groups {
+            names.sort();
+        }
         groups.sort_by(|(_, a), (_, b)| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
         let others = groups.split_off(MAX_GROUPS.min(groups.len()));
         let mut others: Vec<TenantName> = others.into_iter().flat_map(|(_, names)| names).collect();

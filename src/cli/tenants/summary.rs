@@ -106,8 +106,12 @@ impl<'a> Summary<'a> {
             return format!("no file matches {}; create one with `{init}`", self.pattern);
         }
         let mut parts = vec![format!("{} {verb}", self.done - self.incomplete)];
-        parts.extend((self.incomplete > 0).then(|| format!("{} incomplete", self.incomplete)));
-        parts.extend((!self.failed.is_empty()).then(|| format!("{} failed", self.failed.len())));
+        if self.incomplete > 0 {
+            parts.push(format!("{} incomplete", self.incomplete));
+        }
+        if !self.failed.is_empty() {
+            parts.push(format!("{} failed", self.failed.len()));
+        }
         if !self.skipped.is_empty() {
             let names = escape_control(&abridged(&Vec::from_iter(self.skipped.iter().cloned())));
             parts.push(format!("{} skipped for lack of outboxd's tables ({names})", self.skipped.len()));

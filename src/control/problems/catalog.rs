@@ -192,22 +192,36 @@ pub(in crate::control) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
     if let Some(status) = facts.status {
         find_in_inbox(status, &mut found);
     }
-    found.extend((facts.parked.aggregates > 0).then_some(Problem::Parked { parked: &facts.parked }));
+    if facts.parked.aggregates > 0 {
+        found.push(Problem::Parked { parked: &facts.parked });
+    }
     if let Some(Status { inbox, config, .. }) = facts.status {
-        found.extend((inbox.counts.dead > 0).then_some(Problem::DeadLetters { inbox: inbox.counts }));
-        found.extend((inbox.counts.missed > 0).then_some(Problem::InboxMissed { messages: inbox.counts.missed }));
-        found.extend((config.last_reload == LastReload::Rejected).then_some(Problem::ReloadRejected { config }));
+        if inbox.counts.dead > 0 {
+            found.push(Problem::DeadLetters { inbox: inbox.counts });
+        }
+        if inbox.counts.missed > 0 {
+            found.push(Problem::InboxMissed { messages: inbox.counts.missed });
+        }
+        if config.last_reload == LastReload::Rejected {
+            found.push(Problem::ReloadRejected { config });
+        }
     }
     if let Some(copy) = facts.status.and_then(|status| status.copy.as_deref()) {
-        found.extend(copy.has_diverged().then_some(Problem::CopyDiverged { copy }));
+        if copy.has_diverged() {
+            found.push(Problem::CopyDiverged { copy });
+        }
         found.extend(any(&copy.conflicts).map(|conflicts| Problem::CopySourcesMixed { conflicts }));
     }
-    facts.webhooks.iter().for_each(|webhook| find_in_webhook(webhook, facts, &mut found));
+    for webhook in &facts.webhooks {
+        find_in_webhook(webhook, facts, &mut found);
+    }
     if facts.can_write() && facts.may_be_late() {
         for WebhookStatus { name, state, backlog, .. } in facts.status.iter().flat_map(|status| &status.webhooks) {
             let seconds = backlog.oldest_pending_age_seconds;
             let is_late = *state == WebhookState::Active && seconds > LATE_SECONDS;
-            found.extend(is_late.then_some(Problem::WebhookLate { name, seconds }));
+            if is_late {
+                found.push(Problem::WebhookLate { name, seconds });
+            }
         }
     }
     found
@@ -251,13 +265,17 @@ fn find_in_database<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     } else if seconds > LOCKED_SECONDS {
         found.push(Problem::Locked { by, seconds, path });
     }
-    found.extend(facts.is_maintenance_unfinished.then_some(Problem::MaintenanceUnfinished {}));
+    if facts.is_maintenance_unfinished {
+        found.push(Problem::MaintenanceUnfinished {});
+    }
 }
 
 fn find_in_daemon<'a>(status: &'a Status, found: &mut Vec<Problem<'a>>) {
     let Status { nats, relay, database, .. } = status;
     let is_needed = nats.enabled && relay.role != RelayRole::Off && status.state != DaemonState::Halted;
-    found.extend((is_needed && !nats.can_publish() && !nats.connecting).then_some(Problem::NatsUnavailable { nats }));
+    if is_needed && !nats.can_publish() && !nats.connecting {
+        found.push(Problem::NatsUnavailable { nats });
+    }
     for disk in database.disks().into_iter().filter(|disk| disk.sizes().is_disk_low()) {
         found.extend(disk.sizes().disk_free_bytes.map(|free| Problem::DiskLow { disk, free }));
     }
@@ -268,9 +286,15 @@ fn find_in_daemon<'a>(status: &'a Status, found: &mut Vec<Problem<'a>>) {
     } else if counts.failed > 0 {
         found.push(Problem::TenantsLocked { tenants });
     }
-    found.extend((counts.degraded > 0).then_some(Problem::TenantsDegraded { tenants }));
-    found.extend((counts.incomplete > 0).then_some(Problem::TenantsIncomplete { tenants }));
-    found.extend((counts.paused > 0 && !status.is_paused()).then_some(Problem::TenantsPaused { tenants }));
+    if counts.degraded > 0 {
+        found.push(Problem::TenantsDegraded { tenants });
+    }
+    if counts.incomplete > 0 {
+        found.push(Problem::TenantsIncomplete { tenants });
+    }
+    if counts.paused > 0 && !status.is_paused() {
+        found.push(Problem::TenantsPaused { tenants });
+    }
     found.extend(present(&tenants.watch_problem).map(|why| Problem::TenantsPolled { why }));
 }
 
@@ -284,7 +308,9 @@ fn find_in_tenant<'a>(tenant: &'a TenantFacts<'a>, found: &mut Vec<Problem<'a>>)
         Condition::Unknown | Condition::Idle | Condition::Waiting | Condition::Active => None,
     });
     found.extend(any(tenant.warnings).map(|warnings| Problem::TenantSchema { name, warnings }));
-    found.extend((size > LARGE_WAL_BYTES).then_some(Problem::TenantWalLarge { name, size }));
+    if size > LARGE_WAL_BYTES {
+        found.push(Problem::TenantWalLarge { name, size });
+    }
     found.extend(any(tenant.missing_captures).map(|tables| Problem::TenantUncaptured { name, tables, options }));
 }
 
@@ -293,11 +319,15 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     found.extend(find_delay(facts));
     // Without a stream, the outbox's failed events are those of the webhooks.
     let is_summary = !facts.has_stream && facts.webhooks.iter().any(|webhook| webhook.backlog.failed > 0);
-    found.extend((outbox.failed > 0 && !is_summary).then_some(Problem::EventsFailed { outbox }));
+    if outbox.failed > 0 && !is_summary {
+        found.push(Problem::EventsFailed { outbox });
+    }
     let retries = facts.retries.filter(|retries| retries.lasting && facts.paused_until.is_none());
     found.extend(retries.map(|retries| Problem::EventsRetrying { retries }));
     let state = facts.status.map(|status| status.state);
-    found.extend((state == Some(DaemonState::Maintenance)).then_some(Problem::Maintenance {}));
+    if state == Some(DaemonState::Maintenance) {
+        found.push(Problem::Maintenance {});
+    }
     found.extend(facts.paused_until.map(|until| Problem::Paused { until }));
     if let Some(Status { database, .. }) = facts.status {
         for disk in database.disks() {
@@ -316,12 +346,16 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     found.extend(any(others).map(|tables| Problem::ChangesMissed { tables }));
     if let Some(log) = facts.status.and_then(|status| status.capture.log.as_ref()) {
         found.extend(present(&log.problem).map(|why| Problem::CaptureStopped { why }));
-        found.extend((log.unread >= LONG_LOG_ROWS).then_some(Problem::CaptureBehind { unread: log.unread }));
+        if log.unread >= LONG_LOG_ROWS {
+            found.push(Problem::CaptureBehind { unread: log.unread });
+        }
     }
-    found.extend(
-        facts.skipped.iter().any(|table| table.is_named).then_some(Problem::TablesSkipped { tables: facts.skipped }),
-    );
-    found.extend(facts.is_resync_due.then_some(Problem::ResyncDue {}));
+    if facts.skipped.iter().any(|table| table.is_named) {
+        found.push(Problem::TablesSkipped { tables: facts.skipped });
+    }
+    if facts.is_resync_due {
+        found.push(Problem::ResyncDue {});
+    }
     found.extend(present(&problems.capture_drift).map(|_| Problem::CaptureOutdated { problems }));
     found
         .extend(facts.status.and_then(|status| present(&status.relay.twin)).map(|host| Problem::SourceShared { host }));
@@ -391,7 +425,9 @@ fn find_in_webhook<'a>(webhook: &'a WebhookFacts<'a>, facts: &Facts<'_>, found: 
         (None, None, _, Some(retries)) if is_rejecting => Some(Problem::WebhookRejecting { name, retries }),
         (None, None, _, retries) => retries.map(|retries| Problem::WebhookRetrying { name, retries }),
     });
-    found.extend((backlog.failed > 0).then_some(Problem::WebhookEventsFailed { name, backlog }));
+    if backlog.failed > 0 {
+        found.push(Problem::WebhookEventsFailed { name, backlog });
+    }
 }
 
 impl Problem<'_> {

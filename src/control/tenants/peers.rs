@@ -65,8 +65,12 @@ impl Peers {
         let mut capturing = BTreeMap::<&str, u64>::new();
         let mut dissenting = BTreeMap::<&str, u64>::new();
         for Group { tables, all, older } in groups.values() {
-            tables.captured.iter().for_each(|table| *capturing.entry(table).or_default() += all);
-            tables.uncaptured.iter().for_each(|table| *dissenting.entry(table).or_default() += older);
+            for table in &tables.captured {
+                *capturing.entry(table).or_default() += all;
+            }
+            for table in &tables.uncaptured {
+                *dissenting.entry(table).or_default() += older;
+            }
         }
         let is_expected = |table: &&String| {
             capturing.get(table.as_str()).is_some_and(|count| *count > CAPTURE_MAJORITY * dissenting[table.as_str()])
@@ -75,10 +79,9 @@ impl Peers {
         self.missing_captures = groups.iter().map(|(key, group)| (*key, missing(group))).collect();
         let mut votes = BTreeMap::<(&String, Option<&Vec<String>>), u64>::new();
         for Group { tables, all, .. } in groups.values() {
-            tables
-                .captured
-                .iter()
-                .for_each(|table| *votes.entry((table, tables.options.get(table))).or_default() += all);
+            for table in tables.captured.iter() {
+                *votes.entry((table, tables.options.get(table))).or_default() += all;
+            }
         }
         let mut votes = Vec::from_iter(votes);
         votes.sort_by_key(|(_, tenants)| *tenants);

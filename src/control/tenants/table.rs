@@ -75,12 +75,16 @@ impl TenantTable {
 
     /// Records that a tenant's file is older than [`SETUP_TIME`](super::SETUP_TIME), although it was only just added.
     pub(crate) fn set_established(&self, name: &str) {
-        self.lock().entries.get_mut(name).into_iter().for_each(|entry| entry.found_at = None);
+        for entry in self.lock().entries.get_mut(name) {
+            entry.found_at = None;
+        }
     }
 
     /// Records that a tenant's maintenance was interrupted, and that no daemon is there to finish it.
     pub(crate) fn set_maintenance_unfinished(&self, name: &str) {
-        self.lock().entries.get_mut(name).into_iter().for_each(|entry| entry.is_maintenance_unfinished = true);
+        for entry in self.lock().entries.get_mut(name) {
+            entry.is_maintenance_unfinished = true;
+        }
     }
 
     /// Records the statistics that were read from a tenant's file at `now`, and adds the tenant if it is new.
@@ -181,7 +185,9 @@ impl TenantTable {
         for mut kinds in tenants.rows(now).map(Row::kinds) {
             kinds.sort_unstable();
             kinds.dedup();
-            kinds.into_iter().for_each(|kind| *counts.entry(kind).or_default() += 1);
+            for kind in kinds {
+                *counts.entry(kind).or_default() += 1;
+            }
         }
         counts
     }

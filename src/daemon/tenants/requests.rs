@@ -58,11 +58,15 @@ impl Requests {
 
     /// Fails the requests that wait for a tenant's file.
     pub(super) fn fail(&mut self, name: &str, error: &StoreError) {
-        self.take_waiting(name).into_iter().for_each(|(reply, _)| drop(reply.send(Err(error.clone()))));
+        for (reply, _) in self.take_waiting(name) {
+            drop(reply.send(Err(error.clone())));
+        }
     }
 
     pub(super) fn fail_all(&mut self, error: &StoreError) {
         let names: Vec<_> = self.by_tenant.keys().cloned().collect();
-        names.iter().for_each(|name| self.fail(name, error));
+        for name in &names {
+            self.fail(name, error);
+        }
     }
 }

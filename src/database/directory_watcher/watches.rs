@@ -67,7 +67,9 @@ impl Watches {
     pub(super) fn watch_root(&mut self, root: &Path) -> bool {
         let current = self.watch(root);
         let previous = std::mem::replace(&mut self.root, current).ok();
-        previous.into_iter().for_each(|id| self.release(id));
+        for id in previous {
+            self.release(id);
+        }
         previous != self.root().ok()
     }
 

@@ -131,7 +131,9 @@ impl StreamVerifier {
         let mut read =
             stream::iter(ranges).map(|range| check_range(reader, range, events)).buffer_unordered(concurrency);
         while let Some(found) = read.try_next().await? {
-            found.into_iter().for_each(|(index, check)| checks[index] = check);
+            for (index, check) in found {
+                checks[index] = check;
+            }
         }
         Ok(checks)
     }

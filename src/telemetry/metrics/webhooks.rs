@@ -124,7 +124,9 @@ impl WebhookMetrics {
     /// Sets the gauges. They are absent if the database could not be read, because it also supplies the names.
     pub(super) fn update(&self, live: &LiveDatabaseStatus, counts: Option<&Counts>) {
         // Alerts on an increase need an initial sample.
-        live.webhooks.keys().for_each(|webhook| self.record(webhook, |_| ()));
+        for webhook in live.webhooks.keys() {
+            self.record(webhook, |_| ());
+        }
         self.state.clear();
         self.events.clear();
         self.gauges.iter().for_each(Family::clear);

@@ -178,7 +178,9 @@ impl Draft<'_> {
     ) {
         out.push(b'{');
         for (count, (index, value)) in columns.enumerate() {
-            out.extend((count > 0).then_some(b','));
+            if count > 0 {
+                out.push(b',');
+            }
             out.extend(self.layout.members[index].as_bytes());
             out.push(b':');
             push(value, out);

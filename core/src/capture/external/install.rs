@@ -49,7 +49,9 @@ impl Schema {
         for (table, is_trigger, name, sql, place) in objects {
             let objects = tables.entry(table).or_default();
             objects.definition = digest(digest(objects.definition, sql.as_bytes()), place.as_bytes());
-            objects.triggers.extend(is_trigger.then_some((name, sql)));
+            if is_trigger {
+                objects.triggers.push((name, sql));
+            }
         }
         let version = schema::cookie(conn)?;
         let fingerprint = tables.values().fold(version, |sum, objects| sum.wrapping_add_unsigned(objects.definition));
@@ -168,7 +170,9 @@ impl Installation {
         if part == 0 {
             drop_triggers(tx, &self.dropped)?;
             log::ensure(tx, self.width)?;
-            self.marker.iter().try_for_each(|marker| log::set_marker(tx, marker))?;
+            if let Some(marker) = &self.marker {
+                log::set_marker(tx, marker)?;
+            }
         }
         let mut refused = Vec::new();
         for (table, triggers) in self.created.iter().skip(part * TABLES_PER_PART).take(TABLES_PER_PART) {

@@ -76,7 +76,9 @@ impl Job {
             }
             Work::Batch(changes, chunk, now) => {
                 let mut batch = Batch::new(tx, &changes.hidden).step(WRITE)?;
-                changes.changes.iter().try_for_each(|change| batch.apply(change))?;
+                for change in &changes.changes {
+                    batch.apply(change)?;
+                }
                 if let Some(chunk) = chunk {
                     notices.extend(batch.compare(chunk, *now, &mut cursor)?);
                 }
@@ -214,7 +216,9 @@ impl<'a> Batch<'a> {
             return Ok(None);
         }
         store::save_comparison(self.tx, *capture, comparison.is_repeated.then(Comparison::in_background).as_ref())?;
-        comparison.resync.iter().try_for_each(|resync| resync.finish(self.tx, layout.aggregate_type()))?;
+        if let Some(resync) = &comparison.resync {
+            resync.finish(self.tx, layout.aggregate_type())?;
+        }
         if comparison.backfill.is_some() {
             let record = Record { has_missed: false, ..store::record(self.tx, *capture)? };
             store::save_record(self.tx, Some(*capture), &record)?;

@@ -84,12 +84,16 @@ impl Revision {
     pub(super) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
         self.source.write(tx)?;
         Survey::write(tx, Some(&self.survey))?;
-        self.removed.iter().try_for_each(|id| store::delete(tx, *id))?;
+        for id in &self.removed {
+            store::delete(tx, *id)?;
+        }
         for Capture { id, record, layout, comparison } in &self.captures {
             // A revision is written twice if it installs triggers.
             let id = id.or(store::find(tx, &record.spec.aggregate_type)?.map(|(id, _)| id));
             let id = store::save_record(tx, id, record)?;
-            layout.iter().try_for_each(|layout| store::save_layout(tx, layout))?;
+            if let Some(layout) = layout {
+                store::save_layout(tx, layout)?;
+            }
             store::save_comparison(tx, id, comparison.as_ref())?;
         }
         Ok(())
@@ -147,7 +151,9 @@ impl Plan {
         // A table keeps its aggregate type if a new one asks for it too.
         let (known, new): (Vec<_>, Vec<_>) =
             declared.partition(|(name, options)| planner.previous(name, options).is_some());
-        known.iter().chain(&new).try_for_each(|(name, options)| planner.add(name, options))?;
+        for (name, options) in known.iter().chain(&new) {
+            planner.add(name, options)?;
+        }
         planner.finish(own)
     }
 
@@ -435,8 +441,12 @@ impl<'a> Planner<'a> {
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
         notices.extend(survey.skipped.iter().filter(is_new).cloned().map(Notice::Skipped));
-        notices.extend((given.has_gap && state.cursor.position.is_some()).then_some(Notice::Gap));
-        notices.extend(given.is_takeover.then_some(Notice::TakenOver));
+        if given.has_gap && state.cursor.position.is_some() {
+            notices.push(Notice::Gap);
+        }
+        if given.is_takeover {
+            notices.push(Notice::TakenOver);
+        }
         let source = Source { declarations: given.declarations.clone(), ..state.source.clone() };
         let revision =
             Revision { source, survey, captures, removed: self.removed, position: given.position, schema: None };

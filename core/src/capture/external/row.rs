@@ -56,7 +56,9 @@ pub(super) fn write_id<'a>(key: impl ExactSizeIterator<Item = ValueRef<'a>>, id:
     let is_composite = key.len() > 1;
     id.clear();
     for (index, part) in key.enumerate() {
-        id.extend((index > 0).then_some(b'/'));
+        if index > 0 {
+            id.push(b'/');
+        }
         match part {
             ValueRef::Null => return false,
             ValueRef::Integer(number) => id.extend(itoa::Buffer::new().format(number).as_bytes()),

@@ -141,7 +141,9 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
     };
     let has_missed = existing.as_ref().map_or(Ok(false), |drift| drift.has_missed_changes(tx))?;
     install::install(tx, existing.as_ref(), &spec, &plan)?;
-    existing.iter().try_for_each(|drift| exclusion::begin(tx, &drift.spec, &spec))?;
+    if let Some(drift) = &existing {
+        exclusion::begin(tx, &drift.spec, &spec)?;
+    }
     audit::write(tx, actor, "capture add", &plan.table, &spec.to_json())?;
     if has_missed || existing.is_none() && (declarations.backfill || Survey::is_new(Survey::read(tx)?.as_ref(), name)) {
         schema::meta_set(tx, &format!("{OWED}{}", plan.table), 1)?;

@@ -133,7 +133,9 @@ impl TriggerPlan {
                 self.ty()
             ));
         }
-        body.extend(self.by_name.then(|| self.delete_saved_old()));
+        if self.by_name {
+            body.push(self.delete_saved_old());
+        }
         body
     }
 
@@ -155,7 +157,9 @@ impl TriggerPlan {
     fn after_delete(&self) -> Vec<String> {
         let mut body = Vec::from(self.emit(&[self.deleted("")]));
         body.push(self.delete_saved(&format!("aggregate_id = {}", self.id("OLD"))));
-        body.extend(self.by_name.then(|| self.delete_saved_old()));
+        if self.by_name {
+            body.push(self.delete_saved_old());
+        }
         body
     }
 

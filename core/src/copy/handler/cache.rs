@@ -60,8 +60,14 @@ fn shape(row: &Row<'_>) -> Vec<u8> {
         shape.push(separator);
         shape.extend_from_slice(name.as_bytes());
     };
-    [&*row.table].into_iter().chain(row.fallback).for_each(|name| push(0xfd, name));
-    row.key.iter().for_each(|name| push(0xfe, name));
-    row.columns.iter().for_each(|(name, _)| push(0xff, name));
+    for name in [&*row.table].into_iter().chain(row.fallback) {
+        push(0xfd, name);
+    }
+    for name in &row.key {
+        push(0xfe, name);
+    }
+    for (name, _) in &row.columns {
+        push(0xff, name);
+    }
     shape
 }

@@ -123,7 +123,9 @@ pub(super) fn observe(
         if changed.is_none() && arrival.header(RESYNC).is_some() {
             changed = plan.miscomputed_column(arrival.tx, row)?;
         }
-        changed.map_or(Ok(()), |column| arrival.diverge(copy, Divergence::ChangedType { column: column.into() }))?;
+        if let Some(column) = changed {
+            arrival.diverge(copy, Divergence::ChangedType { column: column.into() })?;
+        }
     }
     let columns = names(arrival, row);
     let is_known = |shape: &Shape| shape.key == row.key && columns.clone().eq(shape.columns.iter().map(String::as_str));

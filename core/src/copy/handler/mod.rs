@@ -239,7 +239,9 @@ impl Handler for TableHandler {
             columns::observe(&arrival, &copy, &plan, &change.row)?;
         }
         path.relay(tx, arrival.session, &plan.table, || self.write(&arrival, &plan, change))?;
-        arrival.header(RESYNC).map_or(Ok(()), |id| resync::note_row(&arrival, &copy, id))?;
+        if let Some(id) = arrival.header(RESYNC) {
+            resync::note_row(&arrival, &copy, id)?;
+        }
         Ok(Disposition::Applied)
     }
 }

@@ -99,7 +99,9 @@ pub(crate) fn register(
         copy.set_shape(tx, &Shape { key, columns, at: now, unaltered_since }, &[])?;
     }
     tx.execute_batch(&script(tables, extent, now)).step(WRITE)?;
-    new.into_iter().try_for_each(|origin| state::inherit_loss(tx, origin))?;
+    for origin in new {
+        state::inherit_loss(tx, origin)?;
+    }
     // The events of a renamed table no longer go to the one that has taken its name.
     for table in tables {
         let Origin { table: name, label, source, aggregate_type } = table.origin();
@@ -108,8 +110,9 @@ pub(crate) fn register(
                 continue;
             };
             former.delete(tx)?;
-            CopiedTable::find(tx, heir.origin())?
-                .map_or(Ok(()), |heir| heir.set_divergence(tx, &Divergence::Altered))?;
+            if let Some(heir) = CopiedTable::find(tx, heir.origin())? {
+                heir.set_divergence(tx, &Divergence::Altered)?;
+            }
         }
     }
     Ok(())
@@ -119,7 +122,9 @@ pub(crate) fn register(
 pub(crate) fn select_only(tx: &Transaction<'_>, tables: &[String]) -> Result<()> {
     const IS_PRESENT: &str = "table_name IN (SELECT name FROM sqlite_master WHERE type = 'table')";
     if CopiedTable::select(tx, IS_PRESENT, [])?.iter().all(|copy| state::contains(tables, &copy.table)) {
-        CopiedTable::select(tx, &format!("NOT {IS_PRESENT}"), [])?.iter().try_for_each(|copy| copy.delete(tx))?;
+        for copy in &CopiedTable::select(tx, &format!("NOT {IS_PRESENT}"), [])? {
+            copy.delete(tx)?;
+        }
         tx.execute_batch("UPDATE outboxd_copy_tables SET is_selected = 1").step(WRITE)?;
     }
     Ok(())
@@ -130,7 +135,9 @@ pub(crate) fn rename(tx: &Transaction<'_>, from: &str, to: &str) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_copy_tables SET table_name = ?2 WHERE table_name = ?1";
     // A displaced row names its table.
     let displaced = displaced::remove_where(tx, from, |_| Ok(true)).map_err(HandlerError::into_store_error)?;
-    CopiedTable::select(tx, "table_name = ?1", [to])?.iter().try_for_each(|former| former.delete(tx))?;
+    for former in &CopiedTable::select(tx, "table_name = ?1", [to])? {
+        former.delete(tx)?;
+    }
     tx.execute_batch(&format!("ALTER TABLE {} RENAME TO {}", quote(from), quote(to))).step(WRITE)?;
     tx.execute_cached(SQL, [from, to]).step(WRITE)?;
     if displaced > 0 { record_change(tx, to, &Divergence::Altered, true) } else { Ok(()) }
@@ -153,7 +160,9 @@ impl Registration {
         const FROM_THE_FUTURE: &str = "DELETE FROM outboxd_copy_rows WHERE copy = ?1 AND at > ?2";
         let Some(copy) = CopiedTable::find(tx, self.origin())? else { return Ok(Vec::new()) };
         let rivals = copy.rivals(tx)?;
-        rivals.iter().try_for_each(|rival| rival.delete(tx))?;
+        for rival in &rivals {
+            rival.delete(tx)?;
+        }
         // The source's clock was set back, and no event could follow these.
         let has_forgotten = tx.execute_cached(FROM_THE_FUTURE, (copy.id, now)).step(WRITE)? > 0;
         if has_forgotten || !rivals.is_empty() || copy.divergence.as_ref().is_some_and(Divergence::needs_alter) {

@@ -90,7 +90,9 @@ impl<'a> Path<'a> {
                 headers: self.headers(table),
             }));
         }
-        log_end.map_or(Ok(()), |after| log::set_headers(tx, after, &self.headers(table)))?;
+        if let Some(after) = log_end {
+            log::set_headers(tx, after, &self.headers(table))?;
+        }
         Ok(result)
     }
 }

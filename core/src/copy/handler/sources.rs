@@ -55,7 +55,9 @@ impl Partition {
                     .partition(|copy| copy.label == name || copy.source == name);
             others.retain(|copy| copy.has_events);
             if TargetTable::read(tx, &example.table)?.is_none() {
-                chosen.iter().try_for_each(|copy| copy.delete(tx))?;
+                for copy in &chosen {
+                    copy.delete(tx)?;
+                }
                 continue;
             }
             let key = example.shape.as_ref().map_or(&[][..], |shape| &shape.key);
@@ -127,8 +129,12 @@ fn for_each_partition(
     for partition in Partition::all(tx, name).map_err(HandlerError::into_store_error)? {
         is_known |= !partition.chosen.is_empty();
         let Some(rows) = change(&partition).map_err(HandlerError::into_store_error)? else { continue };
-        partition.chosen.iter().try_for_each(|copy| copy.delete(tx))?;
-        changed.extend((!partition.chosen.is_empty() || rows.moved + rows.removed > 0).then_some(rows));
+        for copy in &partition.chosen {
+            copy.delete(tx)?;
+        }
+        if !partition.chosen.is_empty() || rows.moved + rows.removed > 0 {
+            changed.push(rows);
+        }
     }
     if changed.is_empty() && !is_known {
         let names: Vec<String> = tx.fetch_all(NAMES, [], |row| row.get(0)).step(READ)?;
@@ -198,7 +204,9 @@ pub fn relabel(tx: &Transaction<'_>, from: &str, to: &str) -> Result<Vec<SourceR
                 .and(tx.execute_cached(INHERIT_SHAPE, [copy.id, heir.id]))
                 .step(WRITE)?;
             let divergence = copy.divergence.clone().or(rows.needs_resync.then_some(Divergence::Altered));
-            divergence.map_or(Ok(()), |divergence| heir.set_divergence(tx, &divergence))?;
+            if let Some(divergence) = divergence {
+                heir.set_divergence(tx, &divergence)?;
+            }
         }
         Ok(Some(rows))
     })

@@ -240,7 +240,9 @@ fn validate(attributes: &Attributes<'_>, data: Data, own_source: &str) -> Result
         }
         None => return Err(EnvelopeError::member("specversion", "is missing")),
     }
-    attributes.values().try_for_each(|raw| super::check_portable("", "an attribute", raw))?;
+    for raw in attributes.values() {
+        super::check_portable("", "an attribute", raw)?;
+    }
     let id = required("id")?;
     let source = required("source")?;
     let event_id = event_id(&source, &id, own_source);

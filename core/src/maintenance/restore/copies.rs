@@ -27,7 +27,9 @@ pub(super) fn prepare(file: &Path, replaced: &Connection) -> Result<bool> {
         let Ok(later) = published_versions(replaced, highest) else { return Ok(false) };
         let own = version_sums(tx, highest)?;
         let ahead = Vec::from_iter(later.iter().filter(|(kind, sum)| **sum > own.get(*kind).copied().unwrap_or(0.0)));
-        ahead.iter().try_for_each(|(kind, _)| schema::meta_set(tx, &format!("{RESYNC_DUE_KEY}{kind}"), 1))?;
+        for (kind, _) in &ahead {
+            schema::meta_set(tx, &format!("{RESYNC_DUE_KEY}{kind}"), 1)?;
+        }
         Ok(!ahead.is_empty())
     })
 }

@@ -100,7 +100,9 @@ fn keep_counters(tx: &Transaction<'_>, replaced: &Connection) -> Result<u64> {
             }
             advanced += 1;
             let bytes = |index| row.get_ref_unwrap(index).as_bytes().unwrap_or_default();
-            captures.iter().try_for_each(|captures| captures.doubt(tx, bytes(0), bytes(1)))?;
+            if let Some(captures) = &captures {
+                captures.doubt(tx, bytes(0), bytes(1))?;
+            }
         }
     }
     reconcile::advance_seq(tx, generation::highest_seq(replaced)?)?;

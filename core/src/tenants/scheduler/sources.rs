@@ -45,7 +45,9 @@ impl Scheduler {
         {
             claimants.retain(|claimant| claimant != name);
             rivals.clone_from(&claimants);
-            self.sources.0.extend((!claimants.is_empty()).then_some((previous, claimants)));
+            if !claimants.is_empty() {
+                self.sources.0.insert(previous, claimants);
+            }
         }
         if let Some(source) = source {
             let claimants = self.sources.0.entry(source).or_insert_with(|| Vec::with_capacity(1));

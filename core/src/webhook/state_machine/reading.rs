@@ -228,7 +228,9 @@ impl WebhookStateMachine {
             }
         }
         if let Some(share) = job.limit.checked_div(job.due.len()) {
-            job.due.iter_mut().for_each(|due| due.limit = due.limit.min(share));
+            for due in &mut job.due {
+                due.limit = due.limit.min(share);
+            }
             job.except = self.window.active();
         }
     }

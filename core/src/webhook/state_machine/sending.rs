@@ -146,7 +146,9 @@ impl WebhookStateMachine {
 
     pub(super) fn on_withdrawn(&mut self, seq: Seq) {
         if let Some(request) = self.sender.end_request(seq) {
-            request.events.into_iter().for_each(|sent| self.settle(sent, None));
+            for sent in request.events {
+                self.settle(sent, None);
+            }
         }
     }
 
@@ -174,12 +176,16 @@ impl WebhookStateMachine {
         if class == ResultClass::Delivered {
             *last_success = (*last_success).max(Some(step.now - elapsed));
             batch_limits.record_success(events.len());
-            events.into_iter().for_each(|sent| self.settle(sent, Some(Outcome::Finished)));
+            for sent in events {
+                self.settle(sent, Some(Outcome::Finished));
+            }
         } else if let Some(sent) = events.pop_if(|_| is_alone) {
             let outcome = self.on_failure(&sent.delivery, &result, counts, others_succeed, step);
             self.settle(sent, outcome);
         } else if class == ResultClass::Gone || result.endpoint_delay().is_some() {
-            events.into_iter().for_each(|sent| self.settle(sent, None));
+            for sent in events {
+                self.settle(sent, None);
+            }
         } else {
             self.split(events, &result);
         }

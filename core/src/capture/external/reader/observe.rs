@@ -43,7 +43,9 @@ impl LogReader {
     ) -> Result<(Observation, Option<i64>)> {
         let version = schema::cookie(snapshot)?;
         let continuity = log::continuity(snapshot, state.cursor.position)?;
-        continuity.marker().map_or(Ok(()), |marker| self.check_owner(marker, &state.source))?;
+        if let Some(marker) = continuity.marker() {
+            self.check_owner(marker, &state.source)?;
+        }
         let log = match (&continuity, state.cursor.position) {
             (&Continuity::Intact { first, last, .. }, Some(position)) => {
                 let read_bytes = self.measure_log(snapshot, first, position)?;

@@ -43,7 +43,9 @@ impl LogReader {
         self.stability.observe(&schema, now);
         let continuity = log::continuity(&snapshot, state.cursor.position)?;
         let former = continuity.marker();
-        former.map_or(Ok(()), |marker| self.check_owner(marker, &state.source))?;
+        if let Some(marker) = former {
+            self.check_owner(marker, &state.source)?;
+        }
         let resumed = match continuity {
             Continuity::Intact { .. } => state.cursor.position,
             Continuity::Pruned { start, .. } => Some(start),

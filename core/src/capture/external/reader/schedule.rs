@@ -376,7 +376,9 @@ impl Schedule {
     /// Records that the log starts anew, so that what was known about its `seq` no longer holds.
     pub(super) fn restart_log(&mut self) {
         self.boundaries = Boundaries::default();
-        self.unsettled.iter_mut().for_each(|unsettled| unsettled.last = 0);
+        if let Some(unsettled) = &mut self.unsettled {
+            unsettled.last = 0;
+        }
     }
 
     /// Records that all tables were repaired. Whatever is wrong afterwards is a new change.
