@@ -192,7 +192,7 @@ impl Database {
         self.actors.reconfigure(SettingsUpdate::Relay(Arc::new(relay_settings(config, &self.source))));
         self.actors.reconfigure(SettingsUpdate::Retention(retention_policy(config)));
         self.monitors.reconfigure(&config.capture);
-        for capture in &self.log_capture {
+        if let Some(capture) = &self.log_capture {
             capture.reconfigure(config);
         }
         self.actors.flush().await;

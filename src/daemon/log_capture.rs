@@ -119,7 +119,7 @@ impl LogCapture {
 
     pub(super) fn reconfigure(&self, config: &Config) {
         let outbox = self.settings.borrow().outbox.clone();
-        for settings in settings(config, &outbox) {
+        if let Some(settings) = settings(config, &outbox) {
             drop(self.settings.send_replace(settings));
         }
     }
@@ -154,7 +154,7 @@ impl Worker {
         while !self.stop.is_cancelled() {
             self.heartbeat.expect_within(STEP_TIMEOUT);
             if !*self.is_leader.borrow_and_update() {
-                for reader in &mut self.reader {
+                if let Some(reader) = &mut self.reader {
                     reader.close(false);
                 }
                 self.context.shared_status.update(|status| status.capture_log = None);

@@ -145,7 +145,7 @@ impl Serialize for BackfilledCaptures {
 impl Report for BackfilledCaptures {
     fn text(&self, out: &mut Output) {
         self.added.text(out);
-        for report in &self.backfilled {
+        if let Some(report) = &self.backfilled {
             report.text(out);
         }
     }

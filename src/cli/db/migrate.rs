@@ -68,7 +68,7 @@ impl Report for Migrated {
         }
         out.lines(migration.plan.iter().flat_map(|plan| &plan.warnings).map(|warning| format!("warning: {warning}")));
         out.lines(&migration.notes);
-        for advice in &self.advice {
+        if let Some(advice) = &self.advice {
             advice.text(out);
         }
     }

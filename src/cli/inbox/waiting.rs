@@ -119,7 +119,7 @@ pub(super) fn retry(context: &Context, ids: Vec<WaitingId>) -> Result<RowsReport
     let mut finished = 0;
     let advance = |rows: usize| {
         finished += rows;
-        for progress in &progress {
+        if let Some(progress) = &progress {
             progress.advance(rows as u64);
         }
     };

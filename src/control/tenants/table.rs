@@ -75,14 +75,14 @@ impl TenantTable {
 
     /// Records that a tenant's file is older than [`SETUP_TIME`](super::SETUP_TIME), although it was only just added.
     pub(crate) fn set_established(&self, name: &str) {
-        for entry in self.lock().entries.get_mut(name) {
+        if let Some(entry) = self.lock().entries.get_mut(name) {
             entry.found_at = None;
         }
     }
 
     /// Records that a tenant's maintenance was interrupted, and that no daemon is there to finish it.
     pub(crate) fn set_maintenance_unfinished(&self, name: &str) {
-        for entry in self.lock().entries.get_mut(name) {
+        if let Some(entry) = self.lock().entries.get_mut(name) {
             entry.is_maintenance_unfinished = true;
         }
     }

@@ -67,7 +67,7 @@ impl Watches {
     pub(super) fn watch_root(&mut self, root: &Path) -> bool {
         let current = self.watch(root);
         let previous = std::mem::replace(&mut self.root, current).ok();
-        for id in previous {
+        if let Some(id) = previous {
             self.release(id);
         }
         previous != self.root().ok()

@@ -72,9 +72,11 @@ struct Logged {
 impl Logged {
     fn read(row: &rusqlite::Row<'_>, width: usize) -> rusqlite::Result<Self> {
         let note = row.get_ref(3)?.as_str().unwrap_or_default();
-        let (replaced, headers) = note.split_once(log::HEADERS).map_or((note, None), |(list, json)| (list, Some(json)));
+        let (replaced, headers) = match note.split_once(log::HEADERS) {
+            Some((list, json)) => (list, Some(json.to_owned())),
+            None => (note, None),
+        };
         let replaced = replaced.split(',').filter_map(|seq| seq.parse().ok()).collect();
-        let headers = headers.map(String::from);
         let values = (FIRST_VALUE..FIRST_VALUE + width)
             .map_while(|index| row.get_ref(index).ok())
             .map(OwnedValue::from)
@@ -128,22 +130,30 @@ impl Changes {
             };
             if !matches!(entry, Entry::Conflicting | Entry::Saved) {
                 let start = batch.changes.len();
-                batch.add(conn, layout, entry, Logged::read(row, layout.width()).step(STEP)?).step(STEP)?;
+                let logged = Logged::read(row, layout.width()).step(STEP)?;
+                batch.add(conn, layout, entry, logged).step(STEP)?;
                 bytes += batch.changes[start..].iter().map(Change::size).sum::<usize>();
             }
         }
         Ok(Self { is_complete: true, ..batch })
     }
 
+    /// Returns the ids of the rows of one table that have changed.
+    pub(super) fn ids<'a>(&'a self, aggregate_type: &'a str) -> impl Iterator<Item = &'a [u8]> {
+        let of_table = self.changes.iter().filter(move |change| change.layout.aggregate_type() == aggregate_type);
+        of_table.map(|change| &change.row.id[..])
+    }
+
+    /// Adds the changes that one row of the log describes.
     fn add(&mut self, conn: &Connection, layout: &Arc<Layout>, entry: Entry, logged: Logged) -> rusqlite::Result<()> {
         let at = ((logged.at - UNIX_EPOCH_DAY) * 86_400_000.0).round() as Millis;
         let origin = (self.position.fingerprint ^ self.position.log).cast_unsigned();
         let headers = logged.headers.clone();
         let mut push = |operation, values, before| {
             // A row whose key is NULL has no events.
-            let change =
-                |row| Change { layout: layout.clone(), operation, row, before, at, origin, headers: headers.clone() };
-            self.changes.extend(Row::new(layout, values).map(change));
+            let Some(row) = Row::new(layout, values) else { return };
+            let headers = headers.clone();
+            self.changes.push(Change { layout: layout.clone(), operation, row, before, at, origin, headers });
         };
         if entry == Entry::Deleted {
             let saved = find_saved(conn, layout, &logged)?;
@@ -161,7 +171,8 @@ impl Changes {
         if entry == Entry::Updated && layout.image() == Image::Both {
             before = find_saved(conn, layout, &logged)?;
         }
-        push(if entry == Entry::Updated { Operation::Update } else { Operation::Insert }, logged.values, before);
+        let operation = if entry == Entry::Updated { Operation::Update } else { Operation::Insert };
+        push(operation, logged.values, before);
         Ok(())
     }
 }
@@ -210,7 +221,8 @@ fn find_replaced(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlit
         for conflict in &mut conflicts {
             conflict.is_reported |= logged.replaced.contains(&conflict.row.seq);
         }
-        match (conflicts.iter_mut().find(|conflict| conflict.row.key(layout) == logged.key(layout)), entry) {
+        let earlier = conflicts.iter_mut().find(|conflict| conflict.row.key(layout) == logged.key(layout));
+        match (earlier, entry) {
             (Some(conflict), Some(Entry::Deleted)) => conflict.is_reported = true,
             (Some(conflict), Some(Entry::Conflicting)) => *conflict = Conflict { row: logged, is_reported: false },
             (Some(conflict), _) => {

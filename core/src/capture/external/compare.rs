@@ -10,14 +10,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use rusqlite::{CachedStatement, Connection, OptionalExtension, params_from_iter};
-use serde::{Deserialize, Serialize};
 
 use super::changes::{BATCH_BYTES, BATCH_ROWS, Changes};
-use super::event::EventKind;
+use super::comparison::{Comparison, Pass};
 use super::layout::{Layout, logged_columns};
 use super::row::{self, Row};
 use super::store::{Record, State};
-use crate::capture::markers::Scan;
 use crate::capture::plan::{TriggerPlan, column};
 use crate::capture::{cursor, table};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -33,108 +31,6 @@ pub(crate) const CHUNK_ROWS: usize = 5_000;
 
 /// The most rows that are counted in rollback mode. SQLite counts in one step, for which the application's commits wait.
 const MAX_COUNTED_ROWS: u64 = 100_000;
-
-/// An unfinished comparison.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Comparison {
-    pub(super) pass: Pass,
-    /// The event for a row without a hash. There is none when a table is first captured without a backfill.
-    pub(super) unknown: Option<EventKind>,
-    /// The event for a row whose hash differs.
-    pub(super) differing: EventKind,
-    /// The event for every row, in a backfill.
-    pub(super) backfill: Option<EventKind>,
-    /// Every row also gets an event of this resync.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) resync: Option<Scan>,
-    /// False if the table is compared only because another part of the schema has changed.
-    pub(crate) is_urgent: bool,
-    /// Such a comparison follows this one.
-    pub(super) is_repeated: bool,
-    pub(super) findings: Findings,
-}
-
-/// What a comparison is reading, and the last row that it has read.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Pass {
-    /// Like `Hashes`, before the table is read. The ids of a former key end before the new ones begin.
-    FormerKeys(Vec<u8>),
-    Table(Vec<OwnedValue>),
-    Hashes(Vec<u8>),
-}
-
-/// What a comparison has found.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Findings {
-    /// The rows of the table that were read.
-    pub rows: u64,
-    pub created: u64,
-    pub updated: u64,
-    pub deleted: u64,
-    pub snapshots: u64,
-    /// The rows that cannot have events, because their key is NULL.
-    pub without_key: u64,
-}
-
-impl Findings {
-    pub fn events(&self) -> u64 {
-        self.created + self.updated + self.deleted + self.snapshots
-    }
-
-    pub(super) fn count(&mut self, kind: EventKind) {
-        *match kind {
-            EventKind::Created => &mut self.created,
-            EventKind::Updated => &mut self.updated,
-            EventKind::Deleted => &mut self.deleted,
-            EventKind::Snapshot => &mut self.snapshots,
-        } += 1;
-    }
-}
-
-impl Comparison {
-    /// Returns the comparison after a gap.
-    pub(super) fn new() -> Self {
-        Self {
-            pass: Pass::Table(Vec::new()),
-            unknown: Some(EventKind::Created),
-            differing: EventKind::Updated,
-            backfill: None,
-            resync: None,
-            is_urgent: true,
-            is_repeated: false,
-            findings: Findings::default(),
-        }
-    }
-
-    pub(super) fn in_background() -> Self {
-        Self { is_urgent: false, ..Self::new() }
-    }
-
-    /// Returns whether a row without a hash may be one that the table had when it was first captured.
-    pub(super) fn is_baseline(&self) -> bool {
-        self.unknown != Some(EventKind::Created)
-    }
-
-    /// Returns the comparison that does the work of both this one and the `unfinished` one. `has_gap` is true if changes
-    /// were certainly not logged.
-    pub(super) fn including(self, unfinished: Option<&Self>, has_gap: bool) -> Self {
-        let Some(unfinished) = unfinished else { return self };
-        if !self.is_urgent {
-            return Self { is_repeated: true, ..unfinished.clone() };
-        }
-        Self {
-            pass: if matches!(unfinished.pass, Pass::FormerKeys(_)) { Pass::FormerKeys(Vec::new()) } else { self.pass },
-            // A row that was created in the gap cannot be distinguished from one that was there before.
-            unknown: unfinished.unknown.or(has_gap.then_some(EventKind::Snapshot)),
-            differing: if unfinished.differing == EventKind::Snapshot { EventKind::Snapshot } else { self.differing },
-            backfill: self.backfill.or(unfinished.backfill),
-            resync: self.resync.or_else(|| unfinished.resync.clone()),
-            findings: Findings { rows: 0, ..unfinished.findings },
-            ..self
-        }
-    }
-}
 
 /// What one step of a comparison has read.
 #[derive(Debug)]
@@ -258,7 +154,7 @@ impl Scanner {
         let (Some(layout), Some(comparison)) = (layout, state.comparison(capture)) else {
             return Err(StoreError::Conflict("the comparison has ended".into()));
         };
-        let mut chunk = Chunk {
+        let chunk = Chunk {
             capture,
             layout: layout.clone(),
             rows: Vec::new(),
@@ -266,82 +162,34 @@ impl Scanner {
             examined: 0,
             end: ChunkEnd::Finished,
         };
+        let mut reader = ChunkReader { scanner: self, application, own, limit, chunk };
         let _snapshot = own.unchecked_transaction().step(STEP)?;
-        chunk.end = match &comparison.pass {
-            Pass::Table(after) => {
-                let of_table =
-                    changes.changes.iter().filter(|change| change.layout.aggregate_type() == layout.aggregate_type());
-                let changed = of_table.map(|change| &change.row.id[..]).collect();
-                match self.read_table(application, own, (comparison, after), &changed, limit, &mut chunk).step(STEP)? {
-                    Some(last) => ChunkEnd::Next(Pass::Table(last)),
-                    None => {
-                        let is_large = comparison.findings.rows > MAX_COUNTED_ROWS;
-                        let would_block = is_large && Journal::of(application)? == Journal::Rollback;
-                        self.count(application, !would_block).step(STEP)?
-                    }
+        let end = match &comparison.pass {
+            Pass::FormerKeys(after) => match reader.read_hashes(&state.layouts, after).step(STEP)? {
+                Some(last) => ChunkEnd::Next(Pass::FormerKeys(last)),
+                None => ChunkEnd::Next(Pass::Table(Vec::new())),
+            },
+            Pass::Table(after) => match reader.read_table(comparison, after, changes).step(STEP)? {
+                Some(last) => ChunkEnd::Next(Pass::Table(last)),
+                None => {
+                    let is_large = comparison.findings.rows > MAX_COUNTED_ROWS;
+                    let would_block = is_large && Journal::of(application)? == Journal::Rollback;
+                    self.count(application, !would_block).step(STEP)?
                 }
-            }
-            Pass::FormerKeys(after) => {
-                let last = self.read_hashes(application, own, &state.layouts, after, limit, &mut chunk).step(STEP)?;
-                ChunkEnd::Next(last.map_or(Pass::Table(Vec::new()), Pass::FormerKeys))
-            }
-            Pass::Hashes(after) => {
-                let last = self.read_hashes(application, own, &state.layouts, after, limit, &mut chunk).step(STEP)?;
-                last.map_or(ChunkEnd::Finished, |last| ChunkEnd::Next(Pass::Hashes(last)))
-            }
+            },
+            Pass::Hashes(after) => match reader.read_hashes(&state.layouts, after).step(STEP)? {
+                Some(last) => ChunkEnd::Next(Pass::Hashes(last)),
+                None => ChunkEnd::Finished,
+            },
         };
-        Ok(chunk)
+        Ok(Chunk { end, ..reader.chunk })
     }
 
-    /// Returns the cursor after the chunk, or `None` at the end of the table.
-    fn read_table(
-        &self,
-        application: &Connection,
-        own: &Connection,
-        (comparison, after): (&Comparison, &[OwnedValue]),
-        changed: &HashSet<&[u8]>,
-        limit: usize,
-        chunk: &mut Chunk,
-    ) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
-        let layout = chunk.layout.clone();
-        let mut known = StoredHashes::new(own, chunk.capture)?;
-        let mut statement = application.prepare_cached(&self.scan(after))?;
-        let mut rows = statement.query(params_from_iter(after))?;
-        let mut id = Vec::new();
-        let mut bytes = 0;
-        let mut events = 0;
-        while let Some(found) = rows.next()? {
-            let values = |count| (0..count).map(|index| found.get_ref_unwrap(index));
-            row::write_id(values(layout.key_len()), &mut id);
-            let hash = row::hash(
-                layout
-                    .seeds
-                    .iter()
-                    .copied()
-                    .zip(values(layout.width()).inspect(|value| bytes += value.as_bytes().map_or(0, <[u8]>::len))),
-            );
-            let stored = known.get(&id)?;
-            let is_certain = comparison.backfill.is_none() && comparison.resync.is_none() && !changed.contains(&id[..]);
-            if stored != Some(hash) || !is_certain {
-                let needs_event = stored.is_some() || comparison.unknown.is_some() || !is_certain;
-                let kept = if needs_event { layout.width() } else { layout.key_len() };
-                events += usize::from(needs_event);
-                chunk.rows.push(Row { id: id.clone(), hash, values: values(kept).map(OwnedValue::from).collect() });
-            }
-            chunk.examined += 1;
-            if chunk.examined >= limit || events >= BATCH_ROWS || bytes >= BATCH_BYTES {
-                let cursor = layout.width()..found.as_ref().column_count();
-                return cursor.map(|index| found.get(index)).collect::<rusqlite::Result<_>>().map(Some);
-            }
-        }
-        Ok(None)
-    }
-
+    /// Counts the rows without a key, and if `counts_all` also the others.
     fn count(&self, conn: &Connection, counts_all: bool) -> rusqlite::Result<ChunkEnd> {
-        let count = |condition: &str| {
-            conn.fetch_one(&format!("SELECT count(*) FROM {} AS x{condition}", quote(&self.plan.table)), [], |row| {
-                row.get::<_, i64>(0)
-            })
+        let count = |condition: &str| -> rusqlite::Result<i64> {
+            let sql = format!("SELECT count(*) FROM {} AS x{condition}", quote(&self.plan.table));
+            conn.fetch_one(&sql, [], |row| row.get(0))
         };
         let nullable = self.plan.key.iter().filter(|key| key.is_nullable);
         let is_null = Vec::from_iter(nullable.map(|key| format!("{} IS NULL", column("x", &key.name))));
@@ -349,38 +197,81 @@ impl Scanner {
         let rows = if counts_all { Some(count("")? - without_key) } else { None };
         Ok(ChunkEnd::Table { rows, without_key })
     }
+}
 
-    /// Returns the last id of the chunk, or `None` after the last hash.
-    fn read_hashes(
-        &self,
-        application: &Connection,
-        own: &Connection,
-        layouts: &HashMap<i64, Arc<Layout>>,
-        after: &[u8],
-        limit: usize,
-        chunk: &mut Chunk,
-    ) -> rusqlite::Result<Option<Vec<u8>>> {
+/// Fills one chunk with at most `limit` rows.
+struct ChunkReader<'a> {
+    scanner: &'a Scanner,
+    application: &'a Connection,
+    own: &'a Connection,
+    limit: usize,
+    chunk: Chunk,
+}
+
+impl ChunkReader<'_> {
+    /// Looks up the hash of each row. Returns the cursor after the chunk, or `None` at the end of the table.
+    fn read_table(
+        &mut self,
+        comparison: &Comparison,
+        after: &[OwnedValue],
+        changes: &Changes,
+    ) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
+        let chunk = &mut self.chunk;
+        let layout = chunk.layout.clone();
+        // The hashes of these rows are about to change, so they prove nothing.
+        let logged: HashSet<&[u8]> = changes.ids(layout.aggregate_type()).collect();
+        let mut hashes = StoredHashes::new(self.own, chunk.capture)?;
+        let mut statement = self.application.prepare_cached(&self.scanner.scan(after))?;
+        let mut rows = statement.query(params_from_iter(after))?;
+        let mut id = Vec::new();
+        let mut bytes = 0;
+        let mut events = 0;
+        while let Some(found) = rows.next()? {
+            let values = |count| (0..count).map(|index| found.get_ref_unwrap(index));
+            row::write_id(values(layout.key_len()), &mut id);
+            let measured = values(layout.width()).inspect(|value| bytes += value.as_bytes().map_or(0, <[u8]>::len));
+            let hash = row::hash(layout.seeds.iter().copied().zip(measured));
+            let stored = hashes.get(&id)?;
+            let is_always_nominated = comparison.sends_every_row() || logged.contains(&id[..]);
+            if is_always_nominated || stored != Some(hash) {
+                let needs_event = is_always_nominated || stored.is_some() || comparison.unknown.is_some();
+                let kept = if needs_event { layout.width() } else { layout.key_len() };
+                events += usize::from(needs_event);
+                chunk.rows.push(Row { id: id.clone(), hash, values: values(kept).map(OwnedValue::from).collect() });
+            }
+            chunk.examined += 1;
+            if chunk.examined >= self.limit || events >= BATCH_ROWS || bytes >= BATCH_BYTES {
+                let cursor = layout.width()..found.as_ref().column_count();
+                return Ok(Some(cursor.map(|index| found.get_ref_unwrap(index).into()).collect()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Looks up the row of each hash. Returns the last id of the chunk, or `None` after the last hash.
+    fn read_hashes(&mut self, layouts: &HashMap<i64, Arc<Layout>>, after: &[u8]) -> rusqlite::Result<Option<Vec<u8>>> {
         const HASHES: &str = "SELECT id, key, layout FROM outboxd_log_rows WHERE capture = ?1 AND id > ?2 ORDER BY id";
-        let mut statement = own.prepare_cached(HASHES)?;
-        let mut find = application.prepare_cached(&self.find)?;
+        let chunk = &mut self.chunk;
+        let mut statement = self.own.prepare_cached(HASHES)?;
+        let mut find = self.application.prepare_cached(&self.scanner.find)?;
         let mut rows = statement.query((chunk.capture, row::text(after)))?;
         let mut found_id = Vec::new();
         while let Some(known) = rows.next()? {
             let id = known.get_ref(0)?.as_bytes()?;
             let key = row::decode_key(id, known.get_ref(1)?.as_bytes()?).unwrap_or_default();
             // The columns of the key may have other types by now.
-            let has_id = |found: &rusqlite::Row<'_>| {
-                Ok(row::write_id((0..key.len()).map(|index| found.get_ref_unwrap(index)), &mut found_id)
-                    && found_id == id)
+            let has_same_id = |found: &rusqlite::Row<'_>| {
+                let has_id = row::write_id((0..key.len()).map(|index| found.get_ref_unwrap(index)), &mut found_id);
+                Ok(has_id && found_id == id)
             };
-            if key.len() != self.plan.key.len()
-                || find.query_row(params_from_iter(&key), has_id).optional()? != Some(true)
-            {
+            let fits_key = key.len() == self.scanner.plan.key.len();
+            let exists = fits_key && find.query_row(params_from_iter(&key), has_same_id).optional()? == Some(true);
+            if !exists {
                 let layout = layouts.get(&known.get(2)?).unwrap_or(&chunk.layout).clone();
                 chunk.gone.push((layout, Row { id: id.into(), hash: 0, values: key }));
             }
             chunk.examined += 1;
-            if chunk.examined >= limit || chunk.gone.len() >= BATCH_ROWS {
+            if chunk.examined >= self.limit || chunk.gone.len() >= BATCH_ROWS {
                 return Ok(Some(id.into()));
             }
         }

@@ -130,7 +130,9 @@ impl Draft<'_> {
         if self.layout.image() != Image::Both {
             return push_row(row, out);
         }
-        let (before, after) = if self.kind == EventKind::Deleted { (row, None) } else { (self.before, row) };
+        let is_deletion = self.kind == EventKind::Deleted;
+        let before = if is_deletion { row } else { self.before };
+        let after = if is_deletion { None } else { row };
         out.extend(b"{\"before\":");
         push_row(before, out);
         out.extend(b",\"after\":");

@@ -203,7 +203,8 @@ fn triggers_on(conn: &Connection, table: &str) -> Result<Vec<String>> {
 }
 
 pub(super) fn drop_triggers<'a>(tx: &Transaction<'_>, names: impl IntoIterator<Item = &'a String>) -> Result<()> {
-    names
-        .into_iter()
-        .try_for_each(|name| tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {}", quote(name))).step(STEP))
+    for name in names {
+        tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {}", quote(name))).step(STEP)?;
+    }
+    Ok(())
 }

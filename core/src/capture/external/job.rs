@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use rusqlite::{CachedStatement, OptionalExtension, Transaction};
 
 use super::changes::{Change, Changes, Operation};
-use super::compare::{Chunk, ChunkEnd, Comparison, Pass};
+use super::compare::{Chunk, ChunkEnd};
+use super::comparison::{Comparison, Pass, Priority};
 use super::event::{Draft, EventKind, EventWriter};
 use super::layout::Layout;
 use super::plan::{Notice, Revision};
@@ -84,7 +85,9 @@ impl Job {
                 }
                 batch.save_counts()?;
                 cursor.position = Some(changes.position);
-                cursor.schema = cursor.schema.filter(|_| !changes.has_gap);
+                if changes.has_gap {
+                    cursor.schema = None;
+                }
             }
             Work::Versions(aggregate_type, counters) => counters.write(tx, aggregate_type)?,
             Work::Revise(revision) => {
@@ -190,18 +193,17 @@ impl<'a> Batch<'a> {
             }
         };
         let before = change.before.as_deref().filter(|_| kind == EventKind::Updated);
-        self.events
-            .write(&Draft {
-                layout,
-                hidden: self.hidden(layout),
-                kind,
-                row,
-                before,
-                at: *at,
-                origin: *origin,
-                headers: headers.as_deref(),
-            })
-            .step("write the event of a change")
+        let event = Draft {
+            layout,
+            hidden: self.hidden(layout),
+            kind,
+            row,
+            before,
+            at: *at,
+            origin: *origin,
+            headers: headers.as_deref(),
+        };
+        self.events.write(&event).step("write the event of a change")
     }
 
     /// Writes the events of a chunk and advances its comparison. Returns what that has found, if it is finished.
@@ -212,10 +214,11 @@ impl<'a> Batch<'a> {
         let origin = row::digest(log.cast_unsigned(), &cursor.revision.to_le_bytes());
         self.write_differences(chunk, &mut comparison, at, origin)?;
         if let Some(pass) = self.next_pass(chunk, &mut comparison)? {
-            store::save_comparison(self.tx, *capture, Some(&Comparison { pass, ..comparison }))?;
+            comparison.pass = pass;
+            store::save_comparison(self.tx, *capture, Some(&comparison))?;
             return Ok(None);
         }
-        store::save_comparison(self.tx, *capture, comparison.is_repeated.then(Comparison::in_background).as_ref())?;
+        store::save_comparison(self.tx, *capture, comparison.successor().as_ref())?;
         if let Some(resync) = &comparison.resync {
             resync.finish(self.tx, layout.aggregate_type())?;
         }
@@ -224,8 +227,9 @@ impl<'a> Batch<'a> {
             store::save_record(self.tx, Some(*capture), &record)?;
             cursor.planned = cursor.revision;
         }
-        let Comparison { findings, is_urgent, .. } = comparison;
-        Ok((is_urgent || findings.events() > 0).then(|| Notice::Compared { table: layout.table().into(), findings }))
+        let findings = comparison.findings;
+        let is_notable = comparison.priority == Priority::Urgent || findings.events() > 0;
+        Ok(is_notable.then(|| Notice::Compared { table: layout.table().into(), findings }))
     }
 
     fn write_differences(&mut self, chunk: &Chunk, comparison: &mut Comparison, at: Millis, origin: u64) -> Result<()> {
@@ -235,18 +239,17 @@ impl<'a> Batch<'a> {
             if self.forget(*capture, row)? {
                 // The image or the table's name may have changed since the row's last event.
                 let layout = if former.has_key_of(layout) { layout } else { former };
-                self.events
-                    .write(&Draft {
-                        layout,
-                        hidden: &[],
-                        kind: EventKind::Deleted,
-                        row,
-                        before: None,
-                        at,
-                        origin,
-                        headers: None,
-                    })
-                    .step(STEP)?;
+                let event = Draft {
+                    layout,
+                    hidden: &[],
+                    kind: EventKind::Deleted,
+                    row,
+                    before: None,
+                    at,
+                    origin,
+                    headers: None,
+                };
+                self.events.write(&event).step(STEP)?;
                 comparison.findings.count(EventKind::Deleted);
             }
         }
@@ -258,10 +261,10 @@ impl<'a> Batch<'a> {
             };
             let hidden = self.hidden(layout);
             if let Some(kind) = comparison.backfill.or(differing) {
-                let before = (kind == EventKind::Snapshot || comparison.backfill.is_some()).then_some(&row.values[..]);
-                self.events
-                    .write(&Draft { layout, hidden, kind, row, before, at, origin, headers: None })
-                    .step(STEP)?;
+                let is_current_state = kind == EventKind::Snapshot || comparison.backfill.is_some();
+                let before = if is_current_state { Some(&row.values[..]) } else { None };
+                let event = Draft { layout, hidden, kind, row, before, at, origin, headers: None };
+                self.events.write(&event).step(STEP)?;
                 comparison.findings.count(kind);
             }
             // Webhooks skip this event, so it does not replace the one above.
@@ -270,7 +273,8 @@ impl<'a> Batch<'a> {
                 let before = Some(&row.values[..]);
                 let headers = resync_headers.as_deref();
                 let origin = row::digest(origin, resync.id.as_bytes());
-                self.events.write(&Draft { layout, hidden, kind, row, before, at, origin, headers }).step(STEP)?;
+                let event = Draft { layout, hidden, kind, row, before, at, origin, headers };
+                self.events.write(&event).step(STEP)?;
                 resync.end.rows += 1;
             }
         }

@@ -8,14 +8,13 @@
 //! | `row`, `event` | The id, hash and JSON of a row, and the insert of an event |
 //! | `store` | The captures, the position and a hash of each row, in outboxd's file |
 //! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
-//! | `compare` | Find the rows that differ from their hashes |
+//! | `comparison`, `compare` | Why a table is compared, and the queries that find the rows that differ from their hashes |
 //! | `job` | The transactions on outboxd's file |
 //! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
 //! | `restored` | Make a restored outbox send the rows that have had later events |
 //! | `report` | What commands show, and what they request |
 //! | `inspection` | The integrity of the application's file, for `doctor` |
-//!
-//! [`log_reader`](crate::capture::external::reader) decides when each of these runs.
+//! | `reader` | Decide when each of these runs, and hold the application's file |
 //!
 //! # Invariants
 //!
@@ -30,6 +29,7 @@
 
 pub(crate) mod changes;
 pub(crate) mod compare;
+mod comparison;
 #[cfg(feature = "daemon")]
 pub mod erase;
 mod event;
@@ -52,7 +52,7 @@ mod row;
 pub(crate) mod store;
 mod triggers;
 
-pub use compare::Findings;
+pub use comparison::Findings;
 pub use log::TABLE as LOG_TABLE;
 pub use plan::Notice;
 pub(crate) use triggers::PREFIX as LOG_TRIGGER_PREFIX;

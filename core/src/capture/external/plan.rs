@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
 
-use super::compare::{Comparison, Findings, Pass, Scanner};
-use super::event::EventKind;
+use super::compare::Scanner;
+use super::comparison::{Comparison, Findings, Purpose, Repair};
 use super::install::{Installation, Schema};
 use super::layout::Layout;
 use super::log::Position;
@@ -254,8 +254,9 @@ impl<'a> Planner<'a> {
 
     /// Returns whether a table may be in the middle of a migration.
     fn is_changing(&self, name: &str, record: Option<&Record>) -> bool {
-        record.is_none_or(|record| record.definition != self.schema.definition(name))
-            && !(self.given.is_stable)(name, record.is_some_and(|record| record.has_begun))
+        let is_unchanged = record.is_some_and(|record| record.definition == self.schema.definition(name));
+        let is_captured = record.is_some_and(|record| record.has_begun);
+        !is_unchanged && !(self.given.is_stable)(name, is_captured)
     }
 
     /// Records a table as skipped if its options cannot be applied. A mistake in new options does not end a capture, so
@@ -324,7 +325,8 @@ impl<'a> Planner<'a> {
     fn keep(&mut self, id: i64, record: Record) {
         let unfinished = self.state.comparison(id);
         let comparison = if self.given.has_gap {
-            Some(Comparison::new().including(unfinished, record.has_begun))
+            let repair = Repair { has_gap: record.has_begun, ..Repair::default() };
+            Some(Comparison::begin(Purpose::Repair(repair), unfinished))
         } else {
             unfinished.cloned()
         };
@@ -342,7 +344,8 @@ impl<'a> Planner<'a> {
         }
         let (id, former) = previous.unzip();
         // An attempt that has failed has announced nothing.
-        self.announce(table, former.filter(|former| former.has_begun && !former.is_undeclared), &spec, needs_triggers);
+        let announced = former.filter(|former| former.has_begun && !former.is_undeclared);
+        self.announce(table, announced, &spec, needs_triggers);
         let had_earlier_capture = self.given.is_takeover && objects.is_captured();
         let record = Record {
             table: table.clone(),
@@ -385,35 +388,39 @@ impl<'a> Planner<'a> {
     ) -> Option<Comparison> {
         let unfinished = self.state.comparison(id);
         let has_gap = self.given.has_gap || !self.schema.of(&record.table).is_captured() || former.definition.is_none();
-        let needed = if has_gap || former.definition != record.definition {
-            let pass = if changes_key { Pass::FormerKeys(Vec::new()) } else { Pass::Table(Vec::new()) };
+        let purpose = if has_gap || former.definition != record.definition {
             let has_same_columns = self.state.layouts.get(&former.layout).is_some_and(|old| old.has_columns_of(layout));
-            let differing = if has_same_columns { EventKind::Updated } else { EventKind::Snapshot };
-            Comparison { pass, differing, ..Comparison::new() }
+            Purpose::Repair(Repair {
+                has_gap: has_gap && former.has_begun,
+                has_new_key: changes_key,
+                has_new_columns: !has_same_columns,
+            })
         } else if self.state.cursor.schema != Some(self.schema.fingerprint) {
             // Triggers that were dropped and created again can look untouched.
-            Comparison::in_background()
+            Purpose::Verification
         } else {
             return unfinished.cloned();
         };
-        Some(needed.including(unfinished, has_gap && former.has_begun))
+        Some(Comparison::begin(purpose, unfinished))
     }
 
     fn first_comparison(&self, table: &str) -> Comparison {
-        if Survey::is_new(self.state.survey.as_ref(), table) {
-            return Comparison::new();
-        }
-        let kind = self.given.declarations.backfill.then_some(EventKind::Snapshot);
-        Comparison { unknown: kind, backfill: kind, ..Comparison::new() }
+        let purpose = if Survey::is_new(self.state.survey.as_ref(), table) {
+            // All its rows were written before it got its triggers.
+            Purpose::Repair(Repair::default())
+        } else {
+            Purpose::Baseline { backfill: self.given.declarations.backfill }
+        };
+        Comparison::begin(purpose, None)
     }
 
     fn finish(mut self, own: &Connection) -> Result<Plan> {
         for (id, record) in std::mem::take(&mut self.unmatched) {
             // A table may come back or be declared again, and is then compared with what it had.
-            let has_state = store::known_rows(own, id)? > 0
-                || !record.spec.exclude.is_empty()
-                || !record.spec.withheld.is_empty()
-                || record.has_begun && contains(self.tables, &record.table);
+            let has_hashes = store::known_rows(own, id)? > 0;
+            let hides_columns = !record.spec.exclude.is_empty() || !record.spec.withheld.is_empty();
+            let was_captured_and_exists = record.has_begun && contains(self.tables, &record.table);
+            let has_state = has_hashes || hides_columns || was_captured_and_exists;
             let is_undeclared = self.given.declarations.options_of(&record.table).is_none();
             if has_state {
                 self.keep(id, Record { definition: None, is_undeclared, ..record.clone() });

@@ -8,7 +8,7 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::compare::{Comparison, Pass};
+use super::comparison::{Comparison, Pass, Purpose};
 use super::event::EventKind;
 use super::install::{self, Schema};
 use super::log::{self, Continuity};
@@ -102,22 +102,25 @@ pub fn describe_failure(error: &StoreError, path: &Path) -> String {
 }
 
 /// The state for the views of a database that captures from another file.
-pub struct Report(State);
+pub struct Report {
+    state: State,
+}
 
 impl Report {
     pub(crate) fn read(own: &Connection) -> Result<Option<Self>> {
-        Ok(State::read(own, None)?.map(Self))
+        Ok(State::read(own, None)?.map(|state| Self { state }))
     }
 
     pub fn application_path(&self) -> &Path {
-        &self.0.source.path
+        &self.state.source.path
     }
 
     fn progress(&self, own: &Connection, id: i64, comparison: &Comparison) -> Result<ComparisonProgress> {
         let known = store::known_rows(own, id)?.unsigned_abs();
         let findings = comparison.findings;
-        let is_first = comparison.is_baseline() || known <= findings.rows && matches!(comparison.pass, Pass::Table(_));
-        let table = self.0.records.get(&id).map(|record| record.table.clone()).unwrap_or_default();
+        let is_past_known_rows = known <= findings.rows && matches!(comparison.pass, Pass::Table(_));
+        let is_first = comparison.is_baseline() || is_past_known_rows;
+        let table = self.state.records.get(&id).map(|record| record.table.clone()).unwrap_or_default();
         Ok(ComparisonProgress {
             table,
             rows: findings.rows,
@@ -128,51 +131,53 @@ impl Report {
 
     pub fn summary(&self, own: &Connection) -> Result<ExternalCaptures> {
         let is_active = |record: &Record| record.definition.is_some();
-        let comparing = self.0.comparisons.iter().filter(|(id, _)| self.0.records.get(id).is_some_and(is_active));
+        let comparing =
+            self.state.comparisons.iter().filter(|(id, _)| self.state.records.get(id).is_some_and(is_active));
         Ok(ExternalCaptures {
             database: self.application_path().display().to_string(),
-            tables: self.0.records.values().filter(|record| is_active(record)).count() as u64,
+            tables: self.state.records.values().filter(|record| is_active(record)).count() as u64,
             comparing: comparing.map(|(id, comparison)| self.progress(own, *id, comparison)).collect::<Result<_>>()?,
         })
     }
 
     /// Returns the tables whose triggers are in place.
     pub fn tables(&self) -> Vec<String> {
-        self.records().filter(|record| record.definition.is_some()).map(|record| record.table.clone()).collect()
+        self.captured().map(|record| record.table.clone()).collect()
     }
 
     fn records(&self) -> impl Iterator<Item = &Record> {
-        self.0.sorted().into_iter().map(|(_, record)| record)
+        self.state.sorted().into_iter().map(|(_, record)| record)
+    }
+
+    /// Returns the records whose triggers are in place.
+    fn captured(&self) -> impl Iterator<Item = &Record> {
+        self.records().filter(|record| record.definition.is_some())
     }
 
     /// Returns the tables that need a backfill.
     pub fn missed(&self) -> Vec<String> {
-        self.records()
-            .filter(|record| record.has_missed && record.definition.is_some())
-            .map(|record| record.table.clone())
-            .collect()
+        self.captured().filter(|record| record.has_missed).map(|record| record.table.clone()).collect()
     }
 
     /// Returns each captured table with its record, as in `outboxd_captures`.
     pub(crate) fn records_as_json(&self) -> impl Iterator<Item = (String, String)> {
-        self.records()
-            .filter(|record| record.definition.is_some())
-            .map(|record| (record.table.clone(), record.spec.to_json()))
+        self.captured().map(|record| (record.table.clone(), record.spec.to_json()))
     }
 
     /// Returns each captured table with its options.
     pub(in crate::capture) fn specs(&self) -> Vec<(String, CaptureSpec)> {
-        let captured = self.records().filter(|record| record.definition.is_some());
-        captured.map(|record| (record.table.clone(), record.spec.clone())).collect()
+        self.captured().map(|record| (record.table.clone(), record.spec.clone())).collect()
     }
 
     /// Ends the scan of an earlier resync, and returns the table's options and the names in its events.
     pub(crate) fn start_resync(&self, tx: &Transaction<'_>, table: &str) -> Result<(CaptureSpec, Start)> {
         let (id, record) = self.find(table)?;
-        if let Some(unfinished) = self.0.comparison(id).filter(|comparison| comparison.resync.is_some()) {
-            self.save_comparison(tx, id, &Comparison { resync: None, ..unfinished.clone() })?;
+        if let Some(unfinished) = self.state.comparison(id).filter(|comparison| comparison.resync.is_some()) {
+            let mut comparison = unfinished.clone();
+            comparison.resync = None;
+            self.save_comparison(tx, id, &comparison)?;
         }
-        let layout = self.0.layouts.get(&record.layout);
+        let layout = self.state.layouts.get(&record.layout);
         let layout = layout.ok_or_else(|| StoreError::Refused(format!("{table} is not captured yet")))?;
         Ok((record.spec.clone(), layout.names()))
     }
@@ -180,19 +185,19 @@ impl Report {
     /// Replaces a comparison, and fences the transaction that the reader may have prepared for it.
     fn save_comparison(&self, tx: &Transaction<'_>, id: i64, comparison: &Comparison) -> Result<()> {
         store::save_comparison(tx, id, Some(comparison))?;
-        Cursor { revision: self.0.cursor.revision + 1, ..self.0.cursor }.write(tx)
+        Cursor { revision: self.state.cursor.revision + 1, ..self.state.cursor }.write(tx)
     }
 
     /// Returns why a table has no triggers, or not those of its options.
     fn fault(&self, record: &Record) -> Option<String> {
-        let mut skipped = self.0.survey.iter().flat_map(|survey| &survey.skipped);
-        let reason = skipped
-            .find(|skipped| skipped.table.eq_ignore_ascii_case(&record.table))
-            .map(|skipped| skipped.reason.clone());
-        reason.or(record
+        let mut skipped = self.state.survey.iter().flat_map(|survey| &survey.skipped);
+        if let Some(skipped) = skipped.find(|skipped| skipped.table.eq_ignore_ascii_case(&record.table)) {
+            return Some(skipped.reason.clone());
+        }
+        record
             .definition
             .is_none()
-            .then(|| "the table is gone; if it comes back, it is compared with what it had".into()))
+            .then(|| "the table is gone; if it comes back, it is compared with what it had".into())
     }
 
     pub(crate) fn list(&self) -> Vec<CaptureInfo> {
@@ -206,7 +211,7 @@ impl Report {
 
     pub(crate) fn overview(&self, own: &Connection) -> Result<Vec<CaptureOverview>> {
         let describe = |(id, record): (i64, &Record)| {
-            let backfill = match self.0.comparison(id) {
+            let backfill = match self.state.comparison(id) {
                 Some(comparison @ Comparison { backfill: Some(kind), .. }) => {
                     let ComparisonProgress { rows, total, .. } = self.progress(own, id, comparison)?;
                     let kind = if *kind == EventKind::Updated { BackfillKind::Updated } else { BackfillKind::Snapshot };
@@ -227,11 +232,11 @@ impl Report {
                 backfill,
             })
         };
-        self.0.sorted().into_iter().map(describe).collect()
+        self.state.sorted().into_iter().map(describe).collect()
     }
 
     fn find(&self, table: &str) -> Result<(i64, &Record)> {
-        let found = self.0.sorted().into_iter().find(|(_, record)| record.table.eq_ignore_ascii_case(table));
+        let found = self.state.sorted().into_iter().find(|(_, record)| record.table.eq_ignore_ascii_case(table));
         let (id, record) = found.ok_or_else(|| {
             let similar = did_you_mean(table, self.records().map(|record| &record.table));
             StoreError::NotFound(format!("{table} is not captured; `{}` shows what is{similar}", suggest!(CaptureList)))
@@ -273,7 +278,7 @@ impl Report {
 
     /// Returns the number of rows of the log that have not been read, or `None` if it has a gap.
     pub fn unread(&self, application: &Connection) -> Result<Option<u64>> {
-        let position = self.0.cursor.position;
+        let position = self.state.cursor.position;
         Ok(match (log::continuity(application, position)?, position) {
             (Continuity::Missing, _) if Schema::read(application)?.is_blank() => Some(0),
             (Continuity::Intact { last, .. }, Some(position)) => Some(last.abs_diff(position.seq)),
@@ -284,7 +289,11 @@ impl Report {
     /// Returns at most how many rows of a table are about to get an event, or `None` if any of them may.
     pub(in crate::capture) fn upcoming_events(&self, application: &Connection, table: &str) -> Result<Option<u64>> {
         let sends_rows = |comparison: &Comparison| comparison.unknown.or(comparison.backfill).is_some();
-        if self.0.comparison(self.find(table)?.0).is_some_and(sends_rows) { Ok(None) } else { self.unread(application) }
+        if self.state.comparison(self.find(table)?.0).is_some_and(sends_rows) {
+            Ok(None)
+        } else {
+            self.unread(application)
+        }
     }
 
     /// Returns whether the log in the application's file is this outbox's, or nobody's. A copy of the outbox does not own
@@ -293,7 +302,7 @@ impl Report {
         let is_elsewhere =
             |outbox: &Path| FileIdentity::from_path(outbox).is_some_and(|file| Some(file) != file_of(own));
         let marker = log::marker(application)?;
-        Ok(marker.is_none_or(|(marker, _)| marker.owner == self.0.source.owner && !is_elsewhere(&marker.outbox)))
+        Ok(marker.is_none_or(|(marker, _)| marker.owner == self.state.source.owner && !is_elsewhere(&marker.outbox)))
     }
 
     /// Returns the captured tables that the application has changed since the daemon last looked.
@@ -318,7 +327,7 @@ impl Report {
 
     /// Returns how many rows the backfill of `table` has read, or `None` if there is none.
     pub fn backfilled_rows(&self, table: &str) -> Result<Option<u64>> {
-        let comparison = self.0.comparison(self.find(table)?.0).filter(|comparison| comparison.backfill.is_some());
+        let comparison = self.state.comparison(self.find(table)?.0).filter(|comparison| comparison.backfill.is_some());
         Ok(comparison.map(|comparison| comparison.findings.rows))
     }
 }
@@ -328,11 +337,11 @@ pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Ba
     let report = Report::read(tx)?.ok_or_else(|| StoreError::NotFound("no other file is captured".into()))?;
     let (id, record) = report.find(table)?;
     let kind = if kind == BackfillKind::Updated { EventKind::Updated } else { EventKind::Snapshot };
-    let unfinished = report.0.comparison(id);
+    let unfinished = report.state.comparison(id);
     if unfinished.is_some_and(|comparison| comparison.backfill == Some(kind)) {
         return Ok(());
     }
-    let comparison = Comparison { backfill: Some(kind), ..Comparison::new() }.including(unfinished, false);
+    let comparison = Comparison::begin(Purpose::Backfill(kind), unfinished);
     report.save_comparison(tx, id, &comparison)?;
     audit::write(tx, actor, "capture backfill", &record.table, "begun")
 }
@@ -341,10 +350,11 @@ pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Ba
 pub(crate) fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -> Result<Option<u64>> {
     let report = Report::read(tx)?.ok_or_else(|| StoreError::NotFound("no other file is captured".into()))?;
     let (id, _) = report.find(&scan.end.table)?;
-    let unfinished = report.0.comparison(id);
+    let unfinished = report.state.comparison(id);
     if is_new {
-        let comparison = Comparison { resync: Some(scan.clone()), ..Comparison::new() }.including(unfinished, false);
-        return report.save_comparison(tx, id, &comparison).map(|()| Some(0));
+        let comparison = Comparison::begin(Purpose::Resync(scan.clone()), unfinished);
+        report.save_comparison(tx, id, &comparison)?;
+        return Ok(Some(0));
     }
     Ok(unfinished.and_then(|comparison| comparison.resync.as_ref()).map(|resync| resync.end.rows))
 }

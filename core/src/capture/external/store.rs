@@ -8,7 +8,7 @@ use rusqlite::{Connection, Transaction};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::compare::Comparison;
+use super::comparison::Comparison;
 use super::layout::Layout;
 use super::log::Position;
 use crate::capture::declared::{Declarations, Survey};
@@ -180,7 +180,7 @@ fn comparisons(conn: &Connection) -> Result<Vec<(i64, Comparison)>> {
     let rows: Vec<(i64, String)> = conn.fetch_all(SQL, [], |row| row.try_into()).step(READ)?;
     let mut all =
         rows.into_iter().map(|(id, json)| Ok((id, parse(&json)?))).collect::<Result<Vec<(i64, Comparison)>>>()?;
-    all.sort_by_key(|(_, comparison)| !comparison.is_urgent);
+    all.sort_by_key(|(_, comparison)| comparison.priority);
     Ok(all)
 }
 

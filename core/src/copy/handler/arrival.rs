@@ -8,7 +8,7 @@ use rusqlite::Transaction;
 use super::change;
 use super::divergence::Divergence;
 use super::session::CopySession;
-use super::state::{CopiedTable, Origin, Resync};
+use super::state::{CopiedTable, Origin};
 use crate::event::envelope::cloudevent::decode_header;
 use crate::event::{Millis, Seq, time};
 use crate::inbound::identity::InboundEvent;
@@ -38,14 +38,17 @@ pub(super) fn header<'a>(message: &'a InboundMessage, name: &str) -> Option<&'a 
 impl<'a> Arrival<'a> {
     pub(super) fn new(
         tx: &'a Transaction<'a>,
-        (event, context): (&'a InboundEvent<'a>, &'a HandlerContext<'a>),
+        event: &'a InboundEvent<'a>,
+        context: &'a HandlerContext<'a>,
         target: &'a TableTarget,
         aggregate_type: Option<&'a str>,
     ) -> Self {
-        let label = match target.source_column.as_ref().map(|_| header(context.message, "Outboxd-Tenant")) {
-            None => "".into(),
-            Some(Some(raw)) if !raw.is_empty() => decode_header(raw).unwrap_or(raw.into()),
-            Some(_) => Cow::Borrowed(&*event.source),
+        let label = if target.source_column.is_none() {
+            "".into()
+        } else if let Some(tenant) = header(context.message, "Outboxd-Tenant").filter(|raw| !raw.is_empty()) {
+            decode_header(tenant).unwrap_or(tenant.into())
+        } else {
+            Cow::Borrowed(&*event.source)
         };
         let at = change::occurred_at(event).or_else(|| time::parse(header(context.message, "ce-time")?));
         let aggregate_type = aggregate_type.unwrap_or_default();
@@ -77,9 +80,14 @@ impl<'a> Arrival<'a> {
     /// Returns whether the source wrote the event before a resync that has confirmed the table. As with versions, both
     /// its position and its time must show that.
     pub(super) fn is_superseded(&self, copy: &CopiedTable) -> bool {
-        let is_earlier = |resync: &Resync| self.seq().zip(resync.seq).is_some_and(|(own, start)| own < start);
+        let Some(resync) = &copy.resync else { return false };
+        let has_earlier_seq = || self.seq().zip(resync.seq).is_some_and(|(own, start)| own < start);
+        self.precedes_confirmation(copy) && self.is_before(resync.at) && has_earlier_seq()
+    }
+
+    /// Returns whether the source made the change before the scan of a resync that has confirmed the table.
+    fn precedes_confirmation(&self, copy: &CopiedTable) -> bool {
         copy.confirmed_at.is_some_and(|at| self.is_before(at))
-            && copy.resync.as_ref().is_some_and(|resync| self.is_before(resync.at) && is_earlier(resync))
     }
 
     /// Returns whether an operator has published the event again, under a new message id.
@@ -94,8 +102,10 @@ impl<'a> Arrival<'a> {
 
     /// Records a divergence that the event shows, unless a resync follows or has followed the event.
     pub(super) fn diverge(&self, copy: &CopiedTable, divergence: Divergence) -> Result<()> {
-        let is_repaired = self.precedes_resync(copy) && copy.active_at.is_some()
-            || copy.confirmed_at.is_some_and(|at| self.is_before(at));
-        if is_repaired { Ok(()) } else { self.session.diverge(self.tx, copy, divergence) }
+        let precedes_running_resync = copy.active_at.is_some() && self.precedes_resync(copy);
+        if precedes_running_resync || self.precedes_confirmation(copy) {
+            return Ok(());
+        }
+        self.session.diverge(self.tx, copy, divergence)
     }
 }

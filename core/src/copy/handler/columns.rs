@@ -78,9 +78,11 @@ fn add_columns(
     let new = Vec::from_iter(names(arrival, row).filter(|name| table.position(name).is_none()));
     let was_published = |name: &str| shape.is_none_or(|shape| contains(&shape.columns, name));
     let mut vanished = table.columns.iter().map(|column| &column.name).filter(|name| row.position(name).is_none());
-    let Some(first) = new.first().filter(|_| row.key.iter().all(|name| table.position(name).is_some())) else {
+    let Some(first) = new.first() else { return Ok(()) };
+    let has_key = row.key.iter().all(|name| table.position(name).is_some());
+    if !has_key {
         return Ok(());
-    };
+    }
     if let Some(vanished) = vanished.find(|name| was_published(name)) {
         return Err(HandlerError::Blocked(format!(
             "table {0} has no column named {first}, and the event lacks {vanished}; if that was renamed, run ALTER TABLE \
@@ -97,9 +99,8 @@ fn add_columns(
     for column in new {
         arrival.tx.execute_batch(&format!("ALTER TABLE main.{name} ADD COLUMN {}{declared}", quote(column)))?;
         arrival.session.invalidate();
-        arrival
-            .session
-            .push(Effect::Notice(CopyNotice::ColumnAdded { table: table.name.clone(), column: column.into() }));
+        let notice = CopyNotice::ColumnAdded { table: table.name.clone(), column: column.into() };
+        arrival.session.push(Effect::Notice(notice));
         // The source's default is unknown, but a resync that has announced the column brings its values.
         let is_resent = copy.is_some_and(|copy| copy.active_at.is_some()) && was_published(column);
         if has_rows && !is_resent {
@@ -129,9 +130,11 @@ pub(super) fn observe(
     }
     let columns = names(arrival, row);
     let is_known = |shape: &Shape| shape.key == row.key && columns.clone().eq(shape.columns.iter().map(String::as_str));
-    let Some(at) = arrival.at.filter(|at| previous.is_none_or(|shape| *at > shape.at && !is_known(shape))) else {
+    let Some(at) = arrival.at else { return Ok(()) };
+    let is_new_shape = previous.is_none_or(|shape| at > shape.at && !is_known(shape));
+    if !is_new_shape {
         return Ok(());
-    };
+    }
     let before = previous.map_or(&[][..], |shape| &shape.columns);
     let mut new = columns.clone().filter(|name| !contains(before, name));
     let vanished = before.iter().find(|name| row.position(name).is_none() && plan.table.position(name).is_some());
@@ -140,7 +143,8 @@ pub(super) fn observe(
     } else if let Some((from, to)) = vanished.zip(new.next()) {
         arrival.diverge(copy, Divergence::RenamedColumn { from: from.clone(), to: to.into() })?;
     }
-    copy.set_shape(arrival.tx, &Shape::new(row.key.clone(), columns.map(String::from).collect(), at), &[])?;
+    let shape = Shape::new(row.key.clone(), columns.map(String::from).collect(), at);
+    copy.set_shape(arrival.tx, &shape, &[])?;
     arrival.session.invalidate();
     Ok(())
 }

@@ -95,8 +95,10 @@ pub(super) fn remove_where(
 /// Stores a row that is not in its table. `plan` must fit the key columns of the row.
 pub(super) fn store(
     tx: &Transaction<'_>,
-    (event, context): (&InboundEvent<'_>, &HandlerContext<'_>),
-    (plan, row): (&WritePlan, &Row<'_>),
+    event: &InboundEvent<'_>,
+    context: &HandlerContext<'_>,
+    plan: &WritePlan,
+    row: &Row<'_>,
     reason: &str,
 ) -> Result<(), HandlerError> {
     let mut data = Map::new();
@@ -147,9 +149,8 @@ impl Handler for RowRestorer {
     ) -> Result<Disposition, HandlerError> {
         let row = Row { fallback: None, ..RowChange::read(event)?.row };
         let plan = self.0.get(tx, &row)?;
-        match Path::of(event, context, &row.table)
-            .relay(tx, CopySession::of(context), &plan.table, || plan.write(tx, &row))?
-        {
+        let path = Path::of(event, context, &row.table);
+        match path.relay(tx, CopySession::of(context), &plan.table, || plan.write(tx, &row))? {
             Written::Stored => Ok(Disposition::Restored),
             Written::Conflict(reason) => Err(HandlerError::Blocked(reason)),
         }

@@ -111,11 +111,13 @@ impl TableHandler {
     /// Returns the plan for a change, which may have to be adapted first. There is none if its key no longer exists.
     fn plan(&self, arrival: &Arrival<'_>, change: &mut RowChange<'_>) -> Result<Option<Arc<WritePlan>>, HandlerError> {
         let attempt = self.plans.get(arrival.tx, &change.row);
-        match &attempt {
-            Ok(plan) if !change.is_deletion && !plan.can_write() => {}
-            Ok(plan) if routing::later_name(arrival, &plan.table.name)?.is_some() => {}
-            Err(HandlerError::Blocked(_)) => {}
-            Ok(_) | Err(_) => return attempt.map(Some),
+        let needs_adapting = match &attempt {
+            Ok(plan) if !change.is_deletion && !plan.can_write() => true,
+            Ok(plan) => routing::later_name(arrival, &plan.table.name)?.is_some(),
+            Err(error) => matches!(error, HandlerError::Blocked(_)),
+        };
+        if !needs_adapting {
+            return attempt.map(Some);
         }
         let Some(table) = routing::find_table(arrival, &change.row.table)? else { return attempt.map(Some) };
         change.row.table = table.name.clone().into();
@@ -142,7 +144,8 @@ impl TableHandler {
             )));
         }
         // Writing the same values again would still fire triggers, and so give the readers of this copy an event.
-        if (plan.table.has_external_capture || arrival.header(RESYNC).is_some()) && plan.holds(tx, &row)? {
+        let skips_equal_rows = plan.table.has_external_capture || arrival.header(RESYNC).is_some();
+        if skips_equal_rows && plan.holds(tx, &row)? {
             return Ok(());
         }
         // Columns that the event lacks keep their values, as they do in an update.
@@ -154,29 +157,34 @@ impl TableHandler {
         let others = plan.other_columns(tx, &row)?;
         plan.delete(tx, &row)?;
         row.columns.extend(others.into_iter().map(|(name, value)| (name.into(), value)));
-        displaced::store(tx, (event, context), (plan, &row), &reason)
+        displaced::store(tx, event, context, plan, &row, &reason)
     }
 }
 
 /// Remembers an event as the last of its row. Returns false if it is stale.
+///
+/// The versions of an event that `is_captured` are consecutive, so a gap in them shows a divergence.
 fn admit(arrival: &Arrival<'_>, copy: &CopiedTable, key: &RowKey, is_captured: bool) -> Result<bool, HandlerError> {
     // A dead letter explains a gap, and is reported by itself.
     const IS_DEAD: &str = "SELECT 1 FROM inbox_events
         WHERE state = 'dead' AND source = ?1 AND aggregate_type = ?2 AND aggregate_id = ?3";
     let Arrival { tx, event, .. } = *arrival;
     let precedes_resync = arrival.precedes_resync(copy);
-    let is_finished = copy.resync.as_ref().is_some_and(|resync| resync.phase == Phase::Finished);
-    if precedes_resync && is_finished || arrival.is_superseded(copy) {
+    let is_resync_finished = copy.resync.as_ref().is_some_and(|resync| resync.phase == Phase::Finished);
+    let precedes_finished_resync = precedes_resync && is_resync_finished;
+    if precedes_finished_resync || arrival.is_superseded(copy) {
         return Ok(false);
     }
     let generation = copy.generation - i64::from(precedes_resync);
-    let (succession, previous) =
-        Stamp { version: event.aggregate_version, at: arrival.at, generation }.record(tx, copy.id, key)?;
+    let stamp = Stamp { version: event.aggregate_version, at: arrival.at, generation };
+    let (succession, previous_generation) = stamp.record(tx, copy.id, key)?;
     // What happened to the row before the latest resync no longer matters.
-    let is_evidence = is_captured && previous == copy.generation && !copy.is_recent;
+    let is_evidence = is_captured && previous_generation == copy.generation && !copy.is_recent;
     let is_dead = || tx.exists(IS_DEAD, (&event.source, &event.aggregate_type, &event.aggregate_id));
     match (succession, arrival.header(RESYNC)) {
-        (Succession::Stale, Some(id)) if previous < copy.generation => resync::note_overtaken_row(arrival, copy, id)?,
+        (Succession::Stale, Some(id)) if previous_generation < copy.generation => {
+            resync::note_overtaken_row(arrival, copy, id)?
+        }
         (Succession::Restart, _) if is_evidence => arrival.diverge(copy, Divergence::RestartedVersions)?,
         (Succession::Gap, _) if is_evidence && !copy.shares_versions && !is_dead()? => {
             arrival.diverge(copy, Divergence::MissedEvents)?;
@@ -190,13 +198,15 @@ impl Handler for TableHandler {
     /// An event without a `capture` member comes from older triggers or from the application, which cannot be told
     /// apart. A catch-all handler takes it only if the receiver has its table, and the event has that table's key.
     fn accepts(&self, conn: &Connection, event: &InboundEvent<'_>) -> bool {
-        let fits_a_table =
-            || match RowChange::read(event).and_then(|change| self.plans.get(conn, &self.direct(change, "").row)) {
-                // Applying the event reports the error.
-                Ok(_) | Err(HandlerError::Store(_)) => true,
-                Err(_) => false,
-            };
-        change::verb(event).is_some() && (!self.is_catch_all || change::has_metadata(event) || fits_a_table())
+        if change::verb(event).is_none() {
+            return false;
+        }
+        if !self.is_catch_all || change::has_metadata(event) {
+            return true;
+        }
+        let plan = RowChange::read(event).and_then(|change| self.plans.get(conn, &self.direct(change, "").row));
+        // Applying the event reports an error of the database.
+        matches!(plan, Ok(_) | Err(HandlerError::Store(_)))
     }
 
     fn enforcement(&self) -> Enforcement {
@@ -209,7 +219,7 @@ impl Handler for TableHandler {
         event: &InboundEvent<'_>,
         context: &HandlerContext<'_>,
     ) -> Result<Disposition, HandlerError> {
-        let arrival = Arrival::new(tx, (event, context), &self.target, event.aggregate_type.as_deref());
+        let arrival = Arrival::new(tx, event, context, &self.target, event.aggregate_type.as_deref());
         let change = RowChange::read(event)?;
         let source_table = change.row.table.clone();
         let mut change = self.direct(change, &arrival.label);
@@ -224,8 +234,9 @@ impl Handler for TableHandler {
         let path = Path::of(event, context, &source_table);
         if path.includes(&plan.table) {
             // An echo still uses up a version of its row.
-            let copy = arrival.session.find(tx, arrival.origin(&plan.table.name))?;
-            copy.map(|copy| admit(&arrival, &copy, &key, false)).transpose()?;
+            if let Some(copy) = arrival.session.find(tx, arrival.origin(&plan.table.name))? {
+                admit(&arrival, &copy, &key, false)?;
+            }
             return Ok(Disposition::Skipped);
         }
         let copy = arrival.open(&plan.table.name)?;

@@ -39,7 +39,8 @@ pub(super) struct Path<'a> {
     /// The value of [`VIA`] in its event.
     pub(super) via: Option<&'a str>,
     /// The source and the table of its event.
-    pub(super) from: (&'a str, &'a str),
+    pub(super) source: &'a str,
+    pub(super) table: &'a str,
     pub(super) own_source: &'a str,
 }
 
@@ -51,7 +52,8 @@ impl<'a> Path<'a> {
     pub(super) fn of(event: &'a InboundEvent<'_>, context: &'a HandlerContext<'_>, table: &'a str) -> Self {
         Self {
             via: header(context.message, VIA),
-            from: (&event.source, table),
+            source: &event.source,
+            table,
             own_source: &context.settings.own_source,
         }
     }
@@ -64,10 +66,10 @@ impl<'a> Path<'a> {
     }
 
     fn headers(self, table: &TargetTable) -> String {
-        let from = token(self.from.0, self.from.1);
+        let from = token(self.source, self.table);
         let earlier = self.via.iter().flat_map(|via| via.split(',')).take(limits::COPY_HOPS);
-        let earlier =
-            earlier.filter(|hop| *hop != from && hop.len() == from.len() && hop.bytes().all(|b| b.is_ascii_hexdigit()));
+        let is_token = |hop: &&str| hop.len() == from.len() && hop.bytes().all(|b| b.is_ascii_hexdigit());
+        let earlier = earlier.filter(is_token).filter(|hop| *hop != from);
         let own = token(self.own_source, &table.name);
         serde_json::json!({ VIA: Vec::from_iter(earlier.chain([&*from, &*own])).join(",") }).to_string()
     }
@@ -123,15 +125,15 @@ pub(crate) fn note_own_event(
     message: &InboundMessage,
     target: &TableTarget,
 ) -> Result<()> {
-    let is_own_change = change::verb(event).is_some_and(|verb| verb != "snapshot") && header(message, VIA).is_none();
-    let table = change::captured_table(event).filter(|_| is_own_change && target.source_column.is_none());
-    let is_target = |table: &str| target.table.as_ref().is_none_or(|configured| configured.eq_ignore_ascii_case(table));
-    if let Some(table) = table.filter(|table| is_target(table)) {
-        session.open(
-            tx,
-            Origin { table: &table, label: "", source: &event.source, aggregate_type: OWN_CHANGES },
-            None,
-        )?;
+    let is_change = change::verb(event).is_some_and(|verb| verb != "snapshot");
+    let is_relayed = header(message, VIA).is_some();
+    if !is_change || is_relayed || target.source_column.is_some() {
+        return Ok(());
+    }
+    let Some(table) = change::captured_table(event) else { return Ok(()) };
+    if target.table.as_ref().is_none_or(|configured| configured.eq_ignore_ascii_case(&table)) {
+        let origin = Origin { table: &table, label: "", source: &event.source, aggregate_type: OWN_CHANGES };
+        session.open(tx, origin, None)?;
     }
     Ok(())
 }

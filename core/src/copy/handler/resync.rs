@@ -32,12 +32,13 @@ impl Handler for MarkerHandler {
         event: &InboundEvent<'_>,
         context: &HandlerContext<'_>,
     ) -> std::result::Result<Disposition, HandlerError> {
-        let arrival = Arrival::new(tx, (event, context), &self.0, event.aggregate_id.as_deref());
+        let arrival = Arrival::new(tx, event, context, &self.0, event.aggregate_id.as_deref());
         let id =
             arrival.header(RESYNC).ok_or_else(|| HandlerError::Failed(format!("the marker has no {RESYNC} header")))?;
         let open = |name: &str| -> std::result::Result<_, HandlerError> {
             let table = routing::find_table(&arrival, name)?;
-            Ok(arrival.open(table.as_ref().map(|table| &*table.name).or(self.0.table.as_deref()).unwrap_or(name))?)
+            let name = table.as_ref().map(|table| &*table.name).or(self.0.table.as_deref()).unwrap_or(name);
+            Ok(arrival.open(name)?)
         };
         let is_current = if event.event_type == STARTED {
             let marker: Start = data(event)?;
@@ -64,7 +65,8 @@ fn start(arrival: &Arrival<'_>, copy: &CopiedTable, id: &str, marker: Start) -> 
     let Arrival { tx, context, .. } = *arrival;
     let version = arrival.event.aggregate_version.unwrap_or(0);
     let at = arrival.at.unwrap_or(0);
-    if arrival.is_replay() || copy.resync.as_ref().is_some_and(|latest| version <= latest.version && at <= latest.at) {
+    let is_superseded = copy.resync.as_ref().is_some_and(|latest| version <= latest.version && at <= latest.at);
+    if is_superseded || arrival.is_replay() {
         return Ok(false);
     }
     let Start { key, columns, .. } = marker;
@@ -75,12 +77,16 @@ fn start(arrival: &Arrival<'_>, copy: &CopiedTable, id: &str, marker: Start) -> 
     let stream_seq = context.message.stream_seq;
     let resync =
         Resync { id: id.into(), version, at, stream_seq, seq: arrival.seq(), key, end: None, phase: Phase::Receiving };
-    copy.set_resync(tx, &resync, context.now).map(|()| true)
+    copy.set_resync(tx, &resync, context.now)?;
+    Ok(true)
 }
 
 /// Records how many rows to expect, and returns false if the marker is not that of the current resync.
 fn end(arrival: &Arrival<'_>, copy: &CopiedTable, id: &str, marker: End) -> Result<bool> {
-    let Some(resync) = receiving(copy, id) else { return report_missing_start(arrival, copy, id).map(|()| false) };
+    let Some(resync) = receiving(copy, id) else {
+        report_missing_start(arrival, copy, id)?;
+        return Ok(false);
+    };
     copy.set_resync(arrival.tx, &Resync { end: Some(marker), ..resync.clone() }, arrival.context.now)?;
     arrival.session.push(Effect::Arrived { copy: copy.id, generation: copy.generation, rows: 0 });
     Ok(true)

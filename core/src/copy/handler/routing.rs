@@ -70,10 +70,17 @@ pub(super) fn find_table(
     }
     let origin = arrival.origin(name);
     if let Some(table) = read(name)? {
-        return later_name(arrival, &table.name)?.map_or(Ok(Some(table)), |later| read(&later));
+        return match later_name(arrival, &table.name)? {
+            Some(later) => read(&later),
+            None => Ok(Some(table)),
+        };
     }
     match read(origin.aggregate_type) {
-        Ok(Some(table)) => return later_name(arrival, &table.name).map(|_| Some(table)),
+        Ok(Some(table)) => {
+            // This fails if the table is left out.
+            later_name(arrival, &table.name)?;
+            return Ok(Some(table));
+        }
         Err(error @ HandlerError::Store(_)) => return Err(error),
         Ok(None) | Err(_) => {}
     }

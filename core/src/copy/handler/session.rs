@@ -164,7 +164,8 @@ impl CopySession {
         if !copy.label.is_empty() {
             copy.touch(tx)?;
         }
-        if target.is_some_and(|target| target.table.is_none()) && copy.is_replaced(&copy.rivals(tx)?) {
+        let has_name_of_source = target.is_some_and(|target| target.table.is_none());
+        if has_name_of_source && copy.is_replaced(&copy.rivals(tx)?) {
             self.diverge(tx, &copy, Divergence::ReplacedTable)?;
         }
         for conflict in SourceConflict::of(tx, &copy)? {

@@ -57,6 +57,21 @@ pub(crate) fn is_due(conn: &Connection, inbox: &str) -> Result<bool> {
     Ok(Progress::next(conn, inbox)?.is_some())
 }
 
+/// A table whose resync has brought all its rows.
+#[derive(Clone, Copy)]
+struct Sweep<'a> {
+    copy: &'a CopiedTable,
+    resync: &'a Resync,
+    end: &'a End,
+}
+
+impl<'a> Sweep<'a> {
+    fn of(copy: &'a CopiedTable) -> Option<Self> {
+        let resync = copy.resync.as_ref().filter(|resync| resync.phase == Phase::Sweeping)?;
+        Some(Self { copy, resync, end: resync.end.as_ref()? })
+    }
+}
+
 /// How a sweep has ended.
 enum Outcome {
     Swept,
@@ -81,22 +96,18 @@ impl Sweeper<'_> {
         let deadline = Instant::now() + TIME_BUDGET;
         while let Some(mut progress) = Progress::next(tx, self.inbox.name())? {
             let copy = CopiedTable::get(tx, progress.copy)?;
-            let resync =
-                copy.as_ref().and_then(|copy| copy.resync.clone()).filter(|resync| resync.phase == Phase::Sweeping);
             // Otherwise another resync has begun, or the source was removed.
-            if let Some((copy, resync @ Resync { end: Some(end), .. })) = copy.as_ref().zip(resync.as_ref()) {
-                let target = self.inbox.table_target(&format!("{}.snapshot", copy.aggregate_type));
-                let outcome =
-                    match (failure, target.filter(|target| target.source_column.is_some() != copy.label.is_empty())) {
-                        (Some(reason), _) => Some(failed(reason)),
-                        (None, None) => Some(failed("the table's handler has changed")),
-                        (None, Some(target)) => self.attempt(copy, (resync, end), target, &mut progress, deadline)?,
-                    };
+            if let Some(sweep) = copy.as_ref().and_then(Sweep::of) {
+                let outcome = match (failure, self.target_of(sweep.copy)) {
+                    (Some(reason), _) => Some(failed(reason)),
+                    (None, None) => Some(failed("the table's handler has changed")),
+                    (None, Some(target)) => self.attempt(sweep, target, &mut progress, deadline)?,
+                };
                 let Some(outcome) = outcome else {
-                    copy.set_resync(tx, resync, self.now)?;
+                    sweep.copy.set_resync(tx, sweep.resync, self.now)?;
                     return schema::meta_set_json(tx, &progress.key(), Some(&progress));
                 };
-                self.end(copy, (resync, end), outcome, progress.removed)?;
+                self.end(sweep, outcome, progress.removed)?;
             }
             schema::meta_set_json(tx, &progress.key(), None::<&Progress>)?;
             if failure.is_some() || Instant::now() >= deadline {
@@ -106,11 +117,17 @@ impl Sweeper<'_> {
         Ok(())
     }
 
+    /// Returns the configuration of a table's handler, unless that has gained or lost its source column.
+    fn target_of(&self, copy: &CopiedTable) -> Option<&TableTarget> {
+        let had_source_column = !copy.label.is_empty();
+        let target = self.inbox.table_target(&format!("{}.snapshot", copy.aggregate_type))?;
+        if target.source_column.is_some() == had_source_column { Some(target) } else { None }
+    }
+
     /// Sweeps in a savepoint, because a trigger of the application can refuse a deletion.
     fn attempt(
         &self,
-        copy: &CopiedTable,
-        resync: (&Resync, &End),
+        sweep: Sweep<'_>,
         target: &TableTarget,
         progress: &mut Progress,
         deadline: Instant,
@@ -118,7 +135,7 @@ impl Sweeper<'_> {
         self.enforcement.set(Enforcement { foreign_keys: false, triggers: target.fires_triggers })?;
         self.tx.execute_batch("SAVEPOINT outboxd_sweep").step(WRITE)?;
         let mark = self.session.mark();
-        let outcome = match self.sweep(copy, resync, target, progress, deadline) {
+        let outcome = match self.sweep(sweep, target, progress, deadline) {
             Ok(outcome) => outcome,
             Err(HandlerError::Store(error)) => return Err(error),
             Err(error) if self.tx.is_autocommit() => return Err(StoreError::Refused(error.into_reason())),
@@ -135,8 +152,7 @@ impl Sweeper<'_> {
     /// Returns `None` if the time is up before the end of the table.
     fn sweep(
         &self,
-        copy: &CopiedTable,
-        (resync, end): (&Resync, &End),
+        Sweep { copy, resync, end }: Sweep<'_>,
         target: &TableTarget,
         progress: &mut Progress,
         deadline: Instant,
@@ -161,7 +177,8 @@ impl Sweeper<'_> {
         let label = target.source_column.as_deref().map(|column| (column, copy.label.as_str()));
         let scan = KeyScan::new(tx, &copy.table, &resync.key, label)?;
         let is_extra = |key: &RowKey| Ok::<_, HandlerError>(key.generation(tx, copy.id)? != Some(copy.generation));
-        let path = Path { via: None, from: (&copy.source, &end.table), own_source: &self.inbox.settings.own_source };
+        let path =
+            Path { via: None, source: &copy.source, table: &end.table, own_source: &self.inbox.settings.own_source };
         path.relay(tx, self.session, &scan.plan.table, || {
             // A displaced row could otherwise return behind the cursor.
             if is_first {
@@ -185,7 +202,7 @@ impl Sweeper<'_> {
         })
     }
 
-    fn end(&self, copy: &CopiedTable, (resync, end): (&Resync, &End), outcome: Outcome, removed: u64) -> Result<()> {
+    fn end(&self, Sweep { copy, resync, end }: Sweep<'_>, outcome: Outcome, removed: u64) -> Result<()> {
         let is_swept = match outcome {
             Outcome::Swept => true,
             Outcome::Shared => false,

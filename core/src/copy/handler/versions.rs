@@ -25,9 +25,9 @@ impl RowKey {
             let stored = affinity.convert(conn, value)?;
             let mut push = |tag: u8, bytes: &[u8]| {
                 key.push(tag);
-                key.extend(
-                    matches!(tag, b't' | b'b').then(|| (bytes.len() as u32).to_be_bytes()).into_iter().flatten(),
-                );
+                if matches!(tag, b't' | b'b') {
+                    key.extend((bytes.len() as u32).to_be_bytes());
+                }
                 key.extend(bytes);
             };
             // Big-endian integers keep rising keys together. SQL takes 1 and 1.0 for the same key.

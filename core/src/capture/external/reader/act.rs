@@ -9,6 +9,7 @@ use super::schedule::{Action, PlanState};
 use super::{LogReader, WriteFn};
 use crate::capture::external::changes::Changes;
 use crate::capture::external::compare::{Chunk, Scanner};
+use crate::capture::external::comparison::Priority;
 use crate::capture::external::job::{Job, Work};
 use crate::capture::external::store::State;
 use crate::capture::external::{log, report};
@@ -39,7 +40,7 @@ impl LogReader {
             let compared = compared.filter(|_| compare);
             let batch = file.read_undisturbed(|| self.read_batch(&snapshot, state, compared, now))?;
             drop(snapshot);
-            let has_urgent_comparison = seen.comparison == Some(true);
+            let has_urgent_comparison = seen.comparison == Some(Priority::Urgent);
             self.activity.record_snapshot(!batch.changes.is_complete || has_urgent_comparison);
             self.write_batch(file, state, batch, write, clock)?;
             return Ok(action);

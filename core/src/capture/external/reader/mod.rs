@@ -1,7 +1,7 @@
 //! Reads the change log of an application's file into the outbox, and keeps its triggers in place.
 //!
 //! [`LogReader::step`] looks at one snapshot of the file, lets the `schedule` decide, and performs that one action with
-//! the SQL of [`capture::external`](crate::capture::external). The caller waits between steps, and runs the
+//! the SQL of the [parent module](super). The caller waits between steps, and runs the
 //! transactions on outboxd's file. The reader has no state that it cannot lose.
 
 mod act;
@@ -234,7 +234,8 @@ impl LogReader {
             Some(state) if state.survey.is_none() && is_missing_or_empty(path) => Work::ExpectFile,
             Some(state) => return Ok(Some(state)),
         };
-        write(Job::new(Cursor::read(&self.own)?, work)).map(|_| None)
+        write(Job::new(Cursor::read(&self.own)?, work))?;
+        Ok(None)
     }
 
     fn step_with(
@@ -375,7 +376,8 @@ impl LogReader {
         let path = &self.settings.application;
         let canonical = path.canonicalize().unwrap_or_else(|_| path.clone());
         let stamp = FileStamp::read(&sidecar(&canonical, "-journal")).map(FileStamp::without_ctime);
-        if std::mem::replace(&mut self.hot_journal, stamp) != stamp {
+        if self.hot_journal != stamp {
+            self.hot_journal = stamp;
             self.activity.record_change(now);
         }
         let due_at = self.activity.changed_at(now) + HOT_JOURNAL_QUIET;
@@ -416,7 +418,9 @@ impl LogReader {
     ///
     /// Otherwise they stay. Their removal takes an exclusive lock, and fails a backup that has listed them.
     fn leave(&mut self) {
-        self.file.iter().for_each(ApplicationFile::remove_sidecars_at_close);
+        if let Some(file) = &self.file {
+            file.remove_sidecars_at_close();
+        }
         self.close(false);
     }
 

@@ -62,7 +62,7 @@ impl LogReader {
         let has_triggers =
             |record: &Record| record.definition.is_some() && record.definition == schema.definition(&record.table);
         let compared = state.comparisons.iter().find(|(id, _)| state.records.get(id).is_some_and(has_triggers));
-        let comparison = compared.map(|(_, comparison)| comparison.is_urgent);
+        let comparison = compared.map(|(_, comparison)| comparison.priority);
         self.schema = Some(schema);
         self.unread = log.map_or(0, |log| log.last.abs_diff(log.position));
         self.is_planned = plan == PlanState::Current;

@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use super::copying::MAX_COPY_TIME;
+use crate::capture::external::comparison::Priority;
 use crate::capture::external::log::PRUNE_BYTES;
 
 /// How long a schema must be unchanged, or a log broken, before it is repaired. The steps of a migration are closer
@@ -53,8 +54,12 @@ const WRITE_RETRY: Duration = Duration::from_secs(1);
 const PAUSE_PER_ROW: Duration = Duration::from_micros(20);
 
 /// A commit is announced before it is visible, so the reader polls while the write lock is held. The interval grows from
-/// the first value to the second, and is the third once the transaction has lasted for [`LINGER`].
-const POLL: [Duration; 3] = [Duration::from_micros(100), Duration::from_millis(2), Duration::from_millis(20)];
+/// the minimum to the maximum.
+const MIN_POLL: Duration = Duration::from_micros(100);
+const MAX_POLL: Duration = Duration::from_millis(2);
+
+/// The interval once the transaction has lasted for [`LINGER`].
+const SLOW_POLL: Duration = Duration::from_millis(20);
 
 /// One snapshot of the application's file, compared with outboxd's.
 #[derive(Clone, Copy, Debug)]
@@ -65,8 +70,8 @@ pub(super) struct Observation {
     pub(super) plan: PlanState,
     /// `None` if the log has a gap, or if the file has no table yet.
     pub(super) log: Option<LogRange>,
-    /// Whether a comparison can go on, and if so whether it is urgent.
-    pub(super) comparison: Option<bool>,
+    /// That of the comparison that can go on, if there is one.
+    pub(super) comparison: Option<Priority>,
     /// Another process held the write lock just before the snapshot.
     pub(super) is_writing: bool,
     pub(super) file: FileState,
@@ -259,7 +264,10 @@ impl Schedule {
         let unsettled = self.unsettled.as_mut()?;
         // A restore can shorten the log.
         let has_unread = seen.log.is_some_and(|log| log.position < unsettled.last.min(log.last));
-        let repair_at = (seen.plan != PlanState::Blocking).then_some(unsettled.settles_at.min(unsettled.busy_at));
+        let repair_at = match seen.plan {
+            PlanState::Blocking => None,
+            _ => Some(unsettled.settles_at.min(unsettled.busy_at)),
+        };
         // A repair that waited for the lock would get it between two steps of a migration. Only an application that never
         // frees it leaves no choice.
         let is_occupied = seen.plan == PlanState::Outdated
@@ -276,12 +284,18 @@ impl Schedule {
         let log = seen.log?;
         let LogRange { first, position, last, .. } = log;
         let prunable = self.boundaries.read - first;
-        let is_long = prunable >= 2 * PRUNE_ROWS || prunable > 0 && self.prunable_bytes >= log.max_bytes();
+        let has_many_rows = prunable >= 2 * PRUNE_ROWS;
+        let has_many_bytes = prunable > 0 && self.prunable_bytes >= log.max_bytes();
+        let is_long = has_many_rows || has_many_bytes;
         let prune = Action::Prune { seq: first + prunable.min(PRUNE_ROWS), is_long };
         if is_long && timers.is_due(self.write_at) {
             return Some(prune);
         }
-        let compare = seen.comparison.is_some_and(|is_urgent| is_urgent || timers.is_due(self.compare_at));
+        let compare = match seen.comparison {
+            Some(Priority::Urgent) => true,
+            Some(Priority::Background) => timers.is_due(self.compare_at),
+            None => false,
+        };
         if position < last || compare {
             return Some(Action::Read { compare });
         }
@@ -325,7 +339,7 @@ impl Schedule {
     fn wait(&self, seen: &Observation, &Timers { now, earliest }: &Timers) -> Action {
         if let Some(since) = self.writing_since {
             let lasted = now - since;
-            return Action::Poll(if lasted < LINGER { (lasted / 2).clamp(POLL[0], POLL[1]) } else { POLL[2] });
+            return Action::Poll(if lasted < LINGER { (lasted / 2).clamp(MIN_POLL, MAX_POLL) } else { SLOW_POLL });
         }
         let may_stay_open = seen.file != FileState::Unused;
         // A transaction writes nothing to the file until it commits or its cache is full.
