@@ -203,7 +203,8 @@ pub(crate) fn text(status: &Status) -> String {
     let own = count_if_nonzero(skipped.own, "skipped as our own");
     let unmatched = count_if_nonzero(skipped.unmatched, "skipped as unmatched");
     let is_single = status.tenants.is_none() && status.tenant.is_none();
-    if status.nats.enabled && is_single || !inbox.durables.is_empty() {
+    let can_have_inbox = status.nats.enabled && is_single;
+    if can_have_inbox || !inbox.durables.is_empty() {
         line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed, &own, &unmatched]));
     }
     if !inbox.hint.is_empty() {

@@ -31,13 +31,10 @@ pub(super) fn validate(parser: &mut ConfigParser, brings_handlers: bool) {
     for (index, table) in config.capture.table.iter().enumerate() {
         let is_repeated =
             config.capture.table[..index].iter().any(|other| other.name.eq_ignore_ascii_case(&table.name));
-        let message = || format!("two [[capture.table]] are named \"{}\"; merge them", table.name);
-        report(
-            parser,
-            index,
-            Vec::from_iter(is_repeated.then(|| (&["capture.table.name"][..], message()))),
-            Vec::new(),
-        );
+        if is_repeated {
+            let message = format!("two [[capture.table]] are named \"{}\"; merge them", table.name);
+            report(parser, index, vec![(&["capture.table.name"][..], message)], Vec::new());
+        }
     }
     let mut taken = Vec::new();
     for (index, inbox) in config.inboxes().enumerate() {

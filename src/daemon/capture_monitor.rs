@@ -70,7 +70,8 @@ pub(super) async fn run(
             }
             let due = debounce.observe(stamp, Instant::now());
             // A schema that keeps changing may have tables that exist only during a migration, but must not wait forever.
-            if due.is_some() || !is_declared && debounce.is_finished() {
+            let has_new_declarations = !is_declared && debounce.is_finished();
+            if due.is_some() || has_new_declarations {
                 let _updating = updating.lock().await;
                 let declared = declarations.borrow_and_update().clone();
                 is_declared = match declared_captures::apply(&monitor.context, &declared).await {

@@ -92,7 +92,8 @@ fn column(table: &str, spec: &CaptureSpec, name: &str) -> CapturedColumn {
 }
 
 fn withheld_reason(table: &str, spec: &CaptureSpec, name: &str) -> WithheldReason {
-    if may_be_secret(table, name) || spec.declared.is_some() && settings::is_value_column(name) {
+    let may_be_secret_setting = spec.declared.is_some() && settings::is_value_column(name);
+    if may_be_secret(table, name) || may_be_secret_setting {
         WithheldReason::SecretName
     } else if spec.exclude.iter().chain(&spec.retired).any(|excluded| extends(name, excluded)) {
         WithheldReason::ResemblesExcluded

@@ -169,5 +169,11 @@ fn compare_uniques(
     let columns = key.columns.iter().flatten().map(|(name, _)| name.clone()).collect();
     let extra = present.difference(&all).cloned().map(|terms| SchemaDifference::ExtraUnique { terms });
     let missing = needed.difference(&present).cloned().map(|terms| SchemaDifference::MissingUnique { terms });
-    (!has_key).then_some(SchemaDifference::Key { columns }).into_iter().chain(extra).chain(missing).collect()
+    let mut differences = Vec::new();
+    if !has_key {
+        differences.push(SchemaDifference::Key { columns });
+    }
+    differences.extend(extra);
+    differences.extend(missing);
+    differences
 }

@@ -58,7 +58,10 @@ fn replace(
     }
     let lost = copy_rows(tx, ddl, existing)?;
     tx.execute_batch(&format!("DROP TABLE {FORMER}")).step(STEP)?;
-    let mut notes = Vec::from_iter((lost > 0).then(|| format!("{table}: {} did not fit", count(lost, "row"))));
+    let mut notes = Vec::new();
+    if lost > 0 {
+        notes.push(format!("{table}: {} did not fit", count(lost, "row")));
+    }
     for (kind, name, sql) in objects.iter().filter(|(_, name, _)| !ddl.has_index(name)) {
         let is_obsolete = existing.indexes.iter().any(|index| {
             let is_extra =

@@ -135,7 +135,8 @@ impl CopySetup {
                 [only] => result.apply(tx, only, &known, alters)?,
                 several => result.merge(tx, table, several)?,
             }
-            if has_skipped && (is_new || !known.was_copied()) || is_new && self.has_history(tx, table)? {
+            let lacks_skipped_events = has_skipped && (is_new || !known.was_copied());
+            if lacks_skipped_events || (is_new && self.has_history(tx, table)?) {
                 registry::record_change(tx, table, &Divergence::Altered, false)?;
             }
         }

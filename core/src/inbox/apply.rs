@@ -310,7 +310,9 @@ pub fn retry_waiting(
     waiting::clamp_retry_times(tx, inbox.name(), now)?;
     let hold = inbox.settings.block_on_dead;
     // With `block_on_dead` this scans all dead letters, so it only runs when there is no other work.
-    if !hold || completed.is_empty() && waiting::next_due(tx, inbox.name(), now)?.is_none() {
+    let is_idle =
+        || -> Result<bool> { Ok(completed.is_empty() && waiting::next_due(tx, inbox.name(), now)?.is_none()) };
+    if !hold || is_idle()? {
         waiting::unblock_resolved(tx, inbox.name(), hold)?;
     }
     for CompletedDelivery { id, result: outcome } in completed.iter().take(limit) {

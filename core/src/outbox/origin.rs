@@ -30,10 +30,14 @@ pub(crate) fn may_have_published(conn: &Connection) -> Result<bool> {
     const STEP: &str = "check whether the database has published";
     let highest = generation::highest_seq(conn)?;
     let is_marked = meta_get(conn, HAS_EVENTS_KEY)?.is_some();
-    if highest == 0 || !is_marked && lease::current_epoch(conn)? == Some(0) {
+    let has_had_no_leader = !is_marked && lease::current_epoch(conn)? == Some(0);
+    if highest == 0 || has_had_no_leader {
         return Ok(false);
     }
-    if is_marked || highest > MAX_UNPUBLISHED || webhooks::exist(conn)? && conn.exists(POSTED, []).step(STEP)? {
+    if is_marked || highest > MAX_UNPUBLISHED {
+        return Ok(true);
+    }
+    if webhooks::exist(conn)? && conn.exists(POSTED, []).step(STEP)? {
         return Ok(true);
     }
     Ok(!conn.fetch_one(UNTRIED, [highest], |row| row.get::<_, bool>(0)).step(STEP)?)

@@ -232,7 +232,8 @@ impl Reconciliation {
     pub fn process_page(mut self, tx: &Transaction<'_>, page: &StoredEventPage, actor: &str) -> Result<Self> {
         let is_displaced =
             self.epoch.map_or(Ok(false), |epoch| lease::is_current_epoch(tx, epoch).map(|owns| !owns))?;
-        if is_displaced || reconciled_up_to(tx)? != self.reconciled || self.is_backup && !is_marked(tx)? {
+        let has_lost_mark = self.is_backup && !is_marked(tx)?;
+        if is_displaced || has_lost_mark || reconciled_up_to(tx)? != self.reconciled {
             // Another daemon is reconciling this database or already has, so the events written since are correct.
             return Ok(Self { is_backup: false, into_lost: LostEvents::default(), done: true, ..self });
         }

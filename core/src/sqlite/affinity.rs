@@ -17,7 +17,7 @@ impl Affinity {
             Self::Numeric
         } else if has(&["CHAR", "CLOB", "TEXT"]) {
             Self::Text
-        } else if has(&["BLOB"]) || declared.is_empty() || is_strict && declared == "ANY" {
+        } else if has(&["BLOB"]) || declared.is_empty() || (is_strict && declared == "ANY") {
             Self::None
         } else if has(&["REAL", "FLOA", "DOUB"]) {
             Self::Real

@@ -110,7 +110,7 @@ impl FileClaim {
     pub(crate) fn empty_wal(&self) {
         let settings = ConnectionSettings { busy_timeout: Duration::ZERO, autocheckpoint: true };
         let ensure_in_place =
-            || self.is_in_place().then_some(()).ok_or_else(|| StoreError::Replaced { path: self.path().into() });
+            || if self.is_in_place() { Ok(()) } else { Err(StoreError::Replaced { path: self.path().into() }) };
         let truncated = connection::connect(self.path(), Access::Write, &settings).and_then(|conn| {
             ensure_in_place()?;
             wal::truncate_if_unused(&conn, &self.wal_index(), ensure_in_place)

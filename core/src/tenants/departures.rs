@@ -117,7 +117,7 @@ mod tests {
         Inspection::Ready(FileState {
             source: source.into(),
             ownership,
-            tasks: Vec::from_iter(is_due.then_some((Task::Publish, 0))),
+            tasks: if is_due { vec![(Task::Publish, 0)] } else { Vec::new() },
             last_seq,
             has_backlog: false,
             locked_by: None,

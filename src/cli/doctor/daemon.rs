@@ -111,7 +111,10 @@ fn has_webhook_flag(status: &Status, loaded: &LoadedConfig) -> bool {
 pub(super) fn describe_events(Status { outbox, .. }: &Status) -> Vec<Finding> {
     let counts = outbox.counts;
     // Without a stream, failed events are the problem of a webhook, which does not replace this line.
-    let mut findings = Vec::from_iter((counts.failed == 0).then(|| Finding::ok("failed events", "none")));
+    let mut findings = Vec::new();
+    if counts.failed == 0 {
+        findings.push(Finding::ok("failed events", "none"));
+    }
     findings.push(Finding::ok("backlog", problems::backlog(counts.pending, counts.oldest_pending_age_seconds)));
     findings.push(Finding::ok("inbound dead letters", "none"));
     findings

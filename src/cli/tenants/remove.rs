@@ -95,7 +95,7 @@ fn confirm(args: &RemoveArgs, files: &[PathBuf]) -> Result<(), CliError> {
     }
     let files: String = files.iter().map(|file| format!("  {}\n", file.display())).collect();
     let is_confirmed = confirm::ask(&format!("{files}delete these files, with all data of tenant {}?", args.name));
-    is_confirmed.then_some(()).ok_or_else(|| CliError::failure("nothing was removed"))
+    if is_confirmed { Ok(()) } else { Err(CliError::failure("nothing was removed")) }
 }
 
 /// Waits for a daemon to finish an interrupted maintenance, whose changes have no events until then.

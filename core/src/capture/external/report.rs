@@ -362,7 +362,11 @@ pub(crate) fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -
 /// Returns the kind and the name of each of our objects in the application's file, in the order of their removal.
 pub(crate) fn objects(application: &Connection) -> Result<Vec<(&'static str, String)>> {
     let triggers = Schema::read(application)?.log_triggers().into_iter().map(|name| ("trigger", name));
-    Ok(triggers.chain(log::exists(application)?.then(|| ("table", log::TABLE.into()))).collect())
+    let mut objects = Vec::from_iter(triggers);
+    if log::exists(application)? {
+        objects.push(("table", log::TABLE.into()));
+    }
+    Ok(objects)
 }
 
 /// Drops the triggers. The daemon creates them again, and compares the tables.

@@ -145,7 +145,9 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
         exclusion::begin(tx, &drift.spec, &spec)?;
     }
     audit::write(tx, actor, "capture add", &plan.table, &spec.to_json())?;
-    if has_missed || existing.is_none() && (declarations.backfill || Survey::is_new(Survey::read(tx)?.as_ref(), name)) {
+    let sends_existing_rows =
+        || -> Result<bool> { Ok(declarations.backfill || Survey::is_new(Survey::read(tx)?.as_ref(), name)) };
+    if has_missed || (existing.is_none() && sends_existing_rows()?) {
         schema::meta_set(tx, &format!("{OWED}{}", plan.table), 1)?;
     }
     sidecar::save(tx);

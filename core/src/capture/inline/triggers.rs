@@ -151,7 +151,7 @@ impl TriggerPlan {
     /// table would report it first.
     fn before_delete(&self) -> Vec<String> {
         let forget = self.delete_saved(&format!("aggregate_id = {}", self.id("OLD")));
-        [forget].into_iter().chain(self.by_name.then(|| self.save_old())).collect()
+        if self.by_name { vec![forget, self.save_old()] } else { vec![forget] }
     }
 
     fn after_delete(&self) -> Vec<String> {

@@ -203,7 +203,10 @@ pub fn relabel(tx: &Transaction<'_>, from: &str, to: &str) -> Result<Vec<SourceR
             tx.execute_cached(INHERIT, [copy.id, heir.id])
                 .and(tx.execute_cached(INHERIT_SHAPE, [copy.id, heir.id]))
                 .step(WRITE)?;
-            let divergence = copy.divergence.clone().or(rows.needs_resync.then_some(Divergence::Altered));
+            let divergence = match &copy.divergence {
+                None if rows.needs_resync => Some(Divergence::Altered),
+                known => known.clone(),
+            };
             if let Some(divergence) = divergence {
                 heir.set_divergence(tx, &divergence)?;
             }

@@ -171,7 +171,7 @@ impl Entry {
             source: row.get(2)?,
             is_own: row.get(3)?,
             has_events: row.get(4)?,
-            divergence: is_stalled.then_some(Divergence::ResyncUnfinished).or_else(|| parse(row, 5)),
+            divergence: if is_stalled { Some(Divergence::ResyncUnfinished) } else { parse(row, 5) },
             confirmed_at: row.get(6)?,
             resync: resync.map(|resync| ResyncStatus { arrived, expected: resync.end.map(|end| end.rows) }),
         })

@@ -54,7 +54,8 @@ impl Retries {
         self.events += other.events;
         self.blocked_aggregates += other.blocked_aggregates;
         self.since_accepted += other.since_accepted;
-        if other.lasting && !self.lasting || self.last_error.is_empty() {
+        let is_more_serious = other.lasting && !self.lasting;
+        if is_more_serious || self.last_error.is_empty() {
             self.last_error.clone_from(&other.last_error);
         }
         self.lasting |= other.lasting;

@@ -36,7 +36,8 @@ impl Scheduler {
             Some(Inspection::Unavailable(_) | Inspection::Unusable(_)) | None => return Vec::new(),
         };
         // A relay keeps its source until it has stopped, even if its file is gone.
-        if tenant.source == source || tenant.source.is_some() && tenant.phase != Phase::Closed {
+        let may_be_publishing = tenant.source.is_some() && tenant.phase != Phase::Closed;
+        if tenant.source == source || may_be_publishing {
             return Vec::new();
         }
         let mut rivals = Vec::new();

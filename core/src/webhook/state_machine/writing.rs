@@ -98,7 +98,8 @@ impl WebhookStateMachine {
         let Some(control) = self.control else { return };
         let Self { writer, window, .. } = self;
         let has_results = !window.results().is_empty();
-        if has_results || window.can_advance() || window.has_deferred() && self.phase == Phase::Running {
+        let writes_deferred = window.has_deferred() && self.phase == Phase::Running;
+        if has_results || window.can_advance() || writes_deferred {
             let at = step.monotonic + if has_results { RESULT_DELAY } else { SKIP_DELAY };
             writer.deadline = Some(writer.deadline.map_or(at, |earlier| earlier.min(at)));
         } else {

@@ -189,7 +189,10 @@ impl Dispatcher {
     fn advance(&mut self) -> Option<Instant> {
         let now = self.monotonic();
         let is_down = self.connection.as_mut().is_some_and(|state| state.borrow_and_update().capabilities().is_none());
-        let mut unavailable: BTreeSet<Task> = is_down.then_some(Task::Publish).into_iter().collect();
+        let mut unavailable = BTreeSet::new();
+        if is_down {
+            unavailable.insert(Task::Publish);
+        }
         for (name, endpoint) in &mut self.endpoints {
             endpoint.retain(|(reply, _)| !reply.is_closed());
             while let Some((turn, (reply, dispatcher))) = endpoint.next_turn(now) {
