@@ -25,7 +25,7 @@ const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
     // The length of a fault.
     ("core/src/sqlite/wal.rs", "waiting_for_a_writer_is_exempt_from_the_timeout"),
     ("src/database/commit_watcher.rs", "own_commit_is_reported_after_a_slow_fsync"),
-    ("tests/actors/fixture.rs", "send"),
+    ("tests/components/actors/fixture.rs", "send"),
     ("tests/process/chaos/faults.rs", "lock_database"),
     // The period of a measurement.
     ("lab/src/lock_sampler.rs", "held_lock_is_always_sampled_and_free_lock_never"),

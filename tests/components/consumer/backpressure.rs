@@ -1,6 +1,6 @@
 //! When too many events are waiting in the database, the inbox leaves further messages in the stream.
 
-use crate::fixture::*;
+use crate::consumer::fixture::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_waiting_table_pauses_consumption_but_not_shutdown() {

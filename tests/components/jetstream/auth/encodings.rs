@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{Operator, Pki, TOKEN, UNLIMITED, USER, nkey};
-use crate::{TestBroker, TestServer};
+use crate::jetstream::{TestBroker, TestServer};
 use outboxd::nats::PublishSettings;
 
 /// Returns `text` in various encodings, line endings and paddings.

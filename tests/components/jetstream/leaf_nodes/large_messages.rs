@@ -3,7 +3,7 @@
 use async_nats::jetstream::stream::{Config, Source};
 
 use super::domain;
-use crate::{TIMEOUT, TestBroker, TestServer, lookup_request, message, stored};
+use crate::jetstream::{TIMEOUT, TestBroker, TestServer, lookup_request, message, stored};
 use outboxd::nats::PublishSettings;
 use outboxd::ports::{LookupResult, Message};
 use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};

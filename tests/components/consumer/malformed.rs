@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::fixture::*;
+use crate::consumer::fixture::*;
 use outboxd::telemetry::shared_status::SharedStatus;
 
 /// A header block that makes the client panic rather than return an error.

@@ -2,9 +2,9 @@
 
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../support/proxy.rs"]
+#[path = "../../support/proxy.rs"]
 pub mod proxy;
-#[path = "../support/raw.rs"]
+#[path = "../../support/raw.rs"]
 mod raw;
 
 use std::path::{Path, PathBuf};

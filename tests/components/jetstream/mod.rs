@@ -4,7 +4,7 @@ mod auth;
 mod leaf_nodes;
 mod lookup;
 mod outage;
-#[path = "../support/proxy.rs"]
+#[path = "../../support/proxy.rs"]
 #[allow(dead_code, unreachable_pub)]
 mod proxy;
 mod publish;

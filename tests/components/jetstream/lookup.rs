@@ -2,7 +2,7 @@
 
 use async_nats::jetstream::stream::Source;
 
-use crate::{TIMEOUT, TestBroker, TestServer, lookup_request, message};
+use crate::jetstream::{TIMEOUT, TestBroker, TestServer, lookup_request, message};
 use outboxd::ports::{LookupResult, Message};
 use outboxd_lab::wait;
 

@@ -1,7 +1,7 @@
 //! Limits in the JWTs of an account and a user.
 
 use super::{Operator, UNLIMITED};
-use crate::{TIMEOUT, TestBroker, message, rejection, stored};
+use crate::jetstream::{TIMEOUT, TestBroker, message, rejection, stored};
 use outboxd::ports::Message;
 use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_lab::wait;

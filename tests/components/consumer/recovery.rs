@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outboxd::config::Config;
 
-use crate::fixture::*;
+use crate::consumer::fixture::*;
 
 /// Returns a server configuration in which `feed` may do anything and `hub` may publish to all subjects except
 /// `denied`.
