@@ -8,11 +8,14 @@ use crate::source::{Source, all_sources, root, sources};
 /// Modules that perform no I/O and take time and randomness as arguments.
 const PURE: &[&str] = &[
     "core/src/backoff.rs",
+    "core/src/capture/external/comparison.rs",
     "core/src/event",
     "core/src/inbox/endpoint.rs",
     "core/src/inbox/deliveries.rs",
-    "core/src/inbox/identity",
+    "core/src/inbound/identity",
     "core/src/inbound/identity.rs",
+    "core/src/inbox/dedupe.rs",
+    "core/src/inbox/routes.rs",
     "core/src/inbox/types.rs",
     "core/src/inbox/raw_headers.rs",
     "core/src/jetstream",

@@ -25,13 +25,17 @@ const CORE_LAYERS: Layers = &[
     ("enqueue", &["event", "outbox", "sqlite"]),
     ("capture", &["event", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
     ("example", &["event", "limits", "outbox", "schema", "sqlite"]),
-    ("inbox", &["backoff", "capture", "event", "example", "jetstream", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
-    ("webhook", &["backoff", "event", "inbox", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "suggestion", "text"]),
+    ("inbound", &["event", "jetstream", "limits"]),
+    ("inbox", &["backoff", "capture", "event", "example", "inbound", "jetstream", "limits", "schema", "sqlite", "suggestion", "text"]),
+    ("webhook", &["backoff", "event", "inbound", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "suggestion", "text"]),
     ("publisher", &["backoff", "event", "jetstream", "limits", "outbox", "rate_limiter", "schema", "sqlite", "text", "webhook"]),
     ("leader", &["event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),
-    ("maintenance", &["capture", "event", "example", "inbox", "jetstream", "leader", "limits", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
-    ("tenants", &["backoff", "capture", "event", "jetstream", "leader", "limits", "maintenance", "outbox", "platform", "schema", "sqlite", "suggestion", "text", "webhook"]),
-    ("log_reader", &["capture", "event", "maintenance", "schema", "sqlite", "tenants"]),
+    ("copy", &["capture", "event", "inbound", "inbox", "jetstream", "limits", "outbox", "schema", "sqlite", "suggestion", "text", "webhook"]),
+    ("erase", &["capture", "copy", "event", "inbound", "inbox", "jetstream", "limits", "outbox", "schema", "sqlite", "text", "webhook"]),
+    ("reports", &["capture", "copy", "event", "inbox", "outbox", "schema", "sqlite", "webhook"]),
+    ("maintenance", &["capture", "erase", "event", "limits", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
+    ("dev", &["capture", "event", "maintenance", "outbox", "schema", "sqlite", "webhook"]),
+    ("tenants", &["backoff", "capture", "event", "limits", "maintenance", "outbox", "reports", "schema", "sqlite", "suggestion", "webhook"]),
     ("lib", &["enqueue", "maintenance", "sqlite"]),
 ];
 
@@ -40,6 +44,7 @@ const DAEMON_LAYERS: Layers = &[
     ("platform", &[]),
     ("limits", &["platform"]),
     ("signals", &[]),
+    ("exit", &[]),
     ("ports", &["limits"]),
     ("config", &["limits"]),
     ("telemetry", &["limits", "platform"]),
@@ -48,11 +53,11 @@ const DAEMON_LAYERS: Layers = &[
     ("http_client", &["config", "limits", "ports"]),
     ("relay", &["database", "limits", "ports", "telemetry"]),
     ("inbox", &["database", "http_client", "limits", "ports", "telemetry"]),
-    ("control", &["config", "database", "limits", "platform", "ports", "relay", "telemetry"]),
+    ("control", &["config", "database", "exit", "limits", "platform", "ports", "relay", "telemetry"]),
     ("http", &["config", "control", "database", "limits", "ports", "telemetry"]),
-    ("daemon", &["config", "control", "database", "http", "http_client", "inbox", "limits", "nats", "platform", "ports", "relay", "signals", "telemetry"]),
-    ("cli", &["config", "control", "daemon", "database", "http", "http_client", "limits", "nats", "platform", "ports", "signals", "telemetry"]),
-    ("library", &["config", "daemon"]),
+    ("daemon", &["config", "control", "database", "exit", "http", "http_client", "inbox", "limits", "nats", "platform", "ports", "relay", "signals", "telemetry"]),
+    ("cli", &["config", "control", "daemon", "database", "exit", "http", "http_client", "limits", "nats", "platform", "ports", "signals", "telemetry"]),
+    ("library", &["config", "daemon", "exit"]),
     ("lib", &["library"]),
     ("main", &["cli"]),
 ];
@@ -158,6 +163,19 @@ fn cycle_check_finds_indirect_and_nested_cycles() {
 fn modules_import_only_their_listed_layers() {
     for (directory, layers) in [("core/src", CORE_LAYERS), ("src", DAEMON_LAYERS)] {
         assert_none(sources(directory).iter().flat_map(|source| layer_violations(source, layers)));
+    }
+}
+
+#[test]
+fn the_two_kinds_of_capture_do_not_import_each_other() {
+    for (kind, other) in [("inline", "external"), ("external", "inline")] {
+        let sources = sources(&format!("core/src/capture/{kind}"));
+        assert!(!sources.is_empty());
+        for source in sources {
+            let imports = internal_imports(&source).into_iter();
+            let forbidden = imports.filter(|(path, _)| path.starts_with(&["capture".into(), other.into()]));
+            assert_none(forbidden.map(|(_, line)| source.violation(line, format!("{kind} may not import {other}"))));
+        }
     }
 }
 

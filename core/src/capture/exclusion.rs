@@ -1,6 +1,6 @@
 //! Records that columns are no longer published, so that they get removed from the events that have not been sent.
 //!
-//! That can take many transactions, which [`maintenance::exclusion`](crate::erase::columns) performs. The
+//! That can take many transactions, which [`erase::columns`](crate::erase::columns) performs. The
 //! record commits together with the new options, and stays afterwards as the result.
 
 use rusqlite::{Connection, Transaction};

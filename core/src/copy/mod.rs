@@ -1,7 +1,8 @@
-//! Builds and checks the tables into which `apply = "table"` copies the captured tables of another database.
+//! Copies of captured tables in another database: the handler that writes them, and the `copy` commands.
 //!
 //! | Module | Purpose |
 //! |---|---|
+//! | `handler` | Applies captured changes, for `apply = "table"` |
 //! | `definition` | Reads the columns and indexes of a table |
 //! | `ddl` | Generates and creates the tables of a copy |
 //! | `differences`, `rebuild` | Find how an existing table differs from that, and replace it |
@@ -10,6 +11,8 @@
 //! | `omissions` | Lists what a comparison leaves out |
 //! | `compare` | Compares a copy with its source |
 //! | `backlog` | Counts the events that have not reached the copy |
+//!
+//! This file decides which tables a command copies, and where to.
 
 mod backlog;
 mod compare;

@@ -1,4 +1,6 @@
 //! The database side of `outboxd dev`: what it checks before it changes anything, and a record of what it added.
+//!
+//! `directory` has its lock and files, and [`feed`] the events that it prints.
 
 mod directory;
 pub mod feed;

@@ -1,4 +1,4 @@
-//! Erases the data of aggregates from the database.
+//! Erases the data of aggregates from the database, and in [`columns`] the excluded columns of unsent events.
 //!
 //! A reader connection takes an [`Inventory`] of the [`PLACES`], and short write transactions then erase the rows that
 //! it has found. An outbox row is first emptied, and deleted only when its message has left the stream. An erasure that

@@ -1,17 +1,14 @@
-//! Operations that span the outbox, the inboxes and the captures.
+//! Operations on a database as a whole.
 //!
 //! | Purpose | Modules |
 //! |---|---|
 //! | Creating and removing our tables | [`init()`], [`dropped_tables`], [`uninstall`] |
 //! | Migrations and upgrades | [`migrate`], [`classic`], [`upgrade`] |
+//! | Checking a database | [`check`] |
 //! | Backups | [`backup`], [`restore`] |
 //! | Deleting old rows | [`retention`] |
-//! | Removing data on request | [`erase`], [`exclusion`] |
-//! | Inspection | [`statistics`], [`browse`], [`check`], [`diagnostics`] |
-//! | Access without a daemon | [`direct`] |
+//! | Opening a database without a daemon, and upgrading it if necessary | [`direct`] |
 //! | The `outboxd maintenance` command | [`session`], [`lock`] |
-//! | The `outboxd copy` commands | [`copy`] |
-//! | The `outboxd dev` command | [`dev`], [`feed`] |
 
 pub mod backup;
 #[cfg(feature = "daemon")]

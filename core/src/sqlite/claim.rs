@@ -1,4 +1,4 @@
-//! Opens and closes a tenant's file without leaving descriptors or a WAL behind.
+//! Opens and closes a tenant's or an application's file without leaving descriptors or a WAL behind.
 //!
 //! SQLite's last connection checkpoints the WAL under an exclusive lock when it closes. The application must not meet
 //! that lock after each of its events, so connections under a [`FileClaim`] skip that step. But while one of them is
@@ -23,7 +23,7 @@ use crate::sqlite::wal;
 /// How long a process that has found us in its way may take to finish closing the file.
 const CLOSE_TIME: Duration = Duration::from_micros(500);
 
-/// The sole right, within this process, to use a tenant's file.
+/// The sole right, within this process, to use a file.
 ///
 /// It must outlive every connection to the file: dropping it closes descriptors, which would release their locks.
 #[derive(Debug)]
