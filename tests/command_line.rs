@@ -348,20 +348,6 @@ fn uninstall_needs_confirmation_and_keeps_application_tables() {
     assert_eq!(remaining, ["orders"]);
 }
 
-/// The package installs the checked-in pages as they are.
-#[test]
-fn packaged_man_pages_are_up_to_date() {
-    let generated = tempfile::tempdir().unwrap();
-    let (code, _, err) = run(&["man", generated.path().to_str().unwrap()]);
-    assert_eq!(code, Some(0), "{err}");
-    let pages = |dir: &std::path::Path| -> std::collections::BTreeMap<_, _> {
-        let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
-        files.map(|path| (path.file_name().unwrap().to_owned(), std::fs::read_to_string(path).unwrap())).collect()
-    };
-    let packaged = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/man");
-    assert!(pages(generated.path()) == pages(&packaged), "run `outboxd man packaging/man`");
-}
-
 /// Returns the full names of the commands below `parent`, such as `db init`, as listed by `--help`.
 fn commands(parent: &[&str]) -> Vec<String> {
     let (_, help, _) = run(&[parent, &["--help"]].concat());

@@ -12,25 +12,20 @@ use super::machine::{DATABASE, Machine};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 
-/// Runs the page's `cargo deb` command for the file `name`, with the executable under test in place of a release build.
+/// Runs the page's command that builds the file `name`, with the executable under test in place of a release build.
 fn build_package(directory: &Path, page: &str, name: &str) -> PathBuf {
-    let output = format!(" --output {name}");
-    let documented = page.lines().find_map(|line| line.strip_prefix("cargo ")?.strip_suffix(&output)).expect(name);
-    let target = directory.join("target");
-    let file = directory.join(name);
-    let program = target.join("release/outboxd");
-    if !program.exists() {
-        fs::create_dir_all(target.join("release")).unwrap();
-        fs::copy(env!("CARGO_BIN_EXE_outboxd"), &program).unwrap();
-    }
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
-    command.args(documented.split(' ')).args(["--no-build", "--locked", "--fast", "--no-dbgsym", "--strip"]);
+    const SCRIPT: &str = "packaging/deb/build";
+    let start = format!("{SCRIPT} target/deb/outboxd");
+    let end = format!(" --output {name}");
+    let options = page.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix(&end)).expect(name);
+    let mut command = Command::new(Path::new(REPOSITORY).join(SCRIPT));
+    command.arg(env!("CARGO_BIN_EXE_outboxd")).args(options.split_whitespace());
     // xz takes many seconds to compress a debug build.
-    command.args(["--compress-type", "gz", "--compress-system"]);
-    command.arg("--output").arg(&file).current_dir(REPOSITORY).env("CARGO_TARGET_DIR", &target).stdin(Stdio::null());
+    command.args(["--fast", "--no-dbgsym", "--strip", "--compress-type", "gz", "--compress-system"]);
+    command.args(["--output", name]).current_dir(directory).stdin(Stdio::null());
     let result = command.output().unwrap();
     assert!(result.status.success(), "this needs `cargo install cargo-deb --locked`: {}", combined_output(&result));
-    file
+    directory.join(name)
 }
 
 fn stdout_of(program: &str, arguments: &[&str], file: &Path) -> String {
@@ -54,6 +49,9 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     let [first, next] = ["outboxd.deb", "outboxd-next.deb"].map(|name| build_package(directory.path(), &page, name));
     let listed = stdout_of("dpkg-deb", &["--contents"], &first);
     for file in ["/usr/bin/outboxd", "/outboxd.service", "/man1/outboxd.1.gz", "/man1/outboxd-events-retry.1.gz"] {
+        assert!(listed.contains(file), "no {file} in {listed}");
+    }
+    for file in ["/bash-completion/completions/outboxd", "/vendor-completions/_outboxd", "/outboxd.fish"] {
         assert!(listed.contains(file), "no {file} in {listed}");
     }
     machine.copy_file("root/outboxd.deb", &first);

@@ -117,7 +117,8 @@ fn debian_packages_are_built_before_they_are_installed() {
     for (name, text) in text_files().iter().filter(|(name, _)| name.ends_with(".md")) {
         for (at, command) in text.match_indices("install ./") {
             let file = text[at + command.len()..].split([' ', '\n', '`']).next().expect("a file name");
-            let builds = |line: &str| line.contains("cargo deb") && line.ends_with(&format!("--output {file}"));
+            let builds =
+                |line: &str| line.starts_with("packaging/deb/build ") && line.ends_with(&format!("--output {file}"));
             assert!(!file.ends_with(".deb") || text[..at].lines().any(builds), "{name} does not build {file}");
             checked += 1;
         }
