@@ -39,7 +39,7 @@ use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus, SharedStatus};
 use operate::Outcome;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::Inboxes;
+use outboxd_core::inbox::inboxes::Inboxes;
 use outboxd_core::outbox::pause;
 use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::sqlite::error::{StoreError, chain};

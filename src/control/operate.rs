@@ -20,7 +20,7 @@ use crate::exit::Exit;
 use outboxd_core::capture;
 use outboxd_core::erase::columns;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::Inboxes;
+use outboxd_core::inbox::inboxes::Inboxes;
 use outboxd_core::outbox::pause;
 use outboxd_core::outbox::replay::{self, ReplaySettings};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};

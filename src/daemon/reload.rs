@@ -18,8 +18,8 @@ use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::Inboxes;
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::inbox::inboxes::Inboxes;
 use outboxd_core::reports::statistics::WebhookCounts;
 use outboxd_core::sqlite::error::chain;
 

@@ -23,7 +23,7 @@ use crate::database::{ActorResult, ActorSlot, DatabaseContext};
 use crate::inbox::consumer::{Consumer, ConsumerArgs, ConsumerMsg};
 use crate::limits;
 use crate::relay::{RelayArgs, RelayMsg, RelaySupervisor};
-use outboxd_core::inbox::apply::Inbox;
+use outboxd_core::inbox::inboxes::Inbox;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::publisher::settings::RelaySettings;
 

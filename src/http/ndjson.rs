@@ -298,7 +298,7 @@ impl LineSplitter {
             };
             let line = self.buffer.split_to(self.searched + at + 1);
             self.searched = 0;
-            self.consumed = self.consumed + line.len();
+            self.consumed += line.len();
             if std::mem::take(&mut self.skipping) {
                 continue;
             }

@@ -9,7 +9,7 @@ use crate::http::problem::bad_request;
 use crate::http::queries::{path_param, query_params, read, row_limit};
 use crate::http::response::JsonResult;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::Inboxes;
+use outboxd_core::inbox::inboxes::Inboxes;
 use outboxd_core::inbox::waiting::browse::{self, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
 use outboxd_core::reports::browse::EventPayload;
 

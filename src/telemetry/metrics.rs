@@ -255,7 +255,7 @@ impl LatencyCounts {
             if count > 0.0 && below + count >= rank {
                 return Some(lower + (bound - lower) * (rank - below) / count);
             }
-            below = below + count;
+            below += count;
             lower = bound;
         }
         Some(lower)

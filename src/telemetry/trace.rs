@@ -50,6 +50,7 @@ pub(crate) struct PublishSpan {
     /// When the first event was sent.
     pub started_at: Millis,
     /// The error type, or `None` if the stream stored the events.
+    #[cfg_attr(not(feature = "otel"), expect(dead_code, reason = "only the exporter reads it"))]
     pub error: Option<&'static str>,
 }
 

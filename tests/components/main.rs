@@ -3,3 +3,6 @@
 mod actors;
 mod consumer;
 mod jetstream;
+#[path = "../support/proxy.rs"]
+#[allow(dead_code, unreachable_pub)]
+mod proxy;

@@ -1,6 +1,7 @@
 //! Declared captures: the tables that the configuration names, and the record that each of them should have.
 //!
-//! [`inline`] applies them to the database that has the outbox, and [`external`](super::external) to another file.
+//! [`inline`](super::inline::declared) applies them to the database that has the outbox, and
+//! [`external`](super::external) to another file.
 
 use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;

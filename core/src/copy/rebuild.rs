@@ -50,10 +50,10 @@ fn replace(
     tx.execute_batch(&format!("ALTER TABLE {} RENAME TO {FORMER}; {}", quote(table), ddl.script())).step(STEP)?;
     let is_former = |column: &str| differences.contains(&SchemaDifference::FormerColumn { column: column.into() });
     for difference in differences {
-        if let SchemaDifference::OwnColumn { column } = difference {
-            if let Some(own) = existing.column(column) {
-                ddl.add_own_column(tx, own)?;
-            }
+        if let SchemaDifference::OwnColumn { column } = difference
+            && let Some(own) = existing.column(column)
+        {
+            ddl.add_own_column(tx, own)?;
         }
     }
     let lost = copy_rows(tx, ddl, existing)?;

@@ -9,178 +9,30 @@
 //!   continue from the recorded position.
 //! - An event waits as long as an earlier event of its aggregate is waiting.
 
-use std::collections::HashSet;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
 
 use crate::event::{Millis, time};
 use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
-use crate::inbox::copier::{self, Copier, CopyNotice, CopyTransaction, Gap};
+use crate::inbox::copier::{self, CopyNotice, CopyTransaction, Gap};
 use crate::inbox::dedupe::{dedupe_key, needs_escaping, unescaped_dedupe_key};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
-use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, Handlers, HttpHandler};
-use crate::inbox::messages::{self, DeadLetterQuota, RetainedContent};
+use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, HttpHandler};
+use crate::inbox::inboxes::Inbox;
+use crate::inbox::messages::{self, RetainedContent};
 use crate::inbox::position;
-use crate::inbox::routes::HandlerRoutes;
 use crate::inbox::skipped::{self, SkippedCounts};
 use crate::inbox::types::{
-    Disposition, HandlerAction, HttpTarget, InboxSettings, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL,
-    TableTarget, UnmatchedPolicy,
+    Disposition, HandlerAction, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL, TableTarget, UnmatchedPolicy,
 };
 use crate::inbox::waiting::{self, WaitState, WaitingEvent, WaitingSummary};
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::sql_seq;
 use crate::{limits, text};
-
-/// The settings and handlers of one inbox, shared with the writer's jobs.
-pub struct Inbox {
-    pub settings: InboxSettings,
-    routes: HandlerRoutes,
-    handlers: Vec<Arc<dyn Handler>>,
-    pub(super) copier: &'static dyn Copier,
-    restorer: Arc<dyn Handler>,
-    quota: DeadLetterQuota,
-    /// The stream sequences of the previous durable consumer's emptied dead letters, loaded on first use.
-    emptied: OnceLock<HashSet<i64>>,
-}
-
-impl std::fmt::Debug for Inbox {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Inbox").field("rules", &self.settings).finish_non_exhaustive()
-    }
-}
-
-impl Inbox {
-    /// Creates an inbox with the configured handlers and the `custom` ones. If two patterns are equal, the configured
-    /// handler wins. SQL handlers must have been validated with [`crate::inbox::sql::check`].
-    pub fn new(settings: InboxSettings, custom: &Handlers, copier: &'static dyn Copier) -> Self {
-        let configured = settings
-            .handlers
-            .iter()
-            .map(|(pattern, action)| (pattern.as_str(), handlers::for_action(pattern, action, copier)));
-        let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
-        let routes = HandlerRoutes::new(patterns);
-        Self {
-            settings,
-            routes,
-            handlers,
-            copier,
-            restorer: copier.restorer(),
-            quota: DeadLetterQuota::default(),
-            emptied: OnceLock::new(),
-        }
-    }
-
-    /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
-    pub fn on_rollback(&self) {
-        self.quota.invalidate();
-    }
-
-    /// Whether any handler posts events to the application.
-    pub fn has_http_handler(&self) -> bool {
-        self.settings.handlers.iter().any(|(_, action)| matches!(action, HandlerAction::Http(_)))
-    }
-
-    /// Returns whether the message became an emptied dead letter. Such a message was never applied, however old it is.
-    fn was_emptied(&self, conn: &Connection, seq: u64) -> Result<bool> {
-        if self.emptied.get().is_none() {
-            let _ = self.emptied.set(messages::emptied_seqs(conn, &self.settings.name)?);
-        }
-        Ok(self.emptied.get().is_some_and(|emptied| emptied.contains(&sql_seq(seq))))
-    }
-
-    /// Returns the endpoint for this event type, or `None` if it has no HTTP handler.
-    pub fn http_target(&self, event_type: &str) -> Option<&HttpTarget> {
-        // Custom handlers come after the configured ones, so their indexes are out of range here.
-        match self.routes.find(event_type).and_then(|index| self.settings.handlers.get(index)) {
-            Some((_, HandlerAction::Http(target))) => Some(target),
-            _ => None,
-        }
-    }
-
-    /// Returns where this event type is copied to, or `None` if it has no table handler.
-    pub(crate) fn table_target(&self, event_type: &str) -> Option<&TableTarget> {
-        match self.routes.find(event_type).and_then(|index| self.settings.handlers.get(index)) {
-            Some((_, HandlerAction::Table(target))) => Some(target),
-            _ => None,
-        }
-    }
-
-    /// Returns the handler for an event type.
-    pub(crate) fn handler(&self, event_type: &str) -> Option<&Arc<dyn Handler>> {
-        self.routes.find(event_type).and_then(|index| self.handlers.get(index))
-    }
-
-    /// Describes what processes events of this type, such as `sql (order.*)`. Returns `None` if nothing does.
-    pub(crate) fn describe_handler(&self, event_type: &str) -> Option<String> {
-        let Some(index) = self.routes.find(event_type) else {
-            return (self.settings.unmatched == UnmatchedPolicy::Store).then(|| "store (unmatched)".into());
-        };
-        let configured = self.settings.handlers.get(index);
-        Some(configured.map_or_else(|| "function".into(), |(pattern, action)| format!("{} ({pattern})", action.name())))
-    }
-
-    /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
-    pub(crate) fn name(&self) -> &str {
-        self.settings.stored_name()
-    }
-
-    /// Returns an event's dedupe key in the given format.
-    fn dedupe_key(&self, event: &InboundEvent<'_>, form: fn(&str, &str, &str) -> String) -> String {
-        form(self.name(), &event.source, &event.event_id)
-    }
-}
-
-/// All configured inboxes of a database, whether or not they are running.
-#[derive(Clone, Debug, Default)]
-pub struct Inboxes(Vec<Arc<Inbox>>);
-
-impl Inboxes {
-    /// Creates the inboxes from their settings, in configuration order, and adds the `custom` handlers to each. The
-    /// database determines which inbox has unprefixed dedupe keys.
-    pub fn new(
-        conn: &Connection,
-        settings: Vec<InboxSettings>,
-        custom: &Handlers,
-        copier: &'static dyn Copier,
-    ) -> Result<Self> {
-        let unprefixed = position::unprefixed_inbox(conn, &settings)?;
-        let inbox = |(index, settings)| {
-            let settings = InboxSettings { has_unprefixed_keys: unprefixed == Some(index), ..settings };
-            Arc::new(Inbox::new(settings, custom, copier))
-        };
-        Ok(Self(settings.into_iter().enumerate().map(inbox).collect()))
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Returns the inbox with this durable consumer.
-    pub fn get(&self, durable: &str) -> Option<&Arc<Inbox>> {
-        self.0.iter().find(|inbox| inbox.settings.durable == durable)
-    }
-
-    /// Returns the inbox whose waiting events are stored under this name.
-    pub(crate) fn by_stored_name(&self, name: &str) -> Option<&Arc<Inbox>> {
-        self.0.iter().find(|inbox| inbox.name() == name)
-    }
-
-    /// Returns the inbox responsible for a message that `durable` stored. A sole inbox is also responsible for the
-    /// messages of former durable consumers.
-    pub(crate) fn for_stored_message(&self, durable: &str) -> Option<&Arc<Inbox>> {
-        if let [only] = self.0.as_slice() {
-            return Some(only);
-        }
-        // An inbox whose durable consumer has changed keeps the original one as its name.
-        self.get(durable).or_else(|| self.0.iter().find(|inbox| inbox.settings.name == durable))
-    }
-}
 
 /// Messages from a stream, in delivery order.
 #[derive(Clone, Debug)]

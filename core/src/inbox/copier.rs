@@ -1,6 +1,6 @@
 //! The interface between the inbox and the handlers with `apply = "table"`, which [`copy`](crate::copy) implements.
 //!
-//! Unlike other handlers, a copy must also hear about the events that it does not get, and has work of its own to do in
+//! Unlike other handlers, a copy must also be notified of the events that it does not get, and has work of its own to do in
 //! the inbox's transactions.
 
 use std::any::Any;
@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use rusqlite::Transaction;
 
-use super::apply::Inbox;
 use super::enforcement::EnforcementGuard;
 use super::handlers::Handler;
+use super::inboxes::Inbox;
 use super::types::{InboxSettings, TableTarget};
 use crate::capture::markers::{FINISHED, MARKER_TYPE, STARTED};
 use crate::event::Millis;

@@ -15,9 +15,10 @@ use serde::Serialize;
 
 use crate::event::{Millis, time};
 use crate::inbound::identity::{InboundEvent, identify};
-use crate::inbox::apply::{ApplyJob, Inbox, Inboxes};
+use crate::inbox::apply::ApplyJob;
 use crate::inbox::copier::{Copier, Gap};
 use crate::inbox::handlers::{HandlerContext, HandlerError};
+use crate::inbox::inboxes::{Inbox, Inboxes};
 use crate::inbox::position;
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::operations::RetryState;

@@ -11,6 +11,7 @@ pub mod deliveries;
 pub mod endpoint;
 pub(crate) mod enforcement;
 pub mod handlers;
+pub mod inboxes;
 pub mod messages;
 pub mod position;
 pub mod raw_headers;

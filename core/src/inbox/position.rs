@@ -6,8 +6,8 @@
 use rusqlite::{Connection, Transaction};
 
 use crate::event::Millis;
-use crate::inbox::apply::Inbox;
 use crate::inbox::copier::Gap;
+use crate::inbox::inboxes::Inbox;
 use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
 use crate::jetstream::inbound::InboundMessage;
 use crate::schema;

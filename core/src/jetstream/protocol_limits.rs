@@ -251,7 +251,7 @@ mod tests {
         ) {
             let size = |(payload, control_line)| WireSize { payload, control_line };
             let sizes: Vec<_> = sizes.into_iter().map(size).collect();
-            let server: _ = size(server);
+            let server = size(server);
             let mut limits = ProtocolLimits::default();
             for _ in 0..2 {
                 limits.on_connection_lost(None, WireSize::default(), &sizes);

@@ -154,6 +154,7 @@ pub fn read_ahead(conn: &Connection, scope: ReadScope, after: Seq) -> Result<Rea
 
 /// Reads up to `limit` events of any status after `after`, in commit order, and returns whether there may be more.
 /// Stops once `bytes` is reached.
+#[expect(clippy::vec_box, reason = "each event moves on by itself, in its box")]
 pub(crate) fn read_after(
     conn: &Connection,
     after: Seq,

@@ -472,8 +472,8 @@ fn split_into_leases(rows: &[PendingRow], max_rows: usize, max_bytes: usize) -> 
     let mut length = 0;
     let mut weight = 0;
     rows.chunk_by(move |last, next| {
-        length = length + 1;
-        weight = weight + last.event.approx_size();
+        length += 1;
+        weight += last.event.approx_size();
         let fits = length < max_rows && weight + next.event.approx_size() <= max_bytes;
         if !fits {
             length = 0;

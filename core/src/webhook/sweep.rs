@@ -45,7 +45,7 @@ pub(super) fn event_facts(conn: &Connection, seq: Seq, now: Millis) -> Result<Op
         status = 'pending' AND attempt_count IS 0 OR status = 'published' AND stream IS ?2,
         status = 'pending' AND stream IS ?2 FROM outbox_events WHERE seq = ?1";
     let read = |row: &Row<'_>| {
-        let created: _ = rows::timestamp(row, 1)?;
+        let created = rows::timestamp(row, 1)?;
         let is_untried: bool = row.get(2)?;
         let is_ahead = |at: &Millis| is_untried && *at > now && created.is_none_or(|created| *at > created);
         Ok(EventFacts { scheduled_at: rows::timestamp(row, 0)?.filter(is_ahead), was_reset: row.get(3)? })

@@ -153,7 +153,7 @@ impl Throttle {
         // A slow response suggests that requests queue up at the endpoint.
         self.credit += if is_slow { 1 } else { SLOW_GROWTH };
         if self.limit < self.threshold || self.credit >= self.limit * SLOW_GROWTH {
-            self.limit = self.limit + 1;
+            self.limit += 1;
             self.credit = 0;
         }
     }

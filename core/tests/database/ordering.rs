@@ -339,7 +339,7 @@ impl Model {
             match update {
                 Update::Retry(due) => {
                     let row = self.pending.get_mut(seq).unwrap();
-                    row.1 = row.1 + 1;
+                    row.1 += 1;
                     row.2 = Some(*due);
                 }
                 Update::Published => assert!(self.pending.remove(seq).is_some(), "{seq} published twice"),
@@ -444,7 +444,7 @@ impl Model {
             Step::Postpone(aggregate, wait) => {
                 let due = self.now + Millis::from(wait) + 1;
                 if let Some(row) = self.pending.values_mut().find(|row| row.0 == aggregate) {
-                    row.1 = row.1 + 1;
+                    row.1 += 1;
                     row.2 = Some(due);
                 }
                 self.queues.invalidate(&key(aggregate));

@@ -385,7 +385,7 @@ fn removal_takes_several_transactions_and_corrects_the_summary() {
         let rows = db.rows("picky");
         assert!(rows.is_empty() || rows.starts_with("1:failed 2:pending"), "a queue keeps its head");
         step.given_up = None;
-        steps = steps + 1;
+        steps += 1;
     }
     assert!(steps >= 4, "{steps}");
     let others = "SELECT group_concat(seq || status, ' ' ORDER BY seq) FROM outbox_events WHERE status <> 'published'";

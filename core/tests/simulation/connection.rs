@@ -540,7 +540,7 @@ impl Simulator {
             std::mem::take(&mut connection.no_responders).into_iter().partition(|entry| entry.1 < probe_number);
         connection.no_responders = waiting;
         let ready: Vec<(u64, u64)> = ready;
-        let number: _ = connection.number;
+        let number = connection.number;
         for (id, _) in ready {
             self.complete_request(daemon, number, id, error_codes::no_responders(is_usable));
         }

@@ -284,7 +284,7 @@ impl<'a> Backfill<'a> {
     fn run(&mut self, result: &mut BackfillProgress) -> Result<(), CliError> {
         if self.is_external {
             super::from_log::backfill(self.context, &result.table, self.kind, &self.progress)?;
-            self.events = self.events + result.rows;
+            self.events += result.rows;
             result.finished = true;
             return Ok(());
         }

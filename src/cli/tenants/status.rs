@@ -134,7 +134,7 @@ fn ask_daemon(context: &Context) -> Result<Option<Vec<TenantSummary>>, CliError>
         }
         if is_last_page {
             offset = 0;
-            passes = passes + 1;
+            passes += 1;
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::control::protocol;
 use outboxd_core::capture;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::Inboxes;
+use outboxd_core::inbox::inboxes::Inboxes;
 use outboxd_core::inbox::messages;
 use outboxd_core::outbox::{audit, operations};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};

@@ -9,7 +9,7 @@ use super::{RowOutcome, RowState};
 use outboxd_core::capture;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::Inboxes;
+use outboxd_core::inbox::inboxes::Inboxes;
 use outboxd_core::inbox::waiting::browse::WaitingId;
 use outboxd_core::inbox::waiting::operations;
 use outboxd_core::limits::INBOX_TRANSACTION_TIME;

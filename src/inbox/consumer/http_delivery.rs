@@ -15,8 +15,9 @@ use crate::database::pool::Store;
 use crate::inbox::delivery_client::DeliveryClient;
 use outboxd_core::event::{Millis, time};
 use outboxd_core::inbound::identity::identify;
-use outboxd_core::inbox::apply::{self, CompletedDelivery, Inbox};
+use outboxd_core::inbox::apply::{self, CompletedDelivery};
 use outboxd_core::inbox::endpoint::{DeliveryResult, EndpointState};
+use outboxd_core::inbox::inboxes::Inbox;
 use outboxd_core::sqlite::error::{Result, chain};
 
 /// How many results may wait for the writer before new deliveries are suspended.

@@ -78,8 +78,8 @@ impl CheckSchedule {
     pub(super) fn begin(&mut self, state: SessionState, now: Instant) -> u64 {
         self.requested = false;
         self.last_started = Some(now);
-        self.in_progress = self.in_progress + 1;
-        self.last = self.last + 1;
+        self.in_progress += 1;
+        self.last += 1;
         if state == SessionState::Up {
             self.last_healthy = self.last;
         }

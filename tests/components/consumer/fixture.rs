@@ -2,8 +2,6 @@
 
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../support/proxy.rs"]
-pub mod proxy;
 #[path = "../../support/raw.rs"]
 mod raw;
 
@@ -29,8 +27,8 @@ use outboxd::ports::MessageSource;
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::copy::TableCopier;
-use outboxd_core::inbox::apply::Inbox;
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::inbox::inboxes::Inbox;
 use outboxd_core::maintenance;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_lab::server::NatsServer;

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use crate::proxy::Proxy;
 use fixture::*;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -191,13 +192,14 @@ async fn deleted_consumer_is_recreated_at_the_database_position() {
     hub.stop().await;
 }
 
+/// `consumer_resumes_after_every_server_restart` in `tests/process` has many more restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reconnects_after_server_restarts() {
     let mut feed = TestStream::start().await;
     let db = TestDatabase::new();
     let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
     eventually("pulling", true, || hub.is_connected()).await;
-    for round in 1..=6 {
+    for round in 1..=2 {
         if round % 2 == 0 { feed.server.kill() } else { feed.server.stop() }.unwrap();
         eventually("disconnected", false, || hub.is_connected()).await;
         assert!(!hub.reason().is_empty());
@@ -238,7 +240,7 @@ async fn frozen_server_causes_no_duplicate_effects() {
 async fn redelivery_after_late_acks_causes_no_duplicate_effects() {
     let feed = TestStream::start().await;
     let db = TestDatabase::new();
-    let proxy = proxy::Proxy::start(feed.server.port());
+    let proxy = Proxy::start(feed.server.port());
     let hub = Hub::start(&db.path, &hub_config(&proxy.url())).await;
     feed.await_consumer("a pull request", |info| info.num_waiting > 0).await;
     proxy.hold_requests();

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::proxy::Proxy;
 use outboxd::config::Config;
 
 use crate::consumer::fixture::*;
@@ -31,7 +32,7 @@ fn config_with_login(feed: &TestStream) -> Config {
 async fn revoked_permission_is_reported_and_loses_no_events() {
     let mut feed = TestStream::start_with(&users(&[])).await;
     let db = TestDatabase::new();
-    let proxy = proxy::Proxy::start(feed.server.port());
+    let proxy = Proxy::start(feed.server.port());
     let mut config = config_with_login(&feed);
     config.nats.urls = vec![proxy.url()];
     let hub = Hub::start(&db.path, &config).await;

@@ -6,9 +6,9 @@ mod encodings;
 
 use std::path::PathBuf;
 
-use super::proxy::Proxy;
 use super::recovery::assert_backs_off;
 use super::{TIMEOUT, TestBroker, TestServer, message, stored};
+use crate::proxy::Proxy;
 use outboxd::nats::PublishSettings;
 use outboxd::ports::ConnectionState;
 use outboxd_lab::wait;

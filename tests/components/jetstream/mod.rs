@@ -4,9 +4,6 @@ mod auth;
 mod leaf_nodes;
 mod lookup;
 mod outage;
-#[path = "../../support/proxy.rs"]
-#[allow(dead_code, unreachable_pub)]
-mod proxy;
 mod publish;
 mod recovery;
 

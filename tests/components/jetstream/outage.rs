@@ -354,6 +354,33 @@ fn sealing_the_stream_stops_publishing() {
 
 #[test]
 fn replies_from_a_core_subscriber_are_not_accepted_as_acks() {
+    assert_not_accepted(&[
+        "thanks",
+        r#"{"stream":"OTHER","seq":1}"#,
+        r#"{"stream":"EVENTS","seq":999999999}"#,
+        r#"{"stream":"EVENTS","seq":2}"#,
+    ]);
+}
+
+#[test]
+fn duplicate_acks_from_a_core_subscriber_are_not_accepted() {
+    assert_not_accepted(&[
+        r#"{"stream":"EVENTS","seq":1,"duplicate":true}"#,
+        r#"{"stream":"EVENTS","seq":7000,"duplicate":true}"#,
+    ]);
+}
+
+#[test]
+fn errors_from_a_core_subscriber_are_not_accepted() {
+    assert_not_accepted(&[
+        r#"{"error":{"code":500}}"#,
+        r#"{"error":{"code":400,"err_code":10054,"description":"too large"},"stream":"OTHER","seq":0}"#,
+        r#"{"error":{"code":400,"err_code":10060,"description":"expected stream does not match"},"stream":"X","seq":0}"#,
+    ]);
+}
+
+/// Lets a core subscriber answer every publish with each of `replies` in turn.
+fn assert_not_accepted(replies: &[&'static str]) {
     let site = TestServer::new();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("one");
     let url = site.server.url();
@@ -378,17 +405,7 @@ fn replies_from_a_core_subscriber_are_not_accepted_as_acks() {
     let mut settings = site.settings();
     settings.stream.manage = outboxd::config::Manage::Check;
     settings.ack_wait = Duration::from_secs(3);
-    for fake_ack in [
-        "thanks",
-        r#"{"stream":"OTHER","seq":1}"#,
-        r#"{"stream":"EVENTS","seq":999999999}"#,
-        r#"{"stream":"EVENTS","seq":2}"#,
-        r#"{"stream":"EVENTS","seq":1,"duplicate":true}"#,
-        r#"{"stream":"EVENTS","seq":7000,"duplicate":true}"#,
-        r#"{"error":{"code":500}}"#,
-        r#"{"error":{"code":400,"err_code":10054,"description":"too large"},"stream":"OTHER","seq":0}"#,
-        r#"{"error":{"code":400,"err_code":10060,"description":"expected stream does not match"},"stream":"X","seq":0}"#,
-    ] {
+    for &fake_ack in replies {
         site.create_stream(|_| ());
         let responder = spawn_responder(fake_ack);
         let mut fixture = TestBroker::connected(settings.clone());

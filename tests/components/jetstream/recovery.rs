@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::proxy::Proxy;
 use super::{TIMEOUT, TestBroker, TestServer, message, rejection, stored};
+use crate::proxy::Proxy;
 use outboxd::ports::ConnectionState;
 use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_lab::server::ServerOptions;

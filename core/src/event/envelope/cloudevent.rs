@@ -50,7 +50,7 @@ type Attributes<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 
 impl CloudEvent {
     /// Builds the envelope. `now` is the RFC 3339 time used for an event without `time`.
-    pub(crate) fn envelope(&self, aggregate_version: i64, now: &str) -> NewEvent {
+    pub fn envelope(&self, aggregate_version: i64, now: &str) -> NewEvent {
         let Self { event_id, event_type, schema_version, aggregate_type, aggregate_id, attributes, .. } = self;
         let (data_name, data) = self.data.member();
         let [id, kind, aggregate, key, time] =
@@ -72,7 +72,7 @@ impl CloudEvent {
     }
 
     /// Whether a stored envelope has this event's data, ignoring white space and the order of members.
-    pub(crate) fn has_data_of(&self, payload: &str) -> bool {
+    pub fn has_data_of(&self, payload: &str) -> bool {
         let (expected, data) = self.data.member();
         let mut stored = None;
         let parsed = json::members(payload, |name, raw| stored = stored.or((name == expected).then_some(raw)));

@@ -8,11 +8,14 @@ use rusqlite::Connection;
 use super::*;
 use crate::copy::TableCopier;
 use crate::example::assets;
-use crate::inbox::types::{HandlerRetryPolicy, InboxPosition, MAX_RETRY_DELAY};
+use crate::inbox::handlers::{self, Handlers};
+use crate::inbox::inboxes::Inboxes;
+use crate::inbox::types::{HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY};
 use crate::inbox::waiting::operations::RetryState;
-use crate::inbox::{handlers, messages, position};
+use crate::inbox::{messages, position};
 use crate::maintenance;
 use crate::reports::statistics;
+use crate::sqlite::values::sql_seq;
 
 const NOW: Millis = 1_790_000_000_000;
 
@@ -361,7 +364,7 @@ fn new_durable_skips_messages_whose_dedupe_record_expired() {
     };
     let batch = InboundBatch { previous_seq: 0, ..fixture.batch(messages()) };
     let again = fixture.write(|tx, inbox, now| {
-        position::reset(tx, &inbox, &begin)?;
+        position::reset(tx, inbox, &begin)?;
         apply(tx, inbox, &batch, 0..4, None, now)
     });
     let expected = [Disposition::Duplicate, Disposition::Stored, Disposition::Duplicate, Disposition::Stored];
@@ -625,7 +628,7 @@ fn key_prefix_survives_removal_of_the_first_inbox() {
     };
     let batch = InboundBatch { previous_seq: 0, ..fixture.batch(vec![event(1, "a", 1)]) };
     let again = fixture.write(|tx, inbox, now| {
-        position::reset(tx, &inbox, &begin)?;
+        position::reset(tx, inbox, &begin)?;
         apply(tx, inbox, &batch, 0..1, None, now)
     });
     assert_eq!(again.unwrap(), [Disposition::Duplicate]);

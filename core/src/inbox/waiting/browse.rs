@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::{Millis, time};
 use crate::inbound::identity::identify;
-use crate::inbox::apply::Inboxes;
+use crate::inbox::inboxes::Inboxes;
 use crate::inbox::messages;
 use crate::inbox::waiting::BEHIND;
 use crate::sqlite::error::{Result, Step, StoreError};

@@ -5,8 +5,9 @@ use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
 use crate::event::Millis;
-use crate::inbox::apply::{self, Inboxes};
+use crate::inbox::apply;
 use crate::inbox::copier::{Copier, Gap};
+use crate::inbox::inboxes::Inboxes;
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::browse::{self, WaitingDetails, WaitingId};
 use crate::inbox::waiting::{self};

@@ -173,8 +173,8 @@ fn unread_events(conn: &Connection, webhook: &StoredWebhook, now: Millis) -> rus
     for index in 0..SAMPLES {
         let last = end - rest / SAMPLES * index;
         let sample = scan(conn, webhook, last - SAMPLE_LENGTH, last, now)?;
-        pending = pending + sample.pending;
-        scheduled = scheduled + sample.scheduled;
+        pending += sample.pending;
+        scheduled += sample.scheduled;
         unread.due_since = earliest(unread.due_since, sample.due_since);
     }
     let scale = |count: u64| (count as f64 / (SAMPLES * SAMPLE_LENGTH) as f64 * rest as f64).round() as u64;

@@ -99,7 +99,7 @@ pub(super) fn find_due(
             due += 1;
         } else if due == 0 {
             scan.cursor = row.get(0).step(STEP)?;
-            skipped = skipped + 1;
+            skipped += 1;
         }
     }
     let is_unfinished = due == 0 && scanned == SCAN_ROWS;

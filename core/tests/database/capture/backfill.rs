@@ -32,8 +32,8 @@ impl TestDb {
         let mut slices = 0;
         loop {
             let told = self.slice(table);
-            rows = rows + told.rows;
-            slices = slices + 1;
+            rows += told.rows;
+            slices += 1;
             if told.finished {
                 return (rows, slices);
             }

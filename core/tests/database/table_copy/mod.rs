@@ -22,8 +22,9 @@ use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::copy::TableCopier;
 use outboxd_core::copy::handler::status::CopyStatus;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, Inbox, Inboxes};
+use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch};
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::inbox::inboxes::{Inbox, Inboxes};
 use outboxd_core::inbox::types::{
     Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
     OwnEventsPolicy, TableTarget, UnmatchedPolicy,

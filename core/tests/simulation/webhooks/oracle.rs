@@ -426,7 +426,7 @@ impl Oracle {
         let is_event_at_fault = match result {
             PostResult::Response { status: 200..=299 | DELIVERED_STATUS, .. } => {
                 delivery.is_accepted = true;
-                *successes = *successes + 1;
+                *successes += 1;
                 return false;
             }
             PostResult::Response { status: 400 | 413 | 422 | REJECTED_STATUS, .. } => true,

@@ -145,7 +145,7 @@ impl Pacing {
     /// The actor says that it has been resumed, which needs one of the operators' `commands`.
     pub(crate) fn on_resumed(&mut self, commands: u32) {
         if self.resumes < commands {
-            self.resumes = self.resumes + 1;
+            self.resumes += 1;
             self.retry_after = 0;
         }
     }

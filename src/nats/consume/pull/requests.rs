@@ -95,7 +95,7 @@ impl PullRequests {
         // An oversized message would block all later ones. It is requested alone, without a byte limit.
         let max_bytes = (!self.oversized).then(|| self.max_bytes());
         self.bytes_left = max_bytes.filter(|_| self.credit == 0);
-        self.credit = self.credit + count;
+        self.credit += count;
         self.last_sent = now;
         let body = json!({
             "batch": count,
