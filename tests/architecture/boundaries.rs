@@ -213,13 +213,14 @@ impl Visit<'_> for AsyncTransactions {
 
 fn async_transactions(source: &Source) -> Vec<String> {
     let mut visitor = AsyncTransactions::default();
-    source.items.iter().for_each(|item| visitor.visit_item(item));
+    source.items().iter().for_each(|item| visitor.visit_item(item));
     visitor.lines.into_iter().map(|line| source.violation(line, "async fn takes a Transaction")).collect()
 }
 
 #[test]
 fn a_transaction_never_spans_an_await() {
-    assert_none(all_sources().iter().flat_map(async_transactions));
+    let may_have_one = |source: &&Source| source.text.contains("async") && source.text.contains("Transaction");
+    assert_none(all_sources().iter().filter(may_have_one).flat_map(async_transactions));
     let count = |text: &str| async_transactions(&Source::new("src/x.rs", text)).len();
     assert_eq!(count("async fn f(tx: &Transaction<'_>) {}"), 1);
     assert_eq!(count("async fn f(job: impl FnOnce(&Transaction<'_>) -> u8) {} fn g(tx: &Transaction) {}"), 0);

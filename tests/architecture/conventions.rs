@@ -10,17 +10,10 @@ fn duplicate_type_names(sources: &[Source]) -> Vec<String> {
     let mut files = BTreeMap::new();
     let mut duplicates = Vec::new();
     for source in sources {
-        for item in &source.items {
-            let name = match item {
-                syn::Item::Struct(item) => &item.ident,
-                syn::Item::Enum(item) => &item.ident,
-                syn::Item::Trait(item) => &item.ident,
-                syn::Item::Type(item) => &item.ident,
-                _ => continue,
-            };
-            if let Some(other) = files.insert((source.path.parent(), name.to_string()), &source.path) {
+        for (name, line) in &source.types {
+            if let Some(other) = files.insert((source.path.parent(), name), &source.path) {
                 let message = format!("{name} is also a type in {}", other.display());
-                duplicates.push(source.violation(name.span().start().line, message));
+                duplicates.push(source.violation(*line, message));
             }
         }
     }

@@ -69,4 +69,9 @@ fn guarantees_cite_existing_tests() {
     assert!(cited.len() > 15, "{cited:?}");
     let missing = cited.iter().filter(|name| !code.contains(&format!("fn {name}(")));
     assert_none(missing.map(|name| format!("docs/guarantees.md: no test is called {name}")));
+    let is_ignored = |name: &&&str| {
+        let before = code.split(&format!("fn {name}(")).next().unwrap_or_default();
+        before.trim_end().lines().next_back().is_some_and(|attribute| attribute.contains("#[ignore = \"long"))
+    };
+    assert_none(cited.iter().filter(is_ignored).map(|name| format!("docs/guarantees.md: cargo test ignores {name}")));
 }

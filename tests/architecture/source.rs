@@ -1,32 +1,46 @@
 //! Loads and parses the workspace's source files.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use quote::ToTokens;
 
 /// A parsed source file.
+#[derive(Clone)]
 pub(crate) struct Source {
     /// Relative to the workspace root.
     pub(crate) path: PathBuf,
     pub(crate) text: String,
-    /// The items of the file, without inline test modules.
-    pub(crate) items: Vec<syn::Item>,
-    /// Every identifier and path in `items`, macro arguments included, with its line. `a::{b, c}` yields two paths.
+    /// The name of each struct, enum, trait and type alias at the top level, with its line.
+    pub(crate) types: Vec<(String, usize)>,
+    /// Every identifier and path outside of test modules, macro arguments included, with its line. `a::{b, c}` yields two paths.
     pub(crate) paths: Vec<(Vec<String>, usize)>,
-    /// The value of every string literal in `items`, with its line.
+    /// The value of every string literal outside of test modules, with its line.
     pub(crate) strings: Vec<(String, usize)>,
 }
 
 impl Source {
     pub(crate) fn new(path: impl Into<PathBuf>, text: &str) -> Self {
-        let path = path.into();
-        let mut items = syn::parse_file(text).unwrap_or_else(|error| panic!("{}: {error}", path.display())).items;
-        items.retain(|item| !is_test_module(item));
-        let tokens = items.iter().flat_map(ToTokens::to_token_stream).collect();
-        let mut source = Self { path, text: text.to_owned(), items, paths: Vec::new(), strings: Vec::new() };
-        source.scan(tokens, &[]);
+        let mut source = Self {
+            path: path.into(),
+            text: text.to_owned(),
+            types: Vec::new(),
+            paths: Vec::new(),
+            strings: Vec::new(),
+        };
+        let items = source.items();
+        source.types = items.iter().filter_map(type_name).collect();
+        source.scan(items.iter().flat_map(ToTokens::to_token_stream).collect(), &[]);
         source
+    }
+
+    /// Parses the items, without inline test modules. A syntax tree cannot be shared between threads, so it is not kept.
+    pub(crate) fn items(&self) -> Vec<syn::Item> {
+        let mut items =
+            syn::parse_file(&self.text).unwrap_or_else(|error| panic!("{}: {error}", self.path.display())).items;
+        items.retain(|item| !is_test_module(item));
+        items
     }
 
     /// Collects paths and strings. Works on tokens because a syntax tree does not cover macro arguments.
@@ -83,11 +97,17 @@ impl Source {
     pub(crate) fn is_in<'a>(&self, paths: impl IntoIterator<Item = &'a str>) -> bool {
         paths.into_iter().any(|path| self.path.starts_with(path))
     }
+}
 
-    /// Returns whether the whole file is test code.
-    pub(crate) fn is_test(&self) -> bool {
-        self.path.with_extension("").iter().any(|part| part == "tests")
-    }
+fn type_name(item: &syn::Item) -> Option<(String, usize)> {
+    let name = match item {
+        syn::Item::Struct(item) => &item.ident,
+        syn::Item::Enum(item) => &item.ident,
+        syn::Item::Trait(item) => &item.ident,
+        syn::Item::Type(item) => &item.ident,
+        _ => return None,
+    };
+    Some((name.to_string(), name.span().start().line))
 }
 
 fn is_doc_comment(group: &proc_macro2::Group) -> bool {
@@ -126,18 +146,25 @@ pub(crate) fn rust_files(directory: impl AsRef<Path>) -> Vec<PathBuf> {
     files
 }
 
-/// Parses the production code below a directory.
+/// Returns the production code below a directory.
 pub(crate) fn sources(directory: &str) -> Vec<Source> {
-    rust_files(directory).iter().map(|path| Source::new(path, &read(path))).filter(|source| !source.is_test()).collect()
+    SOURCES.iter().filter(|source| source.path.starts_with(directory)).cloned().collect()
 }
 
 /// The source directories of the three crates.
 pub(crate) const CRATES: [&str; 3] = ["src", "core/src", "lab/src"];
 
-/// Parses the production code of all crates.
+/// Returns the production code of all crates.
 pub(crate) fn all_sources() -> Vec<Source> {
-    CRATES.into_iter().flat_map(sources).collect()
+    SOURCES.clone()
 }
+
+/// Parsing takes seconds, so the tests share its result.
+static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(|| {
+    let is_test = |path: &PathBuf| path.with_extension("").iter().any(|part| part == "tests");
+    let paths = CRATES.into_iter().flat_map(rust_files).filter(|path| !is_test(path));
+    paths.map(|path| Source::new(&path, &read(&path))).collect()
+});
 
 #[test]
 fn scan_separates_code_from_strings_and_comments() {

@@ -67,8 +67,8 @@ fn every_suggested_command_is_accepted_by_the_parser() {
         Target { config: Some("a.toml".into()), database: Some("b.db".into()), tenants: Tenants::One("c".into()) };
     let mut violations = Vec::new();
     let mut used = Vec::new();
-    for source in product() {
-        for (suggestion, line) in suggestions(source.items.iter().flat_map(ToTokens::to_token_stream).collect()) {
+    for source in product().iter().filter(|source| source.text.contains("suggest!")) {
+        for (suggestion, line) in suggestions(source.items().iter().flat_map(ToTokens::to_token_stream).collect()) {
             let text = suggestion.render(&target);
             // An operator chooses the role.
             if let Err(error) = Cli::try_parse_from(text.replace("ROLE", "read").split(' ')) {

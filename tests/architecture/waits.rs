@@ -123,7 +123,11 @@ fn tests_wait_for_conditions() {
     let mut unused = [SLEEPS_AS_INPUT, TIMED_RUNS].concat();
     let mut violations = Vec::new();
     for path in CRATES.into_iter().chain(["tests", "core/tests"]).flat_map(rust_files) {
-        for (wait, function, line) in waits(&path, &read(&path)) {
+        let text = read(&path);
+        if !text.contains("sleep") && !text.contains("elapsed") {
+            continue;
+        }
+        for (wait, function, line) in waits(&path, &text) {
             let (exempt, advice) = match wait {
                 Wait::Sleep => (SLEEPS_AS_INPUT, "sleeps; wait for a condition or use a paused clock"),
                 Wait::TimeLimit => (TIMED_RUNS, "limits a duration; assert an order of events or a count"),

@@ -9,6 +9,7 @@ mod capture;
 mod chaos;
 mod classic;
 mod cluster;
+mod command_line;
 mod commands;
 mod compatibility;
 mod consuming;

@@ -596,6 +596,7 @@ fn killed_migration_leaves_a_wal_database_unchanged() {
 }
 
 #[test]
+#[ignore = "long; .ci/run runs it"]
 fn killed_migration_leaves_a_rollback_journal_database_unchanged() {
     kill_during_migration("DELETE");
 }
@@ -629,7 +630,7 @@ fn kill_during_migration(mode: &str) {
         }
         assert!(child.try_wait().unwrap().is_none(), "the child exited after {written} bytes, before it was killed");
         assert!(Instant::now() < deadline, "it wrote only {written} bytes");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(1));
     };
     child.kill().unwrap();
     let status = child.wait().unwrap();

@@ -22,7 +22,7 @@
 //! | `tenants` | a third simulation, of opening and closing the tenants' files |
 //! | `capture` | a fourth simulation, of the reader that captures tables from another file |
 //!
-//! `cargo test` runs 1,000 seeds. Other ways to run it:
+//! `cargo test` runs 200 seeds, and with `--include-ignored` 1,000. Other ways to run it:
 //!
 //! - `cargo simulate --seeds 100000` runs more seeds and shows how often each fault was injected at each effect.
 //! - `cargo simulate --seed 7` replays one seed and prints its trace.
@@ -112,8 +112,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invariants_hold_for_1000_seeds() {
-        runner::assert_invariants_hold::<StreamSimulation>(1..1_001);
+    fn invariants_hold_for_200_seeds() {
+        runner::assert_invariants_hold::<StreamSimulation>(1..201);
+    }
+
+    #[test]
+    #[ignore = "long; .ci/run runs it"]
+    fn invariants_hold_for_800_more_seeds() {
+        runner::assert_invariants_hold::<StreamSimulation>(201..1_001);
     }
 
     /// In this seed the clock is set back and the tables are emptied while two daemons run, so that simply counting up
@@ -144,6 +150,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long; .ci/run runs it"]
     fn injected_bugs_violate_expected_invariants() {
         for (bug, invariant) in InjectedBug::ALL.into_iter().filter(|(bug, _)| !InjectedBug::RARE.contains(bug)) {
             runner::assert_detected::<StreamSimulation>(bug, invariant, 1..1_001);

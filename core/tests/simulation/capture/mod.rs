@@ -69,6 +69,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long; .ci/run runs it"]
     fn injected_bugs_violate_expected_invariants() {
         let is_visible = |bug: InjectedBug| bug != InjectedBug::BarrierIsOff || disk::SEES_SYNCS;
         for (bug, invariant) in InjectedBug::ALL.iter().filter(|(bug, _)| is_visible(*bug)) {

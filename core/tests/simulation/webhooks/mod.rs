@@ -89,6 +89,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long; .ci/run runs it"]
     fn injected_bugs_violate_expected_invariants() {
         for (bug, invariant) in InjectedBug::ALL.iter().filter(|(bug, _)| *bug != InjectedBug::ReadsEverything) {
             runner::assert_detected::<WebhookSimulation>(*bug, *invariant, 1..FLOOD_INTERVAL);

@@ -360,7 +360,7 @@ fn commands(parent: &[&str]) -> Vec<String> {
 
 #[test]
 fn cli_reference_lists_every_command() {
-    let page = include_str!("../docs/reference/cli.md");
+    let page = include_str!("../../docs/reference/cli.md");
     let section = page.split("\n## ").find(|section| section.starts_with("Commands\n")).unwrap();
     let mut documented: Vec<_> =
         section.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
