@@ -210,7 +210,7 @@ fn unique_constraints(
         if let Some(columns) = index.plain_columns(conn).step(STEP)? {
             return Ok((name, UniqueConstraint::Columns(columns)));
         }
-        match index.sql.as_ref().and_then(|sql| index_sql::parse(sql, names)) {
+        match index.sql(conn).step(STEP)?.and_then(|sql| index_sql::parse(&sql, names)) {
             Some(written) => Ok((name, written)),
             None => refused(format!(
                 "cannot parse the unique index {name} of {table}, so rows that OR REPLACE removes because of it \

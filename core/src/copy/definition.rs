@@ -97,7 +97,7 @@ fn indexes(conn: &Connection, table: &str, columns: &[ColumnInfo]) -> rusqlite::
     }
     for index in listed {
         let columns = index.plain_columns(conn)?;
-        let terms = index.sql.and_then(|sql| {
+        let terms = index.sql(conn)?.and_then(|sql| {
             let tokens = tokens(&sql);
             let open = tokens.iter().position(|token| token.text == "(")?;
             Some(source_text(&sql, &tokens[open + 1..]).to_owned())

@@ -37,8 +37,6 @@ pub(crate) struct IndexInfo {
     pub(crate) is_unique: bool,
     pub(crate) is_primary: bool,
     pub(crate) is_partial: bool,
-    /// The `CREATE INDEX` statement. `None` if the index belongs to a constraint.
-    pub(crate) sql: Option<String>,
 }
 
 impl TableInfo {
@@ -82,18 +80,9 @@ pub(crate) fn columns(conn: &Connection, table: &str) -> Result<Vec<ColumnInfo>>
 
 /// Returns the indexes in the order in which SQLite checks them.
 pub(crate) fn indexes(conn: &Connection, table: &str) -> Result<Vec<IndexInfo>> {
-    // Each statement costs a scan of the schema, and that of a constraint is NULL.
-    const SQL: &str = r#"SELECT name, "unique", origin = 'pk', partial,
-            CASE origin WHEN 'c' THEN (SELECT sql FROM sqlite_master m WHERE m.type = 'index' AND m.name = l.name) END
-        FROM pragma_index_list(?1) l"#;
+    const SQL: &str = r#"SELECT name, "unique", origin = 'pk', partial FROM pragma_index_list(?1)"#;
     conn.fetch_all(SQL, [table], |row| {
-        Ok(IndexInfo {
-            name: row.get(0)?,
-            is_unique: row.get(1)?,
-            is_primary: row.get(2)?,
-            is_partial: row.get(3)?,
-            sql: row.get(4)?,
-        })
+        Ok(IndexInfo { name: row.get(0)?, is_unique: row.get(1)?, is_primary: row.get(2)?, is_partial: row.get(3)? })
     })
 }
 
@@ -104,6 +93,12 @@ pub(crate) fn rowid_alias(columns: &[ColumnInfo], indexes: &[IndexInfo]) -> Opti
 }
 
 impl IndexInfo {
+    /// Returns the `CREATE INDEX` statement, which costs a scan of the schema. The index of a constraint has none.
+    pub(crate) fn sql(&self, conn: &Connection) -> Result<Option<String>> {
+        const SQL: &str = "SELECT sql FROM sqlite_master WHERE type = 'index' AND name = ?1";
+        Ok(conn.fetch_optional(SQL, [&self.name], |row| row.get(0))?.flatten())
+    }
+
     /// Returns the name and the collation of each column. `None` for a partial index, or one with an expression.
     pub(crate) fn plain_columns(&self, conn: &Connection) -> Result<Option<Vec<(String, String)>>> {
         const SQL: &str = "SELECT name, coalesce(coll, 'BINARY') FROM pragma_index_xinfo(?1) WHERE key ORDER BY seqno";
