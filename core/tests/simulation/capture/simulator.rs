@@ -30,6 +30,9 @@ pub(super) const EPOCH: Millis = 1_800_000_000_000;
 /// files, so it would differ between runs.
 const TICK: Millis = 500;
 
+/// The first such interval after a commit. A comparison in the background pauses for microseconds between its chunks.
+const PAUSE_AFTER_JOB: Millis = 2;
+
 /// The time after the last step by which the tables are compared and the log is pruned.
 const RECOVERY_TIME: Millis = 6_000;
 
@@ -253,7 +256,7 @@ impl Simulator {
             Err(StoreError::Replaced { .. }) => 2,
             Ok(Next::Change(_)) => {
                 self.check_waiting(is_planned);
-                TICK
+                if self.last_job_at == self.now { PAUSE_AFTER_JOB } else { TICK }
             }
             Err(error) => {
                 self.oracle.check(false, Invariant::Healthy, || format!("{error:?}"));
