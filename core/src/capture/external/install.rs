@@ -85,6 +85,16 @@ impl Schema {
         names
     }
 
+    /// Returns the width that the installed triggers need of a log that has to be created again. An outbox that was
+    /// restored may not know their layouts.
+    pub(super) fn width_of_missing_log(&self) -> usize {
+        if self.definition(log::TABLE).is_some() {
+            return 0;
+        }
+        let installed = self.tables.values().flat_map(TableObjects::ours);
+        installed.map(|(_, sql)| triggers::logged_width(sql)).max().unwrap_or(0)
+    }
+
     /// Returns the names of the triggers on the log, which some tool has put on every table.
     ///
     /// One that writes to a captured table fires itself again through our triggers, so the application's statements fail.

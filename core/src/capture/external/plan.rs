@@ -443,7 +443,7 @@ impl<'a> Planner<'a> {
             notices.push(Notice::DroppedFromLog { triggers });
         }
         let layouts = state.layouts.values().chain(captures.iter().flat_map(|capture| &capture.layout));
-        installation.width = layouts.map(|layout| layout.width()).max().unwrap_or(0);
+        installation.width = layouts.map(|layout| layout.width()).fold(self.schema.width_of_missing_log(), usize::max);
         let survey = Survey::next(state.survey.as_ref(), self.tables, self.skipped, |table| contains(&deferred, table));
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));

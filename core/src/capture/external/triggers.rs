@@ -319,3 +319,9 @@ fn insert(has_replaced: bool, values: usize) -> String {
 fn same_key(one: &[String], other: &[String]) -> String {
     Vec::from_iter(one.iter().zip(other).map(|(one, other)| format!("{one} IS {other} COLLATE BINARY"))).join(" AND ")
 }
+
+/// Returns how many value columns of the log an installed trigger writes. It quotes the names of the application.
+pub(super) fn logged_width(sql: &str) -> usize {
+    let numbers = tokens(sql).into_iter().filter_map(|token| token.text.strip_prefix('v')?.parse().ok());
+    numbers.max().unwrap_or(0)
+}

@@ -63,6 +63,12 @@ mod tests {
         runner::assert_invariants_hold::<CaptureSimulation>(1..101);
     }
 
+    /// In this seed the log is dropped, and the outbox is restored from before it knew the triggers.
+    #[test]
+    fn recreated_log_fits_the_installed_triggers() {
+        runner::assert_invariants_hold::<CaptureSimulation>(6_862..6_863);
+    }
+
     #[test]
     fn same_seed_produces_same_trace() {
         runner::assert_deterministic::<CaptureSimulation>(1..5);
