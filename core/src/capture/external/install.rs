@@ -58,6 +58,11 @@ impl Schema {
         Ok(Self { version, fingerprint, tables })
     }
 
+    /// Returns whether the two differ although they have the same version, as after a restore in place.
+    pub(super) fn has_version_of_another(&self, other: &Self) -> bool {
+        self.version == other.version && self.fingerprint != other.fingerprint
+    }
+
     /// Returns whether the file has no table, apart from SQLite's own. A dump may be loaded into it next, which has a log.
     pub(crate) fn is_blank(&self) -> bool {
         self.tables.keys().all(|table| table.starts_with("sqlite_"))

@@ -69,6 +69,12 @@ mod tests {
         runner::assert_invariants_hold::<CaptureSimulation>(6_862..6_863);
     }
 
+    /// In this seed a backup with the current schema version, but another schema, is restored in place.
+    #[test]
+    fn restore_with_the_same_schema_version_is_followed() {
+        runner::assert_invariants_hold::<CaptureSimulation>(8_539..8_540);
+    }
+
     #[test]
     fn same_seed_produces_same_trace() {
         runner::assert_deterministic::<CaptureSimulation>(1..5);

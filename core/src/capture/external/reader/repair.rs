@@ -12,7 +12,7 @@ use crate::capture::external::plan::{Circumstances, Plan};
 use crate::capture::external::store::{Cursor, State};
 use crate::outbox::versions;
 use crate::schema::{self, migration_tools};
-use crate::sqlite::error::Result;
+use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::writes::guest::Urgency;
 
 impl LogReader {
@@ -40,6 +40,10 @@ impl LogReader {
     fn plan(&mut self, file: &ApplicationFile, state: &State, is_settled: bool, now: Instant) -> Result<Plan> {
         let snapshot = file.snapshot()?;
         let schema = Schema::read(&snapshot)?;
+        if self.schema.as_ref().is_some_and(|known| known.has_version_of_another(&schema)) {
+            // SQLite goes by the version too, so only a new connection sees the restored schema.
+            return Err(StoreError::Replaced { path: file.path().into() });
+        }
         self.stability.observe(&schema, now);
         let continuity = log::continuity(&snapshot, state.cursor.position)?;
         let former = continuity.marker();
