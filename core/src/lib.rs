@@ -42,7 +42,7 @@
 
 #![warn(missing_docs)]
 // The modules that `init` needs also have code that only the daemon calls.
-#![cfg_attr(not(feature = "daemon"), allow(dead_code, unused_imports))]
+#![cfg_attr(not(feature = "daemon"), allow(dead_code, unreachable_pub, unused_imports))]
 
 mod enqueue;
 
