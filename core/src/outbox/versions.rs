@@ -36,7 +36,7 @@ pub fn next(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -> Result
     tx.fetch_one(SQL, bound, |r| r.get(0)).step("allocate an aggregate version")
 }
 
-/// Allocates the versions of many events. It gives the same ones as [`next`], without the cost of `RETURNING`.
+/// Like [`next`], with statements that stay prepared for the many events of one transaction.
 pub(crate) struct Allocator<'a> {
     last: CachedStatement<'a>,
     set: CachedStatement<'a>,

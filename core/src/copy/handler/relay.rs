@@ -125,7 +125,7 @@ pub(crate) fn note_own_event(
     message: &InboundMessage,
     target: &TableTarget,
 ) -> Result<()> {
-    let is_change = change::verb(event).is_some_and(|verb| verb != "snapshot");
+    let is_change = change::verb(event).is_some_and(|kind| kind != "snapshot");
     let is_relayed = header(message, VIA).is_some();
     if !is_change || is_relayed || target.source_column.is_some() {
         return Ok(());
