@@ -7,6 +7,7 @@ mod args;
 mod backfill;
 mod from_log;
 mod report;
+pub(super) mod stall;
 mod warner;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
+use super::stall::Stall;
 use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
@@ -39,12 +40,15 @@ pub(super) fn backfill(
     let conn = direct::open(database)?;
     let mut reader = None;
     let mut shown = 0;
+    let mut stall = Stall::default();
     let mut has_daemon = lock_file::has_relay(database);
     while let Some(done) = rows(&conn)? {
         progress.advance(done.saturating_sub(std::mem::replace(&mut shown, done)));
         let status: Option<Status> = if has_daemon { context.ask(&Request::Status)? } else { None };
-        if let Some(log) = status.and_then(|status| status.capture.log).filter(|log| !log.problem.is_empty()) {
-            return Err(CliError::unavailable(log.problem));
+        let log = status.and_then(|status| status.capture.log);
+        let problem = log.map(|log| log.problem).filter(|problem| !problem.is_empty());
+        if let Some(problem) = stall.lasting(problem, Instant::now()) {
+            return Err(CliError::unavailable(problem));
         }
         if reader.is_none() && !has_daemon {
             reader = open_reader(database)?;

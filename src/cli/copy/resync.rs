@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
+use crate::cli::capture::stall::{STALL_TIMEOUT, Stall};
 use crate::cli::context::Context;
 use crate::cli::control::Session;
 use crate::cli::progress::Progress;
@@ -23,9 +24,6 @@ use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::lock_file;
 use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::suggest;
-
-/// How long the daemon may be away, or publish nothing, before the command gives up.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pause between two looks at the daemon's progress doubles up to the second of these.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(200)];
@@ -112,6 +110,7 @@ impl<'a> Resync<'a> {
         self.progress.set_message(format!("{}: waiting for the stream", escape_control(table)));
         self.await_start(&progress.id)?;
         let mut interval = POLL_INTERVALS[0];
+        let mut stall = Stall::default();
         loop {
             let started = Instant::now();
             let step = self.step(&progress.table, Some(&progress.id))?;
@@ -121,7 +120,7 @@ impl<'a> Resync<'a> {
             }
             self.progress.set_message(format!("{}: {}", escape_control(table), count(progress.rows, "row")));
             if self.is_external {
-                self.check_reader()?;
+                self.check_reader(&mut stall)?;
                 wait(&mut interval);
             } else {
                 std::thread::sleep(self.pacer.pause_unless_alone(started.elapsed(), step.alone));
@@ -173,22 +172,15 @@ impl<'a> Resync<'a> {
     }
 
     /// Fails if the log reader cannot go on. It continues the resync by itself once it can.
-    fn check_reader(&self) -> Result<(), CliError> {
+    fn check_reader(&self, stall: &mut Stall) -> Result<(), CliError> {
         const FIX: &str = "the daemon continues this table when it can; run the command again for the others";
         let problem = match self.context.ask::<Status>(&Request::Status) {
             Ok(Some(status)) => status.capture.log.map(|log| log.problem).filter(|problem| !problem.is_empty()),
-            _ => (!self.has_relay_soon()).then(|| "the daemon has stopped".to_owned()),
+            _ if lock_file::has_relay(self.context.database()) => None,
+            _ => Some("the daemon has stopped".to_owned()),
         };
-        problem.map_or(Ok(()), |problem| Err(CliError::unavailable(problem).fix(FIX)))
-    }
-
-    fn has_relay_soon(&self) -> bool {
-        let started = Instant::now();
-        let mut interval = POLL_INTERVALS[0];
-        while !lock_file::has_relay(self.context.database()) && started.elapsed() < STALL_TIMEOUT {
-            wait(&mut interval);
-        }
-        lock_file::has_relay(self.context.database())
+        let lasting = stall.lasting(problem, Instant::now());
+        lasting.map_or(Ok(()), |problem| Err(CliError::unavailable(problem).fix(FIX)))
     }
 }
 

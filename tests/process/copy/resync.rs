@@ -291,3 +291,18 @@ fn changes_that_a_restored_outbox_reads_again_block_nothing() {
     await_comparison(&copy, SOURCE, "the copy is equal");
     assert_eq!(source.status().expect("a status")["outbox"]["failed"], 0);
 }
+
+#[test]
+fn resync_outlasts_a_lock_that_the_daemon_reports() {
+    let world = World::new();
+    let (source, copy) = start(&world, Kind::External, 3, None);
+    let application = open(&source);
+    application.execute_batch("BEGIN EXCLUSIVE; INSERT INTO t VALUES (4, 4)").expect("locked");
+    let resync = source.command(&["copy", "resync"]).stdout(Stdio::null()).spawn().expect("started");
+    await_status(&source, "the report of the lock", s(30), |status| has_problem(status, "capture_stopped"));
+    // The command looks at the daemon five times a second.
+    std::thread::sleep(s(1));
+    application.execute_batch("COMMIT").expect("committed");
+    assert!(resync.wait_with_output().expect("ended").status.success());
+    await_confirmation(&copy);
+}
