@@ -9,7 +9,7 @@ use rusqlite::{Connection, Row, Rows, Statement, params_from_iter};
 use serde::Serialize;
 
 use super::TableCopy;
-use super::definition::TableDefinition;
+use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::sql_text::quote;

@@ -7,10 +7,10 @@
 use rusqlite::{Connection, Transaction};
 
 use super::TableCopy;
-use super::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
 use super::differences::{self, SchemaDifference};
 use crate::copy::handler::registry::KnownColumns;
 use crate::schema;
+use crate::sqlite::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::math;
 use crate::sqlite::sql_text::{mentions, quote, tokens};

@@ -5,9 +5,9 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
 use crate::copy::handler::registry::KnownColumns;
 use crate::sqlite::affinity::Affinity;
+use crate::sqlite::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
 use crate::sqlite::sql_text::{mentions, normalize};
 
 /// A difference between a copy's table and its source's.

@@ -3,7 +3,6 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `handler` | Applies captured changes, for `apply = "table"` |
-//! | `definition` | Reads the columns and indexes of a table |
 //! | `ddl` | Generates and creates the tables of a copy |
 //! | `differences`, `rebuild` | Find how an existing table differs from that, and replace it |
 //! | `setup` | Does that for all tables, and records the sources |
@@ -17,7 +16,6 @@
 mod backlog;
 mod compare;
 mod ddl;
-mod definition;
 mod differences;
 pub mod handler;
 mod omissions;
@@ -32,12 +30,12 @@ use crate::capture::published::{PublishedTable, PublishedTables};
 use crate::inbox::routes::HandlerRoutes;
 use crate::inbox::types::{HandlerAction, InboxSettings, TableTarget};
 use crate::schema::dependents;
+use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
 pub use backlog::CopyBacklog;
 pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifference};
 pub use ddl::TableDdl;
-use definition::TableDefinition;
 pub use differences::SchemaDifference;
 pub use handler::TableCopier;
 pub use omissions::Omission;
@@ -76,7 +74,7 @@ impl CopyPlan {
     /// Returns whether a table that `receiver` does not have yet has rows that no event will bring.
     pub fn needs_backfill(&self, source: &Connection, outbox: &Connection, receiver: &Connection) -> Result<bool> {
         for table in &self.tables {
-            let is_new = definition::TableDefinition::read(receiver, &table.target)?.is_none();
+            let is_new = TableDefinition::read(receiver, &table.target)?.is_none();
             if is_new && table.source.has_rows_without_events(source, outbox)? {
                 return Ok(true);
             }

@@ -5,11 +5,11 @@ use std::fmt;
 use rusqlite::Connection;
 use serde::Serialize;
 
-use super::definition::TableDefinition;
 use super::setup::TableDifference;
 use super::{CopyOptions, CopyPlan, TableCopy, TableDdl};
 use crate::capture;
 use crate::copy::handler::registry::{self, KnownColumns};
+use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;

@@ -7,8 +7,8 @@ use rusqlite::types::ToSqlOutput;
 use rusqlite::{ErrorCode, Transaction, params_from_iter};
 
 use super::ddl::TableDdl;
-use super::definition::TableDefinition;
 use super::differences::SchemaDifference;
+use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, quote, tokens};
 use crate::sqlite::statements::CachedStatements;

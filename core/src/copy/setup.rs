@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
-use super::definition::TableDefinition;
 use super::differences::SchemaDifference;
 use super::{CopyOptions, CopyPlan, TableDdl, rebuild};
 use crate::capture;
 use crate::copy::handler::Divergence;
 use crate::copy::handler::registry::{self, Extent, KnownColumns, Registration};
 use crate::event::Millis;
+use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 

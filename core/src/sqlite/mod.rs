@@ -9,6 +9,7 @@ pub(crate) mod affinity;
 #[cfg(feature = "daemon")]
 pub mod claim;
 pub mod connection;
+pub(crate) mod definition;
 pub(crate) mod descriptors;
 #[cfg(feature = "daemon")]
 pub mod disk_forecast;

@@ -25,39 +25,39 @@ const CONSTRAINTS: [&str; 12] = [
 ];
 
 #[derive(Debug)]
-pub(super) struct TableDefinition {
-    pub(super) columns: Vec<ColumnDefinition>,
+pub(crate) struct TableDefinition {
+    pub(crate) columns: Vec<ColumnDefinition>,
     /// An `INTEGER PRIMARY KEY` is listed too, although SQLite has no index for it.
-    pub(super) indexes: Vec<IndexDefinition>,
-    pub(super) is_without_rowid: bool,
-    pub(super) is_strict: bool,
+    pub(crate) indexes: Vec<IndexDefinition>,
+    pub(crate) is_without_rowid: bool,
+    pub(crate) is_strict: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct ColumnDefinition {
-    pub(super) name: String,
+pub(crate) struct ColumnDefinition {
+    pub(crate) name: String,
     /// The type as written, or empty.
-    pub(super) declared: String,
-    pub(super) collation: Option<String>,
-    pub(super) default: Option<String>,
+    pub(crate) declared: String,
+    pub(crate) collation: Option<String>,
+    pub(crate) default: Option<String>,
     /// The expression of a generated column, in its parentheses.
-    pub(super) expression: Option<String>,
-    pub(super) is_stored: bool,
+    pub(crate) expression: Option<String>,
+    pub(crate) is_stored: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct IndexDefinition {
-    pub(super) name: String,
-    pub(super) is_unique: bool,
+pub(crate) struct IndexDefinition {
+    pub(crate) name: String,
+    pub(crate) is_unique: bool,
     /// The columns and their collations. `None` for an expression index or a partial index.
-    pub(super) columns: Option<Vec<(String, String)>>,
+    pub(crate) columns: Option<Vec<(String, String)>>,
     /// The statement after the opening parenthesis of its terms. `None` if the index belongs to a constraint.
-    pub(super) terms: Option<String>,
+    pub(crate) terms: Option<String>,
 }
 
 impl TableDefinition {
     /// Returns `None` if there is no such table.
-    pub(super) fn read(conn: &Connection, table: &str) -> Result<Option<Self>> {
+    pub(crate) fn read(conn: &Connection, table: &str) -> Result<Option<Self>> {
         let Some(info) = TableInfo::read(conn, table).step(STEP)?.filter(TableInfo::is_ordinary) else {
             return Ok(None);
         };
@@ -76,12 +76,12 @@ impl TableDefinition {
     }
 
     /// Returns whether it has an `INTEGER PRIMARY KEY`.
-    pub(super) fn has_rowid_alias(&self) -> bool {
+    pub(crate) fn has_rowid_alias(&self) -> bool {
         self.indexes.first().is_some_and(|key| key.name.is_empty())
     }
 
     /// Finds a column as SQLite does, ignoring ASCII case.
-    pub(super) fn column(&self, name: &str) -> Option<&ColumnDefinition> {
+    pub(crate) fn column(&self, name: &str) -> Option<&ColumnDefinition> {
         self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(name))
     }
 }
