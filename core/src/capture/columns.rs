@@ -8,11 +8,13 @@ use super::spec::{CaptureSpec, contains, lookup};
 
 /// Which changes reach the events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ColumnPolicy {
+pub(crate) struct ColumnPolicy<'a> {
     /// Publish added columns, and renamed ones under their new names.
     pub(crate) accepts: bool,
     /// Withhold those whose name suggests a secret.
     pub(crate) screens: bool,
+    /// The columns whose names do not count.
+    pub(crate) integer_ids: &'a [String],
 }
 
 /// How the events differ from those before.
@@ -58,7 +60,7 @@ pub(crate) fn follow(
     table: &str,
     current: &[String],
     last_names: &[String],
-    policy: ColumnPolicy,
+    policy: ColumnPolicy<'_>,
 ) -> (CaptureSpec, ColumnChanges) {
     let known: Vec<KnownColumn<'_>> = (spec.columns.iter().zip(last_names))
         .map(|(name, last_name)| KnownColumn { name, last_name, role: role(spec, name) })
@@ -68,7 +70,8 @@ pub(crate) fn follow(
     let hidden_has_vanished = known.iter().any(|column| column.role.is_hidden() && has_vanished(column));
     let resembles_hidden = |column: &str| spec.exclude.iter().chain(&spec.retired).any(|name| extends(column, name));
     let has_secret_name = if spec.declared.is_some() { may_be_secret } else { suggests_secret };
-    let is_secret = |column: &str| policy.screens && (has_secret_name(table, column) || resembles_hidden(column));
+    let is_suspect = |column: &str| has_secret_name(table, column) && !contains(policy.integer_ids, column);
+    let is_secret = |column: &str| policy.screens && (is_suspect(column) || resembles_hidden(column));
 
     let last_name = |name: &String| {
         let last = known.iter().find(|column| column.name == name).map_or(name.as_str(), |column| column.last_name);

@@ -3,10 +3,13 @@
 //! [`inline`](super::inline::declared) applies them to the database that has the outbox, and
 //! [`external`](super::external) to another file.
 
+use std::collections::BTreeMap;
+
 use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::identity::Hold;
 use super::plan::TriggerPlan;
 use super::secrets::may_be_secret;
 use super::settings::SecretSettings;
@@ -19,6 +22,9 @@ use crate::text::matches_pattern;
 
 /// The key in `outboxd_meta` of the [`Survey`].
 const SURVEY_KEY: &str = "declared";
+
+/// Why a declared name is skipped if a view has it.
+pub(super) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its underlying tables instead";
 
 /// The desired state, from the `[capture]` table of the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,12 +48,26 @@ impl Declarations {
         if let Some(options) = self.options.iter().find(|options| options.table.eq_ignore_ascii_case(table)) {
             return Some(CaptureOptions { table: String::new(), ..options.clone() });
         }
-        let lowercase = table.to_ascii_lowercase();
-        let matches =
-            |patterns: &[String]| patterns.iter().any(|p| matches_pattern(&p.to_ascii_lowercase(), &lowercase));
-        let is_listed =
-            if table::belongs_to_tool(table) { contains(&self.tables, table) } else { matches(&self.tables) };
-        (is_listed && !matches(&self.skip_tables)).then(CaptureOptions::default)
+        let is_listed = if table::belongs_to_tool(table) {
+            contains(&self.tables, table)
+        } else {
+            matches_any(&self.tables, table)
+        };
+        (is_listed && !self.is_skipped(table)).then(CaptureOptions::default)
+    }
+
+    /// Returns whether `skip_tables` matches a table.
+    pub(super) fn is_skipped(&self, table: &str) -> bool {
+        matches_any(&self.skip_tables, table)
+    }
+
+    /// Returns whether a table has a `[[capture.table]]`.
+    pub(super) fn has_options(&self, table: &str) -> bool {
+        self.options.iter().any(|options| options.table.eq_ignore_ascii_case(table))
+    }
+
+    pub(super) fn is_named(&self, table: &str) -> bool {
+        self.named().any(|name| name.eq_ignore_ascii_case(table))
     }
 
     /// Like [`Self::options_of`], for a table that is captured as `spec`. One that was renamed, and that only a pattern
@@ -57,7 +77,7 @@ impl Declarations {
     }
 
     fn inherited_options(&self, table: &str, spec: &CaptureSpec) -> Option<CaptureOptions> {
-        let has_own = self.options.iter().any(|options| options.table.eq_ignore_ascii_case(table));
+        let has_own = self.has_options(table);
         let has_type = |options: &&CaptureOptions| {
             options.aggregate_type.as_ref().unwrap_or(&options.table).eq_ignore_ascii_case(&spec.aggregate_type)
         };
@@ -72,20 +92,17 @@ impl Declarations {
     }
 
     pub(crate) fn skip(&self, table: &str, reason: String) -> SkippedTable {
-        SkippedTable {
-            table: table.into(),
-            reason,
-            is_named: self.named().any(|name| name.eq_ignore_ascii_case(table)),
-        }
+        SkippedTable { table: table.into(), reason, is_named: self.is_named(table) }
     }
 
     /// Returns the named tables that are not among the `existing` ones.
-    pub(crate) fn missing(&self, existing: &[String]) -> Vec<SkippedTable> {
+    pub(crate) fn missing(&self, conn: &Connection, existing: &[String]) -> Result<Vec<SkippedTable>> {
         let describe = |name: &String| {
-            self.skip(
-                name,
-                format!("there is no such table; it is captured once it exists{}", did_you_mean(name, existing)),
-            )
+            if table::is_view(conn, name)? {
+                return Ok(self.skip(name, IS_VIEW.into()));
+            }
+            let similar = did_you_mean(name, existing);
+            Ok(self.skip(name, format!("there is no such table; it is captured once it exists{similar}")))
         };
         self.named().filter(|name| !contains(existing, name)).map(describe).collect()
     }
@@ -136,21 +153,16 @@ impl Declarations {
         let options = inherited.as_ref().unwrap_or(options);
         let spec = match previous {
             Some(previous) if previous.declared.as_deref() == Some(options) => previous.clone(),
-            _ => CaptureSpec { is_logged, ..self.new_spec(conn, table, options, previous)? },
+            _ => self.new_spec(conn, table, options, previous, is_logged)?,
         };
         let with_own_key = || {
-            if table::default_key(conn, table)?.is_empty() {
-                return Err(StoreError::Refused(
-                    "it has no key to identify its rows; give it a primary key or a unique index on NOT NULL columns, or \
-                     add it to capture.skip_tables"
-                        .into(),
-                ));
-            }
-            table::resolve(conn, table, &CaptureSpec { key: Vec::new(), ..spec.clone() })
+            let key = own_key(conn, table, &spec)?;
+            table::resolve(conn, table, &CaptureSpec { key, ..spec.clone() })
         };
+        let has_outgrown_rowid = spec.rowid_key().is_some() && table::has_primary_key(conn, table)?;
         let (mut spec, plan) = match &options.key {
             Some(_) => table::resolve(conn, table, &spec)?,
-            None if spec.key_is_primary || spec.key.is_empty() => with_own_key()?,
+            None if spec.key_is_primary || spec.key.is_empty() || has_outgrown_rowid => with_own_key()?,
             None => table::resolve(conn, table, &spec).or_else(|_| with_own_key())?,
         };
         if let Some(key) =
@@ -172,8 +184,10 @@ impl Declarations {
         table: &str,
         options: &CaptureOptions,
         previous: Option<&CaptureSpec>,
+        is_logged: bool,
     ) -> Result<CaptureSpec> {
         let mut spec = CaptureSpec::new(table, table::column_names(conn, table)?, table::is_pocketbase(conn)?);
+        spec.is_logged = is_logged;
         let none = CaptureSpec::default();
         let former = previous.and_then(|previous| previous.declared.as_deref());
         let previous = previous.unwrap_or(&none);
@@ -181,8 +195,17 @@ impl Declarations {
         let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(named, column);
         let settings = SecretSettings::find(conn, table, &spec.columns).map(|found| found.columns).unwrap_or_default();
         let hidden = self.hidden_in_originals(conn, table, &spec.columns, previous)?;
+        let integer_ids = table::integer_ids(conn, table, &spec)?;
+        // Its name has passed the rules of the release that first published it.
+        let was_screened = |column: &str| {
+            let is_listed = |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| contains(list, column));
+            let is_by_default = |former: &CaptureOptions| {
+                !is_listed(&former.include) && !is_listed(&former.columns) && !is_listed(&former.key)
+            };
+            former.is_some_and(is_by_default) && previous.only.is_none() && previous.publishes(column)
+        };
         let is_doubtful = |column: &&String| {
-            may_be_secret(table, column)
+            may_be_secret(table, column) && !integer_ids.contains(column) && !was_screened(column)
                 || contains(&settings, column)
                 || contains(&hidden, column)
                 || contains(&previous.withheld, column)
@@ -202,10 +225,35 @@ impl Declarations {
         if former.is_some_and(|former| former.aggregate_type.is_none()) {
             spec.aggregate_type.clone_from(&previous.aggregate_type);
         }
+        // A key that depends on the rows is chosen only once.
+        if is_logged && !previous.key_is_primary && former.is_some_and(|former| former.key.is_none()) {
+            spec.key.clone_from(&previous.key);
+        }
         let include = options.include.iter().flatten().filter(|name| contains(&spec.columns, name)).cloned().collect();
         let applied = CaptureOptions { table: table.into(), include: Some(include), ..options.clone() };
         Ok(CaptureSpec { declared: Some(Box::new(options.clone())), ..spec.with_options(&applied)? })
     }
+}
+
+fn matches_any(patterns: &[String], table: &str) -> bool {
+    let lowercase = table.to_ascii_lowercase();
+    patterns.iter().any(|pattern| matches_pattern(&pattern.to_ascii_lowercase(), &lowercase))
+}
+
+/// Returns the key for a table whose declaration names none. It is empty for the default key.
+fn own_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
+    if !table::default_key(conn, table)?.is_empty() {
+        return Ok(Vec::new());
+    }
+    let key = if spec.is_logged { table::fallback_key(conn, table, spec)? } else { Vec::new() };
+    if key.is_empty() {
+        return Err(StoreError::Refused(
+            "it has no key to identify its rows; give it a primary key or a unique index on NOT NULL columns, or add it \
+             to capture.skip_tables"
+                .into(),
+        ));
+    }
+    Ok(key)
 }
 
 /// A declared table that is not captured, or not with its declared options.
@@ -229,6 +277,9 @@ pub struct Survey {
     pub skipped: Vec<SkippedTable>,
     /// Those of the skipped tables that did not take their triggers.
     pub(super) refused: Vec<String>,
+    /// Those that a capture from another file holds back.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) held: BTreeMap<String, Hold>,
 }
 
 impl Survey {

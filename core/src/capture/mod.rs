@@ -7,10 +7,11 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `spec`, `declared` | The options of a capture, and those that the configuration declares |
-//! | `table`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
+//! | `table`, `key`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
 //! | `conflicts`, `row_json`, `metadata`, `cursor` | Generate SQL from a plan |
 //! | `trigger_sql`, `sqlite_limits` | Create triggers, within the limits of older SQLite versions |
 //! | `columns`, `secrets`, `settings` | Decide what to publish after a schema change |
+//! | `identity` | Decide whether a new table may be a captured one |
 //! | `exclusion` | Record that earlier events must lose a column |
 //! | `backfill`, `markers` | Describe a backfill, and write the events around the rows of a resync |
 //! | `report`, `overview`, `published` | Describe captures for the commands, the dashboard and copies |
@@ -26,8 +27,10 @@ pub mod declared;
 pub mod exclusion;
 pub mod external;
 mod fault;
+mod identity;
 mod index_sql;
 pub mod inline;
+mod key;
 mod kind;
 pub(crate) mod markers;
 mod metadata;

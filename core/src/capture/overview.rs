@@ -70,7 +70,7 @@ pub struct CaptureDrift {
 }
 
 pub(crate) fn columns(table: &str, spec: &CaptureSpec) -> Vec<CapturedColumn> {
-    spec.columns.iter().map(|name| column(table, spec, name)).collect()
+    spec.rowid_key().into_iter().chain(&spec.columns).map(|name| column(table, spec, name)).collect()
 }
 
 fn column(table: &str, spec: &CaptureSpec, name: &str) -> CapturedColumn {

@@ -9,7 +9,7 @@ use crate::sqlite::sql_text::quote;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyColumn {
     pub(crate) name: String,
-    /// An `INTEGER PRIMARY KEY`, which holds only integers. Any other column can hold any storage class.
+    /// The rowid or an `INTEGER PRIMARY KEY`, which holds only integers. Any other column can hold any storage class.
     pub(crate) is_rowid: bool,
     pub(crate) is_nullable: bool,
     /// The collation of the index that finds a row by its key.
@@ -58,6 +58,8 @@ pub(crate) struct TriggerPlan {
     pub(crate) by_name: bool,
     /// Events have the [`capture` member](crate::capture::metadata). False only to recognize triggers that predate it.
     pub(crate) has_metadata: bool,
+    /// The triggers write to a change log.
+    pub(crate) is_logged: bool,
     /// The record of the capture, as JSON.
     pub(crate) record: String,
 }

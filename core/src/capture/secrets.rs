@@ -209,6 +209,9 @@ pub(crate) fn may_be_secret(table: &str, column: &str) -> bool {
     let words = words(column);
     let is_in = |list: &[&str], word: &String| list.contains(&word.as_str());
     let (Some(first), Some(last)) = (words.first(), words.last()) else { return false };
+    if identifies_cookie(table, &words) {
+        return true;
+    }
     if suggests_secret(table, column) || last == "dsn" {
         return !is_in(ALSO_DESCRIBING, last);
     }
@@ -219,6 +222,20 @@ pub(crate) fn may_be_secret(table: &str, column: &str) -> bool {
     is_value && words.iter().any(|word| is_in(PURPOSES, word))
         || words.last_chunk::<2>().is_some_and(|pair| is_in(PHRASES, &pair.concat()))
         || (is_value || is_in(CONTENT_WORDS, last)) && stores_secrets(table)
+}
+
+/// Whoever knows the id or the value of a login cookie can use it.
+fn identifies_cookie(table: &str, column: &[String]) -> bool {
+    let is_about_cookies = || words(table).concat().trim_end_matches('s').ends_with("cookie");
+    match column {
+        [only] if PLAIN_COLUMNS.contains(&only.as_str()) => is_about_cookies(),
+        _ => column.concat().ends_with("cookieid"),
+    }
+}
+
+/// Returns whether a column is named `id`, or like `session_id`.
+pub(crate) fn is_id(column: &str) -> bool {
+    words(column).last().is_some_and(|word| word == "id")
 }
 
 fn stores_secrets(table: &str) -> bool {
@@ -328,6 +345,8 @@ mod tests {
             ("invites", "code"),
             ("webhooks", "auth_header"),
             ("datasources", "dsn"),
+            ("users", "cookie_id"),
+            ("login_cookies", "id"),
             ("AspNetUsers", "SecurityStamp"),
         ] {
             assert!(may_be_secret(table, column) && !suggests_secret(table, column), "{table}.{column}");

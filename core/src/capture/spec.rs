@@ -117,6 +117,11 @@ impl CaptureSpec {
         contains(&self.key, column) || (contains(&self.columns, column) && is_listed && !is_hidden)
     }
 
+    /// Returns the name of the rowid, if that is the key although no column is an alias of it.
+    pub(crate) fn rowid_key(&self) -> Option<&String> {
+        self.key.first().filter(|name| self.is_logged && !contains(&self.columns, name))
+    }
+
     pub(crate) fn to_json(&self) -> String {
         serde_json::to_string(self).expect("a spec has only strings as keys")
     }

@@ -3,9 +3,10 @@
 use rusqlite::Connection;
 
 use super::conflicts::UniqueConstraint;
-use super::plan::{KeyColumn, TriggerPlan};
+use super::key::{self, Shape};
+use super::plan::TriggerPlan;
 use super::spec::{CaptureSpec, contains};
-use super::{index_sql, sqlite_limits};
+use super::{index_sql, secrets, sqlite_limits};
 use crate::schema::{self, ddl, dependents};
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -15,9 +16,6 @@ use crate::sqlite::table_info::{self, ColumnInfo, IndexInfo, TableInfo};
 use crate::suggestion::spelling::did_you_mean;
 
 const STEP: &str = "read the table to capture";
-
-/// The number of key columns in `outboxd_capture_rows`.
-const KEY_MAX: usize = 8;
 
 /// Returns the plan for a table.
 ///
@@ -33,27 +31,18 @@ pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
     let table = info.name.as_str();
     let columns = columns(conn, table)?;
     let names: Vec<String> = columns.iter().map(|column| column.name.clone()).collect();
-    let rowid = rowid_name(&columns).filter(|_| !info.is_without_rowid);
+    let rowid = key::rowid_name(&columns).filter(|_| !info.is_without_rowid);
     let all_indexes = table_info::indexes(conn, table).step(STEP)?;
     let indexes = unique_constraints(conn, table, &all_indexes, &names)?;
     let mut uniques = Vec::from_iter(rowid.map(UniqueConstraint::Rowid));
     uniques.extend(indexes.iter().map(|(_, unique)| unique.clone()));
-    let key = key(table, &spec.key, &columns, &uniques)?;
-    let spec = CaptureSpec {
-        key: key.iter().map(|column| column.name.clone()).collect(),
-        key_is_primary: columns.iter().all(|column| (column.pk > 0) == key.iter().any(|k| k.name == column.name)),
-        ..spec.clone()
-    };
-    let has_rowid_key = table_info::rowid_alias(&columns, &all_indexes).is_some();
-    let key_index = key_index(&spec.key, &uniques).unwrap_or_default();
-    let key_column = |column: &ColumnInfo| {
-        check_key_type(table, column, info.is_strict, spec.is_logged)?;
-        let is_rowid = column.pk > 0 && has_rowid_key;
-        let collation = key_index.iter().find(|(name, _)| *name == column.name).map_or("BINARY", |(_, name)| name);
-        let is_nullable = !is_rowid && !column.is_not_null;
-        Ok(KeyColumn { name: column.name.clone(), is_rowid, is_nullable, collation: collation.into() })
-    };
-    let key = key.into_iter().map(key_column).collect::<Result<Vec<_>>>()?;
+    let has_rowid_alias = table_info::rowid_alias(&columns, &all_indexes).is_some();
+    let shape = Shape { info: &info, columns: &columns, uniques: &uniques, has_rowid_alias };
+    let key = shape.key(&spec.key, spec.is_logged)?;
+    let key_names = Vec::from_iter(key.iter().map(|column| column.name.clone()));
+    let rowid_key = key_names.first().filter(|name| !names.contains(name)).cloned();
+    let is_primary = columns.iter().all(|column| (column.pk > 0) == key_names.contains(&column.name));
+    let spec = CaptureSpec { key: key_names, key_is_primary: is_primary && rowid_key.is_none(), ..spec.clone() };
     if let Some(name) = spec.exclude.iter().find(|name| contains(&spec.key, name)) {
         return refused(format!("{name} is in the key of {table} and cannot be left out"));
     }
@@ -66,7 +55,7 @@ pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         table: table.to_owned(),
         aggregate_type: spec.aggregate_type.clone(),
         key,
-        columns: names.iter().filter(|name| spec.publishes(name)).cloned().collect(),
+        columns: rowid_key.iter().chain(&names).filter(|name| spec.publishes(name)).cloned().collect(),
         labels: spec.labels.clone(),
         generator_inputs: names.iter().filter(|name| uses_generated && !is_generated(name)).cloned().collect(),
         generated_reals: columns.iter().filter(is_real).map(|column| column.name.clone()).collect(),
@@ -79,6 +68,7 @@ pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         skip_unchanged: spec.skip_unchanged,
         by_name: spec.by_name,
         has_metadata: true,
+        is_logged: spec.is_logged,
         record: spec.to_json(),
     };
     sqlite_limits::omit_deep_indexes(&mut plan, &indexes, spec.is_logged)?;
@@ -139,7 +129,7 @@ pub(crate) fn sample_writes(conn: &Connection, table: &str) -> Result<Vec<String
     ])
 }
 
-fn refused<T>(reason: String) -> Result<T> {
+pub(super) fn refused<T>(reason: String) -> Result<T> {
     Err(StoreError::Refused(reason))
 }
 
@@ -221,62 +211,6 @@ fn unique_constraints(
     uniques.into_iter().map(constraint).collect()
 }
 
-/// Returns an alias of the rowid that no column shadows.
-fn rowid_name(columns: &[ColumnInfo]) -> Option<&'static str> {
-    ["rowid", "_rowid_", "oid"].into_iter().find(|name| !columns.iter().any(|c| c.name.eq_ignore_ascii_case(name)))
-}
-
-fn key<'a>(
-    table: &str,
-    requested: &[String],
-    columns: &'a [ColumnInfo],
-    uniques: &[UniqueConstraint],
-) -> Result<Vec<&'a ColumnInfo>> {
-    let mut primary: Vec<&ColumnInfo> = columns.iter().filter(|c| c.pk > 0).collect();
-    primary.sort_by_key(|c| c.pk);
-    let mut found: Vec<&ColumnInfo> = Vec::new();
-    for name in requested {
-        let Some(column) = columns.iter().find(|c| c.name.eq_ignore_ascii_case(name)) else {
-            let similar = did_you_mean(name, columns.iter().map(|column| &column.name));
-            return refused(format!("{table} has no column {name} for the key{similar}"));
-        };
-        if found.iter().any(|c| c.name == column.name) {
-            return refused(format!("the column {name} is in the key twice"));
-        }
-        found.push(column);
-    }
-    if found.is_empty() {
-        found = if primary.is_empty() { unique_key(columns, uniques) } else { primary.clone() };
-    }
-    if found.is_empty() {
-        return refused(format!(
-            "{table} has no primary key to identify its rows; name unique columns with --key (the rowid cannot be \
-             used, because VACUUM may change it)"
-        ));
-    }
-    if found.len() > KEY_MAX {
-        return refused(format!("the key of {table} has {} columns, and at most {KEY_MAX} are possible", found.len()));
-    }
-    let names: Vec<String> = found.iter().map(|column| column.name.clone()).collect();
-    // An INTEGER PRIMARY KEY has no index.
-    let has_primary = !primary.is_empty() && primary.iter().all(|column| contains(&names, &column.name));
-    if !has_primary && key_index(&names, uniques).is_none() {
-        return refused(format!(
-            "{table} has no unique constraint on {}, so two rows could have the same key; create a unique index first",
-            names.join(", ")
-        ));
-    }
-    Ok(found)
-}
-
-/// Returns the columns of the shortest unique constraint that allows no NULL, or nothing.
-fn unique_key<'a>(columns: &'a [ColumnInfo], uniques: &[UniqueConstraint]) -> Vec<&'a ColumnInfo> {
-    let find = |name: &String| columns.iter().find(|column| column.name == *name && column.is_not_null);
-    let plain = uniques.iter().filter(|unique| matches!(unique, UniqueConstraint::Columns(_)));
-    let keys = plain.filter_map(|unique| unique.columns().into_iter().map(find).collect::<Option<Vec<_>>>());
-    keys.min_by_key(Vec::len).unwrap_or_default()
-}
-
 pub(crate) fn has_primary_key(conn: &Connection, table: &str) -> Result<bool> {
     Ok(columns(conn, table)?.iter().any(|column| column.pk > 0))
 }
@@ -290,33 +224,9 @@ pub(crate) fn default_key(conn: &Connection, table: &str) -> Result<Vec<String>>
         let indexes = table_info::indexes(conn, table).step(STEP)?;
         let uniques =
             Vec::from_iter(unique_constraints(conn, table, &indexes, &names)?.into_iter().map(|(_, unique)| unique));
-        key = unique_key(&columns, &uniques);
+        key = key::unique_key(&columns, &uniques);
     }
     Ok(key.into_iter().map(|column| column.name.clone()).collect())
-}
-
-/// Returns the columns and collations of a unique constraint within the key.
-fn key_index<'a>(key: &[String], uniques: &'a [UniqueConstraint]) -> Option<&'a [(String, String)]> {
-    uniques.iter().find_map(|unique| match unique {
-        UniqueConstraint::Columns(columns) if columns.iter().all(|(name, _)| contains(key, name)) => {
-            Some(columns.as_slice())
-        }
-        _ => None,
-    })
-}
-
-fn check_key_type(table: &str, column: &ColumnInfo, strict: bool, allows_reals: bool) -> Result<()> {
-    let declared = column.declared.to_ascii_uppercase();
-    let name = &column.name;
-    if declared.is_empty() || (strict && declared == "ANY") {
-        return refused(format!(
-            "the key column {name} of {table} has no type, so 1 and '1' would be two rows with one id; give it a type"
-        ));
-    }
-    if !allows_reals && Affinity::of(&declared, strict) == Affinity::Real {
-        return refused(format!("the key column {name} of {table} holds real numbers, which cannot identify a row"));
-    }
-    Ok(())
 }
 
 /// Rejects a table that a trigger on the outbox may write to. That write would happen inside the capture trigger, which
@@ -331,6 +241,52 @@ fn check_outbox_triggers(conn: &Connection, table: &str) -> Result<()> {
         )),
         None => Ok(()),
     }
+}
+
+/// Returns the key for a table in another file that has no [default key](default_key): the shortest unique constraint
+/// whose columns hold no NULL, or else the rowid. It is empty if columns have taken all names of the rowid.
+///
+/// A column that `spec` leaves out is never chosen, and one that it withholds only if no other constraint will do.
+pub(crate) fn fallback_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
+    let columns = columns(conn, table)?;
+    let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
+    let indexes = table_info::indexes(conn, table).step(STEP)?;
+    let is_withheld = |name: &String| contains(&spec.withheld, name);
+    let mut candidates = Vec::new();
+    for (_, unique) in unique_constraints(conn, table, &indexes, &names)? {
+        let UniqueConstraint::Columns(terms) = unique else { continue };
+        let key = Vec::from_iter(terms.into_iter().map(|(name, _)| name));
+        if key.iter().all(|name| spec.publishes(name) || is_withheld(name)) {
+            candidates.push(key);
+        }
+    }
+    candidates.sort_by_key(|key| (key.iter().any(is_withheld), key.len()));
+    for key in candidates {
+        let is_null = Vec::from_iter(key.iter().map(|name| format!("{} IS NULL", quote(name))));
+        let sql = format!("SELECT 1 FROM {} WHERE {}", quote(table), is_null.join(" OR "));
+        // A generated column may need a function of the application.
+        let Ok(mut with_null) = conn.prepare(&sql) else { continue };
+        if !with_null.exists([]).step(STEP)? {
+            return Ok(key);
+        }
+    }
+    Ok(Vec::from_iter(key::rowid_name(&columns).map(String::from)))
+}
+
+/// Returns the columns that are no secrets whatever their names suggest, because they are integer ids. This applies only
+/// to a capture from another file.
+pub(crate) fn integer_ids(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
+    if !spec.is_logged {
+        return Ok(Vec::new());
+    }
+    let is_integer = |column: &ColumnInfo| column.declared.to_ascii_uppercase().contains("INT");
+    let ids = columns(conn, table)?.into_iter().filter(|column| is_integer(column) && secrets::is_id(&column.name));
+    Ok(ids.map(|column| column.name).collect())
+}
+
+/// Returns whether a view has this name.
+pub(crate) fn is_view(conn: &Connection, name: &str) -> Result<bool> {
+    Ok(TableInfo::read(conn, name).step(STEP)?.is_some_and(|found| found.kind == "view"))
 }
 
 /// Returns true if one of these columns has another value than its default in some row.

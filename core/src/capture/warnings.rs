@@ -8,6 +8,7 @@ use super::plan::{Image, TriggerPlan};
 use super::secrets::may_be_secret;
 use super::settings::SecretSettings;
 use super::spec::{CaptureSpec, contains};
+use super::table;
 use crate::sqlite::sql_text::quote;
 use crate::suggest;
 use crate::suggestion::Suggestion;
@@ -98,7 +99,8 @@ pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &Trigge
     let settings = SecretSettings::find(conn, &plan.table, &plan.all_columns);
     let is_setting = |column: &str| settings.as_ref().is_some_and(|settings| contains(&settings.columns, column));
     let mut secrets = Vec::from_iter(plan.droppable(plan.image_columns()).into_iter().map(String::as_str));
-    secrets.retain(|name| may_be_secret(&plan.table, name) || is_setting(name));
+    let integer_ids = table::integer_ids(conn, &plan.table, spec).unwrap_or_default();
+    secrets.retain(|name| may_be_secret(&plan.table, name) && !contains(&integer_ids, name) || is_setting(name));
     secrets.retain(|name| !chosen.clone().any(|names| contains(names, name)));
     let mut what = format!("events carry possible secrets: {}", secrets.join(", "));
     if let Some(settings) = settings.as_ref().filter(|_| secrets.iter().any(|name| is_setting(name))) {

@@ -30,7 +30,7 @@ use crate::capture::published::{PublishedTable, PublishedTables};
 use crate::inbox::routes::HandlerRoutes;
 use crate::inbox::types::{HandlerAction, InboxSettings, TableTarget};
 use crate::schema::dependents;
-use crate::sqlite::definition::TableDefinition;
+use crate::sqlite::definition::{ColumnDefinition, TableDefinition};
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
 pub use backlog::CopyBacklog;
@@ -165,9 +165,17 @@ fn uses_type(receiver: Option<&Connection>, table: &PublishedTable, names: &[Str
 }
 
 impl TableCopy {
+    /// Returns the definition of the source's table. A rowid that serves as its key is the first column.
     fn source_definition(&self, source: &Connection) -> Result<TableDefinition> {
         let name = &self.source.name;
-        TableDefinition::read(source, name)?.ok_or_else(|| StoreError::NotFound(format!("there is no table {name}")))
+        let missing = || StoreError::NotFound(format!("there is no table {name}"));
+        let mut definition = TableDefinition::read(source, name)?.ok_or_else(missing)?;
+        if let Some(rowid) = self.source.key.iter().find(|key| definition.column(&key.name).is_none()) {
+            let column =
+                ColumnDefinition { name: rowid.name.clone(), declared: "INTEGER".into(), ..Default::default() };
+            definition.columns.insert(0, column);
+        }
+        Ok(definition)
     }
 
     fn validate(&self, source: &Connection) -> Result<()> {

@@ -8,6 +8,7 @@
 //! | `row`, `event` | The id, hash and JSON of a row, and the insert of an event |
 //! | `store` | The captures, the position and a hash of each row, in outboxd's file |
 //! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
+//! | `newcomers` | Recognize a captured table under a new name, or hold it back |
 //! | `comparison`, `compare` | Why a table is compared, and the queries that find the rows that differ from their hashes |
 //! | `job` | The transactions on outboxd's file |
 //! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
@@ -40,6 +41,7 @@ pub(crate) mod install;
 pub mod job;
 mod layout;
 pub(crate) mod log;
+mod newcomers;
 pub(crate) mod plan;
 #[cfg(feature = "daemon")]
 pub mod prune;

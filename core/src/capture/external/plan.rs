@@ -1,6 +1,6 @@
 //! Decides which triggers the application's tables need, and which tables must be compared. Reads only.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
@@ -10,10 +10,12 @@ use super::comparison::{Comparison, Findings, Purpose, Repair};
 use super::install::{Installation, Schema};
 use super::layout::Layout;
 use super::log::Position;
-use super::store::{self, Record, Source, State};
+use super::newcomers::{Newcomers, Unmatched};
+use super::store::{self, RULES, Record, Source, State};
 use super::triggers;
 use crate::capture::columns::{self, ColumnPolicy};
-use crate::capture::declared::{Declarations, SkippedTable, Survey};
+use crate::capture::declared::{Declarations, IS_VIEW, SkippedTable, Survey};
+use crate::capture::identity::{self, Hold};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::capture::{split_rejection, table};
@@ -111,6 +113,8 @@ pub(crate) struct Circumstances<'a> {
     pub(crate) is_takeover: bool,
     /// Given a table's name and whether it is captured, returns whether it has stopped changing. Others are deferred.
     pub(crate) is_stable: &'a dyn Fn(&str, bool) -> bool,
+    /// Returns whether a table has been there for longer than a migration is taken to need a temporary one.
+    pub(crate) is_permanent: &'a dyn Fn(&str) -> bool,
 }
 
 /// The changes to both files.
@@ -133,16 +137,19 @@ impl Plan {
         given: &Circumstances<'_>,
     ) -> Result<Self> {
         let tables = table::application_tables(application)?;
+        let newcomers = Newcomers { application, own, schema, state, given, tables: &tables };
         let mut planner = Planner {
             conn: application,
             schema,
             state,
             given,
             tables: &tables,
+            held: newcomers.held_since_upgrade(),
+            newcomers,
             unmatched: state.records.iter().map(|(id, record)| (*id, record)).collect(),
             captures: Vec::new(),
             removed: Vec::new(),
-            skipped: given.declarations.missing(&tables),
+            skipped: given.declarations.missing(application, &tables)?,
             deferred: Vec::new(),
             installation: Installation::new(schema.version),
             notices: Vec::new(),
@@ -153,6 +160,11 @@ impl Plan {
             declared.partition(|(name, options)| planner.previous(name, options).is_some());
         for (name, options) in known.iter().chain(&new) {
             planner.add(name, options)?;
+        }
+        for name in tables.iter().filter(|name| given.declarations.options_of(name).is_none()) {
+            if let Some(hold) = planner.newcomers.undeclared(name, &planner.unmatched) {
+                planner.hold(name, hold);
+            }
         }
         planner.finish(own)
     }
@@ -172,7 +184,8 @@ impl Plan {
             record.has_begun |= !is_refused;
         }
         for (table, reason) in refused {
-            let skipped = source.declarations.skip(&table, reason);
+            let mut skipped = source.declarations.skip(&table, reason);
+            skipped.is_named |= captures.iter().any(|Capture { record, .. }| record.table == table && record.has_begun);
             self.notices.push(Notice::Skipped(skipped.clone()));
             survey.skipped.push(skipped);
         }
@@ -189,8 +202,9 @@ struct Planner<'a> {
     state: &'a State,
     given: &'a Circumstances<'a>,
     tables: &'a [String],
-    /// The records that no table has claimed yet.
-    unmatched: HashMap<i64, &'a Record>,
+    newcomers: Newcomers<'a>,
+    unmatched: Unmatched<'a>,
+    held: BTreeMap<String, Hold>,
     captures: Vec<Capture>,
     removed: Vec<i64>,
     skipped: Vec<SkippedTable>,
@@ -220,9 +234,15 @@ impl<'a> Planner<'a> {
     }
 
     fn add(&mut self, name: &str, options: &CaptureOptions) -> Result<()> {
-        let previous = self.previous(name, options);
+        let previous = match self.previous(name, options) {
+            None => self.newcomers.recognize(name, &self.unmatched)?,
+            known => known,
+        };
         if let Some((id, _)) = previous {
             self.unmatched.remove(&id);
+        } else if let Some(hold) = self.newcomers.hold(name, &self.unmatched)? {
+            self.hold(name, hold);
+            return Ok(());
         }
         if self.is_changing(name, previous.map(|(_, record)| record)) {
             self.deferred.push(name.into());
@@ -233,7 +253,8 @@ impl<'a> Planner<'a> {
         }
         let followed = previous.map(|(_, record)| self.follow(name, &record.spec)).transpose();
         let followed = split_rejection(followed)?.unwrap_or_default();
-        let Some((spec, plan)) = self.resolve_or_skip(name, options, followed.as_ref())? else {
+        let has_begun = previous.is_some_and(|(_, record)| record.has_begun);
+        let Some((spec, plan)) = self.resolve_or_skip(name, options, followed.as_ref(), has_begun)? else {
             // The triggers go, so the record must keep what they record about renamed columns.
             if let Some((id, record)) = previous {
                 let spec = followed.unwrap_or_else(|| record.spec.clone());
@@ -252,6 +273,11 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    fn hold(&mut self, name: &str, hold: Hold) {
+        self.skipped.push(hold.describe(name));
+        self.held.insert(name.into(), hold);
+    }
+
     /// Returns whether a table may be in the middle of a migration.
     fn is_changing(&self, name: &str, record: Option<&Record>) -> bool {
         let is_unchanged = record.is_some_and(|record| record.definition == self.schema.definition(name));
@@ -266,11 +292,13 @@ impl<'a> Planner<'a> {
         name: &str,
         options: &CaptureOptions,
         previous: Option<&CaptureSpec>,
+        has_begun: bool,
     ) -> Result<Option<(CaptureSpec, TriggerPlan)>> {
         match split_rejection(self.resolve(name, options, previous))? {
             Ok(resolved) => return Ok(Some(resolved)),
             Err(reason) => {
                 let mut skipped = self.given.declarations.skip(name, reason);
+                skipped.is_named |= has_begun;
                 // Consumers take the events of a renamed table for those of this one.
                 skipped.is_named |=
                     self.state.records.values().any(|other| other.spec.aggregate_type == name && other.table != name);
@@ -290,7 +318,8 @@ impl<'a> Planner<'a> {
         let last_name =
             |column: &String| renamed.iter().find(|(old, _)| old == column).map_or(column, |(_, new)| new).clone();
         let last_names = Vec::from_iter(spec.columns.iter().map(last_name));
-        let policy = ColumnPolicy { accepts: spec.follow || !objects.is_captured(), screens: true };
+        let integer_ids = &table::integer_ids(self.conn, name, spec)?;
+        let policy = ColumnPolicy { accepts: spec.follow || !objects.is_captured(), screens: true, integer_ids };
         Ok(columns::follow(spec, name, &table::column_names(self.conn, name)?, &last_names, policy).0)
     }
 
@@ -418,10 +447,14 @@ impl<'a> Planner<'a> {
         for (id, record) in std::mem::take(&mut self.unmatched) {
             // A table may come back or be declared again, and is then compared with what it had.
             let has_hashes = store::known_rows(own, id)? > 0;
-            let hides_columns = !record.spec.exclude.is_empty() || !record.spec.withheld.is_empty();
+            let hides_columns = identity::is_restricted(&record.spec) || !record.spec.withheld.is_empty();
             let was_captured_and_exists = record.has_begun && contains(self.tables, &record.table);
             let has_state = has_hashes || hides_columns || was_captured_and_exists;
             let is_undeclared = self.given.declarations.options_of(&record.table).is_none();
+            let is_reported = self.given.declarations.is_named(&record.table);
+            if record.has_begun && !is_undeclared && !is_reported && table::is_view(self.conn, &record.table)? {
+                self.skipped.push(SkippedTable { table: record.table.clone(), reason: IS_VIEW.into(), is_named: true });
+            }
             if has_state {
                 self.keep(id, Record { definition: None, is_undeclared, ..record.clone() });
             } else {
@@ -445,6 +478,7 @@ impl<'a> Planner<'a> {
         let layouts = state.layouts.values().chain(captures.iter().flat_map(|capture| &capture.layout));
         installation.width = layouts.map(|layout| layout.width()).fold(self.schema.width_of_missing_log(), usize::max);
         let survey = Survey::next(state.survey.as_ref(), self.tables, self.skipped, |table| contains(&deferred, table));
+        let survey = Survey { held: self.held, ..survey };
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
         notices.extend(survey.skipped.iter().filter(is_new).cloned().map(Notice::Skipped));
@@ -454,7 +488,7 @@ impl<'a> Planner<'a> {
         if given.is_takeover {
             notices.push(Notice::TakenOver);
         }
-        let source = Source { declarations: given.declarations.clone(), ..state.source.clone() };
+        let source = Source { declarations: given.declarations.clone(), rules: RULES, ..state.source.clone() };
         let revision =
             Revision { source, survey, captures, removed: self.removed, position: given.position, schema: None };
         Ok(Plan { revision, installation, notices, deferred })

@@ -25,6 +25,10 @@ pub(super) const WRITE: &str = "record the state of the captures";
 const SOURCE_KEY: &str = "capture source";
 const CURSOR_KEY: &str = "capture cursor";
 
+/// The version of the rules that choose keys and hash rows. Under version 0, a table needed a primary key or a unique
+/// constraint on NOT NULL columns, and hashes included the values of virtual columns.
+pub(crate) const RULES: u32 = 1;
+
 /// What is captured.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Source {
@@ -34,6 +38,9 @@ pub(crate) struct Source {
     pub(crate) owner: i64,
     /// The declarations that were last applied.
     pub(crate) declarations: Declarations,
+    /// The [`RULES`] with which they were applied.
+    #[serde(default)]
+    pub(crate) rules: u32,
 }
 
 /// How far the reader has come. Every transaction of the reader writes it.

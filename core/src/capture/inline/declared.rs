@@ -14,10 +14,10 @@ use crate::capture::inline::installed::InstalledTriggers;
 use crate::capture::inline::{backfill, capture_of, install, record, sidecar};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::{CaptureSpec, contains};
-use crate::capture::{self, CaptureResult, CaptureState, exclusion, split_rejection, table};
+use crate::capture::{self, CaptureResult, CaptureState, exclusion, identity, split_rejection, table};
 use crate::outbox::audit;
 use crate::schema;
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "apply the declared captures";
@@ -60,7 +60,7 @@ impl Differences {
                 Err(reason) => differences.skipped.push(declarations.skip(name, reason)),
             }
         }
-        differences.skipped.extend(declarations.missing(&existing));
+        differences.skipped.extend(declarations.missing(conn, &existing)?);
         Ok(differences)
     }
 
@@ -117,16 +117,34 @@ fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result
     let existing = capture_of(conn, name, false)?;
     let is_manual = existing.as_ref().is_some_and(|drift| drift.recorded.declared.is_none());
     let Some(options) = declarations.options_of(name).filter(|_| !is_manual) else { return Ok(None) };
+    if existing.is_none() && !declarations.has_options(name) {
+        check_identity(conn, name)?;
+    }
     let (spec, plan) = declarations.resolve(conn, name, &options, existing.as_ref().map(|drift| &drift.spec), false)?;
     table::check_rows(conn, &plan)?;
     install::check_names(conn, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
     Ok(Some(Replacement { existing, spec, plan }))
 }
 
+/// Refuses a table that may be a vanished one under a new name, if columns of that were left out.
+fn check_identity(conn: &Connection, name: &str) -> Result<()> {
+    let columns = table::column_names(conn, name)?;
+    for (former, spec) in record::recorded(conn)? {
+        let is_similar = identity::is_restricted(&spec) && identity::has_similar_columns(&spec, &columns);
+        if is_similar && schema::columns(conn, &former).step(STEP)?.is_empty() {
+            return Err(StoreError::Refused(format!(
+                "it may be the captured table {former} under a new name; choose its columns in a [[capture.table]] \
+                 with name = {name:?}"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Adds, changes or removes the capture of one table.
 ///
 /// # Errors
-/// [`StoreError::Refused`](crate::sqlite::error::StoreError::Refused) if the table cannot be captured. Nothing is changed
+/// [`StoreError::Refused`] if the table cannot be captured. Nothing is changed
 /// then.
 pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, name: &str) -> Result<CaptureResult> {
     let record = record::find(tx, name)?;
@@ -173,7 +191,7 @@ pub(in crate::capture) fn is_backfill_owed(conn: &Connection, table: &str) -> Re
 
 /// Writes the next events of an [`owed_backfill`]. One that cannot go on is left to the operator, as missed changes.
 pub fn continue_backfill(tx: &Transaction<'_>, actor: &str, table: &str, budget: Duration) -> Result<()> {
-    use crate::sqlite::error::StoreError::{NotFound, Refused};
+    use StoreError::{NotFound, Refused};
     match backfill::write_chunk(tx, actor, table, BackfillKind::Snapshot, budget) {
         Ok(progress) if !progress.finished => return Ok(()),
         Ok(_) => {}

@@ -47,6 +47,7 @@ impl Drift {
         let policy = ColumnPolicy {
             accepts: recorded.follow || is_operator || installed.is_empty(),
             screens: recorded.follow || !is_operator,
+            integer_ids: &[],
         };
         let last_names = installed.last_names(&recorded);
         let (spec, changes) = if current.is_empty() {

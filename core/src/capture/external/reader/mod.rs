@@ -226,7 +226,7 @@ impl LogReader {
     fn load(&mut self, write: WriteFn<'_>) -> Result<Option<State>> {
         let path = &self.settings.application;
         let work = match State::read(&self.own, self.state.take())? {
-            None => Work::Begin(Source { path: path.clone(), owner: random(), declarations: Declarations::default() }),
+            None => Work::Begin(Source { path: path.clone(), owner: random(), ..Source::default() }),
             Some(state) if state.source.path != *path => {
                 self.check_move(&state.source)?;
                 Work::Begin(Source { path: path.clone(), ..state.source })

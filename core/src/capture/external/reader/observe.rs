@@ -10,7 +10,8 @@ use super::{FileUse, LogReader};
 use crate::capture::external::changes::Changes;
 use crate::capture::external::install::Schema;
 use crate::capture::external::log::{self, Continuity, Position};
-use crate::capture::external::store::{Record, State};
+use crate::capture::external::store::{RULES, Record, State};
+use crate::capture::identity::Hold;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::journal::Journal;
@@ -58,7 +59,11 @@ impl LogReader {
             _ => Schema::read(snapshot)?,
         };
         self.stability.observe(&schema, now);
-        let plan = self.plan_state(state, &schema, &continuity);
+        let release_at = self.release_at(state);
+        let plan = match self.plan_state(state, &schema, &continuity) {
+            PlanState::Current if release_at.is_some_and(|at| at <= now) => PlanState::Redeclared,
+            plan => plan,
+        };
         let has_triggers =
             |record: &Record| record.definition.is_some() && record.definition == schema.definition(&record.table);
         let compared = state.comparisons.iter().find(|(id, _)| state.records.get(id).is_some_and(has_triggers));
@@ -88,8 +93,16 @@ impl LogReader {
             file,
             changed_at,
             may_be_copied,
+            release_at,
         };
         Ok((seen, compared.map(|(id, _)| *id)))
+    }
+
+    /// Returns when the first table that is held as a temporary one is due to be captured.
+    fn release_at(&self, state: &State) -> Option<Instant> {
+        let held = state.survey.iter().flat_map(|survey| &survey.held);
+        let temporary = held.filter(|(_, hold)| matches!(hold, Hold::Temporary { .. }));
+        temporary.filter_map(|(table, _)| self.stability.permanent_at(table)).min()
     }
 
     fn measure_log(&mut self, snapshot: &Connection, first: i64, position: Position) -> Result<usize> {
@@ -108,6 +121,7 @@ impl LogReader {
             PlanState::Blocking
         } else if has_usable_log && state.cursor.schema == Some(schema.fingerprint) {
             let is_applied = state.source.declarations == self.settings.declarations
+                && state.source.rules == RULES
                 && continuity.marker().is_none_or(|marker| !self.has_moved(marker));
             if is_applied { PlanState::Current } else { PlanState::Redeclared }
         } else if state.survey.is_none() {

@@ -63,6 +63,7 @@ impl LogReader {
             has_gap: !matches!(continuity, Continuity::Intact { .. }),
             is_takeover: former.is_some_and(is_foreign),
             is_stable: &|table, is_captured| is_settled || self.stability.is_stable(table, is_captured, now),
+            is_permanent: &|table| self.stability.permanent_at(table).is_some_and(|at| at <= now),
         };
         let mut plan = Plan::new(&snapshot, &self.own, &schema, state, &given)?;
         if schema.is_blank() {

@@ -79,6 +79,8 @@ pub(super) struct Observation {
     pub(super) changed_at: Instant,
     /// A program that takes no lock may be copying the file.
     pub(super) may_be_copied: bool,
+    /// When the plan becomes outdated by itself, because a table is held no longer.
+    pub(super) release_at: Option<Instant>,
 }
 
 impl Observation {
@@ -253,7 +255,7 @@ pub(super) struct Schedule {
 impl Schedule {
     pub(super) fn decide(&mut self, seen: &Observation, now: Instant) -> Action {
         self.observe(seen, now);
-        let mut timers = Timers { now, earliest: None };
+        let mut timers = Timers { now, earliest: seen.release_at.filter(|at| *at > now) };
         self.repair(seen, &mut timers)
             .or_else(|| self.read_or_prune(seen, &mut timers))
             .or_else(|| self.checkpoint(seen, &mut timers))

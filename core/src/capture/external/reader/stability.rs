@@ -10,6 +10,9 @@ use crate::capture::external::install::Schema;
 /// and waiting loses nothing, because the rows of a new table get their events anyway.
 const NEW_TABLE: Duration = Duration::from_secs(60);
 
+/// How long a new table that looks like a copy of a captured one must be unchanged.
+const TEMPORARY_TABLE: Duration = Duration::from_secs(600);
+
 /// Since when each table has had its definition.
 #[derive(Debug, Default)]
 pub(super) struct Stability {
@@ -29,6 +32,11 @@ impl Stability {
             (table.clone(), known.copied().unwrap_or((definition, now)))
         };
         *self = Self { schema: schema.fingerprint, tables: schema.definitions().map(entry).collect() };
+    }
+
+    /// Returns when a table no longer counts as the temporary table of a rebuild.
+    pub(super) fn permanent_at(&self, table: &str) -> Option<Instant> {
+        self.tables.get(&table.to_ascii_lowercase()).map(|(_, since)| *since + TEMPORARY_TABLE)
     }
 
     pub(super) fn is_stable(&self, table: &str, is_captured: bool, now: Instant) -> bool {

@@ -12,6 +12,7 @@ fn idle(position: i64, last: i64) -> Observation {
         file: FileState::Shared { needs_checkpoint: false },
         changed_at: Instant::now(),
         may_be_copied: false,
+        release_at: None,
     }
 }
 

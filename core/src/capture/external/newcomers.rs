@@ -1,0 +1,192 @@
+//! Decides what a table without a record is: a captured one under a new name, one to hold back, or a new one. Reads only.
+
+use std::collections::{BTreeMap, HashMap};
+
+use rusqlite::Connection;
+
+use super::install::Schema;
+use super::layout::Layout;
+use super::plan::Circumstances;
+use super::row::{self, Row};
+use super::store::{READ, RULES, Record, State};
+use super::triggers;
+use crate::capture::declared::Survey;
+use crate::capture::identity::{self, Hold};
+use crate::capture::spec::{CaptureOptions, contains};
+use crate::capture::{split_rejection, table};
+use crate::schema;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "read a new table";
+
+/// How many rows of a new table are compared with the hashes of one that is gone.
+const SAMPLE_ROWS: usize = 100;
+
+/// What is known about the tables that have no record.
+pub(super) struct Newcomers<'a> {
+    pub(super) application: &'a Connection,
+    pub(super) own: &'a Connection,
+    pub(super) schema: &'a Schema,
+    pub(super) state: &'a State,
+    pub(super) given: &'a Circumstances<'a>,
+    /// The application's tables.
+    pub(super) tables: &'a [String],
+}
+
+/// The records that no table has claimed, by the id of their capture.
+pub(super) type Unmatched<'a> = HashMap<i64, &'a Record>;
+
+impl<'a> Newcomers<'a> {
+    fn is_gone(&self, record: &Record) -> bool {
+        record.has_begun && !record.is_undeclared && !contains(self.tables, &record.table)
+    }
+
+    /// Returns the records of the tables that are gone, oldest first.
+    fn gone(&self, unmatched: &Unmatched<'a>) -> Vec<(i64, &'a Record)> {
+        let mut gone = Vec::from_iter(unmatched.iter().map(|(id, record)| (*id, *record)));
+        gone.retain(|(_, record)| self.is_gone(record));
+        gone.sort_by_key(|(id, _)| *id);
+        gone
+    }
+
+    fn is_new(&self, name: &str) -> bool {
+        Survey::is_new(self.state.survey.as_ref(), name)
+    }
+
+    fn stored_hold(&self, name: &str) -> Option<&'a Hold> {
+        let held = &self.state.survey.as_ref()?.held;
+        held.iter().find(|(table, _)| table.eq_ignore_ascii_case(name)).map(|(_, hold)| hold)
+    }
+
+    /// Returns the holds that outlast their tables, which a reset or a restore removes for a while.
+    pub(super) fn held_since_upgrade(&self) -> BTreeMap<String, Hold> {
+        let mut held = self.state.survey.as_ref().map(|survey| survey.held.clone()).unwrap_or_default();
+        held.retain(|table, hold| *hold == Hold::Upgrade && !hold.is_released(table, self.given.declarations));
+        held
+    }
+
+    /// Returns nothing for a virtual table whose module is missing.
+    fn columns(&self, name: &str) -> Vec<String> {
+        schema::columns(self.application, name).unwrap_or_default()
+    }
+
+    /// Returns the record of a table that is gone, if the new table has similar columns and some of its rows.
+    pub(super) fn recognize(&self, name: &str, unmatched: &Unmatched<'a>) -> Result<Option<(i64, &'a Record)>> {
+        if !self.is_new(name) {
+            return Ok(None);
+        }
+        for (id, record) in self.gone(unmatched) {
+            let Some(layout) = self.state.layouts.get(&record.layout) else { continue };
+            if identity::has_similar_columns(&record.spec, &self.columns(name)) && self.has_rows_of(name, id, layout)? {
+                return Ok(Some((id, record)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether one of the first rows of a table has the id and the hash of a row of `capture`.
+    fn has_rows_of(&self, name: &str, capture: i64, layout: &Layout) -> Result<bool> {
+        const HASHED: &str = "SELECT 1 FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2 AND hash = ?3";
+        let columns = Vec::from_iter((0..layout.width()).map(|index| format!("x.{}", quote(layout.label(index)))));
+        let sql = format!("SELECT {} FROM {} AS x NOT INDEXED LIMIT {SAMPLE_ROWS}", columns.join(", "), quote(name));
+        // The migration may also have dropped or renamed a column.
+        let Ok(mut select) = self.application.prepare(&sql) else { return Ok(false) };
+        let mut rows = select.query([]).step(STEP)?;
+        // A row that cannot be read is no evidence, and must not stop the other tables.
+        while let Ok(Some(found)) = rows.next() {
+            let values = (0..layout.width()).map(|index| OwnedValue::from(found.get_ref_unwrap(index)));
+            let Some(Row { id, hash, .. }) = Row::new(layout, values.collect()) else { continue };
+            if self.own.exists(HASHED, (capture, row::text(&id), hash)).step(READ)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns why a declared table that was not recognized is not captured yet, if there is a reason.
+    pub(super) fn hold(&self, name: &str, unmatched: &Unmatched<'a>) -> Result<Option<Hold>> {
+        let lasting = self.stored_hold(name).filter(|hold| matches!(hold, Hold::Upgrade | Hold::Successor { .. }));
+        let columns = self.columns(name);
+        let holds = [
+            lasting.cloned(),
+            self.after_upgrade(name),
+            self.as_successor(name, &columns, unmatched),
+            self.after_takeover(name, &columns),
+            self.as_temporary(name, &columns),
+        ];
+        let mut holds = holds.into_iter().flatten();
+        let Some(hold) = holds.find(|hold| !hold.is_released(name, self.given.declarations)) else { return Ok(None) };
+        // A table of a kind that cannot be captured keeps that as its reason.
+        let is_capturable = split_rejection(table::column_names(self.application, name))?.is_ok();
+        Ok(Some(hold).filter(|_| is_capturable))
+    }
+
+    fn after_upgrade(&self, name: &str) -> Option<Hold> {
+        let skipped = &self.state.survey.as_ref()?.skipped;
+        let was_skipped = skipped.iter().any(|skipped| skipped.table.eq_ignore_ascii_case(name));
+        if was_skipped && self.state.source.rules < RULES { Some(Hold::Upgrade) } else { None }
+    }
+
+    fn as_successor(&self, name: &str, columns: &[String], unmatched: &Unmatched<'a>) -> Option<Hold> {
+        if !self.is_new(name) {
+            return None;
+        }
+        let mut suspects = Vec::new();
+        for (id, record) in self.state.sorted().into_iter().filter(|(_, record)| self.is_gone(record)) {
+            let has_just_vanished = unmatched.contains_key(&id) && record.definition.is_some();
+            let is_similar = identity::has_similar_columns(&record.spec, columns);
+            let is_suspect = match identity::is_restricted(&record.spec) {
+                true => is_similar || has_just_vanished && identity::shares_a_column(&record.spec, columns),
+                false => is_similar && has_just_vanished,
+            };
+            if is_suspect {
+                suspects.push(record);
+            }
+        }
+        let suspect = suspects.into_iter().min_by_key(|record| !identity::is_restricted(&record.spec))?;
+        Some(Hold::successor(&suspect.table, &suspect.spec))
+    }
+
+    /// A lost outbox may have known that the allow-list of a missing table belongs to this one.
+    fn after_takeover(&self, name: &str, columns: &[String]) -> Option<Hold> {
+        if self.state.survey.is_some() || !self.schema.of(name).is_captured() {
+            return None;
+        }
+        let fits = |options: &&CaptureOptions| {
+            let has_all = |listed: &Vec<String>| listed.iter().all(|column| contains(columns, column));
+            !contains(self.tables, &options.table) && options.columns.as_ref().is_some_and(has_all)
+        };
+        let options = self.given.declarations.options.iter().find(fits)?;
+        let aggregate_type = options.aggregate_type.as_ref().unwrap_or(&options.table).clone();
+        Some(Hold::Successor { of: options.table.clone(), aggregate_type, is_restricted: true })
+    }
+
+    fn as_temporary(&self, name: &str, columns: &[String]) -> Option<Hold> {
+        if !self.is_new(name) || (self.given.is_permanent)(name) {
+            return None;
+        }
+        let is_original = |record: &&Record| {
+            record.has_begun
+                && contains(self.tables, &record.table)
+                && identity::has_derived_name(&record.table, name)
+                && identity::has_similar_columns(&record.spec, columns)
+        };
+        let original = self.state.sorted().into_iter().map(|(_, record)| record).find(is_original)?;
+        Some(Hold::Temporary { of: original.table.clone() })
+    }
+
+    /// Returns the hold of a table that is not declared, if it was captured under another name.
+    pub(super) fn undeclared(&self, name: &str, unmatched: &Unmatched<'a>) -> Option<Hold> {
+        let stored = self.stored_hold(name).filter(|hold| matches!(hold, Hold::Undeclared { .. }));
+        let has_triggers = |record: &Record| self.schema.of(name).has_trigger(&triggers::name("insert", &record.table));
+        // A missing table that is declared by name is reported as such.
+        let is_unreported = |record: &Record| !self.given.declarations.is_named(&record.table);
+        let renamed =
+            self.gone(unmatched).into_iter().find(|(_, record)| has_triggers(record) && is_unreported(record));
+        let hold = stored.cloned().or(renamed.map(|(_, record)| Hold::Undeclared { of: record.table.clone() }));
+        hold.filter(|hold| !hold.is_released(name, self.given.declarations))
+    }
+}

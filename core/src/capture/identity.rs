@@ -1,0 +1,87 @@
+//! Decides from names whether a new table may be a captured one, and says why such a table is held back. Pure.
+//!
+//! A migration that renames and rebuilds a table leaves no trace of what it was. Publishing it as a new table would
+//! change the type of its events, and reveal the columns that were left out.
+
+use serde::{Deserialize, Serialize};
+
+use super::declared::{Declarations, SkippedTable};
+use super::spec::{CaptureSpec, contains};
+
+/// Why a table is not captured, although it could be.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Hold {
+    /// An earlier release skipped it, and an upgrade publishes nothing new.
+    Upgrade,
+    /// It may be a captured table that is gone.
+    Successor { of: String, aggregate_type: String, is_restricted: bool },
+    /// It may be the temporary table with which a migration rebuilds this one.
+    Temporary { of: String },
+    /// A captured table was given this name, which is not declared.
+    Undeclared { of: String },
+}
+
+impl Hold {
+    pub(crate) fn successor(table: &str, spec: &CaptureSpec) -> Self {
+        let aggregate_type = spec.aggregate_type.clone();
+        Self::Successor { of: table.into(), aggregate_type, is_restricted: is_restricted(spec) }
+    }
+
+    /// Returns whether the operator has decided about the table.
+    pub(crate) fn is_released(&self, table: &str, declarations: &Declarations) -> bool {
+        match self {
+            Self::Successor { is_restricted: true, .. } => declarations.has_options(table),
+            Self::Upgrade | Self::Successor { .. } | Self::Temporary { .. } => declarations.is_named(table),
+            Self::Undeclared { .. } => declarations.options_of(table).is_some() || declarations.is_skipped(table),
+        }
+    }
+
+    pub(crate) fn describe(&self, table: &str) -> SkippedTable {
+        let is_problem = matches!(self, Self::Successor { .. } | Self::Undeclared { .. });
+        SkippedTable { table: table.into(), reason: self.reason(table), is_named: is_problem }
+    }
+
+    fn reason(&self, table: &str) -> String {
+        match self {
+            Self::Upgrade => "an earlier release could not capture it; to capture it, name it in capture.tables".into(),
+            Self::Successor { of, aggregate_type, is_restricted } => {
+                let columns = if *is_restricted { ", and choose its columns there" } else { "" };
+                format!(
+                    "it may be the captured table {of} under a new name; add a [[capture.table]] with name = \
+                     {table:?}{columns}, with type = {aggregate_type:?} if it is the same table"
+                )
+            }
+            Self::Temporary { of } => format!(
+                "it may be a temporary table for a rebuild of {of}; it is captured in ten minutes, or once you name it \
+                 in capture.tables"
+            ),
+            Self::Undeclared { of } => format!(
+                "the captured table {of} was renamed to it, and its events have stopped; add it to capture.tables, or \
+                 to capture.skip_tables"
+            ),
+        }
+    }
+}
+
+/// Returns whether the operator has left out columns of a table.
+pub(crate) fn is_restricted(spec: &CaptureSpec) -> bool {
+    spec.only.is_some() || !spec.exclude.is_empty()
+}
+
+/// Returns whether a table with these columns has one of the captured table's, apart from its key.
+pub(crate) fn shares_a_column(spec: &CaptureSpec, columns: &[String]) -> bool {
+    spec.columns.iter().any(|name| contains(columns, name) && !contains(&spec.key, name))
+}
+
+/// Returns whether a table with these columns has most of the captured table's, and few others.
+pub(crate) fn has_similar_columns(spec: &CaptureSpec, columns: &[String]) -> bool {
+    let shared = spec.columns.iter().filter(|name| contains(columns, name)).count();
+    // Two tables that have only `id` in common are not alike, but two that join the same ids are.
+    shared > 1 && 2 * shared > spec.columns.len().max(columns.len())
+}
+
+/// Returns whether `name` is like those that tools give to a copy of `table`: `new_users`, `_alembic_tmp_users`.
+pub(crate) fn has_derived_name(table: &str, name: &str) -> bool {
+    name.to_ascii_lowercase().contains(&table.to_ascii_lowercase())
+}
