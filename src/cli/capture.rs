@@ -8,6 +8,7 @@ mod backfill;
 mod from_log;
 mod report;
 pub(super) mod stall;
+pub(super) mod verification;
 mod warner;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};

@@ -671,6 +671,10 @@ keys! {
         restore: bool, Bool, "true", Restart,
             "Update a capture's triggers when a migration changes or rebuilds its table. If false, the difference is \
              only reported. A capture from another file is always updated.";
+        verify: bool, Bool, "true", Hot,
+            "Compare the tables of capture.database with their events from time to time while the file is written, to \
+             find changes that fired no trigger. If false, they are compared only after a migration, a restore or \
+             `outboxd maintenance`.";
         + table: Vec<CaptureTable>;
     }
 
@@ -680,7 +684,8 @@ keys! {
             "\"users\"", Hot,
             "A table to capture with the options below. For several, repeat the table as [[capture.table]].";
         key: Vec<String>, COLUMNS, "[]", Hot,
-            "The columns that identify a row. If empty, the primary key, or else a unique constraint on NOT NULL columns.";
+            "The columns that identify a row. If empty, the primary key, or else a unique constraint on NOT NULL columns. \
+             A capture from another file also takes one that holds no NULL, or else [\"rowid\"].";
         r#type: String, SQL_NAME, "\"\"", Hot,
             "The aggregate type and prefix of the event types. If empty, the name of the table.";
         image: Image, Choice(names::<Image>), "\"after\"", Hot,
@@ -692,7 +697,7 @@ keys! {
         columns: Vec<String>, COLUMNS, "[]", Hot,
             "If not empty, only these columns and the key are published, even if columns are added later.";
         skip_unchanged: bool, Bool, "false", Hot,
-            "Write no event for an UPDATE that changes no published column.";
+            "Write no event for an UPDATE that changes no published column, nor for such a REPLACE in another file.";
         follow: bool, Bool, "true", Hot,
             "Publish added columns and the new names of renamed ones. If false, they wait until another key of this \
              table changes.";

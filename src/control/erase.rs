@@ -338,6 +338,9 @@ impl<F: EraseFrontEnd> Run<'_, F> {
         for aggregate in logged.iter().flat_map(|logged| &logged.hashed) {
             self.report.leave(Remainder::LiveRow(aggregate.clone()));
         }
+        for aggregate_type in logged.iter().flat_map(|logged| &logged.renumbered) {
+            self.report.leave(Remainder::Renumbered(aggregate_type.clone()));
+        }
         self.report.leave(Remainder::FreeSpace { application: logged.map(|logged| logged.path.clone()) });
         self.report.leave(Remainder::Elsewhere);
         self.report.leave(Remainder::Identifiers);

@@ -55,7 +55,7 @@ pub(super) struct LogCapture {
 /// Returns the reader's settings, if another file is captured.
 pub(super) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings> {
     let settings = ReaderSettings::new(config.capture.database.clone()?, outbox.into(), config.capture.declarations());
-    Some(ReaderSettings { barrier: config.relay.barrier, ..settings })
+    Some(ReaderSettings { barrier: config.relay.barrier, verify: config.capture.verify, ..settings })
 }
 
 impl LogCapture {

@@ -1,5 +1,7 @@
 //! SQL that reads a captured table in parts. The cursor is the last row that was read, in the order of a unique index.
 
+use rusqlite::Connection;
+
 use super::conflicts::UniqueConstraint;
 use super::plan::TriggerPlan;
 use crate::sqlite::sql_text::quote;
@@ -9,6 +11,9 @@ use crate::sqlite::sql_value::OwnedValue;
 /// their order is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not
 /// change.
 pub(crate) fn cursor_columns(plan: &TriggerPlan) -> Vec<(String, String)> {
+    if plan.is_logged && !plan.has_binary_key() {
+        return independent_of_index(plan);
+    }
     let in_key = |(name, _): &(String, String)| plan.key.iter().any(|key| key.name.eq_ignore_ascii_case(name));
     let mut terms = plan.key.iter().map(|key| (format!("x.{}", quote(&key.name)), String::new())).collect();
     for unique in &plan.uniques {
@@ -24,6 +29,21 @@ pub(crate) fn cursor_columns(plan: &TriggerPlan) -> Vec<(String, String)> {
         }
     }
     terms
+}
+
+/// Returns a cursor for a key whose index may not be in the order that this program expects. VACUUM keeps the rowids of a
+/// table that has an index. Without a rowid, each part takes a scan of the whole table.
+fn independent_of_index(plan: &TriggerPlan) -> Vec<(String, String)> {
+    match plan.uniques.first() {
+        Some(UniqueConstraint::Rowid(name)) => vec![(format!("x.{name}"), String::new())],
+        _ => plan.key_of("x").into_iter().map(|column| (column, " COLLATE BINARY".into())).collect(),
+    }
+}
+
+/// Lets a connection read the tables that need a collation of the application, by standing in for it. The connection must
+/// not write to them, nor rely on the order of their indexes.
+pub(crate) fn substitute_collations(conn: &Connection) -> rusqlite::Result<()> {
+    conn.collation_needed(|conn, name| conn.create_collation(name, str::cmp))
 }
 
 /// Returns the WHERE clause for the rows after a cursor, whose values are the parameters from `?1`. A row with NULL in

@@ -79,7 +79,7 @@ impl Captures {
 pub fn list(outbox: &Connection) -> Result<Vec<CaptureInfo>> {
     match Captures::read(outbox)? {
         Captures::Inline => inline::list(outbox),
-        Captures::External(report) => Ok(report.list()),
+        Captures::External(report) => report.list(outbox),
     }
 }
 

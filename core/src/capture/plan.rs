@@ -48,6 +48,8 @@ pub(crate) struct TriggerPlan {
     pub(crate) generator_inputs: Vec<String>,
     /// The generated columns with REAL affinity.
     pub(crate) generated_reals: Vec<String>,
+    /// The name and the expression of each virtual column, if the table `is_logged`.
+    pub(crate) virtual_columns: Vec<(String, String)>,
     /// Deleting a row can update other rows of the table, through a foreign key.
     pub(crate) updates_itself: bool,
     pub(crate) image: Image,
@@ -84,6 +86,12 @@ impl TriggerPlan {
         };
         let equal: Vec<String> = key.iter().zip(&self.key).map(equal).collect();
         equal.join(" AND ")
+    }
+
+    /// Returns whether the index of the key is in the same order for every program. An application can replace any other
+    /// collation, even a built-in one.
+    pub(crate) fn has_binary_key(&self) -> bool {
+        self.key.iter().all(|key| key.collation.eq_ignore_ascii_case("BINARY"))
     }
 
     pub(crate) fn key_of(&self, row: &str) -> Vec<String> {

@@ -42,7 +42,8 @@ impl PublishedTable {
     /// database, unless that is captured from outside.
     pub(crate) fn has_rows_without_events(&self, conn: &Connection, outbox: &Connection) -> Result<bool> {
         const STEP: &str = "count the rows that have had an event";
-        let rows = format!("SELECT count(*) FROM {}", quote(&self.name));
+        let rows = format!("SELECT count(*) FROM {} NOT INDEXED", quote(&self.name));
+        cursor::substitute_collations(conn).step(STEP)?;
         // In this order, a row that gets its event meanwhile is counted at least once.
         let rows: i64 = conn.query_row(&rows, [], |row| row.get(0)).step(STEP)?;
         let upcoming = match Captures::read(outbox)? {

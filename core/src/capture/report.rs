@@ -28,6 +28,9 @@ pub struct CaptureInfo {
     pub state: DriftState,
     /// What has drifted and what to do, or empty.
     pub detail: String,
+    /// When a capture from another file has last compared the table with its events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verified_at: Option<String>,
 }
 
 impl CaptureInfo {
@@ -47,6 +50,7 @@ impl CaptureInfo {
             by_name: spec.by_name,
             state: if fault.is_some() { DriftState::Drift } else { DriftState::Ok },
             detail: fault.unwrap_or_default(),
+            verified_at: None,
         }
     }
 }

@@ -9,6 +9,7 @@ use super::spec::{CaptureSpec, contains};
 use super::{index_sql, secrets, sqlite_limits};
 use crate::schema::{self, ddl, dependents};
 use crate::sqlite::affinity::Affinity;
+use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{mentions, quote};
 use crate::sqlite::statements::CachedStatements;
@@ -59,6 +60,7 @@ pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         labels: spec.labels.clone(),
         generator_inputs: names.iter().filter(|name| uses_generated && !is_generated(name)).cloned().collect(),
         generated_reals: columns.iter().filter(is_real).map(|column| column.name.clone()).collect(),
+        virtual_columns: if spec.is_logged { virtual_columns(conn, table, &columns)? } else { Vec::new() },
         all_columns: names,
         uniques,
         omitted_indexes: Vec::new(),
@@ -73,6 +75,15 @@ pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
     };
     sqlite_limits::omit_deep_indexes(&mut plan, &indexes, spec.is_logged)?;
     Ok((spec, plan))
+}
+
+fn virtual_columns(conn: &Connection, table: &str, columns: &[ColumnInfo]) -> Result<Vec<(String, String)>> {
+    if columns.iter().all(|column| !column.is_generated || column.is_stored) {
+        return Ok(Vec::new());
+    }
+    let defined = TableDefinition::read(conn, table)?.into_iter().flat_map(|definition| definition.columns);
+    let unstored = defined.filter(|column| !column.is_stored);
+    Ok(unstored.filter_map(|column| Some((column.name, column.expression?))).collect())
 }
 
 fn updates_itself(conn: &Connection, table: &str) -> Result<bool> {

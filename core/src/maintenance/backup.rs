@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
+use crate::capture::external::restored;
 use crate::outbox::reconcile;
 use crate::schema::{self, ddl};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
@@ -154,6 +155,7 @@ fn finish(part: &Path) -> Result<(u64, Vec<String>)> {
     let has_table = |table| schema::columns(&copy, table).map(|columns| !columns.is_empty()).step(STEP);
     if has_table("outboxd_suspects")? {
         reconcile::mark_as_backup(&copy)?;
+        restored::mark_backup(&copy)?;
     }
     let report = integrity::check(&copy, CheckDepth::Quick)?;
     if let Some(damage) = report.corruption.first() {

@@ -114,6 +114,7 @@ impl Maintenance {
                 |tx: &Transaction<'_>| capture::list(tx)?.iter().try_for_each(|c| missed::mark(tx, &c.table, None));
             self.change(&mut conn, mark)?;
         }
+        self.change(&mut conn, report::request_verification)?;
         // This commit syncs the events before the baseline is deleted.
         self.change(&mut conn, |tx| audit::write(tx, &self.actor, "maintenance", "database", "finished"))?;
         claim.delete()?;

@@ -103,7 +103,7 @@ pub struct OpenedConnection {
 }
 
 /// Identifies a file by device and inode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct FileIdentity {
     pub dev: u64,
     pub ino: u64,

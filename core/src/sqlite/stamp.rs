@@ -5,6 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use serde::{Deserialize, Serialize};
+
 use crate::sqlite::connection::{FileIdentity, sidecar};
 
 /// The granularity of timestamps that have a fraction. The kernel takes them from a clock that ticks every 1 to 10 ms.
@@ -15,7 +17,7 @@ const COARSE_GRANULARITY: Duration = Duration::from_secs(2);
 /// What `stat` reports about a database and its WAL. Writes change it and reads do not.
 ///
 /// Equal stamps prove that nothing was written in between only if the first one [is settled](Self::is_settled).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileStamp {
     database: Contents,
     /// The database's ctime, which also changes with its permissions and cannot be set back.
@@ -24,7 +26,7 @@ pub struct FileStamp {
     wal: Option<Contents>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Contents {
     identity: FileIdentity,
     size: u64,
@@ -42,7 +44,7 @@ impl Contents {
 }
 
 /// Nanoseconds since the Unix epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Timestamp(i64);
 
 impl Timestamp {

@@ -161,9 +161,11 @@ pub(super) struct CaptureList(pub(super) Vec<CaptureInfo>);
 impl Report for CaptureList {
     fn text(&self, out: &mut Output) {
         let rows = self.0.iter().map(|capture| {
-            let CaptureInfo { table, aggregate_type, key, image, state, detail, withheld, .. } = capture;
+            let CaptureInfo { table, aggregate_type, key, image, state, detail, withheld, verified_at, .. } = capture;
             let withheld = (!withheld.is_empty()).then(|| format!("withheld: {}", withheld.join(", ")));
-            let remarks = withheld.into_iter().chain([detail.clone()]).filter(|remark| !remark.is_empty());
+            let verified = verified_at.as_ref().map(|at| format!("verified at {at}"));
+            let remarks = withheld.into_iter().chain([detail.clone()]).chain(verified);
+            let remarks = remarks.filter(|remark| !remark.is_empty());
             let remarks = Vec::from_iter(remarks).join("; ");
             cells![table, aggregate_type, key, image, options(capture), state, remarks]
         });

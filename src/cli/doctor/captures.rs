@@ -4,6 +4,7 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
+use crate::cli::capture::verification::describe_verification;
 use crate::control::problems::LONG_LOG_ROWS;
 use crate::control::status::CaptureStatus;
 use crate::telemetry::humanize::{abridged, count};
@@ -61,6 +62,8 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
         Captures::External(report) => change_log(report),
     };
     let stats = CaptureStats::read(conn)?;
+    let verification = stats.external.as_ref().and_then(|external| describe_verification(&external.verified));
+    found.extend(verification.map(|detail| Finding::ok("verification", detail)));
     for skipped in stats.skipped.iter().filter(|table| !table.is_named) {
         found.push(Finding::ok("skipped tables", format!("{}: {}", skipped.table, skipped.reason)));
     }

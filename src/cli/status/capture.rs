@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::join;
+use crate::cli::capture::verification::describe_verification;
 use crate::control::problems::ProblemKind;
 use crate::control::status::{CaptureStatus, DatabaseStatus, Status, WithheldColumns};
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
@@ -25,6 +26,7 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         let unread = log.map(|log| format!("{} in the change log", count(log.unread, "unread row")));
         lines.push(("capture", join(&[&tables, &unread.unwrap_or_default()])));
         lines.extend(application_file(&status.database));
+        lines.extend(describe_verification(&external.verified).map(|text| ("verified", text)));
         lines.extend(comparing(&external.comparing));
     }
     lines.extend(skipped_tables(skipped));

@@ -174,6 +174,8 @@ pub(super) enum Remainder {
     ReplicatedWal,
     /// The captured table had the row when it was last read.
     LiveRow(AggregateKey),
+    /// An aggregate type whose ids are rowids.
+    Renumbered(String),
     StaleCopy(AggregateKey),
     FreeSpace {
         /// The file of a capture from another file.
@@ -207,6 +209,11 @@ impl fmt::Display for Remainder {
             Self::LiveRow(aggregate) => {
                 write!(f, "the row of {aggregate} and its hash: its table still had it when the daemon last read it")
             }
+            Self::Renumbered(aggregate_type) => write!(
+                f,
+                "events of the same rows of {aggregate_type} under other ids, if a rebuild or VACUUM has changed their \
+                 rowids"
+            ),
             Self::StaleCopy(aggregate) => write!(
                 f,
                 "the copied row of {aggregate}, which loses its waiting changes; run `{}` at the source",

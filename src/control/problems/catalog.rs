@@ -13,6 +13,7 @@ use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerState, DaemonState, DatabaseProblems, LastReload, NatsStatus, RelayRole, WebhookState,
 };
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::report::TableVerification;
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::Level::{Fail, Warn};
@@ -107,9 +108,15 @@ catalog! {
         "capture_stopped", Capture, FAIL, Check::probed("change log", Fail), None;
     CaptureBehind { unread: u64 } =>
         "capture_behind", Capture, WARN, Check::probed("unread changes", Warn), None;
-    /// Tables that are declared by name are not captured.
+    /// Tables that are declared by name, or that have been captured, are not.
     TablesSkipped { tables: &'a [SkippedTable] } =>
         "tables_skipped", Capture, WARN, Check::new("declared tables", Warn), Some(Warning);
+    /// The events of a table in another file may not give its rows.
+    TablesUnverified { tables: &'a [TableVerification] } =>
+        "tables_unverified", Capture, WARN, Check::new("verification", Warn), None;
+    /// A restore has taken back changes to captured tables that webhooks may have received.
+    ReceiversAhead { tables: &'a [String] } =>
+        "receivers_ahead", Capture, WARN, Check::new("receivers", Warn), None;
     /// A restore has taken back changes to captured tables that the stream has.
     ResyncDue {} =>
         "resync_due", Capture, WARN, Check::new("copies", Warn), Some(Warning);
@@ -352,6 +359,13 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     }
     if facts.skipped.iter().any(|table| table.is_named) {
         found.push(Problem::TablesSkipped { tables: facts.skipped });
+    }
+    if let Some(Status { capture, .. }) = facts.status {
+        let tables = capture.external.as_deref().map_or(&[][..], |external| &external.verified);
+        if tables.iter().any(TableVerification::is_doubtful) {
+            found.push(Problem::TablesUnverified { tables });
+        }
+        found.extend(any(&capture.receivers_ahead).map(|tables| Problem::ReceiversAhead { tables }));
     }
     if facts.is_resync_due {
         found.push(Problem::ResyncDue {});
@@ -659,6 +673,22 @@ impl Problem<'_> {
                     .in_doctor(capture_drift, fix)
             }
 
+            Self::TablesUnverified { tables } => {
+                let doubts = tables.iter().filter_map(|table| Some(format!("{}: {}", table.table, table.doubt()?)));
+                let doubts = Vec::from_iter(doubts);
+                let headline = format!("The events of {} may be incomplete", count(doubts.len() as u64, "table"));
+                let detail = shortlist(doubts.iter()).join(". ");
+                Description::new(headline, &detail).in_doctor(detail, "change the table or its declaration")
+            }
+            Self::ReceiversAhead { tables } => {
+                let what = format!("webhooks may have received later rows of {} than were restored", abridged(tables));
+                let fix = format!(
+                    "run `{}`, and remove the rows from the receivers that it does not send",
+                    suggest!(CaptureBackfill, "--all")
+                );
+                Description::new("Receivers may differ from the restored tables", format!("{what}; {fix}"))
+                    .in_doctor(what, fix)
+            }
             Self::ResyncDue {} => {
                 let what = "a restore has taken back changes that copies and other readers of the stream still have";
                 let fix = format!("run `{}`", suggest!(CopyResync));

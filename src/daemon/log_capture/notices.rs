@@ -24,6 +24,18 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
                 withheld.extend(columns.iter().map(|column| format!("{table}.{column}")))
             }
             Notice::Compared { table, findings } => log_comparison(&table, findings),
+            Notice::Unlogged { table, findings: Findings { created, updated, deleted, .. } } => {
+                tracing::warn!(
+                    table,
+                    created,
+                    updated,
+                    deleted,
+                    "found changes that fired no trigger, and wrote events"
+                )
+            }
+            Notice::Unreadable { table, why } => {
+                tracing::warn!(table, why, "cannot compare a table; changes that fire no trigger have no events")
+            }
             Notice::RollbackJournal => tracing::info!(
                 %database,
                 "the application's file has a rollback journal, so a read can block a commit; the application needs a \
@@ -71,6 +83,11 @@ fn log_comparison(table: &str, findings: Findings) {
         tracing::info!(table, rows, "compared a table; no row needs an event");
     }
     if without_key > 0 {
-        tracing::warn!(table, rows = without_key, "rows whose key is NULL have no events; give them a key");
+        tracing::warn!(
+            table,
+            rows = without_key,
+            "rows whose key is NULL or has the id of another have no events; see `{}`",
+            suggest!(Status)
+        );
     }
 }

@@ -3,7 +3,7 @@
 //! A change can refer to earlier rows of its statement, for the old values of a row. They are looked up in the log, so a
 //! batch can end anywhere.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use rusqlite::Connection;
@@ -58,6 +58,8 @@ pub(crate) struct Changes {
     /// One of them is missing, or is from triggers that the outbox does not know.
     pub(super) has_gap: bool,
     pub(crate) hidden: HiddenColumns,
+    /// The captures whose triggers did not find the values of some rows. Those changes are left to a comparison.
+    pub(super) valueless: BTreeSet<i64>,
 }
 
 /// A row of the log.
@@ -136,6 +138,20 @@ impl Changes {
             }
         }
         Ok(Self { is_complete: true, ..batch })
+    }
+
+    /// Removes the changes that lack a value although no column has been dropped or renamed. `current_capture` returns
+    /// the capture of a layout, if its table still has those columns.
+    pub(super) fn remove_valueless(&mut self, current_capture: impl Fn(&Layout) -> Option<i64>) {
+        self.changes.retain(|change| {
+            let lacks_value = change.row.values.iter().any(|value| row::is_absent(value.as_value()));
+            if !lacks_value || change.operation == Operation::Delete {
+                return true;
+            }
+            let capture = current_capture(&change.layout);
+            self.valueless.extend(capture);
+            capture.is_none()
+        });
     }
 
     /// Returns the ids of the rows of one table that have changed.

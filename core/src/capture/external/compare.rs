@@ -5,10 +5,13 @@
 //!
 //! A chunk only nominates rows. The transaction that writes it applies the log up to the same snapshot first, and then
 //! decides.
+//!
+//! A false difference would be published, so nothing relies on the order of an index unless its collation is BINARY.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use rusqlite::types::ValueRef;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, params_from_iter};
 
 use super::changes::{BATCH_BYTES, BATCH_ROWS, Changes};
@@ -42,6 +45,8 @@ pub(crate) struct Chunk {
     /// Rows that have a hash and are not in the table. They have only their key.
     pub(super) gone: Vec<(Arc<Layout>, Row)>,
     pub(crate) examined: usize,
+    /// How many of them cannot have events, because another row has their id.
+    pub(super) shadowed: u64,
     pub(super) end: ChunkEnd,
 }
 
@@ -121,7 +126,7 @@ impl Scanner {
         let parameters = Vec::from_iter((1..=plan.key.len()).map(|i| format!("?{i}")));
         let find = format!("SELECT {} {}", plan.key_of("x").join(", "), plan.row(&parameters));
         let scanner = Self { plan, select, find };
-        for sql in [&scanner.scan(&[]), &scanner.find] {
+        for sql in [&scanner.scan(&[], 1), &scanner.find] {
             if let Err(error) = conn.prepare(sql) {
                 return Err(match cursor::missing_definition(&error) {
                     Some(reason) => StoreError::Refused(format!(
@@ -135,8 +140,44 @@ impl Scanner {
         Ok(scanner)
     }
 
-    fn scan(&self, after: &[OwnedValue]) -> String {
-        format!("{} {} {}", self.select, cursor::where_after(&self.plan, after), cursor::order_by(&self.plan))
+    fn scan(&self, after: &[OwnedValue], limit: usize) -> String {
+        let condition = cursor::where_after(&self.plan, after);
+        // If the rows have to be sorted, the limit keeps that cheap.
+        format!("{} {condition} {} LIMIT {limit}", self.select, cursor::order_by(&self.plan))
+    }
+
+    /// Returns whether a lookup finds the row with this key and id. Only [`Self::remove_existing`] proves the opposite.
+    fn finds(&self, find: &mut CachedStatement<'_>, key: &[OwnedValue], id: &[u8]) -> rusqlite::Result<bool> {
+        if key.len() != self.plan.key.len() {
+            return Ok(false);
+        }
+        // The columns of the key may have other types by now.
+        let has_same_id = |found: &rusqlite::Row<'_>| {
+            let mut found_id = Vec::new();
+            let has_id = row::write_id((0..key.len()).map(|index| found.get_ref_unwrap(index)), &mut found_id);
+            Ok(has_id && found_id == id)
+        };
+        Ok(find.query_row(params_from_iter(key), has_same_id).optional()? == Some(true))
+    }
+
+    /// Removes the rows from `gone` that a lookup has missed, because the index of the key is in another order.
+    fn remove_existing(&self, conn: &Connection, gone: &mut Vec<(Arc<Layout>, Row)>) -> rusqlite::Result<()> {
+        if gone.is_empty() || self.plan.has_binary_key() {
+            return Ok(());
+        }
+        let key = self.plan.key_of("x");
+        let sql = format!("SELECT {} FROM {} AS x NOT INDEXED", key.join(", "), quote(&self.plan.table));
+        let mut missing: HashSet<Vec<u8>> = gone.iter().map(|(_, row)| row.id.clone()).collect();
+        let mut statement = conn.prepare_cached(&sql)?;
+        let mut rows = statement.query([])?;
+        let mut id = Vec::new();
+        while let Some(found) = rows.next()? {
+            if row::write_id((0..key.len()).map(|index| found.get_ref_unwrap(index)), &mut id) {
+                missing.remove(&id);
+            }
+        }
+        gone.retain(|(_, row)| missing.contains(&row.id));
+        Ok(())
     }
 
     /// Reads the next chunk of the comparison of `capture`, of at most `limit` rows. `changes` are the rest of the log in
@@ -160,6 +201,7 @@ impl Scanner {
             rows: Vec::new(),
             gone: Vec::new(),
             examined: 0,
+            shadowed: 0,
             end: ChunkEnd::Finished,
         };
         let mut reader = ChunkReader { scanner: self, application, own, limit, chunk };
@@ -187,14 +229,15 @@ impl Scanner {
 
     /// Counts the rows without a key, and if `counts_all` also the others.
     fn count(&self, conn: &Connection, counts_all: bool) -> rusqlite::Result<ChunkEnd> {
-        let count = |condition: &str| -> rusqlite::Result<i64> {
-            let sql = format!("SELECT count(*) FROM {} AS x{condition}", quote(&self.plan.table));
+        let count = |clause: &str| -> rusqlite::Result<i64> {
+            let sql = format!("SELECT count(*) FROM {} AS x {clause}", quote(&self.plan.table));
             conn.fetch_one(&sql, [], |row| row.get(0))
         };
         let nullable = self.plan.key.iter().filter(|key| key.is_nullable);
         let is_null = Vec::from_iter(nullable.map(|key| format!("{} IS NULL", column("x", &key.name))));
-        let without_key = if is_null.is_empty() { 0 } else { count(&format!(" WHERE {}", is_null.join(" OR ")))? };
-        let rows = if counts_all { Some(count("")? - without_key) } else { None };
+        // NULL sorts first under every collation, so this can use an index.
+        let without_key = if is_null.is_empty() { 0 } else { count(&format!("WHERE {}", is_null.join(" OR ")))? };
+        let rows = if counts_all { Some(count("NOT INDEXED")? - without_key) } else { None };
         Ok(ChunkEnd::Table { rows, without_key })
     }
 }
@@ -216,12 +259,11 @@ impl ChunkReader<'_> {
         after: &[OwnedValue],
         changes: &Changes,
     ) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
-        let chunk = &mut self.chunk;
-        let layout = chunk.layout.clone();
+        let layout = self.chunk.layout.clone();
         // The hashes of these rows are about to change, so they prove nothing.
         let logged: HashSet<&[u8]> = changes.ids(layout.aggregate_type()).collect();
-        let mut hashes = StoredHashes::new(self.own, chunk.capture)?;
-        let mut statement = self.application.prepare_cached(&self.scanner.scan(after))?;
+        let mut hashes = StoredHashes::new(self.own, self.chunk.capture)?;
+        let mut statement = self.application.prepare_cached(&self.scanner.scan(after, self.limit))?;
         let mut rows = statement.query(params_from_iter(after))?;
         let mut id = Vec::new();
         let mut bytes = 0;
@@ -230,17 +272,24 @@ impl ChunkReader<'_> {
             let values = |count| (0..count).map(|index| found.get_ref_unwrap(index));
             row::write_id(values(layout.key_len()), &mut id);
             let measured = values(layout.width()).inspect(|value| bytes += value.as_bytes().map_or(0, <[u8]>::len));
-            let hash = row::hash(layout.seeds.iter().copied().zip(measured));
+            let hash = layout.hash(measured);
             let stored = hashes.get(&id)?;
             let is_always_nominated = comparison.sends_every_row() || logged.contains(&id[..]);
-            if is_always_nominated || stored != Some(hash) {
+            let differs = stored.is_some_and(|stored| stored != hash);
+            if differs && self.is_shadowed(&id, values(layout.key_len()))? {
+                self.chunk.shadowed += 1;
+            } else if is_always_nominated || stored != Some(hash) {
                 let needs_event = is_always_nominated || stored.is_some() || comparison.unknown.is_some();
                 let kept = if needs_event { layout.width() } else { layout.key_len() };
                 events += usize::from(needs_event);
-                chunk.rows.push(Row { id: id.clone(), hash, values: values(kept).map(OwnedValue::from).collect() });
+                self.chunk.rows.push(Row {
+                    id: id.clone(),
+                    hash,
+                    values: values(kept).map(OwnedValue::from).collect(),
+                });
             }
-            chunk.examined += 1;
-            if chunk.examined >= self.limit || events >= BATCH_ROWS || bytes >= BATCH_BYTES {
+            self.chunk.examined += 1;
+            if self.chunk.examined >= self.limit || events >= BATCH_ROWS || bytes >= BATCH_BYTES {
                 let cursor = layout.width()..found.as_ref().column_count();
                 return Ok(Some(cursor.map(|index| found.get_ref_unwrap(index).into()).collect()));
             }
@@ -248,34 +297,47 @@ impl ChunkReader<'_> {
         Ok(None)
     }
 
+    /// Returns whether the hash of this id belongs to another row of the table, as for the keys `1` and `'1'`.
+    fn is_shadowed<'v>(&self, id: &[u8], key: impl Iterator<Item = ValueRef<'v>>) -> rusqlite::Result<bool> {
+        const KEY: &str = "SELECT key FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2";
+        if self.scanner.plan.key[0].is_rowid && self.scanner.plan.key.len() == 1 {
+            return Ok(false);
+        }
+        let key = Vec::from_iter(key.map(OwnedValue::from));
+        let stored: Vec<u8> = self.own.fetch_one(KEY, (self.chunk.capture, row::text(id)), |row| row.get(0))?;
+        let Some(other) = row::decode_key(id, &stored).filter(|other| *other != key && other.len() == key.len()) else {
+            return Ok(false);
+        };
+        // The column's affinity may turn the other key into this one.
+        let is_other = |found: &rusqlite::Row<'_>| {
+            Ok(other.iter().enumerate().all(|(index, part)| found.get_ref_unwrap(index) == part.as_value()))
+        };
+        Ok(self.application.fetch_optional(&self.scanner.find, params_from_iter(&other), is_other)? == Some(true))
+    }
+
     /// Looks up the row of each hash. Returns the last id of the chunk, or `None` after the last hash.
     fn read_hashes(&mut self, layouts: &HashMap<i64, Arc<Layout>>, after: &[u8]) -> rusqlite::Result<Option<Vec<u8>>> {
         const HASHES: &str = "SELECT id, key, layout FROM outboxd_log_rows WHERE capture = ?1 AND id > ?2 ORDER BY id";
         let chunk = &mut self.chunk;
         let mut statement = self.own.prepare_cached(HASHES)?;
-        let mut find = self.application.prepare_cached(&self.scanner.find)?;
         let mut rows = statement.query((chunk.capture, row::text(after)))?;
-        let mut found_id = Vec::new();
+        let mut find = self.application.prepare_cached(&self.scanner.find)?;
+        let mut last = None;
         while let Some(known) = rows.next()? {
             let id = known.get_ref(0)?.as_bytes()?;
             let key = row::decode_key(id, known.get_ref(1)?.as_bytes()?).unwrap_or_default();
-            // The columns of the key may have other types by now.
-            let has_same_id = |found: &rusqlite::Row<'_>| {
-                let has_id = row::write_id((0..key.len()).map(|index| found.get_ref_unwrap(index)), &mut found_id);
-                Ok(has_id && found_id == id)
-            };
-            let fits_key = key.len() == self.scanner.plan.key.len();
-            let exists = fits_key && find.query_row(params_from_iter(&key), has_same_id).optional()? == Some(true);
-            if !exists {
+            if !self.scanner.finds(&mut find, &key, id)? {
                 let layout = layouts.get(&known.get(2)?).unwrap_or(&chunk.layout).clone();
                 chunk.gone.push((layout, Row { id: id.into(), hash: 0, values: key }));
             }
             chunk.examined += 1;
             if chunk.examined >= self.limit || chunk.gone.len() >= BATCH_ROWS {
-                return Ok(Some(id.into()));
+                last = Some(id.into());
+                break;
             }
         }
-        Ok(None)
+        self.scanner.remove_existing(self.application, &mut chunk.gone)?;
+        Ok(last)
     }
 }
 

@@ -13,8 +13,10 @@ pub(super) enum Purpose {
     Baseline { backfill: bool },
     /// Sends what has changed while the triggers were missing, or may have been.
     Repair(Repair),
-    /// Checks a table whose triggers look untouched, after another part of the schema has changed.
+    /// Checks a table whose triggers look untouched, as a routine or after another part of the schema has changed.
     Verification,
+    /// Replaces the hashes that include the values of virtual columns, without events.
+    Conversion,
     /// Sends every row as an event of this kind.
     Backfill(EventKind),
     /// Sends every row to the copies of the table.
@@ -69,6 +71,12 @@ pub(crate) struct Comparison {
     #[serde(rename = "is_repeated")]
     is_verification_due: bool,
     pub(super) findings: Findings,
+    /// It serves a [`Purpose::Conversion`], and no gap has come up since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_conversion: bool,
+    /// Why the table cannot be read. The comparison then waits for its next purpose.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) failure: Option<String>,
 }
 
 /// What a comparison is reading, and the last row that it has read.
@@ -90,7 +98,7 @@ pub struct Findings {
     pub updated: u64,
     pub deleted: u64,
     pub snapshots: u64,
-    /// The rows that cannot have events, because their key is NULL.
+    /// The rows that cannot have events, because their key is NULL or has the same id as another.
     pub without_key: u64,
 }
 
@@ -115,10 +123,12 @@ impl Comparison {
     pub(super) fn begin(purpose: Purpose, unfinished: Option<&Self>) -> Self {
         let Some(unfinished) = unfinished else { return Self::new(purpose) };
         if let Purpose::Verification = purpose {
-            return Self { is_verification_due: true, ..unfinished.clone() };
+            return Self { is_verification_due: true, failure: None, ..unfinished.clone() };
         }
         let has_gap = matches!(purpose, Purpose::Repair(Repair { has_gap: true, .. }));
+        let is_repair = matches!(purpose, Purpose::Repair(_));
         let mut comparison = Self::new(purpose);
+        comparison.is_conversion |= unfinished.is_conversion && !is_repair;
         if let Pass::FormerKeys(_) = unfinished.pass {
             comparison.pass = Pass::FormerKeys(Vec::new());
         }
@@ -132,7 +142,7 @@ impl Comparison {
         }
         comparison.backfill = comparison.backfill.or(unfinished.backfill);
         comparison.resync = comparison.resync.or_else(|| unfinished.resync.clone());
-        comparison.findings = Findings { rows: 0, ..unfinished.findings };
+        comparison.findings = Findings { rows: 0, without_key: 0, ..unfinished.findings };
         comparison
     }
 
@@ -146,6 +156,8 @@ impl Comparison {
             priority: Priority::Urgent,
             is_verification_due: false,
             findings: Findings::default(),
+            is_conversion: false,
+            failure: None,
         };
         match purpose {
             Purpose::Baseline { backfill: false } => Self { unknown: None, ..plain },
@@ -158,6 +170,7 @@ impl Comparison {
                 ..plain
             },
             Purpose::Verification => Self { priority: Priority::Background, ..plain },
+            Purpose::Conversion => Self { is_conversion: true, ..plain },
             Purpose::Backfill(kind) => Self { backfill: Some(kind), ..plain },
             Purpose::Resync(scan) => Self { resync: Some(scan), ..plain },
         }

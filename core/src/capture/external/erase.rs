@@ -30,6 +30,8 @@ pub struct LoggedRows {
     pub unread: BTreeMap<AggregateKey, u64>,
     /// The aggregates that have a hash, because their table had the row when it was last read.
     pub hashed: Vec<AggregateKey>,
+    /// The aggregate types among them whose key is the rowid, which a rebuild or VACUUM can change.
+    pub renumbered: BTreeSet<String>,
     /// The end of the log, which is also the end of a transaction.
     end: i64,
 }
@@ -44,6 +46,11 @@ impl LoggedRows {
         for aggregate in aggregates {
             if own.exists(HASHED, [&*aggregate.kind, &*aggregate.id]).step(READ)? {
                 found.hashed.push(aggregate.clone());
+            }
+        }
+        for record in state.records.values().filter(|record| record.spec.rowid_key().is_some()) {
+            if aggregates.iter().any(|aggregate| *aggregate.kind == record.spec.aggregate_type) {
+                found.renumbered.insert(record.spec.aggregate_type.clone());
             }
         }
         with_log(own, &state.source.path, Access::Read, |application| found.search(application, &state, aggregates))?;

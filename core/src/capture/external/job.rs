@@ -2,22 +2,30 @@
 
 use std::collections::HashMap;
 
-use rusqlite::{CachedStatement, OptionalExtension, Transaction};
+use rusqlite::{CachedStatement, Connection, OptionalExtension, Transaction};
 
 use super::changes::{Change, Changes, Operation};
 use super::compare::{Chunk, ChunkEnd};
-use super::comparison::{Comparison, Pass, Priority};
+use super::comparison::{Comparison, Pass, Priority, Purpose, Repair};
 use super::event::{Draft, EventKind, EventWriter};
 use super::layout::Layout;
 use super::plan::{Notice, Revision};
+use super::restored::{self, DOUBTED};
 use super::row::{self, Row};
 use super::store::{self, Cursor, HiddenColumns, Record, Source, WRITE};
+use super::verified::Verified;
 use crate::capture::declared::Survey;
 use crate::capture::markers::Scan;
 use crate::event::Millis;
 use crate::outbox::versions::VersionCounters;
+use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::stamp::FileStamp;
 use crate::sqlite::statements::CachedStatements;
+
+/// The key in `outboxd_meta` of the [`verified_stamp`].
+const STAMP_KEY: &str = "capture stamp";
 
 /// One transaction. It can be run again after a rollback.
 #[derive(Debug)]
@@ -38,6 +46,11 @@ pub(crate) enum Work {
     /// Continues the version counters of an earlier capture: the aggregate type, and each id with its version.
     Versions(String, VersionCounters),
     Revise(Box<Revision>),
+    /// Begins the verification of these captures. The stamp is that of the application's file, if any later write
+    /// changes it.
+    Verify(Vec<i64>, Option<FileStamp>),
+    /// Sets the comparison of a capture aside, because its table cannot be read for this reason.
+    Fail(i64, String),
     /// Only brings the earlier transactions to disk.
     Sync,
 }
@@ -49,7 +62,7 @@ impl Job {
 
     /// Returns whether the commit must be on disk before the reader goes on. A batch that is lost is read again.
     pub fn must_sync(&self) -> bool {
-        !matches!(self.work, Work::Batch(..) | Work::Versions(..))
+        !matches!(self.work, Work::Batch(..) | Work::Versions(..) | Work::Verify(..) | Work::Fail(..))
     }
 
     /// # Errors
@@ -84,6 +97,9 @@ impl Job {
                     notices.extend(batch.compare(chunk, *now, &mut cursor)?);
                 }
                 batch.save_counts()?;
+                if !changes.valueless.is_empty() {
+                    repair_valueless(tx, changes, &mut cursor)?;
+                }
                 cursor.position = Some(changes.position);
                 if changes.has_gap {
                     cursor.schema = None;
@@ -96,10 +112,61 @@ impl Job {
                 cursor.position = Some(revision.position);
                 cursor.schema = revision.schema;
             }
+            Work::Verify(captures, stamp) => {
+                for capture in captures {
+                    store::begin_comparison(tx, *capture, Purpose::Verification)?;
+                }
+                schema::meta_set_json(tx, STAMP_KEY, stamp.as_ref())?;
+            }
+            Work::Fail(capture, why) => {
+                let mut comparison = store::comparison(tx, *capture)?;
+                comparison.iter_mut().for_each(|comparison| comparison.failure = Some(why.clone()));
+                store::save_comparison(tx, *capture, comparison.as_ref())?;
+                notices.push(Notice::Unreadable { table: store::record(tx, *capture)?.table, why: why.clone() });
+            }
             Work::Sync => {}
         }
         cursor.write(tx)?;
         Ok(notices)
+    }
+}
+
+/// Compares the tables whose changes were logged without values, and has the triggers replaced by ones that find them.
+fn repair_valueless(tx: &Transaction<'_>, changes: &Changes, cursor: &mut Cursor) -> Result<()> {
+    for capture in &changes.valueless {
+        store::begin_comparison(tx, *capture, Purpose::Repair(Repair { has_gap: true, ..Repair::default() }))?;
+    }
+    if let Some(source) = Source::read(tx)?.filter(|source| !source.has_long_names) {
+        Source { has_long_names: true, ..source }.write(tx)?;
+        cursor.planned = cursor.revision;
+        cursor.schema = None;
+    }
+    Ok(())
+}
+
+/// Returns the stamp that the last [`Work::Verify`] has recorded.
+pub(super) fn verified_stamp(own: &Connection) -> Result<Option<FileStamp>> {
+    Ok(schema::meta_get(own, STAMP_KEY)?.and_then(|json| serde_json::from_str(&json).ok()))
+}
+
+/// The hash that a row has had, and the layout with which it was made.
+#[derive(Clone, Copy)]
+struct Stored {
+    hash: i64,
+    layout: i64,
+}
+
+impl Stored {
+    /// Returns whether `row` has changed since. An earlier release has hashed the values of virtual columns, which this
+    /// program may compute differently.
+    fn differs_from(self, row: &Row, layout: &Layout, is_conversion: bool) -> bool {
+        if self.hash == row.hash {
+            return false;
+        }
+        if self.layout == layout.id || !layout.has_virtual_columns() || self.hash == DOUBTED {
+            return true;
+        }
+        !is_conversion && self.hash != layout.hash_of_values(row.values.iter().map(OwnedValue::as_value))
     }
 }
 
@@ -132,7 +199,7 @@ impl<'a> Batch<'a> {
             tx,
             events: EventWriter::new(tx)?,
             hidden,
-            find: tx.prepare_cached("SELECT hash FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?,
+            find: tx.prepare_cached("SELECT hash, layout FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?,
             save: tx.prepare_cached(SAVE)?,
             delete: tx.prepare_cached("DELETE FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?,
             targets: HashMap::new(),
@@ -159,10 +226,11 @@ impl<'a> Batch<'a> {
     }
 
     /// Stores the hash of a row, and returns the previous one.
-    fn remember(&mut self, capture: i64, layout: &Layout, row: &Row) -> Result<Option<i64>> {
+    fn remember(&mut self, capture: i64, layout: &Layout, row: &Row) -> Result<Option<Stored>> {
         let id = row::text(&row.id);
-        let previous = self.find.query_row((capture, &id), |row| row.get(0)).optional().step(WRITE)?;
-        if previous != Some(row.hash) {
+        let read = |row: &rusqlite::Row<'_>| Ok(Stored { hash: row.get(0)?, layout: row.get(1)? });
+        let previous = self.find.query_row((capture, &id), read).optional().step(WRITE)?;
+        if previous.is_none_or(|previous| previous.hash != row.hash) {
             let key = row::encode_key(&row.values[..layout.key_len()]);
             self.save.execute((capture, &id, row.hash, layout.id, key)).step(WRITE)?;
             *self.growth.entry(capture).or_default() += i64::from(previous.is_none());
@@ -186,7 +254,7 @@ impl<'a> Batch<'a> {
         } else {
             let is_update = *operation == Operation::Update;
             match self.remember(id, layout, row)? {
-                Some(hash) if hash == row.hash && is_update && layout.skips_unchanged() => return Ok(()),
+                Some(stored) if stored.hash == row.hash && layout.skips_unchanged() => return Ok(()),
                 Some(_) => EventKind::Updated,
                 None if is_baseline && (is_update || change.before.is_some()) => EventKind::Updated,
                 None => EventKind::Created,
@@ -225,11 +293,25 @@ impl<'a> Batch<'a> {
         if comparison.backfill.is_some() {
             let record = Record { has_missed: false, ..store::record(self.tx, *capture)? };
             store::save_record(self.tx, Some(*capture), &record)?;
+            restored::settle(self.tx, layout.aggregate_type())?;
             cursor.planned = cursor.revision;
         }
+        let table = layout.table().to_owned();
         let findings = comparison.findings;
-        let is_notable = comparison.priority == Priority::Urgent || findings.events() > 0;
-        Ok(is_notable.then(|| Notice::Compared { table: layout.table().into(), findings }))
+        let mut verified = Verified::read(self.tx, *capture)?;
+        let has_new_rows_without_key = findings.without_key > verified.without_key;
+        verified.at = Some(at);
+        verified.without_key = findings.without_key;
+        let notice = match comparison.priority {
+            Priority::Background if findings.events() > 0 => {
+                verified.unlogged += findings.events();
+                Some(Notice::Unlogged { table, findings })
+            }
+            Priority::Background if !has_new_rows_without_key => None,
+            Priority::Background | Priority::Urgent => Some(Notice::Compared { table, findings }),
+        };
+        verified.write(self.tx, *capture)?;
+        Ok(notice)
     }
 
     fn write_differences(&mut self, chunk: &Chunk, comparison: &mut Comparison, at: Millis, origin: u64) -> Result<()> {
@@ -257,7 +339,10 @@ impl<'a> Batch<'a> {
         for row in &chunk.rows {
             let differing = match self.remember(*capture, layout, row)? {
                 None => comparison.unknown,
-                Some(hash) => (hash != row.hash).then_some(comparison.differing),
+                Some(stored) if stored.differs_from(row, layout, comparison.is_conversion) => {
+                    Some(comparison.differing)
+                }
+                Some(_) => None,
             };
             let hidden = self.hidden(layout);
             if let Some(kind) = comparison.backfill.or(differing) {
@@ -285,13 +370,16 @@ impl<'a> Batch<'a> {
     fn next_pass(&mut self, chunk: &Chunk, comparison: &mut Comparison) -> Result<Option<Pass>> {
         if matches!(comparison.pass, Pass::Table(_)) {
             comparison.findings.rows += chunk.examined as u64;
+            comparison.findings.without_key += chunk.shadowed;
         }
         Ok(match chunk.end {
             ChunkEnd::Next(ref pass) => Some(pass.clone()),
             ChunkEnd::Table { rows, without_key } => {
-                comparison.findings.without_key = without_key.unsigned_abs();
+                // Two rows with one hash could make up for a hash without a row.
+                let is_count_exact = comparison.findings.without_key == 0;
+                comparison.findings.without_key += without_key.unsigned_abs();
                 self.save_counts()?;
-                let has_no_deletion = rows == Some(store::known_rows(self.tx, chunk.capture)?);
+                let has_no_deletion = is_count_exact && rows == Some(store::known_rows(self.tx, chunk.capture)?);
                 if has_no_deletion { None } else { Some(Pass::Hashes(Vec::new())) }
             }
             ChunkEnd::Finished => None,

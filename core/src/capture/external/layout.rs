@@ -2,11 +2,13 @@
 //!
 //! Each row's `op` holds the id of its layout, so rows that were logged before a migration can still be read after it.
 
+use rusqlite::types::ValueRef;
 use serde::{Deserialize, Serialize};
 
-use super::row::digest;
+use super::row::{self, digest};
 use crate::capture::markers::Start;
 use crate::capture::plan::{Image, TriggerPlan};
+use crate::sqlite::sql_text::{mentions, normalize};
 
 /// Why a row was logged. It is the low bits of `op`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +45,10 @@ struct Definition {
     order: Vec<usize>,
     image: Image,
     skip_unchanged: bool,
+    /// By the index of each virtual column, a digest of its expression. A row's hash has that in place of the value,
+    /// which another version of SQLite may compute differently.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    formulas: Vec<(usize, i64)>,
 }
 
 /// A [`Definition`] with what is derived from it.
@@ -52,7 +58,7 @@ pub(crate) struct Layout {
     pub(super) id: i64,
     definition: Definition,
     /// The hash of each label.
-    pub(super) seeds: Vec<u64>,
+    seeds: Vec<u64>,
     /// Each label as a JSON string.
     pub(super) members: Vec<String>,
 }
@@ -65,6 +71,15 @@ pub(super) fn logged_columns(plan: &TriggerPlan) -> Vec<&String> {
 impl Layout {
     pub(super) fn of(plan: &TriggerPlan) -> Self {
         let logged = logged_columns(plan);
+        let mut formulas = Vec::new();
+        let mut has_hidden_input = false;
+        for (name, expression) in &plan.virtual_columns {
+            let index = logged.iter().position(|logged| *logged == name);
+            let Some(index) = index.filter(|index| *index >= plan.key.len()) else { continue };
+            formulas.push((index, digest(0, normalize(expression).as_bytes()).cast_signed()));
+            let mut hidden = plan.all_columns.iter().filter(|column| !logged.contains(column));
+            has_hidden_input |= hidden.any(|column| mentions(expression, column));
+        }
         Self::new(Definition {
             table: plan.table.clone(),
             aggregate_type: plan.aggregate_type.clone(),
@@ -72,7 +87,9 @@ impl Layout {
             key_len: plan.key.len(),
             order: plan.columns.iter().filter_map(|name| logged.iter().position(|logged| *logged == name)).collect(),
             image: plan.image,
-            skip_unchanged: plan.skip_unchanged,
+            // A virtual column with a hidden input can change while the hash stays.
+            skip_unchanged: plan.skip_unchanged && !has_hidden_input,
+            formulas,
         })
     }
 
@@ -92,6 +109,25 @@ impl Layout {
 
     pub(super) fn to_json(&self) -> String {
         serde_json::to_string(&self.definition).expect("a layout has only strings as keys")
+    }
+
+    /// Returns the hash of a row with these values, of which the last may be missing.
+    pub(super) fn hash<'a>(&self, values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
+        let formulas = &self.definition.formulas;
+        let hashed = |(index, value): (usize, ValueRef<'a>)| match formulas.iter().find(|(at, _)| *at == index) {
+            Some((_, formula)) if !row::is_absent(value) => ValueRef::Integer(*formula),
+            _ => value,
+        };
+        self.hash_of_values(values.enumerate().map(hashed))
+    }
+
+    /// Returns the hash with the values of virtual columns, as version 0 of the [rules](super::store::RULES) had it.
+    pub(super) fn hash_of_values<'a>(&self, values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
+        row::hash(self.seeds.iter().copied().zip(values))
+    }
+
+    pub(super) fn has_virtual_columns(&self) -> bool {
+        !self.definition.formulas.is_empty()
     }
 
     pub(super) fn op(&self, entry: Entry) -> i64 {

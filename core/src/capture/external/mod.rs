@@ -10,6 +10,7 @@
 //! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
 //! | `newcomers` | Recognize a captured table under a new name, or hold it back |
 //! | `comparison`, `compare` | Why a table is compared, and the queries that find the rows that differ from their hashes |
+//! | `verified` | When each table was last compared, and what that has found |
 //! | `job` | The transactions on outboxd's file |
 //! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
 //! | `restored` | Make a restored outbox send the rows that have had later events |
@@ -27,6 +28,7 @@
 //! - L5: A comparison sees the table in the same snapshot as the end of the log.
 //! - L6: A column that is not published is not logged.
 //! - L7: The application's file keeps its journal mode.
+//! - L8: Every write to the application's file is followed by a comparison of all tables, unless that is switched off.
 
 pub(crate) mod changes;
 pub(crate) mod compare;
@@ -49,10 +51,11 @@ pub mod prune;
 pub mod reader;
 pub mod report;
 #[cfg(feature = "daemon")]
-pub(crate) mod restored;
+pub mod restored;
 mod row;
 pub(crate) mod store;
 mod triggers;
+mod verified;
 
 pub use comparison::Findings;
 pub use log::TABLE as LOG_TABLE;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rusqlite::{Connection, Transaction};
 
 use super::compare::Scanner;
-use super::comparison::{Comparison, Findings, Purpose, Repair};
+use super::comparison::{Comparison, Findings, Priority, Purpose, Repair};
 use super::install::{Installation, Schema};
 use super::layout::Layout;
 use super::log::Position;
@@ -56,6 +56,16 @@ pub enum Notice {
     Compared {
         table: String,
         findings: Findings,
+    },
+    /// A verification has found changes that were not logged, and has written their events.
+    Unlogged {
+        table: String,
+        findings: Findings,
+    },
+    /// The table cannot be compared.
+    Unreadable {
+        table: String,
+        why: String,
     },
     /// How to keep a migration tool from dropping the log.
     Advice(String),
@@ -345,7 +355,7 @@ impl<'a> Planner<'a> {
                 spec.aggregate_type, other.table
             )));
         }
-        triggers::check_width(&plan)?;
+        triggers::check_width(&plan, self.state.source.has_long_names)?;
         Scanner::new(self.conn, plan.clone())?;
         Ok((spec, plan))
     }
@@ -366,7 +376,8 @@ impl<'a> Planner<'a> {
         let table = &plan.table;
         let objects = self.schema.of(&plan.table);
         let layout = Layout::of(plan);
-        let triggers = triggers::generate(plan, &layout, objects.has_other_triggers());
+        let triggers =
+            triggers::generate(plan, &layout, objects.has_other_triggers(), self.state.source.has_long_names);
         let needs_triggers = !objects.has_exactly(&triggers);
         if needs_triggers {
             self.installation.replace(table, triggers);
@@ -417,8 +428,14 @@ impl<'a> Planner<'a> {
     ) -> Option<Comparison> {
         let unfinished = self.state.comparison(id);
         let has_gap = self.given.has_gap || !self.schema.of(&record.table).is_captured() || former.definition.is_none();
-        let purpose = if has_gap || former.definition != record.definition {
-            let has_same_columns = self.state.layouts.get(&former.layout).is_some_and(|old| old.has_columns_of(layout));
+        let is_untouched = !has_gap
+            && former.definition == self.schema.definition(&record.table)
+            && unfinished.is_none_or(|unfinished| unfinished.priority == Priority::Background);
+        let has_same_columns = self.state.layouts.get(&former.layout).is_some_and(|old| old.has_columns_of(layout));
+        let has_former_hashes = self.state.source.rules < RULES && layout.has_virtual_columns();
+        let purpose = if has_former_hashes && is_untouched && has_same_columns && !changes_key {
+            Purpose::Conversion
+        } else if has_gap || former.definition != record.definition {
             Purpose::Repair(Repair {
                 has_gap: has_gap && former.has_begun,
                 has_new_key: changes_key,

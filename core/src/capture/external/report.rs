@@ -8,18 +8,20 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::comparison::{Comparison, Pass, Purpose};
+use super::comparison::{Comparison, Pass, Priority, Purpose};
 use super::event::EventKind;
 use super::install::{self, Schema};
 use super::log::{self, Continuity};
-use super::store::{self, Cursor, Record, State};
+use super::store::{self, Record, State};
+use super::verified::Verified;
 use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillProgress, BackfillRows};
 use crate::capture::markers::{Scan, Start};
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
 use crate::capture::published::{PublishedTable, PublishedTables};
 use crate::capture::spec::CaptureSpec;
 use crate::capture::warnings::{self, ColumnWarning};
-use crate::capture::{CaptureInfo, split_rejection, table};
+use crate::capture::{CaptureInfo, cursor, split_rejection, table};
+use crate::event::time;
 use crate::outbox::audit;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
@@ -27,6 +29,7 @@ use crate::sqlite::sql_text::quote;
 use crate::sqlite::{journal, permissions};
 use crate::suggest;
 use crate::suggestion::spelling::did_you_mean;
+use crate::text::count_with;
 
 /// The captures from another file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -38,6 +41,46 @@ pub struct ExternalCaptures {
     pub tables: u64,
     /// The tables that are being compared with their last events, or wait for that.
     pub comparing: Vec<ComparisonProgress>,
+    /// What the comparisons of each captured table have found.
+    pub verified: Vec<TableVerification>,
+}
+
+/// What the comparisons of a table with its events have found.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TableVerification {
+    /// The name of the table.
+    pub table: String,
+    /// When a comparison has last ended. Null before the first.
+    pub verified_at: Option<String>,
+    /// The changes that its triggers have missed without a sign, and that got their events from a verification.
+    pub unlogged: u64,
+    /// The rows that have no events, because their key is NULL or has the same id as another.
+    pub without_key: u64,
+    /// Why the table cannot be compared, and what to do. Empty if it can.
+    pub failure: String,
+}
+
+impl TableVerification {
+    /// Returns why the events may not give the table, and what to do.
+    pub fn doubt(&self) -> Option<String> {
+        if !self.is_doubtful() {
+            return None;
+        }
+        if !self.failure.is_empty() {
+            return Some(self.failure.clone());
+        }
+        Some(format!(
+            "{} no events, because the key is NULL or has the id of another row; change the keys, or set key = \
+             [\"rowid\"] in a [[capture.table]] with name = {:?}",
+            count_with(self.without_key, "row has", "rows have"),
+            self.table
+        ))
+    }
+
+    pub fn is_doubtful(&self) -> bool {
+        self.without_key > 0 || !self.failure.is_empty()
+    }
 }
 
 /// How far the comparison of a table has come.
@@ -129,14 +172,31 @@ impl Report {
         })
     }
 
+    fn verification(&self, own: &Connection, id: i64, record: &Record) -> Result<TableVerification> {
+        let Verified { at, unlogged, without_key } = Verified::read(own, id)?;
+        let failure = self.state.comparison(id).and_then(|comparison| comparison.failure.clone());
+        Ok(TableVerification {
+            table: record.table.clone(),
+            verified_at: at.map(time::rfc3339),
+            unlogged,
+            without_key,
+            failure: failure.unwrap_or_default(),
+        })
+    }
+
     pub fn summary(&self, own: &Connection) -> Result<ExternalCaptures> {
         let is_active = |record: &Record| record.definition.is_some();
-        let comparing =
-            self.state.comparisons.iter().filter(|(id, _)| self.state.records.get(id).is_some_and(is_active));
+        let goes_on = |(id, comparison): &&(i64, Comparison)| {
+            comparison.failure.is_none() && self.state.records.get(id).is_some_and(is_active)
+        };
+        let comparing = self.state.comparisons.iter().filter(goes_on);
+        let active = self.state.sorted().into_iter().filter(|(_, record)| is_active(record));
+        let verified = active.map(|(id, record)| self.verification(own, id, record)).collect::<Result<Vec<_>>>()?;
         Ok(ExternalCaptures {
             database: self.application_path().display().to_string(),
-            tables: self.state.records.values().filter(|record| is_active(record)).count() as u64,
+            tables: verified.len() as u64,
             comparing: comparing.map(|(id, comparison)| self.progress(own, *id, comparison)).collect::<Result<_>>()?,
+            verified,
         })
     }
 
@@ -175,17 +235,12 @@ impl Report {
         if let Some(unfinished) = self.state.comparison(id).filter(|comparison| comparison.resync.is_some()) {
             let mut comparison = unfinished.clone();
             comparison.resync = None;
-            self.save_comparison(tx, id, &comparison)?;
+            store::save_comparison(tx, id, Some(&comparison))?;
+            store::fence(tx)?;
         }
         let layout = self.state.layouts.get(&record.layout);
         let layout = layout.ok_or_else(|| StoreError::Refused(format!("{table} is not captured yet")))?;
         Ok((record.spec.clone(), layout.names()))
-    }
-
-    /// Replaces a comparison, and fences the transaction that the reader may have prepared for it.
-    fn save_comparison(&self, tx: &Transaction<'_>, id: i64, comparison: &Comparison) -> Result<()> {
-        store::save_comparison(tx, id, Some(comparison))?;
-        Cursor { revision: self.state.cursor.revision + 1, ..self.state.cursor }.write(tx)
     }
 
     /// Returns why a table has no triggers, or not those of its options.
@@ -200,13 +255,19 @@ impl Report {
             .then(|| "the table is gone; if it comes back, it is compared with what it had".into())
     }
 
-    pub(crate) fn list(&self) -> Vec<CaptureInfo> {
+    pub(crate) fn list(&self, own: &Connection) -> Result<Vec<CaptureInfo>> {
         let path = self.application_path();
         let missing = (path.try_exists().ok() == Some(false)).then(|| format!("{} does not exist", path.display()));
-        let describe = |record: &Record| {
-            CaptureInfo::new(record.table.clone(), record.spec.clone(), missing.clone().or(self.fault(record)))
+        let describe = |(id, record): (i64, &Record)| {
+            let verification = self.verification(own, id, record)?;
+            let fault = missing.clone().or(self.fault(record));
+            let mut info = CaptureInfo::new(record.table.clone(), record.spec.clone(), fault);
+            if info.detail.is_empty() {
+                info.detail = verification.doubt().unwrap_or_default();
+            }
+            Ok(CaptureInfo { verified_at: verification.verified_at, ..info })
         };
-        self.records().map(describe).collect()
+        self.state.sorted().into_iter().map(describe).collect()
     }
 
     pub(crate) fn overview(&self, own: &Connection) -> Result<Vec<CaptureOverview>> {
@@ -288,7 +349,9 @@ impl Report {
 
     /// Returns at most how many rows of a table are about to get an event, or `None` if any of them may.
     pub(in crate::capture) fn upcoming_events(&self, application: &Connection, table: &str) -> Result<Option<u64>> {
-        let sends_rows = |comparison: &Comparison| comparison.unknown.or(comparison.backfill).is_some();
+        let sends_rows = |comparison: &Comparison| {
+            comparison.priority == Priority::Urgent && comparison.unknown.or(comparison.backfill).is_some()
+        };
         if self.state.comparison(self.find(table)?.0).is_some_and(sends_rows) {
             Ok(None)
         } else {
@@ -316,20 +379,39 @@ impl Report {
 
     /// Counts the rows that a backfill of `table` would write.
     pub(in crate::capture) fn backfill_size(&self, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
+        const STEP: &str = "count the rows of a captured table";
         let application = &open_application(self.application_path(), Access::Read)?;
         let (_, Record { table, spec, .. }) = self.find(table)?;
         let plan = table::trigger_plan(application, table, spec)?;
-        let sql =
-            format!("SELECT count(*) FROM {} AS x {}", quote(table), crate::capture::cursor::where_after(&plan, &[]));
-        let rows = application.query_row(&sql, [], |row| row.get(0)).step("count the rows of a captured table")?;
+        cursor::substitute_collations(application).step(STEP)?;
+        let sql = format!("SELECT count(*) FROM {} AS x NOT INDEXED {}", quote(table), cursor::where_after(&plan, &[]));
+        let rows = application.query_row(&sql, [], |row| row.get(0)).step(STEP)?;
         Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
     }
 
     /// Returns how many rows the backfill of `table` has read, or `None` if there is none.
     pub fn backfilled_rows(&self, table: &str) -> Result<Option<u64>> {
         let comparison = self.state.comparison(self.find(table)?.0).filter(|comparison| comparison.backfill.is_some());
+        check_readable(table, comparison)?;
         Ok(comparison.map(|comparison| comparison.findings.rows))
     }
+}
+
+/// Fails if the comparison that a command waits for has been set aside.
+fn check_readable(table: &str, comparison: Option<&Comparison>) -> Result<()> {
+    match comparison.and_then(|comparison| comparison.failure.as_ref()) {
+        Some(why) => Err(StoreError::Refused(format!("{table}: {why}"))),
+        None => Ok(()),
+    }
+}
+
+/// Makes the reader compare all tables, if another file is captured.
+pub(crate) fn request_verification(tx: &Transaction<'_>) -> Result<()> {
+    let Some(report) = Report::read(tx)? else { return Ok(()) };
+    for (id, _) in report.state.sorted() {
+        store::begin_comparison(tx, id, Purpose::Verification)?;
+    }
+    store::fence(tx)
 }
 
 /// Makes the reader write an event for every row of a table, unless it is doing so already.
@@ -338,11 +420,11 @@ pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Ba
     let (id, record) = report.find(table)?;
     let kind = if kind == BackfillKind::Updated { EventKind::Updated } else { EventKind::Snapshot };
     let unfinished = report.state.comparison(id);
-    if unfinished.is_some_and(|comparison| comparison.backfill == Some(kind)) {
+    if unfinished.is_some_and(|comparison| comparison.backfill == Some(kind) && comparison.failure.is_none()) {
         return Ok(());
     }
-    let comparison = Comparison::begin(Purpose::Backfill(kind), unfinished);
-    report.save_comparison(tx, id, &comparison)?;
+    store::begin_comparison(tx, id, Purpose::Backfill(kind))?;
+    store::fence(tx)?;
     audit::write(tx, actor, "capture backfill", &record.table, "begun")
 }
 
@@ -352,10 +434,11 @@ pub(crate) fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -
     let (id, _) = report.find(&scan.end.table)?;
     let unfinished = report.state.comparison(id);
     if is_new {
-        let comparison = Comparison::begin(Purpose::Resync(scan.clone()), unfinished);
-        report.save_comparison(tx, id, &comparison)?;
+        store::begin_comparison(tx, id, Purpose::Resync(scan.clone()))?;
+        store::fence(tx)?;
         return Ok(Some(0));
     }
+    check_readable(&scan.end.table, unfinished)?;
     Ok(unfinished.and_then(|comparison| comparison.resync.as_ref()).map(|resync| resync.end.rows))
 }
 

@@ -1,17 +1,92 @@
 //! Makes a restored outbox send the rows again whose later events receivers may have.
 //!
 //! Such a row can be back in the state of the backup's hash, or can have come and gone since. A comparison would then
-//! find no difference, while receivers have another state.
+//! find no difference, while receivers have another state. The replaced database or the stream shows which rows those are.
+//! Without the former, what webhooks have received is unknown, and the tables are reported until they are backfilled.
 
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
+use super::comparison::{Purpose, Repair};
+use super::report::Report;
 use super::row;
-use super::store::{READ, State, WRITE};
+use super::store::{self, READ, Source, State, WRITE};
+use crate::event::AggregateKey;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
+
+/// The hash of a row whose last event is unknown. It differs from that of any row.
+pub(super) const DOUBTED: i64 = 0;
+
+/// Followed by an aggregate type, the key in `outboxd_meta` that says that webhooks may have later events of it.
+const AHEAD_KEY: &str = "receivers ahead ";
+
+/// Records in a backup that the receivers of its webhooks will be ahead of it.
+pub(crate) fn mark_backup(conn: &Connection) -> Result<()> {
+    const SQL: &str = "INSERT OR IGNORE INTO outboxd_meta (key, value)
+        SELECT ?1 || aggregate_type, 1 FROM outboxd_log_captures";
+    if schema::stored_sql(conn, ddl::LOG_TABLES[2].name)?.is_some() {
+        conn.execute(SQL, [AHEAD_KEY]).step(WRITE)?;
+    }
+    Ok(())
+}
+
+/// Removes the marks of [`mark_backup`].
+pub(crate) fn settle_all(tx: &Transaction<'_>) -> Result<()> {
+    tx.execute("DELETE FROM outboxd_meta WHERE key GLOB ?1 || '*'", [AHEAD_KEY]).step(WRITE).map(drop)
+}
+
+/// Removes the mark of one table, all of whose rows have been sent again.
+pub(super) fn settle(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+    tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 || ?2", [AHEAD_KEY, aggregate_type]).step(WRITE).map(drop)
+}
+
+/// Returns the captured tables that are marked.
+pub(crate) fn unsettled(conn: &Connection, report: &Report) -> Result<Vec<String>> {
+    const SQL: &str = "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'";
+    let types: Vec<String> = conn.fetch_all(SQL, [AHEAD_KEY], |row| row.get(0)).step(READ)?;
+    if types.is_empty() {
+        return Ok(Vec::new());
+    }
+    let marked = report.specs().into_iter().filter(|(_, spec)| types.contains(&spec.aggregate_type));
+    Ok(marked.map(|(table, _)| table).collect())
+}
+
+/// Makes the reader send the state or the deletion of a row, because the stream has an event of it that the outbox lacks.
+pub fn doubt_published(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
+    const SAMPLE: &str = "SELECT id, key FROM outboxd_log_rows WHERE capture = ?1 LIMIT 1";
+    if Source::read(tx)?.is_none() {
+        return Ok(());
+    }
+    let Some((capture, _)) = store::find(tx, &aggregate.kind)? else { return Ok(()) };
+    let id = aggregate.id.as_bytes();
+    if !spoil(tx, capture, id)? {
+        let record = store::record(tx, capture)?;
+        let read =
+            |row: &rusqlite::Row<'_>| Ok(row::decode_key(row.get_ref(0)?.as_bytes()?, row.get_ref(1)?.as_bytes()?));
+        let sample = tx.fetch_optional(SAMPLE, [capture], read).step(READ)?.flatten().unwrap_or_default();
+        let Some(key) = row::key_of_id(&aggregate.id, record.spec.key.len(), &sample) else { return Ok(()) };
+        add(tx, capture, id, record.layout, &row::encode_key(&key))?;
+    }
+    store::begin_comparison(tx, capture, Purpose::Repair(Repair::default()))?;
+    store::fence(tx)
+}
+
+/// Replaces the hash of a row, and returns whether it had one.
+fn spoil(tx: &Transaction<'_>, capture: i64, id: &[u8]) -> Result<bool> {
+    const SQL: &str = "UPDATE outboxd_log_rows SET hash = ?3 WHERE capture = ?1 AND id = ?2";
+    Ok(tx.execute_cached(SQL, (capture, row::text(id), DOUBTED)).step(WRITE)? > 0)
+}
+
+/// Gives a row that has no hash one that it cannot have.
+fn add(tx: &Transaction<'_>, capture: i64, id: &[u8], layout: i64, key: &[u8]) -> Result<()> {
+    const ADD: &str = "INSERT INTO outboxd_log_rows (capture, id, hash, layout, key) VALUES (?1, ?2, ?3, ?4, ?5)";
+    const COUNT: &str = "UPDATE outboxd_log_captures SET known_rows = known_rows + 1 WHERE id = ?1";
+    tx.execute_cached(ADD, (capture, row::text(id), DOUBTED, layout, key)).step(WRITE)?;
+    tx.execute_cached(COUNT, [capture]).step(WRITE).map(drop)
+}
 
 /// The captures of a backup, and the database that it replaces.
 pub(crate) struct Restored<'a> {
@@ -26,21 +101,22 @@ impl<'a> Restored<'a> {
         Ok(State::read(backup, None)?.filter(|_| has_hashes).map(|state| Self { state, replaced }))
     }
 
+    /// Returns whether the replaced database is a later state of the backup, and not one that was started anew.
+    pub(crate) fn is_continued(&self) -> Result<bool> {
+        Ok(Source::read(self.replaced)?.is_some_and(|source| source.owner == self.state.source.owner))
+    }
+
     /// Gives a row a hash that it does not have, so that the next comparison sends its state or its deletion.
     pub(crate) fn doubt(&self, tx: &Transaction<'_>, aggregate_type: &[u8], id: &[u8]) -> Result<()> {
-        const SPOIL: &str = "UPDATE outboxd_log_rows SET hash = 0 WHERE capture = ?1 AND id = ?2";
-        const ADD: &str = "INSERT INTO outboxd_log_rows (capture, id, hash, layout, key) VALUES (?1, ?2, 0, ?3, ?4)";
-        const COUNT: &str = "UPDATE outboxd_log_captures SET known_rows = known_rows + 1 WHERE id = ?1";
         let mut records = self.state.records.iter();
         let Some((capture, record)) = records.find(|(_, it)| it.spec.aggregate_type.as_bytes() == aggregate_type)
         else {
             return Ok(());
         };
-        if tx.execute_cached(SPOIL, (capture, row::text(id))).step(WRITE)? == 0
+        if !spoil(tx, *capture, id)?
             && let Some(key) = self.key((row::text(aggregate_type), row::text(id)))?
         {
-            tx.execute_cached(ADD, (capture, row::text(id), record.layout, key)).step(WRITE)?;
-            tx.execute_cached(COUNT, [capture]).step(WRITE)?;
+            add(tx, *capture, id, record.layout, &key)?;
         }
         Ok(())
     }

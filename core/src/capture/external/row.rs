@@ -78,6 +78,34 @@ pub(super) fn write_id<'a>(key: impl ExactSizeIterator<Item = ValueRef<'a>>, id:
     true
 }
 
+/// Returns a key of `length` parts that has this id. An id does not show the storage classes, so they are those of the
+/// `sample` key where that is possible.
+pub(super) fn key_of_id(id: &str, length: usize, sample: &[OwnedValue]) -> Option<Vec<OwnedValue>> {
+    let parts = match length {
+        1 if id == EMPTY_KEY => vec![String::new()],
+        1 => vec![id.to_owned()],
+        _ => id.split('/').map(|part| part.replace("~1", "/").replace("~0", "~")).collect(),
+    };
+    let typed = |(index, part): (usize, &String)| {
+        let value = match sample.get(index) {
+            None | Some(OwnedValue::Integer(_)) => part.parse().ok().map(OwnedValue::Integer),
+            Some(OwnedValue::Real(_)) => part.parse().ok().map(OwnedValue::Real),
+            Some(OwnedValue::Blob(_)) => from_hex(part).map(|bytes| OwnedValue::Blob(bytes.into())),
+            Some(_) => None,
+        };
+        let has_same_id = |value: &OwnedValue| {
+            let mut id = Vec::new();
+            write_id([value.as_value()].into_iter(), &mut id) && id == part.as_bytes()
+        };
+        value.filter(has_same_id).unwrap_or_else(|| OwnedValue::text(part.as_bytes()))
+    };
+    if parts.len() == length { Some(parts.iter().enumerate().map(typed).collect()) } else { None }
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+}
+
 /// A row with its aggregate id.
 #[derive(Clone, Debug)]
 pub(super) struct Row {
@@ -92,7 +120,7 @@ impl Row {
     pub(super) fn new(layout: &Layout, values: Vec<OwnedValue>) -> Option<Self> {
         let mut id = Vec::new();
         let has_id = write_id(values.get(..layout.key_len())?.iter().map(OwnedValue::as_value), &mut id);
-        let hash = hash(layout.seeds.iter().copied().zip(values.iter().map(OwnedValue::as_value)));
+        let hash = layout.hash(values.iter().map(OwnedValue::as_value));
         has_id.then_some(Self { id, hash, values })
     }
 }
@@ -179,6 +207,9 @@ mod tests {
             let mut id = Vec::new();
             assert!(write_id(key.iter().map(OwnedValue::as_value), &mut id));
             assert_eq!(id, expected);
+            if let Ok(id) = str::from_utf8(&id) {
+                assert_eq!(key_of_id(id, key.len(), &key).as_ref(), Some(&key));
+            }
             assert_eq!(decode_key(&id, &encode_key(&key)), Some(key));
         }
     }

@@ -8,9 +8,11 @@ use rusqlite::{Connection, Transaction};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::comparison::Comparison;
+use super::comparison::{Comparison, Purpose};
+use super::install::Schema;
 use super::layout::Layout;
 use super::log::Position;
+use super::verified;
 use crate::capture::declared::{Declarations, Survey};
 use crate::capture::exclusion;
 use crate::capture::spec::CaptureSpec;
@@ -41,6 +43,9 @@ pub(crate) struct Source {
     /// The [`RULES`] with which they were applied.
     #[serde(default)]
     pub(crate) rules: u32,
+    /// The [triggers](super::triggers) must accept the long names of result columns.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_long_names: bool,
 }
 
 /// How far the reader has come. Every transaction of the reader writes it.
@@ -71,6 +76,13 @@ pub(crate) struct Record {
     /// The table is no longer declared. Its hashes stay, so that it can be compared if it is declared again.
     #[serde(default)]
     pub(super) is_undeclared: bool,
+}
+
+impl Record {
+    /// Returns whether the table is as it was when it got its triggers.
+    pub(crate) fn is_current(&self, schema: &Schema) -> bool {
+        self.definition.is_some() && self.definition == schema.definition(&self.table)
+    }
 }
 
 /// The names of columns that events must omit although they are logged, by aggregate type.
@@ -226,6 +238,24 @@ pub(super) fn save_comparison(tx: &Transaction<'_>, id: i64, comparison: Option<
     tx.execute_cached(SQL, (id, comparison.map(to_json))).step(WRITE).map(drop)
 }
 
+pub(super) fn comparison(conn: &Connection, id: i64) -> Result<Option<Comparison>> {
+    const SQL: &str = "SELECT comparison FROM outboxd_log_captures WHERE id = ?1";
+    let json: Option<String> = conn.fetch_one(SQL, [id], |row| row.get(0)).step(READ)?;
+    json.as_deref().map(parse).transpose()
+}
+
+/// Makes the comparison of a capture serve `purpose`.
+pub(super) fn begin_comparison(tx: &Transaction<'_>, id: i64, purpose: Purpose) -> Result<()> {
+    let unfinished = comparison(tx, id)?;
+    save_comparison(tx, id, Some(&Comparison::begin(purpose, unfinished.as_ref())))
+}
+
+/// Makes the transaction fail that the reader may have prepared. Every other writer of its state must call this.
+pub(super) fn fence(tx: &Transaction<'_>) -> Result<()> {
+    let cursor = Cursor::read(tx)?;
+    Cursor { revision: cursor.revision + 1, ..cursor }.write(tx)
+}
+
 /// Returns the id and the comparison of the capture with this aggregate type.
 pub(super) fn find(conn: &Connection, aggregate_type: &str) -> Result<Option<(i64, Option<Comparison>)>> {
     const SQL: &str = "SELECT id, comparison FROM outboxd_log_captures WHERE aggregate_type = ?1";
@@ -241,6 +271,7 @@ pub(super) fn known_rows(conn: &Connection, id: i64) -> Result<i64> {
 
 /// Removes a capture with its hashes. The version counters stay.
 pub(super) fn delete(tx: &Transaction<'_>, id: i64) -> Result<()> {
+    verified::forget(tx, id)?;
     tx.execute("DELETE FROM outboxd_log_rows WHERE capture = ?1", [id]).step(WRITE)?;
     tx.execute("DELETE FROM outboxd_log_captures WHERE id = ?1", [id]).step(WRITE).map(drop)
 }

@@ -13,6 +13,10 @@
 //! The first column of a name wins, and SQLite flattens the subquery. A column that is dropped or renamed therefore
 //! yields the placeholder, and no migration fails because of it.
 //!
+//! Two things change the names that `*` yields. SQLite calls a column named `true` or `false` by its position, as in
+//! `column2`. And with `PRAGMA full_column_names = 1` and `short_column_names = 0`, it calls `fax` `x.fax`. Triggers that
+//! accept both names are longer, so a file gets them only once its log has shown the need.
+//!
 //! OR REPLACE fires no DELETE trigger. A BEFORE trigger logs the rows that conflict with the new one, and the AFTER
 //! trigger lists those that are gone in the column `replaced`.
 
@@ -52,10 +56,11 @@ pub(super) fn name(kind: &str, table: &str) -> String {
 }
 
 /// Refuses a table whose triggers would exceed SQLite's limit of 2,000 columns in a query.
-pub(super) fn check_width(plan: &TriggerPlan) -> Result<()> {
+pub(super) fn check_width(plan: &TriggerPlan, has_long_names: bool) -> Result<()> {
     // A query has the key, all columns, and again those that are logged.
     const MAX_COLUMNS: usize = 1_990;
-    let allowed = MAX_COLUMNS.saturating_sub(plan.all_columns.len());
+    let names_per_column = if has_long_names { 2 } else { 1 };
+    let allowed = MAX_COLUMNS.saturating_sub(plan.all_columns.len()) / names_per_column;
     if plan.columns.len() <= allowed {
         return Ok(());
     }
@@ -79,7 +84,12 @@ pub(super) fn renamed_columns(name: &str, sql: &str) -> Vec<(String, String)> {
 }
 
 /// Returns the name and statement of each trigger. `has_triggers` is true if the application has its own on the table.
-pub(super) fn generate(plan: &TriggerPlan, layout: &Layout, has_triggers: bool) -> Vec<(String, String)> {
+pub(super) fn generate(
+    plan: &TriggerPlan,
+    layout: &Layout,
+    has_triggers: bool,
+    has_long_names: bool,
+) -> Vec<(String, String)> {
     let is_key_itself = |unique: &UniqueConstraint| match unique {
         UniqueConstraint::Rowid(_) => matches!(&plan.key[..], [only] if only.is_rowid),
         UniqueConstraint::Columns(columns) => {
@@ -98,12 +108,12 @@ pub(super) fn generate(plan: &TriggerPlan, layout: &Layout, has_triggers: bool) 
             uniques.push(unique);
         }
     }
-    Generator { plan, layout, uniques, is_reentrant: has_triggers || plan.updates_itself }.triggers()
+    Generator { plan, layout, uniques, is_reentrant: has_triggers || plan.updates_itself, has_long_names }.triggers()
 }
 
 /// Returns the triggers of a plan in their longer form, for a check of their syntax.
 pub(in crate::capture) fn sample_triggers(plan: &TriggerPlan) -> Vec<(String, String)> {
-    generate(plan, &Layout::of(plan), true)
+    generate(plan, &Layout::of(plan), true, true)
 }
 
 struct Generator<'a> {
@@ -113,6 +123,8 @@ struct Generator<'a> {
     uniques: Vec<&'a UniqueConstraint>,
     /// Other rows of the table can be written between the BEFORE and the AFTER trigger of a row.
     is_reentrant: bool,
+    /// A connection of the application has SQLite put the table's name before those of result columns.
+    has_long_names: bool,
 }
 
 impl Generator<'_> {
@@ -210,7 +222,7 @@ impl Generator<'_> {
 
     /// Returns the statement that logs the row with this key.
     fn log_row(&self, op: &str, replaced: Option<String>, key: &[String]) -> String {
-        self.log(op, replaced, key, &format!("{} {}", self.select_clause("*"), self.plan.row(key)))
+        self.log(op, replaced, key, &[], &self.plan.row(key))
     }
 
     /// Returns the statements that log the rows `x` for which one of the `conditions` holds.
@@ -233,12 +245,11 @@ impl Generator<'_> {
         let queries =
             conditions.iter().map(|condition| format!("SELECT {columns} FROM {table} AS x WHERE {condition}"));
         let source = format!(
-            "{} FROM ({} LIMIT -1) CROSS JOIN {table} AS x WHERE {}",
-            self.select_clause(&format!("{}, x.*", found.join(", "))),
+            "FROM ({} LIMIT -1) CROSS JOIN {table} AS x WHERE {}",
             Vec::from_iter(queries).join(" UNION ALL "),
             self.plan.key_condition(&found)
         );
-        self.log(op, None, &found, &source)
+        self.log(op, None, &found, &found, &source)
     }
 
     /// Returns the names under which [`Self::log_found`] selects the key, which must follow a rename.
@@ -246,24 +257,38 @@ impl Generator<'_> {
         (1..=self.plan.key.len()).map(|i| format!("\"outboxd {i}\"")).collect()
     }
 
-    /// Returns a SELECT clause with these columns, followed by a placeholder for each value.
-    fn select_clause(&self, columns: &str) -> String {
-        let placeholders: String =
-            self.values().into_iter().map(|name| format!(", {DROPPED} {}", quote(name))).collect();
-        format!("SELECT {columns}{placeholders}")
+    /// Returns the statement that logs the rows `x` of `source`, a FROM clause that also has the `leading` columns.
+    fn log(&self, op: &str, replaced: Option<String>, key: &[String], leading: &[String], source: &str) -> String {
+        let head = insert(replaced.is_some(), self.layout.width());
+        let mut inner = leading.to_vec();
+        inner.push(if leading.is_empty() { "*" } else { "x.*" }.into());
+        let mut outer = vec![op.to_owned(), NOW.to_owned()];
+        outer.extend(replaced);
+        outer.extend_from_slice(key);
+        for name in self.values() {
+            let mut value = quote(&self.result_name(name, leading.len()));
+            inner.push(format!("{DROPPED} {value}"));
+            if self.has_long_names {
+                let long_name = quote(&format!("x.{name}"));
+                inner.push(format!("{DROPPED} {long_name}"));
+                value = format!("iif({long_name} IS {DROPPED}, {value}, {long_name})");
+            }
+            outer.push(self.logged_value(name, value));
+        }
+        format!("{head} SELECT {} FROM (SELECT {} {source})", outer.join(", "), inner.join(", "))
     }
 
-    /// Returns the statement that logs the rows of the query `source`.
-    fn log(&self, op: &str, replaced: Option<String>, key: &[String], source: &str) -> String {
-        let head = insert(replaced.is_some(), self.layout.width());
-        let values = self.values().into_iter().map(|name| self.logged_value(name));
-        let columns = [op.into(), NOW.into()].into_iter().chain(replaced).chain(key.iter().cloned()).chain(values);
-        format!("{head} SELECT {} FROM ({source})", Vec::from_iter(columns).join(", "))
+    /// Returns the name of a column in a subquery that selects `*` after this many other columns.
+    fn result_name(&self, name: &String, offset: usize) -> String {
+        let is_boolean = ["true", "false"].iter().any(|word| name.eq_ignore_ascii_case(word));
+        match self.plan.all_columns.iter().position(|column| is_boolean && column == name) {
+            Some(index) => format!("column{}", offset + index + 1),
+            None => name.clone(),
+        }
     }
 
     /// SQLite stores a generated real without a fraction as an integer if the target has no type. Arithmetic prevents that.
-    fn logged_value(&self, name: &String) -> String {
-        let value = quote(name);
+    fn logged_value(&self, name: &String, value: String) -> String {
         if self.plan.generated_reals.contains(name) {
             format!("iif(typeof({value}) = 'real', {value} + 0.0, {value})")
         } else {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::external::restored::Restored;
+use crate::capture::external::restored::{self, Restored};
 use crate::event::Millis;
 use crate::maintenance::direct;
 use crate::outbox::{generation, reconcile, versions};
@@ -104,6 +104,9 @@ fn keep_counters(tx: &Transaction<'_>, replaced: &Connection) -> Result<u64> {
                 captures.doubt(tx, bytes(0), bytes(1))?;
             }
         }
+    }
+    if captures.as_ref().map(Restored::is_continued).transpose()? == Some(true) {
+        restored::settle_all(tx)?;
     }
     reconcile::advance_seq(tx, generation::highest_seq(replaced)?)?;
     reconcile::advance_assets(tx)?;

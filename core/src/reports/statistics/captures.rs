@@ -5,11 +5,13 @@ use serde::Deserialize;
 
 use crate::capture::declared::{SkippedTable, Survey};
 use crate::capture::external::report::ExternalCaptures;
+use crate::capture::external::restored;
 use crate::capture::inline::backfill::missed;
 use crate::capture::{CaptureOptions, Captures, Image};
 use crate::copy::resync;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use crate::webhook;
 
 /// The captured tables that need an operator's attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +24,8 @@ pub struct CaptureStats {
     pub external: Option<Box<ExternalCaptures>>,
     /// A restore has taken back changes that copies may have.
     pub is_resync_due: bool,
+    /// The tables of which webhooks may have received later rows than a restore has brought back.
+    pub receivers_ahead: Box<[String]>,
 }
 
 /// A table with columns that are not published until an operator decides.
@@ -48,10 +52,14 @@ impl CaptureStats {
             conn.fetch_all(SQL, [], |r| r.try_into()).step("read the captured tables")?;
         let mut missed = Vec::from_iter(missed::list(conn)?.into_iter().map(|missed| missed.table));
         let mut external = None;
+        let mut receivers_ahead = Vec::new();
         if let Captures::External(report) = Captures::read(conn)? {
             external = Some(Box::new(report.summary(conn)?));
             records.extend(report.records_as_json());
             missed.extend(report.missed());
+            if webhook::store::list(conn)?.iter().any(|webhook| webhook.is_configured) {
+                receivers_ahead = restored::unsettled(conn, &report)?;
+            }
         }
         let parse =
             |(table, spec): (String, String)| Some(WithheldTable { table, ..serde_json::from_str(&spec).ok()? });
@@ -62,6 +70,7 @@ impl CaptureStats {
             is_resync_due: resync::is_due(conn)?,
             skipped: Survey::read(conn)?.unwrap_or_default().skipped.into(),
             external,
+            receivers_ahead: receivers_ahead.into(),
             withheld: records.into_iter().filter_map(parse).filter(matters).collect(),
         })
     }

@@ -13,6 +13,7 @@ use crate::telemetry::shared_status::{
     ParkedAggregate, RelayRole, SharedDatabaseStatus,
 };
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::report::{ExternalCaptures, TableVerification};
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::{Finding, Level};
@@ -104,6 +105,11 @@ impl Scene {
             InboxWaiting => counts.waiting.reason = why(),
             DeadLetters => counts.inbox.dead = 1,
             InboxMissed => counts.inbox.missed = 1,
+            TablesUnverified => {
+                let verified = vec![TableVerification { failure: why(), ..Default::default() }];
+                stats.captures.external = Some(Box::new(ExternalCaptures { verified, ..Default::default() }));
+            }
+            ReceiversAhead => stats.captures.receivers_ahead = ["orders".into()].into(),
             ResyncDue => stats.captures.is_resync_due = true,
             CopyDiverged => {
                 let tables = vec![CopiedTableStatus { divergence: Some(why()), ..Default::default() }];

@@ -5,6 +5,7 @@ use std::time::Instant;
 use rusqlite::{Connection, Transaction};
 
 use super::file::ApplicationFile;
+use super::rounds::Rounds;
 use super::schedule::{Action, PlanState};
 use super::{LogReader, WriteFn};
 use crate::capture::external::changes::Changes;
@@ -12,15 +13,16 @@ use crate::capture::external::compare::{Chunk, Scanner};
 use crate::capture::external::comparison::Priority;
 use crate::capture::external::job::{Job, Work};
 use crate::capture::external::store::State;
-use crate::capture::external::{log, report};
+use crate::capture::external::{Notice, log, report};
 use crate::event::Millis;
-use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::error::{Result, StoreError, chain};
 use crate::sqlite::writes::guest::Urgency;
 
 /// What a snapshot has yielded.
 struct Batch {
     changes: Changes,
-    chunk: Option<Chunk>,
+    /// The capture that is compared, and its chunk or the error of its table.
+    chunk: Option<(i64, Result<Chunk>)>,
 }
 
 impl LogReader {
@@ -51,6 +53,10 @@ impl LogReader {
             Action::Repair { is_settled } => self.repair(file, state, required, is_settled, write, now),
             Action::Prune { seq, is_long: true } => prune(file, state, seq, required, write),
             Action::Prune { seq, is_long: false } => prune(file, state, seq, Urgency::Optional, write),
+            Action::Verify => {
+                self.begin_round(state, seen.changed_at, write, now)?;
+                return Ok(action);
+            }
             Action::Checkpoint => {
                 file.checkpoint();
                 return Ok(action);
@@ -76,11 +82,27 @@ impl LogReader {
         let position = state.cursor.position.unwrap_or_default();
         let mut changes = Changes::read(snapshot, &state.layouts, position, self.settings.batch_rows)?;
         changes.hidden = state.hidden_by(&self.settings.declarations);
-        let chunk = match compared {
-            Some(capture) if changes.is_complete => Some(self.read_chunk(snapshot, state, capture, &changes, now)?),
-            _ => None,
+        changes.remove_valueless(|layout| {
+            let schema = self.schema.as_ref()?;
+            let mut records = state.records.iter();
+            records.find(|(_, record)| record.layout == layout.id && record.is_current(schema)).map(|(id, _)| *id)
+        });
+        let Some(capture) = compared.filter(|_| changes.is_complete && changes.valueless.is_empty()) else {
+            return Ok(Batch { changes, chunk: None });
         };
-        Ok(Batch { changes, chunk })
+        match self.read_chunk(snapshot, state, capture, &changes, now) {
+            Err(error) if !concerns_one_table(&error) => Err(error),
+            chunk => Ok(Batch { changes, chunk: Some((capture, chunk)) }),
+        }
+    }
+
+    fn begin_round(&mut self, state: &State, changed_at: Instant, write: WriteFn<'_>, now: Instant) -> Result<()> {
+        let captured = state.records.iter().filter(|(_, record)| record.definition.is_some());
+        let captures = captured.map(|(id, _)| *id).collect();
+        let stamp = self.stamp.filter(|_| Rounds::can_notice_writes(changed_at, now));
+        write(Job::new(state.cursor, Work::Verify(captures, stamp)))?;
+        self.rounds.begin(changed_at, now);
+        Ok(())
     }
 
     /// Reads the next chunk of the comparison of a capture. `changes` are the rest of the log in the same snapshot.
@@ -99,7 +121,7 @@ impl LogReader {
         };
         let chunk = scanner.read(snapshot, &self.own, state, capture, changes, self.settings.chunk_rows)?;
         self.scanner = Some((record.definition, scanner));
-        self.schedule.record_chunk(chunk.examined, now);
+        self.schedule.record_chunk(now);
         Ok(chunk)
     }
 
@@ -111,6 +133,16 @@ impl LogReader {
         write: WriteFn<'_>,
         clock: Millis,
     ) -> Result<()> {
+        let chunk = match chunk {
+            None => None,
+            Some((_, Ok(chunk))) => Some(chunk),
+            // The next step reads the changes again.
+            Some((capture, Err(error))) => {
+                self.notices.extend(write(Job::new(state.cursor, Work::Fail(capture, describe_table_error(&error))))?);
+                // A damaged file is closed without a checkpoint.
+                return if error.is_corruption() { Err(error) } else { Ok(()) };
+            }
+        };
         // Even without an event, a position that a power failure takes back would be a gap.
         let has_moved = changes.position != state.cursor.position.unwrap_or_default();
         let depends_on_snapshot = has_moved || chunk.as_ref().is_some_and(|chunk| !chunk.is_empty());
@@ -118,7 +150,11 @@ impl LogReader {
             file.sync()?;
         }
         let read_bytes = self.read_bytes.map(|known| known.including(&changes));
-        self.notices.extend(write(Job::new(state.cursor, Work::Batch(changes, chunk, clock)))?);
+        let notices = write(Job::new(state.cursor, Work::Batch(changes, chunk, clock)))?;
+        if notices.iter().any(|notice| matches!(notice, Notice::Unlogged { .. })) {
+            self.rounds.record_finding();
+        }
+        self.notices.extend(notices);
         self.read_bytes = read_bytes;
         Ok(())
     }
@@ -128,6 +164,7 @@ impl LogReader {
         match written {
             Ok(()) => {
                 self.activity.record_change(now);
+                self.rounds.record_write(now);
                 self.write_error = None;
             }
             Err(error) if error.is_fatal() || matches!(error, StoreError::Conflict(_)) => return Err(error),
@@ -141,6 +178,25 @@ impl LogReader {
             }
         }
         Ok(action)
+    }
+}
+
+/// Returns whether the other tables and the log may be readable despite this error of a comparison.
+fn concerns_one_table(error: &StoreError) -> bool {
+    matches!(error, StoreError::Refused(_) | StoreError::Sqlite(_) | StoreError::Constraint(_) | StoreError::Corrupt(_))
+}
+
+/// Says why a table cannot be compared, and what to do.
+fn describe_table_error(error: &StoreError) -> String {
+    match error {
+        StoreError::Corrupt(_) => {
+            "it is damaged; check the file with PRAGMA integrity_check, or restore a backup".into()
+        }
+        StoreError::Sqlite(cause) | StoreError::Constraint(cause) => format!(
+            "its rows cannot be read ({cause}); exclude the generated column that fails, or add the table to \
+             capture.skip_tables"
+        ),
+        other => chain(other),
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
+use crate::capture::cursor;
 use crate::sqlite::claim::{FileClaim, has_frames};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use crate::sqlite::disk_space::DiskSpace;
@@ -115,6 +116,7 @@ impl ApplicationFile {
             Mode::Rollback { stamp: FileStamp::read(claim.path()), commits: claim.locks().database_header().commits };
         let access = if expected == Journal::Wal { Access::Write } else { Access::Read };
         let conn = connection::open_as_guest(claim.path(), access, &SETTINGS)?;
+        cursor::substitute_collations(&conn).step("configure the connection")?;
         let mode = match Journal::of(&conn)? {
             found if found != expected => return Err(StoreError::Conflict("the journal mode has changed".into())),
             Journal::Rollback => rollback,

@@ -12,6 +12,7 @@ mod observe;
 mod owner;
 mod repair;
 mod rest;
+mod rounds;
 mod schedule;
 mod stability;
 
@@ -25,7 +26,7 @@ use crate::capture::declared::Declarations;
 use crate::capture::external::changes::BATCH_ROWS;
 use crate::capture::external::compare::{CHUNK_ROWS, Scanner};
 use crate::capture::external::install::Schema;
-use crate::capture::external::job::{Job, Work};
+use crate::capture::external::job::{self, Job, Work};
 use crate::capture::external::store::{Cursor, Source, State};
 use crate::capture::external::{Notice, report};
 use crate::event::Millis;
@@ -39,6 +40,7 @@ use copying::{Copying, MAX_COPY_TIME};
 use file::{ApplicationFile, Ownership, Placement, Probe};
 use observe::ReadBytes;
 use rest::Rest;
+use rounds::Rounds;
 use schedule::{Action, Schedule};
 use stability::Stability;
 
@@ -66,6 +68,8 @@ pub struct ReaderSettings {
     pub declarations: Declarations,
     /// Whether the application's commits are synced before their events are written.
     pub barrier: bool,
+    /// Whether the tables are also compared while there is no sign of a gap.
+    pub verify: bool,
     /// The most log rows in a batch, and the most rows in a chunk of a comparison.
     pub batch_rows: usize,
     pub chunk_rows: usize,
@@ -73,13 +77,23 @@ pub struct ReaderSettings {
 
 impl ReaderSettings {
     pub fn new(application: PathBuf, outbox: PathBuf, declarations: Declarations) -> Self {
-        Self { application, outbox, declarations, barrier: true, batch_rows: BATCH_ROWS, chunk_rows: CHUNK_ROWS }
+        Self {
+            application,
+            outbox,
+            declarations,
+            barrier: true,
+            verify: true,
+            batch_rows: BATCH_ROWS,
+            chunk_rows: CHUNK_ROWS,
+        }
     }
 
-    /// Returns the settings with which a daemon has last captured into this outbox, if one has.
+    /// Returns the settings with which a daemon has last captured into this outbox, if one has. Verifying is left
+    /// to the daemon.
     pub fn stored(own: &Connection, outbox: &Path) -> Result<Option<Self>> {
         let outbox = outbox.canonicalize().unwrap_or_else(|_| outbox.into());
-        Ok(Source::read(own)?.map(|source| Self::new(source.path, outbox, source.declarations)))
+        Ok(Source::read(own)?
+            .map(|source| Self { verify: false, ..Self::new(source.path, outbox, source.declarations) }))
     }
 }
 
@@ -118,6 +132,7 @@ pub struct LogReader {
     /// The schema in the open file.
     schema: Option<Schema>,
     stability: Stability,
+    rounds: Rounds,
     /// The queries of the table that is being compared, with its definition.
     scanner: Option<(Option<i64>, Scanner)>,
     unread: u64,
@@ -157,6 +172,7 @@ impl LogReader {
             read_bytes: None,
             schema: None,
             stability: Stability::default(),
+            rounds: Rounds::default(),
             scanner: None,
             unread: 0,
             is_planned: false,
@@ -247,7 +263,12 @@ impl LogReader {
         clock: Millis,
     ) -> Result<Next> {
         let read_at = SystemTime::now();
+        self.schedule.begin_step(now);
+        let is_first_look = self.stamp.is_none();
         let is_written = self.read_stamp() || is_written;
+        if is_written || is_first_look && self.was_written_since_last_round()? {
+            self.rounds.record_write(now);
+        }
         if is_written {
             self.activity.record_change(now);
             self.rest = None;
@@ -308,6 +329,11 @@ impl LogReader {
         }
     }
 
+    fn was_written_since_last_round(&self) -> Result<bool> {
+        let Some(current) = self.stamp else { return Ok(false) };
+        Ok(job::verified_stamp(&self.own)?.is_none_or(|verified| current.has_writes_since(&verified)))
+    }
+
     /// Returns whether a new connection has written the file, and may be about to close it. As the last connection it
     /// checkpoints the WAL, so that the file is complete when the program exits, which an open reader would prevent.
     fn awaits_short_connection(&self, now: Instant) -> bool {
@@ -336,7 +362,11 @@ impl LogReader {
         let earliest = |due: Option<Instant>| due.into_iter().chain(recheck_at).min();
         let is_rollback = self.journal == Some(Journal::Rollback);
         match action {
-            Action::Repair { .. } | Action::Read { .. } | Action::Prune { .. } | Action::Checkpoint => Next::Now,
+            Action::Repair { .. }
+            | Action::Read { .. }
+            | Action::Prune { .. }
+            | Action::Checkpoint
+            | Action::Verify => Next::Now,
             // Each snapshot can block a commit, so none is taken without a reason.
             Action::Poll(_) if is_rollback => {
                 self.activity.record_change(now);

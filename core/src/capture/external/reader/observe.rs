@@ -8,9 +8,10 @@ use super::file::ApplicationFile;
 use super::schedule::{FileState, LogRange, Observation, PlanState};
 use super::{FileUse, LogReader};
 use crate::capture::external::changes::Changes;
+use crate::capture::external::comparison::Comparison;
 use crate::capture::external::install::Schema;
 use crate::capture::external::log::{self, Continuity, Position};
-use crate::capture::external::store::{RULES, Record, State};
+use crate::capture::external::store::{RULES, State};
 use crate::capture::identity::Hold;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
@@ -64,10 +65,14 @@ impl LogReader {
             PlanState::Current if release_at.is_some_and(|at| at <= now) => PlanState::Redeclared,
             plan => plan,
         };
-        let has_triggers =
-            |record: &Record| record.definition.is_some() && record.definition == schema.definition(&record.table);
-        let compared = state.comparisons.iter().find(|(id, _)| state.records.get(id).is_some_and(has_triggers));
+        let can_go_on = |(id, comparison): &&(i64, Comparison)| {
+            comparison.failure.is_none() && state.records.get(id).is_some_and(|record| record.is_current(&schema))
+        };
+        let compared = state.comparisons.iter().find(can_go_on);
         let comparison = compared.map(|(_, comparison)| comparison.priority);
+        if compared.is_none() {
+            self.rounds.finish(now);
+        }
         self.schema = Some(schema);
         self.unread = log.map_or(0, |log| log.last.abs_diff(log.position));
         self.is_planned = plan == PlanState::Current;
@@ -94,6 +99,7 @@ impl LogReader {
             changed_at,
             may_be_copied,
             release_at,
+            verify_at: self.rounds.due_at().filter(|_| self.settings.verify),
         };
         Ok((seen, compared.map(|(id, _)| *id)))
     }

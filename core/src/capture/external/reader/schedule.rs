@@ -50,8 +50,11 @@ const MIN_PRUNE_BYTES: usize = 64 << 10;
 /// The delay after a write to the application's file has failed.
 const WRITE_RETRY: Duration = Duration::from_secs(1);
 
-/// The pause per row of a comparison in the background, which is about ten times its work.
-const PAUSE_PER_ROW: Duration = Duration::from_micros(20);
+/// After each chunk, a comparison in the background pauses for this many times as long as the chunk has taken.
+const PAUSE_FACTOR: u32 = 9;
+
+/// The longest such pause, since a chunk may also have waited for a lock.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 /// A commit is announced before it is visible, so the reader polls while the write lock is held. The interval grows from
 /// the minimum to the maximum.
@@ -81,6 +84,8 @@ pub(super) struct Observation {
     pub(super) may_be_copied: bool,
     /// When the plan becomes outdated by itself, because a table is held no longer.
     pub(super) release_at: Option<Instant>,
+    /// When the next round of verification is due, if one is.
+    pub(super) verify_at: Option<Instant>,
 }
 
 impl Observation {
@@ -151,6 +156,8 @@ pub(super) enum Action {
         seq: i64,
         is_long: bool,
     },
+    /// Begins a comparison of all tables.
+    Verify,
     /// Empties the WAL.
     Checkpoint,
     /// Looks again after this time, whether or not the file is written.
@@ -249,6 +256,8 @@ pub(super) struct Schedule {
     writing_since: Option<Instant>,
     transaction: Option<OpenTransaction>,
     write_at: Option<Instant>,
+    /// When the last step began, if it has read a chunk of a comparison.
+    chunk_began_at: Option<Instant>,
     compare_at: Option<Instant>,
 }
 
@@ -257,6 +266,7 @@ impl Schedule {
         self.observe(seen, now);
         let mut timers = Timers { now, earliest: seen.release_at.filter(|at| *at > now) };
         self.repair(seen, &mut timers)
+            .or_else(|| verify(seen, &mut timers))
             .or_else(|| self.read_or_prune(seen, &mut timers))
             .or_else(|| self.checkpoint(seen, &mut timers))
             .unwrap_or_else(|| self.wait(seen, &timers))
@@ -406,10 +416,23 @@ impl Schedule {
         self.write_at = Some(now + WRITE_RETRY);
     }
 
-    /// Records that a comparison has examined this many rows.
-    pub(super) fn record_chunk(&mut self, rows: usize, now: Instant) {
-        self.compare_at = Some(now + PAUSE_PER_ROW * rows as u32);
+    /// Records that the step which began `now` reads a chunk of a comparison.
+    pub(super) fn record_chunk(&mut self, now: Instant) {
+        self.chunk_began_at = Some(now);
     }
+
+    /// Records the start of a step. One that reads is followed at once by the next, so this is also its end.
+    pub(super) fn begin_step(&mut self, now: Instant) {
+        if let Some(began_at) = self.chunk_began_at.take() {
+            self.compare_at = Some(now + MAX_PAUSE.min((now - began_at) * PAUSE_FACTOR));
+        }
+    }
+}
+
+fn verify(seen: &Observation, timers: &mut Timers) -> Option<Action> {
+    let is_ready = seen.plan == PlanState::Current && seen.log.is_some() && seen.comparison.is_none();
+    let verify_at = seen.verify_at.filter(|_| is_ready)?;
+    if timers.is_due(Some(verify_at)) { Some(Action::Verify) } else { None }
 }
 
 #[cfg(test)]

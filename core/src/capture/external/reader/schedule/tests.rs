@@ -13,6 +13,7 @@ fn idle(position: i64, last: i64) -> Observation {
         changed_at: Instant::now(),
         may_be_copied: false,
         release_at: None,
+        verify_at: None,
     }
 }
 
