@@ -26,6 +26,7 @@ use crate::nats::read::reverse_scan::ReverseScan;
 use crate::ports::{
     Broker, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender, SharedTuning,
 };
+use outboxd_core::capture::external::restored;
 use outboxd_core::jetstream::stored_event::StoredEventPage;
 use outboxd_core::jetstream::subject::{SubjectTemplate, encode_token};
 use outboxd_core::maintenance::direct;
@@ -285,7 +286,9 @@ fn begin(
         Some(tenant) => tenant.filters(&subjects::read(conn)?, source),
         None => Vec::new(),
     };
-    Ok((Reconciliation::begin(conn, epoch)?, filters))
+    let mut reconciliation = Reconciliation::begin(conn, epoch)?;
+    reconciliation.on_lost = restored::doubt_published;
+    Ok((reconciliation, filters))
 }
 
 /// A comparison that could not be completed.

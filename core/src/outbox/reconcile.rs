@@ -175,6 +175,8 @@ pub struct Reconciliation {
     oldest: u64,
     into_lost: LostEvents,
     done: bool,
+    /// Is called for the aggregate of each lost event, unless the database is new.
+    pub on_lost: fn(&Transaction<'_>, &AggregateKey) -> Result<()>,
 }
 
 /// How an event in the stream relates to the database.
@@ -210,6 +212,7 @@ impl Reconciliation {
             oldest: u64::MAX,
             into_lost: LostEvents::default(),
             done: false,
+            on_lost: |_, _| Ok(()),
         })
     }
 
@@ -249,7 +252,12 @@ impl Reconciliation {
                 EventMatch::SyncPoint => reached = true,
                 EventMatch::Pending(seq) => self.pending_in_stream.push((seq, event.stream_seq, event.subject.clone())),
                 EventMatch::Explained => is_known = true,
-                EventMatch::Lost => self.into_lost.add(tx, event)?,
+                EventMatch::Lost => {
+                    self.into_lost.add(tx, event)?;
+                    if self.is_backup || self.highest_seq > 0 {
+                        (self.on_lost)(tx, &event.key)?;
+                    }
+                }
             }
         }
         if self.is_needed() {
