@@ -17,7 +17,7 @@ use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::{Database, Destinations};
 use crate::daemon::settings::http_settings;
 use crate::daemon::webhooks::{WebhookClients, refuse_to_abandon_stream};
-use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, fail, maintenance};
+use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, fail, log_capture, maintenance};
 use crate::database::DatabaseContext;
 use crate::database::commit_watcher::CommitSource;
 use crate::database::current_store::CurrentStore;
@@ -31,6 +31,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::sd_notify::Notifier;
 use crate::telemetry::shared_status::SharedStatus;
 use crate::{http, limits};
+use outboxd_core::capture::external::reader::check_clone;
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -157,6 +158,9 @@ impl Daemon {
                 StoreError::Refused(why) => fail(Exit::Config, "cannot start", &why),
                 other => store_failure(other),
             })?;
+        }
+        if let Some(settings) = log_capture::settings(config, store.path()) {
+            store.read(move |conn| check_clone(conn, &settings)).await.map_err(store_failure)?;
         }
         let broker = BrokerLink::start(config, &shared_status.process, clock)?;
         let context = DatabaseContext {

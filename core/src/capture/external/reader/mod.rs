@@ -39,6 +39,7 @@ pub use copying::FileUse;
 use copying::{Copying, MAX_COPY_TIME};
 use file::{ApplicationFile, Ownership, Placement, Probe};
 use observe::ReadBytes;
+pub use owner::check_clone;
 use rest::Rest;
 use rounds::Rounds;
 use schedule::{Action, Schedule};
