@@ -205,7 +205,7 @@ pub(super) fn describe_rate_limit(config: &Config) -> Option<String> {
 }
 
 /// Returns the configured source, or else the one that `db init` stored.
-async fn resolve_source(config: &Config, store: &Store) -> Result<String, StartError> {
+pub(super) async fn resolve_source(config: &Config, store: &Store) -> Result<String, StartError> {
     if !config.source.is_empty() {
         return Ok(config.source.clone());
     }

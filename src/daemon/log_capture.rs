@@ -14,14 +14,18 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::config::{Checkpoint, Config, Watch};
+use crate::daemon::database::resolve_source;
+use crate::daemon::{StartError, fail, store_failure};
 use crate::database::DatabaseContext;
+use crate::database::pool::Store;
 use crate::database::writer::JobKind;
+use crate::exit::Exit;
 use crate::limits;
 use crate::platform::{FileNotifier, OpenWatcher};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::external::job::Job;
-use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
+use outboxd_core::capture::external::reader::{LogReader, Next, Original, ReaderSettings};
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::connection;
@@ -56,6 +60,21 @@ pub(super) struct LogCapture {
 pub(super) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings> {
     let settings = ReaderSettings::new(config.capture.database.clone()?, outbox.into(), config.capture.declarations());
     Some(ReaderSettings { barrier: config.relay.barrier, verify: config.capture.verify, ..settings })
+}
+
+/// Refuses to start a copy of another capture under the same source, before it has published or consumed anything.
+pub(super) async fn keep_apart_from_original(config: &Config, store: &Store) -> Result<(), StartError> {
+    let Some(settings) = settings(config, store.path()) else { return Ok(()) };
+    let original = store.read(move |conn| Original::find(conn, &settings)).await.map_err(store_failure)?;
+    let Some(original) = original else { return Ok(()) };
+    let source = resolve_source(config, store).await?;
+    let path = store.path().to_owned();
+    // The writer has not started yet.
+    let separate = tokio::task::spawn_blocking(move || direct::write(&path, |tx| original.separate(tx, &source)));
+    match separate.await.unwrap_or_else(|error| Err(StoreError::Crashed(error.to_string()))) {
+        Err(StoreError::Refused(why)) => Err(fail(Exit::Config, "cannot start", &why)),
+        other => other.map_err(store_failure),
+    }
 }
 
 impl LogCapture {

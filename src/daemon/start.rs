@@ -31,7 +31,6 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::sd_notify::Notifier;
 use crate::telemetry::shared_status::SharedStatus;
 use crate::{http, limits};
-use outboxd_core::capture::external::reader::check_clone;
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -159,9 +158,7 @@ impl Daemon {
                 other => store_failure(other),
             })?;
         }
-        if let Some(settings) = log_capture::settings(config, store.path()) {
-            store.read(move |conn| check_clone(conn, &settings)).await.map_err(store_failure)?;
-        }
+        log_capture::keep_apart_from_original(config, &store).await?;
         let broker = BrokerLink::start(config, &shared_status.process, clock)?;
         let context = DatabaseContext {
             store: store.clone(),

@@ -121,7 +121,7 @@ impl LogReader {
         };
         let chunk = scanner.read(snapshot, &self.own, state, capture, changes, self.settings.chunk_rows)?;
         self.scanner = Some((record.definition, scanner));
-        self.schedule.record_chunk(now);
+        self.pace.record_chunk(now);
         Ok(chunk)
     }
 

@@ -9,7 +9,9 @@ mod activity;
 mod copying;
 mod file;
 mod observe;
+mod original;
 mod owner;
+mod pace;
 mod repair;
 mod rest;
 mod rounds;
@@ -39,7 +41,8 @@ pub use copying::FileUse;
 use copying::{Copying, MAX_COPY_TIME};
 use file::{ApplicationFile, Ownership, Placement, Probe};
 use observe::ReadBytes;
-pub use owner::check_clone;
+pub use original::Original;
+use pace::Pace;
 use rest::Rest;
 use rounds::Rounds;
 use schedule::{Action, Schedule};
@@ -134,6 +137,7 @@ pub struct LogReader {
     schema: Option<Schema>,
     stability: Stability,
     rounds: Rounds,
+    pace: Pace,
     /// The queries of the table that is being compared, with its definition.
     scanner: Option<(Option<i64>, Scanner)>,
     unread: u64,
@@ -174,6 +178,7 @@ impl LogReader {
             schema: None,
             stability: Stability::default(),
             rounds: Rounds::default(),
+            pace: Pace::default(),
             scanner: None,
             unread: 0,
             is_planned: false,
@@ -264,7 +269,7 @@ impl LogReader {
         clock: Millis,
     ) -> Result<Next> {
         let read_at = SystemTime::now();
-        self.schedule.begin_step(now);
+        self.pace.begin_step(now);
         let is_first_look = self.stamp.is_none();
         let is_written = self.read_stamp() || is_written;
         if is_written || is_first_look && self.was_written_since_last_round()? {

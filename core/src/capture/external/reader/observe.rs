@@ -94,6 +94,7 @@ impl LogReader {
             plan,
             log,
             comparison,
+            compare_at: self.pace.resume_at(),
             is_writing,
             file,
             changed_at,

@@ -2,56 +2,16 @@
 
 use std::path::Path;
 
-use rusqlite::Connection;
-
-use super::{LogReader, ReaderSettings};
+use super::LogReader;
 use crate::capture::external::log::{self, Marker};
 use crate::capture::external::report;
 use crate::capture::external::store::Source;
-use crate::outbox::origin;
 use crate::sqlite::connection::{Access, FileIdentity};
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
 
-fn is_same_file(one: &Path, other: &Path) -> bool {
+pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {
     one == other || FileIdentity::from_path(one).is_some_and(|file| FileIdentity::from_path(other) == Some(file))
-}
-
-/// Returns the marker of the file that an outbox has captured, if that outbox or a copy of it still owns the log there.
-fn owned_marker(source: &Source) -> Option<Marker> {
-    let application = report::open_application(&source.path, Access::Read).ok()?;
-    let (marker, _) = log::marker(&application).ok()??;
-    Some(marker).filter(|marker| marker.owner == source.owner)
-}
-
-/// Refuses copies of both files while the originals exist and have the same source. Receivers would take the changes of
-/// the copy for those of the original.
-///
-/// # Errors
-/// [`StoreError::Unsuitable`] with what to do.
-pub fn check_clone(own: &Connection, settings: &ReaderSettings) -> Result<()> {
-    let former = Source::read(own)?.filter(|former| !is_same_file(&former.path, &settings.application));
-    let Some(former) = former else { return Ok(()) };
-    let Some(Marker { outbox: original, .. }) = owned_marker(&former) else { return Ok(()) };
-    if is_same_file(&original, &settings.outbox) || !original.exists() {
-        return Ok(());
-    }
-    let source = origin::source(own)?;
-    // An original that cannot be read may have any source.
-    let theirs = report::open_application(&original, Access::Read).and_then(|conn| origin::source(&conn));
-    if theirs.is_ok_and(|theirs| theirs != source) {
-        return Ok(());
-    }
-    Err(StoreError::Unsuitable {
-        path: settings.outbox.clone(),
-        why: format!(
-            "it is a copy of {}, which captures {}, and would publish under the same source {source}; give it another \
-             with `{}` and check its destinations, or delete or rename the originals if the copies replace them",
-            original.display(),
-            former.path.display(),
-            suggest!(DbNewSource)
-        ),
-    })
 }
 
 impl LogReader {
@@ -115,8 +75,8 @@ impl LogReader {
         if is_same_file(&former.path, &self.settings.application) {
             return Ok(());
         }
-        check_clone(&self.own, &self.settings)?;
-        if !owned_marker(former).is_some_and(|marker| self.is_named_by(&marker)) {
+        let marker = report::open_application(&former.path, Access::Read).and_then(|conn| log::marker(&conn));
+        if !matches!(marker, Ok(Some((marker, _))) if marker.owner == former.owner && self.is_named_by(&marker)) {
             return Ok(());
         }
         Err(StoreError::Unsuitable {

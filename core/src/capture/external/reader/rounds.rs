@@ -11,7 +11,7 @@ const DELAY: Duration = Duration::from_secs(10);
 /// The time between rounds doubles while they find nothing, up to this.
 const MAX_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A round works for a tenth of its time. With a pause of this many times its length, that makes 1 % of a core.
+/// A round [works](super::pace) for a tenth of its time. With a pause of this many times its length, that makes 1 % of a core.
 const PAUSE_FACTOR: u32 = 9;
 
 /// A write can leave the file's timestamps unchanged if it follows another this closely.

@@ -50,12 +50,6 @@ const MIN_PRUNE_BYTES: usize = 64 << 10;
 /// The delay after a write to the application's file has failed.
 const WRITE_RETRY: Duration = Duration::from_secs(1);
 
-/// After each chunk, a comparison in the background pauses for this many times as long as the chunk has taken.
-const PAUSE_FACTOR: u32 = 9;
-
-/// The longest such pause, since a chunk may also have waited for a lock.
-const MAX_PAUSE: Duration = Duration::from_secs(10);
-
 /// A commit is announced before it is visible, so the reader polls while the write lock is held. The interval grows from
 /// the minimum to the maximum.
 const MIN_POLL: Duration = Duration::from_micros(100);
@@ -75,6 +69,8 @@ pub(super) struct Observation {
     pub(super) log: Option<LogRange>,
     /// That of the comparison that can go on, if there is one.
     pub(super) comparison: Option<Priority>,
+    /// When one in the background may go on.
+    pub(super) compare_at: Option<Instant>,
     /// Another process held the write lock just before the snapshot.
     pub(super) is_writing: bool,
     pub(super) file: FileState,
@@ -256,9 +252,6 @@ pub(super) struct Schedule {
     writing_since: Option<Instant>,
     transaction: Option<OpenTransaction>,
     write_at: Option<Instant>,
-    /// When the last step began, if it has read a chunk of a comparison.
-    chunk_began_at: Option<Instant>,
-    compare_at: Option<Instant>,
 }
 
 impl Schedule {
@@ -305,7 +298,7 @@ impl Schedule {
         }
         let compare = match seen.comparison {
             Some(Priority::Urgent) => true,
-            Some(Priority::Background) => timers.is_due(self.compare_at),
+            Some(Priority::Background) => timers.is_due(seen.compare_at),
             None => false,
         };
         if position < last || compare {
@@ -414,18 +407,6 @@ impl Schedule {
 
     pub(super) fn postpone_writes(&mut self, now: Instant) {
         self.write_at = Some(now + WRITE_RETRY);
-    }
-
-    /// Records that the step which began `now` reads a chunk of a comparison.
-    pub(super) fn record_chunk(&mut self, now: Instant) {
-        self.chunk_began_at = Some(now);
-    }
-
-    /// Records the start of a step. One that reads is followed at once by the next, so this is also its end.
-    pub(super) fn begin_step(&mut self, now: Instant) {
-        if let Some(began_at) = self.chunk_began_at.take() {
-            self.compare_at = Some(now + MAX_PAUSE.min((now - began_at) * PAUSE_FACTOR));
-        }
     }
 }
 

@@ -14,6 +14,7 @@ fn idle(position: i64, last: i64) -> Observation {
         may_be_copied: false,
         release_at: None,
         verify_at: None,
+        compare_at: None,
     }
 }
 
@@ -151,6 +152,20 @@ fn any_write_postpones_the_pruning_of_a_file_in_rollback_mode() {
     let prune_at = later + ROLLBACK_IDLE - jitter(9);
     assert_eq!(schedule.decide(&written_at(later), later + LINGER), Action::Close(Some(prune_at)));
     assert_eq!(schedule.decide(&written_at(later), later + ROLLBACK_IDLE), Action::Prune { seq: 9, is_long: false });
+}
+
+#[test]
+fn file_is_closed_until_a_round_or_the_next_chunk_is_due() {
+    let now = Instant::now();
+    let due_at = now + Duration::from_secs(1);
+    let unused = Observation { file: FileState::Unused, ..idle(1, 1) };
+    let round = Observation { verify_at: Some(due_at), ..unused };
+    let chunk = Observation { comparison: Some(Priority::Background), compare_at: Some(due_at), ..unused };
+    for (seen, action) in [(round, Action::Verify), (chunk, Action::Read { compare: true })] {
+        let mut schedule = Schedule::default();
+        assert_eq!(schedule.decide(&seen, now), Action::Close(Some(due_at)));
+        assert_eq!(schedule.decide(&seen, due_at), action);
+    }
 }
 
 #[test]
