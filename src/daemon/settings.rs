@@ -114,7 +114,7 @@ mod tests {
         let keep = retention_policy(config);
         let text = format!(
             "{connection:?} {inbox:?} {subscription:?} {rules:?} {durability:?} {keep:?} {:?} {:?} {}",
-            config.capture.declarations(),
+            crate::daemon::log_capture::settings(config, "outboxd.db".as_ref()),
             http_settings(config),
             config.log.level
         );
@@ -149,6 +149,7 @@ mod tests {
         for key in KEYS.iter().filter(|key| key.class != ReloadClass::Restart && !is_ignored(key)) {
             let mut config = Config { webhooks: vec![Webhook::default()], ..Config::default() };
             config.capture.table.push(Default::default());
+            config.capture.database = Some("shop.db".into());
             let before = component_settings(&config);
             let field = (key.field)(&mut config, 0);
             let value = different(key, field.value());

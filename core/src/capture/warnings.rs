@@ -73,9 +73,10 @@ pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
 
 /// Names the unique indexes whose conflicts the triggers do not look for.
 pub(crate) fn about_indexes(plan: &TriggerPlan) -> Vec<ColumnWarning> {
+    let outcome = if plan.is_logged { "no event until the table is verified" } else { "no event" };
     let warn = |index: &String| ColumnWarning {
         what: format!(
-            "a row that OR REPLACE removes because of the unique index {index} gets no event, because the index's \
+            "a row that OR REPLACE removes because of the unique index {index} gets {outcome}, because the index's \
              expression is nested too deeply for a trigger"
         ),
         remedy: Some(

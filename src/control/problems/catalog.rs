@@ -360,12 +360,12 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
     if facts.skipped.iter().any(|table| table.is_named) {
         found.push(Problem::TablesSkipped { tables: facts.skipped });
     }
-    if let Some(Status { capture, .. }) = facts.status {
-        let tables = capture.external.as_deref().map_or(&[][..], |external| &external.verified);
+    if let Some(external) = facts.status.and_then(|status| status.capture.external.as_deref()) {
+        let tables = &external.verified;
         if tables.iter().any(TableVerification::is_doubtful) {
             found.push(Problem::TablesUnverified { tables });
         }
-        found.extend(any(&capture.receivers_ahead).map(|tables| Problem::ReceiversAhead { tables }));
+        found.extend(any(&external.receivers_ahead).map(|tables| Problem::ReceiversAhead { tables }));
     }
     if facts.is_resync_due {
         found.push(Problem::ResyncDue {});

@@ -20,10 +20,6 @@ pub(crate) struct CaptureStatus {
     /// A restore has taken back published changes, and no `copy resync` has followed. Absent if false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub resync_due: bool,
-    /// The tables of which webhooks may have received later rows than a restore has brought back, until their next
-    /// backfill. Absent if there are none.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub receivers_ahead: Vec<String>,
     /// Declared tables that are not captured. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedTable>,
@@ -62,18 +58,9 @@ pub(crate) struct WithheldSettings {
 
 impl CaptureStatus {
     pub(crate) fn new(captures: &CaptureStats) -> Self {
-        let CaptureStats { missed, withheld, skipped, external, is_resync_due: resync_due, receivers_ahead } =
-            captures.clone();
+        let CaptureStats { missed, withheld, skipped, external, is_resync_due: resync_due } = captures.clone();
         let withheld = withheld.iter().map(WithheldColumns::new).collect();
-        Self {
-            missed: missed.into(),
-            withheld,
-            resync_due,
-            receivers_ahead: receivers_ahead.into(),
-            skipped: skipped.into(),
-            external,
-            log: None,
-        }
+        Self { missed: missed.into(), withheld, resync_due, skipped: skipped.into(), external, log: None }
     }
 }
 

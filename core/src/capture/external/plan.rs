@@ -255,7 +255,7 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
         if self.is_changing(name, previous.map(|(_, record)| record)) {
-            self.deferred.push(name.into());
+            self.defer(name);
             if let Some((id, record)) = previous {
                 self.keep(id, record.clone());
             }
@@ -281,6 +281,13 @@ impl<'a> Planner<'a> {
             _ => self.capture(previous, spec, &plan, changes_key),
         }
         Ok(())
+    }
+
+    /// Leaves a table to a later plan. If it has been skipped, it stays reported until then.
+    fn defer(&mut self, name: &str) {
+        self.deferred.push(name.into());
+        let reported = self.state.survey.iter().flat_map(|survey| &survey.skipped);
+        self.skipped.extend(reported.filter(|skipped| skipped.table == name).cloned());
     }
 
     fn hold(&mut self, name: &str, hold: Hold) {
@@ -499,7 +506,7 @@ impl<'a> Planner<'a> {
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
         notices.extend(survey.skipped.iter().filter(is_new).cloned().map(Notice::Skipped));
-        if given.has_gap && state.cursor.position.is_some() {
+        if given.has_gap && state.cursor.position.is_some() && !state.records.is_empty() {
             notices.push(Notice::Gap);
         }
         if given.is_takeover {

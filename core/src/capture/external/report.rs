@@ -43,6 +43,9 @@ pub struct ExternalCaptures {
     pub comparing: Vec<ComparisonProgress>,
     /// What the comparisons of each captured table have found.
     pub verified: Vec<TableVerification>,
+    /// The tables of which webhooks may have received later rows than a restore has brought back, until their next
+    /// backfill.
+    pub receivers_ahead: Vec<String>,
 }
 
 /// What the comparisons of a table with its events have found.
@@ -197,6 +200,7 @@ impl Report {
             tables: verified.len() as u64,
             comparing: comparing.map(|(id, comparison)| self.progress(own, *id, comparison)).collect::<Result<_>>()?,
             verified,
+            receivers_ahead: Vec::new(),
         })
     }
 

@@ -24,8 +24,6 @@ pub struct CaptureStats {
     pub external: Option<Box<ExternalCaptures>>,
     /// A restore has taken back changes that copies may have.
     pub is_resync_due: bool,
-    /// The tables of which webhooks may have received later rows than a restore has brought back.
-    pub receivers_ahead: Box<[String]>,
 }
 
 /// A table with columns that are not published until an operator decides.
@@ -52,14 +50,14 @@ impl CaptureStats {
             conn.fetch_all(SQL, [], |r| r.try_into()).step("read the captured tables")?;
         let mut missed = Vec::from_iter(missed::list(conn)?.into_iter().map(|missed| missed.table));
         let mut external = None;
-        let mut receivers_ahead = Vec::new();
         if let Captures::External(report) = Captures::read(conn)? {
-            external = Some(Box::new(report.summary(conn)?));
+            let mut summary = report.summary(conn)?;
+            if webhook::store::list(conn)?.iter().any(|webhook| webhook.is_configured) {
+                summary.receivers_ahead = restored::unsettled(conn, &report)?;
+            }
+            external = Some(Box::new(summary));
             records.extend(report.records_as_json());
             missed.extend(report.missed());
-            if webhook::store::list(conn)?.iter().any(|webhook| webhook.is_configured) {
-                receivers_ahead = restored::unsettled(conn, &report)?;
-            }
         }
         let parse =
             |(table, spec): (String, String)| Some(WithheldTable { table, ..serde_json::from_str(&spec).ok()? });
@@ -70,7 +68,6 @@ impl CaptureStats {
             is_resync_due: resync::is_due(conn)?,
             skipped: Survey::read(conn)?.unwrap_or_default().skipped.into(),
             external,
-            receivers_ahead: receivers_ahead.into(),
             withheld: records.into_iter().filter_map(parse).filter(matters).collect(),
         })
     }

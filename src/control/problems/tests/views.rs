@@ -109,7 +109,10 @@ impl Scene {
                 let verified = vec![TableVerification { failure: why(), ..Default::default() }];
                 stats.captures.external = Some(Box::new(ExternalCaptures { verified, ..Default::default() }));
             }
-            ReceiversAhead => stats.captures.receivers_ahead = ["orders".into()].into(),
+            ReceiversAhead => {
+                let receivers_ahead = vec!["orders".into()];
+                stats.captures.external = Some(Box::new(ExternalCaptures { receivers_ahead, ..Default::default() }));
+            }
             ResyncDue => stats.captures.is_resync_due = true,
             CopyDiverged => {
                 let tables = vec![CopiedTableStatus { divergence: Some(why()), ..Default::default() }];
