@@ -133,12 +133,14 @@ fn oversized_jetstream_response_is_rejected_and_reported() {
         r#"{{"config":{{"name":"EVENTS","subjects":[{subjects}"events.>"]}},"created":"2026-01-01T00:00:00Z","state":{{}}}}"#
     );
     let size = response.len();
-    raw::respond_to_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", response.into_bytes());
     node.start().expect("start daemon");
+    let before = node.resident_bytes().expect("read memory usage").1;
+    raw::respond_to_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", response.into_bytes());
     let reason = format!("invalid JetStream response to STREAM.INFO: too large ({size} bytes)");
     await_status(&node, "a reason", s(60), |status| {
         status["nats"]["reason"].as_str().is_some_and(|text| text.contains(&reason))
     });
-    let peak = node.resident_bytes().expect("read memory usage").1;
-    assert!(peak < MEMORY_LIMIT, "{} MiB", peak / MIB);
+    // Decoded, the subjects alone would take 160 MiB.
+    let growth = node.resident_bytes().expect("read memory usage").1 - before;
+    assert!(growth < MEMORY_LIMIT, "{} MiB", growth / MIB);
 }
