@@ -8,6 +8,7 @@ mod delivery;
 mod lock_errors;
 mod outbox_insert;
 mod statements;
+mod verification;
 
 use std::path::{Path, PathBuf};
 
@@ -31,6 +32,7 @@ pub(super) fn capture(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "latency": delivery::latency(ctx)?,
         "backlog": delivery::backlog(ctx)?,
         "comparison": comparison::measure(ctx)?,
+        "verification": verification::measure(ctx)?,
         "outbox_insert": outbox_insert::measure(ctx)?,
     }))
 }
@@ -86,12 +88,16 @@ impl CapturedApplication {
     fn wait_until_compared(&self, tables: usize) -> Result<(), LabError> {
         let outbox = application::open(&self.fixture.node.database())?;
         wait::until("the tables to be captured and compared", DRAIN_TIMEOUT, || {
-            let captures = match Captures::read(&outbox)? {
-                Captures::Inline => ExternalCaptures::default(),
-                Captures::External(report) => report.summary(&outbox)?,
-            };
+            let captures = summary(&outbox)?;
             ensure(captures.tables == tables as u64 && captures.comparing.is_empty(), || format!("{captures:?}"))
         })
+    }
+}
+
+fn summary(outbox: &Connection) -> Result<ExternalCaptures, LabError> {
+    match Captures::read(outbox)? {
+        Captures::Inline => Ok(ExternalCaptures::default()),
+        Captures::External(report) => Ok(report.summary(outbox)?),
     }
 }
 

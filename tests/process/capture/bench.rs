@@ -31,6 +31,8 @@ fn benchmark_reports_every_measurement_beside_its_baseline() {
         "/backlog/ratio_to_drain",
         "/comparison/full/ratio_to_select/deleted",
         "/comparison/tenth_with_text_key/peak_resident_mib",
+        "/verification/wal/seconds",
+        "/verification/rollback/longest_commit_ms/during",
         "/outbox_insert/ratio_to_classic",
     ] {
         let value = result["capture"].pointer(field).and_then(Value::as_f64);

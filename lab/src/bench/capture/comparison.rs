@@ -83,7 +83,7 @@ fn measure_table(ctx: &BenchContext<'_>, key: &Key, rows: usize) -> Result<Measu
 }
 
 /// Returns the seconds that it takes to read every value of the table.
-fn select_all(database: &Path) -> Result<f64, LabError> {
+pub(super) fn select_all(database: &Path) -> Result<f64, LabError> {
     let conn = application::open(database)?;
     let mut select = conn.prepare("SELECT * FROM orders").map_err(cannot("read the table"))?;
     let columns = select.column_count();
