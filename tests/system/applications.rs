@@ -1,7 +1,7 @@
 //! Runs real applications alongside the daemon, with every table captured by `capture add` or from another file.
 //!
 //! This file installs the applications, and the scripts in `applications/` run them on loopback. Needs Python with pip,
-//! Node.js with npm, a C++ compiler and SQLite's headers for Sequelize's driver, and Git and micromamba for Gitea.
+//! Node.js with npm, a C++ compiler and SQLite's headers for Sequelize's driver, Fossil, and Git and micromamba for Gitea.
 //!
 //! CI skips the ignored tests. To run all of them and see their measurements:
 //! `cargo test --features system --test system applications:: -- --include-ignored --nocapture --test-threads 1`
@@ -149,6 +149,23 @@ mod capture_from {
     #[test]
     fn trac_is_backed_up_and_restored_like_its_twin() {
         run_script("trac.py", "capture_from", &[trac()]);
+    }
+
+    #[test]
+    fn fossil_commits_without_triggers() {
+        run_script("fossil.py", "capture_from", &[]);
+    }
+
+    #[test]
+    fn anki_has_a_collation_of_its_own() {
+        run_script("anki_collection.py", "capture_from", &[python_with("applications-anki", &["anki==26.9.3"])]);
+    }
+
+    #[test]
+    #[ignore = "takes minutes"]
+    fn synapse_has_tables_without_keys() {
+        let programs = python_with("applications-synapse", &["matrix-synapse==1.163.2"]);
+        run_script("synapse_server.py", "capture_from", &[programs]);
     }
 
     #[test]

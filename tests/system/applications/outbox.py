@@ -161,6 +161,7 @@ class Outbox:
     def _difference(self, capture):
         table = capture["table"]
         columns = [name for name in self.columns(table) if name not in capture["exclude"] + capture["withheld"]]
+        columns += [name for name in capture["key"] if name not in columns]
         quoted = ", ".join(f'"{name}"' for name in columns)
         stored = self.query(f'SELECT {quoted} FROM "{table}"')
         expected = Counter(tuple(map(_as_published, row)) for row in stored)
@@ -232,10 +233,11 @@ class ExternalOutbox(Outbox):
         assert uncaptured == self.skipped & self.tables(), f"not captured: {sorted(uncaptured)}"
         super()._check_captures()
         capture = self.status()["capture"]
+        assert "external" in capture, capture
         assert not capture["external"]["comparing"] and capture["log"]["unread"] == 0, capture
 
     def _difference(self, capture):
-        published = set(self.columns(capture["table"])) - set(capture["withheld"])
+        published = set(self.columns(capture["table"])) - set(capture["withheld"]) | set(capture["key"])
         for row in self.reader.rows.get(capture["type"], {}).values():
             if others := {name for name, value in row.items() if value is not None} - published:
                 return f"{capture['table']}: the reader has values for {sorted(others)}"

@@ -12,14 +12,8 @@ from outbox import ExternalOutbox
 
 TICKETS = 20
 
-# These tables have no primary key, and their unique columns allow NULL.
-KEYS = {
-    "enum": ["type", "name"],
-    "permission": ["username", "action"],
-    "ticket_change": ["ticket", "time", "field"],
-    "wiki": ["name", "version"],
-}
-SKIPPED = {"attachment", "auth_cookie", "repository", "revision", "session", "session_attribute", "ticket_custom"}
+# These tables are skipped, because their key may be a secret.
+SKIPPED = {"auth_cookie", "session"}
 
 # What does not depend on the time of a request.
 CONTENTS = [
@@ -88,8 +82,7 @@ class Trac:
 def capture_from(programs):
     captured = Trac(programs, "captured")
     twin = Trac(programs, "twin")
-    keys = "".join(f'[[capture.table]]\nname = "{table}"\nkey = {key}\n' for table, key in KEYS.items())
-    outboxd = ExternalOutbox(captured.database, SKIPPED, keys)
+    outboxd = ExternalOutbox(captured.database, SKIPPED)
 
     def assert_same(tickets):
         assert captured.results() == twin.results()
