@@ -27,6 +27,7 @@ const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
     ("src/database/commit_watcher.rs", "own_commit_is_reported_after_a_slow_fsync"),
     ("tests/components/actors/fixture.rs", "send"),
     ("tests/process/chaos/faults.rs", "lock_database"),
+    ("tests/process/copy/resync.rs", "resync_outlasts_a_lock_that_the_daemon_reports"),
     // The period of a measurement.
     ("lab/src/lock_sampler.rs", "held_lock_is_always_sampled_and_free_lock_never"),
 ];

@@ -5,6 +5,7 @@ mod faults;
 mod harmless;
 mod life_cycle;
 mod stream;
+mod verification;
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;

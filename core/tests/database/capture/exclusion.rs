@@ -165,6 +165,8 @@ fn columns_stay_excluded_in_a_renamed_table_and_in_a_copy_of_it() {
         file.run("INSERT INTO t VALUES (1, 0, 1)");
         file.run(&format!("{}; INSERT INTO t_backup SELECT * FROM t", TABLE.replacen(" t ", " t_backup ", 1)));
         file.settle();
+        // Until then it may be a temporary table.
+        file.daemon().idle_for(600);
         file.run("ALTER TABLE t RENAME TO members");
         file.settle();
         file.run("INSERT INTO members VALUES (2, 0, 1)");
@@ -180,6 +182,7 @@ fn columns_stay_excluded_in_a_table_that_is_rebuilt_under_another_name() {
     let create = TABLE.replacen(" t ", " members ", 1);
     file.run(&format!("BEGIN; {create}; INSERT INTO members SELECT * FROM t; DROP TABLE t; COMMIT"));
     file.daemon().settle();
+    file.run("INSERT INTO members VALUES (2, 0, 1)");
     assert_eq!(has_phone(&file), [false; 2]);
 }
 

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::declared::{Declarations, SkippedTable, Survey};
 use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::reader::{FileUse, LogReader, Next, ReaderSettings};
 use outboxd_core::capture::external::{Notice, report};
@@ -16,6 +16,7 @@ use outboxd_core::sqlite::connection::sidecar;
 use outboxd_core::sqlite::error::Result;
 use proptest::prelude::*;
 use rusqlite::Connection;
+use rusqlite::config::DbConfig;
 
 use super::{TestDb, connect, file, python, texts};
 
@@ -134,6 +135,12 @@ impl Daemon {
             }
         }
         panic!("the reader does not settle");
+    }
+
+    /// Lets enough time pass for a round of verification.
+    pub(super) fn verify(&self) {
+        self.catch_up();
+        self.idle_for(24 * 60 * 60);
     }
 
     pub(super) fn report(&self) -> report::Report {
@@ -344,6 +351,32 @@ impl TestDb {
                 std::fs::remove_file(copy).unwrap();
             }
         }
+    }
+
+    /// Runs statements as a program that has switched triggers off.
+    pub(super) fn run_unlogged(&self, sql: &str) -> rusqlite::Result<()> {
+        self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
+        let result = self.conn.execute_batch(sql);
+        self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true).unwrap();
+        result
+    }
+
+    /// Declares all tables, and waits until they are captured.
+    pub(super) fn declare_all(&mut self) {
+        self.reconfigure(|settings| settings.declarations.tables = vec!["*".into()]);
+        self.daemon().settle();
+    }
+
+    /// Returns the declared tables that are not captured.
+    pub(super) fn skipped(&self) -> Vec<SkippedTable> {
+        Survey::read(self.outbox()).unwrap().unwrap().skipped
+    }
+
+    /// Stops the daemon, replaces its file by a backup or deletes it, and starts the daemon again.
+    pub(super) fn restore_outbox(&mut self, backup: Option<&[u8]>) {
+        let settings = self.daemon.take().unwrap().settings.clone();
+        replace_file(&settings.outbox, backup);
+        self.daemon = Some(Daemon::start(settings));
     }
 
     /// Lets the application's connection notice a changed schema. A write that fails in a trigger does not.

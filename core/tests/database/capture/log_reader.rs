@@ -19,13 +19,6 @@ fn insert_rows(count: usize, value: &str) -> String {
 }
 
 impl TestDb {
-    /// Stops the daemon, replaces its file by a backup or deletes it, and starts the daemon again.
-    fn restore_outbox(&mut self, backup: Option<&[u8]>) {
-        let settings = self.daemon.take().unwrap().settings.clone();
-        replace_file(&settings.outbox, backup);
-        self.daemon = Some(Daemon::start(settings));
-    }
-
     /// Performs one step, and returns the number of events that it has written.
     fn events_of_a_step(&self) -> usize {
         let events = || texts(&self.daemon().conn, "SELECT event_id FROM outbox_events").len();

@@ -6,6 +6,8 @@ mod events;
 mod exclusion;
 mod gaps;
 mod harmless;
+mod identity;
+mod keys;
 pub(crate) mod kinds;
 mod lifecycle;
 mod log_reader;
@@ -17,6 +19,7 @@ mod rejections;
 mod resets;
 mod secrets;
 mod statements;
+mod verification;
 
 use std::collections::BTreeMap;
 use std::io::Write as _;

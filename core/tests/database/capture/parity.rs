@@ -46,12 +46,25 @@ fn is_created_late(events: &[Value]) -> bool {
     events.windows(2).any(|pair| is(&pair[0], ".updated") && is(&pair[1], ".created"))
 }
 
+/// With `skip_unchanged`, only a capture from another file skips a REPLACE that changes nothing. This removes such events,
+/// and the versions that they have advanced. `known` is the row before them.
+fn remove_repeats(events: &mut Vec<Value>, known: &mut Option<Value>) {
+    events.retain_mut(|event| {
+        event["aggregate_version"].take();
+        let is_deletion = event["event_type"].as_str().unwrap().ends_with(".deleted");
+        let row = if event["capture"]["image"] == "both" { &event["data"]["after"] } else { &event["data"] };
+        let previous = std::mem::replace(known, Some(row.clone()).filter(|_| !is_deletion));
+        is_deletion || previous != *known
+    });
+}
+
 /// Returns the number of events that were compared.
 fn check(seed: u64) -> usize {
     let mut random = Generator::new(seed);
     println!("seed {seed}\n{}", random.schema());
     let journal_mode = JOURNAL_MODES[seed as usize % JOURNAL_MODES.len()];
     let mut files = KINDS.map(|kind| kind.file_in(journal_mode, &random.schema()));
+    let mut skipping = Vec::new();
     for (index, table) in random.tables().iter().enumerate() {
         let options = CaptureOptions {
             aggregate_type: (random.below(2) == 0).then(|| format!("type{index}")),
@@ -61,6 +74,9 @@ fn check(seed: u64) -> usize {
             ..of(table)
         };
         println!("{options:?}");
+        if options.skip_unchanged == Some(true) {
+            skipping.push(Value::from(table.to_string()));
+        }
         files.iter_mut().for_each(|file| file.capture(&options));
     }
     files[1].limit_batches(1 + random.below(20));
@@ -68,6 +84,7 @@ fn check(seed: u64) -> usize {
     println!("{recursive};");
     files.iter().for_each(|file| file.run(&recursive));
     let mut count = 0;
+    let mut known = [BTreeMap::new(), BTreeMap::new()];
     for _ in 0..8 {
         for _ in 0..10 {
             let sql = random.statement();
@@ -75,11 +92,19 @@ fn check(seed: u64) -> usize {
             let [inline, external] = files.each_ref().map(|file| file.conn.execute_batch(&sql));
             assert_eq!(external, inline);
         }
-        let [inline, external] = files.each_ref().map(take_events);
+        let mut events = files.each_ref().map(take_events);
+        let late = Vec::from_iter(events[0].iter().filter(|(_, all)| is_created_late(all)).map(|(row, _)| row.clone()));
+        for (events, known) in events.iter_mut().zip(&mut known) {
+            for (row, all) in events.iter_mut().filter(|(_, all)| skipping.contains(&all[0]["capture"]["table"])) {
+                remove_repeats(all, known.entry(row.clone()).or_default());
+            }
+            events.retain(|_, all| !all.is_empty());
+        }
+        let [inline, external] = events;
         assert!(external.keys().eq(inline.keys()), "seed {seed}: {:?}, {:?}", external.keys(), inline.keys());
         for (row, expected) in &inline {
             assert_eq!(external[row].len(), expected.len(), "seed {seed}: {:#?}, {expected:#?}", external[row]);
-            for (external, inline) in external[row].iter().zip(expected).filter(|_| !is_created_late(expected)) {
+            for (external, inline) in external[row].iter().zip(expected).filter(|_| !late.contains(row)) {
                 assert_eq!(external.to_string(), inline.to_string(), "seed {seed}");
             }
         }

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
+use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 use serde_json::Value;
 
 use super::super::database;
@@ -66,6 +68,17 @@ impl Application {
             self.conn.execute_batch("ROLLBACK").unwrap();
         }
         result
+    }
+
+    pub(super) fn enable_triggers(&self, is_enabled: bool) {
+        self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, is_enabled).unwrap();
+    }
+
+    /// Sets the file's modification time without opening it, which would drop SQLite's locks.
+    pub(super) fn touch(&self, seconds: i64) {
+        let time = Timespec { tv_sec: seconds, tv_nsec: 0 };
+        let times = Timestamps { last_access: time, last_modification: time };
+        rustix::fs::utimensat(CWD, &self.path, &times, AtFlags::empty()).unwrap();
     }
 
     fn texts(&self, sql: &str) -> Vec<String> {

@@ -24,6 +24,12 @@ impl Simulator {
                     self.execute(&sql, self.is_logging);
                 }
             }
+            Action::UnloggedWrite => {
+                let sql = self.application.write(table, rng);
+                self.application.enable_triggers(false);
+                self.execute(&sql, false);
+                self.application.enable_triggers(true);
+            }
             Action::IgnoredWrite => {
                 self.execute(&format!("INSERT OR IGNORE INTO {table} SELECT * FROM {table}"), false)
             }
@@ -143,6 +149,8 @@ impl Simulator {
         // A process that is killed does not sync the files when it closes them.
         disk::take_sync();
         self.now += 10;
+        // Real time is too short here for a write to change the file's timestamp reliably.
+        self.application.touch(self.now);
         if let Some(bug) = self.bug {
             bug.strike_at_restart(self);
         }

@@ -23,6 +23,7 @@ pub(crate) enum InjectedBug {
     VersionIsSkipped,
     ExclusionIsIgnored,
     TimersNeverFire,
+    VerificationIsOff,
 }
 
 impl InjectedBug {
@@ -36,11 +37,13 @@ impl InjectedBug {
         (Self::VersionIsSkipped, Invariant::Versions),
         (Self::ExclusionIsIgnored, Invariant::Hidden),
         (Self::TimersNeverFire, Invariant::Converged),
+        (Self::VerificationIsOff, Invariant::Converged),
     ];
 
     pub(super) fn misconfigure(self, settings: &mut ReaderSettings) {
         match self {
             Self::BarrierIsOff => settings.barrier = false,
+            Self::VerificationIsOff => settings.verify = false,
             Self::ExclusionIsIgnored => settings.declarations.options[0].exclude = None,
             _ => {}
         }

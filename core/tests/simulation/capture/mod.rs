@@ -57,7 +57,7 @@ mod tests {
     use super::super::runner;
     use super::*;
 
-    /// L1 to L6 of the capture from another file, in every journal mode.
+    /// L1 to L8 of the capture from another file, in every journal mode.
     #[test]
     fn reader_invariants_hold_under_faults() {
         runner::assert_invariants_hold::<CaptureSimulation>(1..101);

@@ -24,7 +24,7 @@ pub(crate) enum Invariant {
     StableIds,
     /// L5: an event changes what the consumer knows, and is `created` exactly if the row is new to it.
     Minimal,
-    /// L4: soon after the last step, replaying the events gives the tables.
+    /// L4, L8: soon after the last step, or within a day if one fired no trigger, replaying the events gives the tables.
     Converged,
     /// The log is then empty, and the reader commits nothing more.
     Quiet,

@@ -31,6 +31,8 @@ pub(crate) enum Action {
     Publish,
     Crash,
     PowerFailure,
+    /// A write with the triggers switched off.
+    UnloggedWrite,
 }
 
 impl Action {
@@ -38,7 +40,7 @@ impl Action {
     pub(super) const ALL: &[Self] = &[
         Self::Write, Self::IgnoredWrite, Self::Rollback, Self::Migrate, Self::Rebuild, Self::RebuildAsItWas,
         Self::DropTriggers, Self::DropLog, Self::EmptyLog, Self::Reset, Self::Backup, Self::RestoreApplication,
-        Self::RestoreOutbox, Self::Backfill, Self::Publish, Self::Crash, Self::PowerFailure,
+        Self::RestoreOutbox, Self::Backfill, Self::Publish, Self::Crash, Self::PowerFailure, Self::UnloggedWrite,
     ];
 
     pub(super) fn stops_daemon(self) -> bool {
@@ -102,7 +104,11 @@ impl SeedPlan {
         let mut rng = Rng::new(seed);
         // A seed with few kinds of faults reaches states that the others would destroy.
         let mut faults = vec![Action::Crash, Action::PowerFailure, Action::Backup];
-        faults.extend(Action::ALL.iter().filter(|_| rng.one_in(3)));
+        faults.extend(Action::ALL.iter().filter(|action| **action != Action::UnloggedWrite && rng.one_in(3)));
+        // The other seeds must converge without a round of verification.
+        if seed.is_multiple_of(4) {
+            faults.extend([Action::UnloggedWrite; 3]);
+        }
         let steps = (0..rng.between(15, 45)).map(|_| {
             let action = if rng.one_in(2) { Action::Write } else { rng.pick(&faults) };
             let moment = rng.one_in(2).then(|| rng.pick(Moment::ALL));

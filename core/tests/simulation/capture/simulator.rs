@@ -39,8 +39,9 @@ const RECOVERY_TIME: Millis = 6_000;
 /// The same in rollback mode, in which the log is pruned later.
 const ROLLBACK_RECOVERY_TIME: Millis = 19_000;
 
-/// For how long the reader must then commit nothing.
-const QUIET_TIME: Millis = 6_000;
+/// The longest interval between two rounds of verification, and the time that one may take.
+const DAY: Millis = 86_400_000;
+const ROUND_TIME: Millis = 2_000;
 
 /// More steps than the reader can need at one instant.
 const MAX_SPINS: usize = 2_000;
@@ -165,14 +166,25 @@ impl Simulator {
         let recovery_time = if self.application.journal_mode == "wal" { RECOVERY_TIME } else { ROLLBACK_RECOVERY_TIME };
         self.run_until_quiet_for(recovery_time);
         self.oracle.check_complete();
-        self.oracle.check_converged();
-        let recovered_at = self.now;
-        self.run_until_quiet_for(recovery_time + QUIET_TIME);
+        if self.injected.iter().all(|(action, _)| *action != Action::UnloggedWrite) {
+            self.oracle.check_converged();
+        }
         let length = self.application.log().len();
+        self.oracle.check(length == 1, Invariant::Quiet, || format!("the log has {length} rows"));
+        self.run_a_day_later();
+        self.oracle.check_converged();
+        // That round may have begun right after a write of the reader, and is then followed by another.
+        self.run_a_day_later();
+        let verified_at = self.now;
+        self.run_a_day_later();
         let last_job_at = self.last_job_at;
-        self.oracle.check(length == 1 && last_job_at < recovered_at, Invariant::Quiet, || {
-            format!("the log has {length} rows, and the last job was at {last_job_at}")
-        });
+        self.oracle.check(last_job_at < verified_at, Invariant::Quiet, || format!("the last job was at {last_job_at}"));
+    }
+
+    /// Lets the longest interval between two rounds of verification pass.
+    fn run_a_day_later(&mut self) {
+        self.now += DAY;
+        self.run_until_quiet_for(self.now - self.last_step_at + ROUND_TIME);
     }
 
     fn begin(&mut self) {

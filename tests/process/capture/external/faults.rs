@@ -122,7 +122,7 @@ fn mistaken_flags_change_nothing() {
 #[test]
 fn named_table_that_cannot_be_captured_is_a_problem() {
     let mut shop = Shop::new();
-    shop.execute("CREATE TABLE lines (text TEXT); CREATE TABLE scratch (text TEXT)");
+    shop.execute("CREATE TABLE lines (token TEXT PRIMARY KEY); CREATE TABLE scratch (token TEXT PRIMARY KEY)");
     shop.node.set("capture.tables", vec!["lines", "ntoes", "scr*"]).start().expect("start daemon");
     let has_all =
         |status: &serde_json::Value| status["capture"]["skipped"].as_array().is_some_and(|all| all.len() == 3);
@@ -134,6 +134,6 @@ fn named_table_that_cannot_be_captured_is_a_problem() {
     assert_eq!(differences.changed_survey(&own, &Declarations::default()).expect("read"), None);
     shop.node.start().expect("start daemon");
     let status = shop.run("status");
-    assert!(status.contains("2 tables are not captured") && status.contains("scratch: it has no key"), "{status}");
+    assert!(status.contains("2 tables are not captured") && status.contains("scratch: its key token"), "{status}");
     DoctorReport::run(&shop.node).assert_finding("declared tables", "warn", "did you mean", "");
 }

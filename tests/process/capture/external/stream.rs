@@ -7,7 +7,7 @@ use outboxd_lab::node::Node;
 use serde_json::Value;
 
 use super::{NOTES, TIMEOUT, eventually, run};
-use crate::support::World;
+use crate::support::{World, await_status};
 
 struct Pair {
     source: Node,
@@ -94,4 +94,44 @@ fn restored_outbox_catches_up_without_repeating_a_version() {
         pair.await_equal();
         pair.assert_versions_are_unique();
     }
+}
+
+#[test]
+fn restore_of_both_files_is_repaired_from_the_stream() {
+    let mut pair = Pair::start();
+    pair.execute("INSERT INTO notes VALUES (2, 'kept')");
+    pair.await_equal();
+    pair.source.stop(TIMEOUT).expect("stop");
+    let dir = pair.source.dir().to_owned();
+    let files =
+        ["app.db", "outboxd.db"].map(|name| (dir.join(name), std::fs::read(dir.join(name)).expect("read file")));
+    pair.source.start().expect("start daemon");
+    pair.execute(
+        "DELETE FROM notes WHERE id = 1; UPDATE notes SET body = 'lost'; INSERT INTO notes VALUES (3, 'lost')",
+    );
+    pair.await_equal();
+    pair.source.stop(TIMEOUT).expect("stop");
+    for (path, contents) in files {
+        std::fs::write(path, contents).expect("restore");
+    }
+    pair.source.start().expect("start daemon");
+    pair.await_equal();
+    pair.assert_versions_are_unique();
+}
+
+#[test]
+fn table_without_a_key_is_copied() {
+    let mut pair = Pair::start();
+    pair.execute("CREATE TABLE links (a INTEGER, b INTEGER); INSERT INTO links VALUES (1, 1), (1, 2), (1, 2)");
+    pair.source.set("capture.tables", vec!["*"]).write_config().expect("write config");
+    run(&pair.source, "reload");
+    await_status(&pair.source, "the capture", TIMEOUT, |status| status["capture"]["external"]["tables"] == 2);
+    let source = pair.source.database().display().to_string();
+    run(&pair.copy, &format!("copy init {source} app.db"));
+    pair.execute("DELETE FROM links WHERE b = 1");
+    eventually("the copy to be equal", TIMEOUT, || {
+        pair.copy.cli(&["copy", "compare", &source, "app.db"]).expect("run").ok().map_err(|error| error.to_string())
+    });
+    let links = application::query_string(&pair.copy.database(), "SELECT group_concat(rowid || a || b) FROM links");
+    assert_eq!(links.expect("read table"), "212,312");
 }

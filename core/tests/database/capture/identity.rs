@@ -1,0 +1,143 @@
+//! A captured table keeps its type and its restrictions under a new name, or is held back.
+
+use outboxd_core::capture::CaptureOptions;
+use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::inline::declared;
+use serde_json::json;
+
+use super::kinds::{Kind, backup};
+use super::{TestDb, names, of};
+
+const COLUMNS: &str = "(id INTEGER PRIMARY KEY, name, diagnosis)";
+
+/// Captures all tables. The row of `people` has been delivered.
+fn people(is_restricted: bool) -> TestDb {
+    let mut file = Kind::External.file(&format!("CREATE TABLE people {COLUMNS}"));
+    if is_restricted {
+        file.capture(&CaptureOptions { columns: names(&["name"]), ..of("people") });
+    }
+    file.declare_all();
+    file.run("INSERT INTO people VALUES (1, 'Ann', 'private')");
+    file.clear_events();
+    file
+}
+
+impl TestDb {
+    /// Replaces `people` by `customers`, which gets the rows of this query.
+    fn move_people(&self, rows: &str) {
+        self.run(&format!("CREATE TABLE customers {COLUMNS}; INSERT INTO customers {rows}; DROP TABLE people"));
+        self.daemon().settle();
+    }
+
+    /// Returns the reason of a skipped table, and whether it counts as a problem.
+    fn why_skipped(&self, table: &str) -> (String, bool) {
+        let skipped = self.skipped().into_iter().find(|skipped| skipped.table == table).unwrap();
+        (skipped.reason, skipped.is_named)
+    }
+}
+
+#[test]
+fn renamed_and_rebuilt_table_keeps_its_type_and_its_allow_list() {
+    let file = people(true);
+    file.move_people("SELECT * FROM people");
+    file.run("UPDATE customers SET name = 'Anna'");
+    assert_eq!(file.history(), ["people.updated 1 2"]);
+    assert_eq!(file.data(), [json!({"id": 1, "name": "Anna"})]);
+}
+
+#[test]
+fn restored_outbox_recognizes_a_table_that_was_renamed_since() {
+    let mut file = people(true);
+    let earlier = backup(file.outbox());
+    file.run("ALTER TABLE people RENAME TO customers");
+    file.settle();
+    file.restore_outbox(Some(&earlier));
+    file.run("INSERT INTO customers VALUES (2, 'Bob', 'private')");
+    file.settle();
+    assert_eq!(file.history(), ["people.created 2 1"]);
+    assert_eq!(file.data(), [json!({"id": 2, "name": "Bob"})]);
+
+    file.restore_outbox(None);
+    file.daemon().settle();
+    assert!(file.why_skipped("customers").0.contains("the captured table people"));
+}
+
+#[test]
+fn table_that_may_be_a_vanished_one_is_held_until_the_operator_decides() {
+    for is_restricted in [false, true] {
+        let mut file = people(is_restricted);
+        file.move_people("SELECT id, upper(name), diagnosis FROM people");
+        file.run("CREATE TABLE unrelated (id INTEGER PRIMARY KEY, a, b)");
+        file.restart_daemon();
+        file.daemon().settle();
+        let (reason, is_problem) = file.why_skipped("customers");
+        assert!(is_problem && reason.contains(r#"type = "people""#), "{reason}");
+        assert_eq!(file.daemon().report().tables(), ["unrelated"]);
+
+        let same = CaptureOptions { aggregate_type: Some("people".into()), ..of("customers") };
+        file.capture(&CaptureOptions { columns: names(&["name"]).filter(|_| is_restricted), ..same });
+        assert_eq!(file.history(), ["people.updated 1 2"]);
+    }
+}
+
+#[test]
+fn naming_a_table_does_not_lift_the_restrictions_that_it_may_have_had() {
+    let mut file = people(true);
+    file.reconfigure(|settings| settings.declarations.tables.push("customers".into()));
+    file.move_people("SELECT id, upper(name), diagnosis FROM people");
+    assert_eq!(file.history(), [""; 0]);
+}
+
+#[test]
+fn temporary_table_of_a_slow_rebuild_is_held_but_not_forever() {
+    let mut file = people(false);
+    file.run(&format!("CREATE TABLE new_people {COLUMNS}; INSERT INTO new_people SELECT * FROM people"));
+    file.settle();
+    file.daemon().idle_for(500);
+    assert!(!file.why_skipped("new_people").1);
+    file.run("DROP TABLE people; ALTER TABLE new_people RENAME TO people");
+    file.run(&format!("CREATE TABLE people_archive {COLUMNS}; INSERT INTO people_archive SELECT * FROM people"));
+    file.settle();
+    assert_eq!(file.history(), [""; 0]);
+    file.daemon().idle_for(600);
+    assert_eq!(file.history(), ["people_archive.created 1 1"]);
+}
+
+#[test]
+fn capture_that_stops_is_a_problem_under_a_pattern() {
+    for (migration, table) in [
+        ("ALTER TABLE people RENAME TO customers", "customers"),
+        ("DROP TABLE people; CREATE VIEW people AS SELECT 1", "people"),
+        ("DROP TABLE people; CREATE VIRTUAL TABLE people USING fts5(name)", "people"),
+    ] {
+        let mut file = people(false);
+        file.reconfigure(|settings| settings.declarations.tables = vec!["peo*".into()]);
+        for sql in [migration, "CREATE TABLE later (a)"] {
+            file.run(sql);
+            file.daemon().settle();
+            assert!(file.why_skipped(table).1, "{migration}");
+        }
+    }
+}
+
+#[test]
+fn inline_capture_refuses_a_table_that_may_be_a_restricted_one() {
+    let mut file = Kind::Inline.file(&format!("CREATE TABLE people {COLUMNS}"));
+    let options = vec![CaptureOptions { columns: names(&["name"]), ..of("people") }];
+    let declarations = Declarations { tables: vec!["*".into()], options, ..Declarations::default() };
+    file.change(|tx| declared::apply(tx, "test", &declarations, "people")).unwrap();
+    file.run(&format!("CREATE TABLE customers {COLUMNS}; DROP TABLE people"));
+    let error = file.change(|tx| declared::apply(tx, "test", &declarations, "customers")).unwrap_err();
+    assert!(error.to_string().contains("may be the captured table people"), "{error}");
+}
+
+#[test]
+fn skipped_table_stays_reported_while_the_schema_keeps_changing() {
+    let mut file = Kind::External.file("CREATE TABLE logins (token TEXT PRIMARY KEY)");
+    file.declare_all();
+    for _ in 0..10 {
+        file.run("CREATE VIEW step AS SELECT 1; DROP VIEW step");
+        assert_eq!(file.skipped().len(), 1);
+        file.daemon().advance(1);
+    }
+}

@@ -1,0 +1,108 @@
+//! A capture from another file finds a key for every ordinary table.
+
+use outboxd_core::capture::CaptureOptions;
+use serde_json::json;
+
+use super::kinds::Kind;
+use super::{TestDb, names, of};
+
+fn all_of(tables: &str) -> TestDb {
+    let mut file = Kind::External.file(tables);
+    file.declare_all();
+    file
+}
+
+impl TestDb {
+    /// Returns `table: key` for each capture.
+    fn keys(&self) -> Vec<String> {
+        Vec::from_iter(self.list().iter().map(|capture| format!("{}: {}", capture.table, capture.key.join(","))))
+    }
+}
+
+#[test]
+fn key_is_a_unique_constraint_without_nulls_or_else_the_rowid() {
+    let file = all_of(
+        "CREATE TABLE a (x UNIQUE, y NOT NULL, z NOT NULL, UNIQUE (y, z));
+         CREATE TABLE b (x UNIQUE, y, z, UNIQUE (y, z)); INSERT INTO b VALUES (NULL, 1, 1);
+         CREATE TABLE c (x UNIQUE); INSERT INTO c VALUES (NULL);
+         CREATE TABLE d (rowid);
+         CREATE TABLE e (token UNIQUE, name, realm, UNIQUE (name, realm))",
+    );
+    assert_eq!(file.keys(), ["a: y,z", "b: y,z", "c: rowid", "d: _rowid_", "e: name,realm"]);
+}
+
+#[test]
+fn later_null_is_reported_and_does_not_change_the_key() {
+    let mut file = all_of("CREATE TABLE t (name TEXT UNIQUE, a, b)");
+    file.run("INSERT INTO t VALUES ('ann', 1, 1), (NULL, 2, 2); ALTER TABLE t ADD COLUMN c");
+    file.capture(&CaptureOptions { exclude: names(&["b"]), ..of("t") });
+    assert_eq!(file.keys(), ["t: name"]);
+    assert!(file.list()[0].detail.starts_with("1 row has no events"), "{:?}", file.list());
+
+    file.capture(&CaptureOptions { key: names(&["rowid"]), ..of("t") });
+    assert!(file.history().ends_with(&["t.deleted ann 3", "t.created 1 1", "t.created 2 1"].map(String::from)));
+    assert_eq!(file.list()[0].detail, "");
+}
+
+#[test]
+fn rowid_is_published_and_its_renumbering_is_a_difference() {
+    let mut file = all_of("CREATE TABLE t (a)");
+    file.run("INSERT INTO t VALUES ('x'), ('y'), ('y'); DELETE FROM t WHERE a = 'x'");
+    assert_eq!(file.data()[3], json!({"rowid": 1, "a": "x"}));
+    file.clear_events();
+    file.run("VACUUM");
+    file.settle();
+    assert_eq!(file.history(), ["t.created 1 3", "t.deleted 3 2"]);
+
+    file.run("CREATE TABLE n (id INTEGER PRIMARY KEY, a); INSERT INTO n (a) SELECT a FROM t; DROP TABLE t");
+    file.run("ALTER TABLE n RENAME TO t");
+    file.settle();
+    assert_eq!(file.keys(), ["t: id"]);
+}
+
+#[test]
+fn secret_key_is_skipped_and_an_integer_id_is_no_secret() {
+    let mut file = all_of(
+        "CREATE TABLE auth_cookie (cookie TEXT, name TEXT, UNIQUE (cookie, name));
+         CREATE TABLE access_tokens (id BIGINT PRIMARY KEY, token TEXT, session_id INTEGER, cookie_id TEXT)",
+    );
+    assert_eq!(Vec::from_iter(file.skipped().into_iter().map(|skipped| skipped.table)), ["auth_cookie"]);
+    file.run("ALTER TABLE access_tokens ADD COLUMN parent_session_id INT");
+    file.settle();
+    assert_eq!(file.list()[0].withheld, ["token", "cookie_id"]);
+}
+
+#[test]
+fn column_that_is_left_out_does_not_become_the_key() {
+    let options = CaptureOptions { columns: names(&["name"]), ..of("t") };
+    let file = Kind::External.captured("CREATE TABLE t (passport UNIQUE, name)", &options);
+    assert_eq!(file.keys(), ["t: rowid"]);
+}
+
+#[test]
+fn table_that_a_release_has_skipped_waits_until_it_is_named() {
+    const AS_RELEASED: &str = r#"UPDATE outboxd_meta SET value = json_remove(value, '$.rules') WHERE key = 'capture source';
+        UPDATE outboxd_meta SET value = '{"seen":["links","t"],"skipped":[{"table":"links"}],"refused":[]}' WHERE key = 'declared'"#;
+    let mut file = all_of("CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    file.run_in_outbox(AS_RELEASED);
+    file.run("CREATE TABLE links (a, b); CREATE TABLE later (a, b)");
+    file.restart_daemon();
+    file.settle();
+    for migration in ["DROP TABLE links", "CREATE TABLE links (a, b)"] {
+        file.run(migration);
+        file.settle();
+    }
+    assert_eq!(file.daemon().report().tables(), ["later", "t"]);
+    assert!(file.skipped()[0].reason.contains("name it in capture.tables"));
+    file.reconfigure(|settings| settings.declarations.tables.push("links".into()));
+    file.settle();
+    assert_eq!(file.daemon().report().tables(), ["later", "links", "t"]);
+}
+
+#[test]
+fn declared_view_is_called_a_view() {
+    let mut file = Kind::External.file("CREATE TABLE t (a); CREATE VIEW v AS SELECT 1");
+    file.reconfigure(|settings| settings.declarations.tables = vec!["v".into()]);
+    file.settle();
+    assert!(file.skipped()[0].reason.starts_with("it is a view"));
+}
