@@ -381,13 +381,13 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxdcaptureincomplete
 
       - alert: OutboxdChangesMissed
-        expr: outboxd_problems{kind="changes_missed"} > 0
+        expr: outboxd_problems{kind=~"changes_missed|receivers_ahead"} > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: a captured table on {{ $labels.instance }} needs a backfill
           description: >-
-            Some of its changes have no event. Run `outboxd capture backfill --missed` to publish its current rows.
+            Receivers may lack some of its changes. `outboxd status` has the command that publishes its current rows.
           runbook_url: docs/troubleshooting.md#outboxdchangesmissed
 
       - alert: OutboxdCaptureStopped
@@ -422,6 +422,16 @@ groups:
           description: >-
             `outboxd status` names the table, the reason and the fix.
           runbook_url: docs/troubleshooting.md#outboxdtablesskipped
+
+      - alert: OutboxdTablesUnverified
+        expr: outboxd_problems{kind="tables_unverified"} > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: the events of a captured table on {{ $labels.instance }} may be incomplete
+          description: >-
+            `outboxd status` names the table, the reason and the fix.
+          runbook_url: docs/troubleshooting.md#outboxdtablesunverified
 
       - alert: OutboxdSourceShared
         expr: outboxd_source_shared == 1

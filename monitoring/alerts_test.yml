@@ -253,6 +253,8 @@ tests:
         values: 0x20 1x10
       - series: 'outboxd_problems{job="outboxd", instance="misspelled", kind="tables_skipped", level="warn"}'
         values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="keyless", kind="tables_unverified", level="warn"}'
+        values: 1x30
     promql_expr_test:
       - expr: count by (alertname, instance, severity) (ALERTS{alertstate="firing"})
         eval_time: 7m
@@ -264,6 +266,7 @@ tests:
           - { value: 1, labels: '{alertname="OutboxdCaptureStopped", instance="stopped"}' }
           - { value: 1, labels: '{alertname="OutboxdCaptureBehind", instance="behind"}' }
           - { value: 1, labels: '{alertname="OutboxdTablesSkipped", instance="misspelled"}' }
+          - { value: 1, labels: '{alertname="OutboxdTablesUnverified", instance="keyless"}' }
   - name: annotation templates are expanded
     interval: 1m
     input_series:
