@@ -19,6 +19,8 @@ use crate::suggest;
 
 const STEP: &str = "compare a table with its copy";
 
+const NULL_KEY: &str = "rows whose key is NULL have no events; give them a key, or capture the table by another one";
+
 /// The rows that one transaction reads from a source in rollback mode.
 const PAGE_ROWS: usize = 1_000;
 
@@ -96,6 +98,9 @@ impl TableComparison {
     fn compare(&mut self, source: &Side<'_>, copy: &Side<'_>) -> rusqlite::Result<()> {
         source.look_up_each_row(copy, |row, found| {
             self.rows += 1;
+            if found.is_none() && source.key.iter().any(|(at, _)| row.get_ref_unwrap(*at) == ValueRef::Null) {
+                self.problem = Some(NULL_KEY.into());
+            }
             let Some(found) = found else { return self.record(DifferenceKind::Missing, source, row, None) };
             let mut columns = 0..source.columns.len();
             if columns.all(|at| row.get_ref_unwrap(at) == found.get_ref_unwrap(at)) {

@@ -120,6 +120,19 @@ fn restore_of_both_files_is_repaired_from_the_stream() {
 }
 
 #[test]
+fn comparison_of_a_copy_names_rows_whose_key_is_null() {
+    let pair = Pair::start();
+    pair.execute(
+        "DROP TABLE notes; CREATE TABLE notes (id INT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES (NULL, 'a')",
+    );
+    let source = pair.source.database().display().to_string();
+    eventually("the reason", TIMEOUT, || match pair.copy.cli(&["copy", "compare", &source, "app.db"]).expect("run") {
+        output if output.stdout.contains("rows whose key is NULL have no events") => Ok(()),
+        output => Err(format!("{output:?}")),
+    });
+}
+
+#[test]
 fn table_without_a_key_is_copied() {
     let mut pair = Pair::start();
     pair.execute("CREATE TABLE links (a INTEGER, b INTEGER); INSERT INTO links VALUES (1, 1), (1, 2), (1, 2)");
