@@ -683,7 +683,8 @@ impl Problem<'_> {
             Self::ReceiversAhead { tables } => {
                 let what = format!("webhooks may have received later rows of {} than were restored", abridged(tables));
                 let fix = format!(
-                    "run `{}`, and remove the rows from the receivers that it does not send",
+                    "reset the receivers that compare versions, run `{}`, and remove the rows from them that it does \
+                     not send",
                     suggest!(CaptureBackfill, "--all")
                 );
                 Description::new("Receivers may differ from the restored tables", format!("{what}; {fix}"))

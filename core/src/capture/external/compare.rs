@@ -265,6 +265,8 @@ impl ChunkReader<'_> {
         let mut hashes = StoredHashes::new(self.own, self.chunk.capture)?;
         let mut statement = self.application.prepare_cached(&self.scanner.scan(after, self.limit))?;
         let mut rows = statement.query(params_from_iter(after))?;
+        let can_share_ids = !matches!(&self.scanner.plan.key[..], [only] if only.is_rowid);
+        let mut nominated = HashSet::new();
         let mut id = Vec::new();
         let mut bytes = 0;
         let mut events = 0;
@@ -276,9 +278,13 @@ impl ChunkReader<'_> {
             let stored = hashes.get(&id)?;
             let is_always_nominated = comparison.sends_every_row() || logged.contains(&id[..]);
             let differs = stored.is_some_and(|stored| stored != hash);
-            if differs && self.is_shadowed(&id, values(layout.key_len()))? {
+            let is_nominated = is_always_nominated || stored != Some(hash);
+            let is_shadowed = is_nominated
+                && can_share_ids
+                && (differs && self.is_shadowed(&id, values(layout.key_len()))? || !nominated.insert(id.clone()));
+            if is_shadowed {
                 self.chunk.shadowed += 1;
-            } else if is_always_nominated || stored != Some(hash) {
+            } else if is_nominated {
                 let needs_event = is_always_nominated || stored.is_some() || comparison.unknown.is_some();
                 let kept = if needs_event { layout.width() } else { layout.key_len() };
                 events += usize::from(needs_event);
@@ -300,9 +306,6 @@ impl ChunkReader<'_> {
     /// Returns whether the hash of this id belongs to another row of the table, as for the keys `1` and `'1'`.
     fn is_shadowed<'v>(&self, id: &[u8], key: impl Iterator<Item = ValueRef<'v>>) -> rusqlite::Result<bool> {
         const KEY: &str = "SELECT key FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2";
-        if self.scanner.plan.key[0].is_rowid && self.scanner.plan.key.len() == 1 {
-            return Ok(false);
-        }
         let key = Vec::from_iter(key.map(OwnedValue::from));
         let stored: Vec<u8> = self.own.fetch_one(KEY, (self.chunk.capture, row::text(id)), |row| row.get(0))?;
         let Some(other) = row::decode_key(id, &stored).filter(|other| *other != key && other.len() == key.len()) else {

@@ -157,16 +157,17 @@ struct Stored {
 }
 
 impl Stored {
-    /// Returns whether `row` has changed since. An earlier release has hashed the values of virtual columns, which this
-    /// program may compute differently.
+    /// Returns whether `row` has changed since. An earlier release has hashed the values of virtual columns, whose reals
+    /// this program may round or print differently.
     fn differs_from(self, row: &Row, layout: &Layout, is_conversion: bool) -> bool {
         if self.hash == row.hash {
             return false;
         }
-        if self.layout == layout.id || !layout.has_virtual_columns() || self.hash == DOUBTED {
+        if !layout.has_virtual_columns() || self.hash == DOUBTED {
             return true;
         }
-        !is_conversion && self.hash != layout.hash_of_values(row.values.iter().map(OwnedValue::as_value))
+        let may_be_rounding = is_conversion && self.layout != layout.id && row.has_real();
+        !may_be_rounding && self.hash != layout.hash_of_values(row.values.iter().map(OwnedValue::as_value))
     }
 }
 

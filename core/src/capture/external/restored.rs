@@ -118,7 +118,7 @@ impl<'a> Restored<'a> {
         {
             add(tx, *capture, id, record.layout, &key)?;
         }
-        Ok(())
+        store::begin_comparison(tx, *capture, Purpose::Repair(Repair::default()))
     }
 
     /// Returns the encoded key of a row that only the replaced database knows. A deleted one has it in its last event.

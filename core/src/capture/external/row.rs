@@ -90,7 +90,7 @@ pub(super) fn key_of_id(id: &str, length: usize, sample: &[OwnedValue]) -> Optio
         let value = match sample.get(index) {
             None | Some(OwnedValue::Integer(_)) => part.parse().ok().map(OwnedValue::Integer),
             Some(OwnedValue::Real(_)) => part.parse().ok().map(OwnedValue::Real),
-            Some(OwnedValue::Blob(_)) => from_hex(part).map(|bytes| OwnedValue::Blob(bytes.into())),
+            Some(OwnedValue::Blob(_)) => from_hex(part).map(OwnedValue::Blob),
             Some(_) => None,
         };
         let has_same_id = |value: &OwnedValue| {
@@ -122,6 +122,16 @@ impl Row {
         let has_id = write_id(values.get(..layout.key_len())?.iter().map(OwnedValue::as_value), &mut id);
         let hash = layout.hash(values.iter().map(OwnedValue::as_value));
         has_id.then_some(Self { id, hash, values })
+    }
+
+    /// Returns whether one of its values is a real, or a text that may contain one.
+    pub(super) fn has_real(&self) -> bool {
+        let is_decimal = |part: &[u8]| part[0].is_ascii_digit() && part[1] == b'.' && part[2].is_ascii_digit();
+        self.values.iter().any(|value| match value.as_value() {
+            ValueRef::Real(_) => true,
+            ValueRef::Text(text) => text.windows(3).any(is_decimal),
+            ValueRef::Null | ValueRef::Integer(_) | ValueRef::Blob(_) => false,
+        })
     }
 }
 

@@ -15,6 +15,10 @@ use super::{ITEMS, TestDb, names, of, replay_events_across, texts};
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, a)";
 const NO_EVENTS: [&str; 0] = [];
 
+/// Makes the hashes those of a release, none of which the current values have.
+const AS_RELEASED: &str = "UPDATE outboxd_log_rows SET hash = hash + 1, layout = 1;
+    UPDATE outboxd_meta SET value = json_remove(value, '$.rules') WHERE key = 'capture source'";
+
 impl TestDb {
     fn verification(&self, table: &str) -> TableVerification {
         let summary = self.daemon().report().summary(self.outbox()).unwrap();
@@ -97,8 +101,6 @@ fn virtual_column_differs_by_its_expression_and_not_by_its_value() {
 
 #[test]
 fn released_hashes_of_virtual_columns_are_converted_in_silence_unless_there_is_a_gap() {
-    const AS_RELEASED: &str = "UPDATE outboxd_log_rows SET hash = hash + 1, layout = 1;
-        UPDATE outboxd_meta SET value = json_remove(value, '$.rules') WHERE key = 'capture source'";
     for (has_gap, events) in [(false, 0), (true, 2)] {
         let mut file = prices();
         file.run_in_outbox(AS_RELEASED);
@@ -110,6 +112,16 @@ fn released_hashes_of_virtual_columns_are_converted_in_silence_unless_there_is_a
         file.daemon().verify();
         assert_eq!(file.history().len(), events);
     }
+}
+
+#[test]
+fn conversion_sends_a_row_that_differs_although_it_has_no_real() {
+    let mut file = Kind::External.captured("CREATE TABLE t (id INTEGER PRIMARY KEY, a, twice AS (a * 2))", &of("t"));
+    file.run("INSERT INTO t VALUES (1, 1)");
+    file.run_in_outbox(AS_RELEASED);
+    file.restart_daemon();
+    file.settle();
+    assert_eq!(file.history(), ["t.created 1 1", "t.updated 1 2"]);
 }
 
 #[test]
@@ -151,6 +163,29 @@ fn rows_with_one_id_are_reported_and_get_no_repeated_events() {
     (0..2).for_each(|_| file.daemon().verify());
     assert_eq!(file.history(), ["t.deleted 2 2"]);
     assert_eq!(file.verification("t").without_key, 1);
+}
+
+#[test]
+fn rows_with_one_id_from_before_the_capture_stop_nothing() {
+    for backfill in [false, true] {
+        let mut file = Kind::External.file("CREATE TABLE t (id PRIMARY KEY, a); INSERT INTO t VALUES (1, 1), ('1', 2)");
+        file.reconfigure(|settings| settings.declarations.backfill = backfill);
+        file.declare_all();
+        file.daemon().verify();
+        assert_eq!(file.history().len(), usize::from(backfill));
+        assert_eq!(file.verification("t").without_key, 1);
+    }
+}
+
+#[test]
+fn table_whose_events_are_rejected_is_set_aside() {
+    let file = Kind::External.captured(TABLE, &of("t"));
+    file.run_in_outbox("CREATE TRIGGER picky BEFORE INSERT ON outbox_events BEGIN SELECT RAISE(ABORT, 'no'); END");
+    file.run_unlogged("INSERT INTO t VALUES (1, 1)").unwrap();
+    file.daemon().catch_up();
+    file.daemon().advance(10);
+    assert!((0..5).any(|_| file.daemon().step(false).is_err()));
+    assert!(file.verification("t").failure.starts_with("the outbox rejects"));
 }
 
 #[test]

@@ -133,15 +133,11 @@ impl LogReader {
         write: WriteFn<'_>,
         clock: Millis,
     ) -> Result<()> {
+        let compared = chunk.as_ref().map(|(capture, _)| *capture);
         let chunk = match chunk {
             None => None,
             Some((_, Ok(chunk))) => Some(chunk),
-            // The next step reads the changes again.
-            Some((capture, Err(error))) => {
-                self.notices.extend(write(Job::new(state.cursor, Work::Fail(capture, describe_table_error(&error))))?);
-                // A damaged file is closed without a checkpoint.
-                return if error.is_corruption() { Err(error) } else { Ok(()) };
-            }
+            Some((capture, Err(error))) => return self.set_aside(state, capture, error, write),
         };
         // Even without an event, a position that a power failure takes back would be a gap.
         let has_moved = changes.position != state.cursor.position.unwrap_or_default();
@@ -150,13 +146,25 @@ impl LogReader {
             file.sync()?;
         }
         let read_bytes = self.read_bytes.map(|known| known.including(&changes));
-        let notices = write(Job::new(state.cursor, Work::Batch(changes, chunk, clock)))?;
+        let notices = match (write(Job::new(state.cursor, Work::Batch(changes, chunk, clock))), compared) {
+            (Err(error @ StoreError::Constraint(_)), Some(capture)) => {
+                return self.set_aside(state, capture, error, write);
+            }
+            (written, _) => written?,
+        };
         if notices.iter().any(|notice| matches!(notice, Notice::Unlogged { .. })) {
             self.rounds.record_finding();
         }
         self.notices.extend(notices);
         self.read_bytes = read_bytes;
         Ok(())
+    }
+
+    /// Records that a table cannot be compared. The next step reads the changes of its batch again.
+    fn set_aside(&mut self, state: &State, capture: i64, error: StoreError, write: WriteFn<'_>) -> Result<()> {
+        self.notices.extend(write(Job::new(state.cursor, Work::Fail(capture, describe_table_error(&error))))?);
+        // A damaged file is closed without a checkpoint.
+        if error.is_corruption() { Err(error) } else { Ok(()) }
     }
 
     /// Records how an action that writes to the application's file has ended. Reading goes on if it has failed.
@@ -183,7 +191,7 @@ impl LogReader {
 
 /// Returns whether the other tables and the log may be readable despite this error of a comparison.
 fn concerns_one_table(error: &StoreError) -> bool {
-    matches!(error, StoreError::Refused(_) | StoreError::Sqlite(_) | StoreError::Constraint(_) | StoreError::Corrupt(_))
+    matches!(error, StoreError::Refused(_) | StoreError::Sqlite(_) | StoreError::Corrupt(_))
 }
 
 /// Says why a table cannot be compared, and what to do.
@@ -192,7 +200,10 @@ fn describe_table_error(error: &StoreError) -> String {
         StoreError::Corrupt(_) => {
             "it is damaged; check the file with PRAGMA integrity_check, or restore a backup".into()
         }
-        StoreError::Sqlite(cause) | StoreError::Constraint(cause) => format!(
+        StoreError::Constraint(cause) => format!(
+            "the outbox rejects the event of a row ({cause}); choose another key, or add the table to capture.skip_tables"
+        ),
+        StoreError::Sqlite(cause) => format!(
             "its rows cannot be read ({cause}); exclude the generated column that fails, or add the table to \
              capture.skip_tables"
         ),
