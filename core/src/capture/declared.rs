@@ -9,7 +9,7 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::identity::Hold;
+use super::identity::{self, Hold};
 use super::plan::TriggerPlan;
 use super::secrets::may_be_secret;
 use super::settings::SecretSettings;
@@ -25,6 +25,14 @@ const SURVEY_KEY: &str = "declared";
 
 /// Why a declared name is skipped if a view has it.
 pub(super) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its underlying tables instead";
+
+/// The kind of capture for which a declaration is resolved.
+#[derive(Clone, Copy)]
+pub(crate) enum Setting<'a> {
+    Inline,
+    /// With the records of the captures so far.
+    External(&'a [&'a CaptureSpec]),
+}
 
 /// The desired state, from the `[capture]` table of the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,21 +115,23 @@ impl Declarations {
         self.named().filter(|name| !contains(existing, name)).map(describe).collect()
     }
 
-    /// Returns the columns that the table's original does not publish, if it may have one. It may be a copy, such as
-    /// `users_backup`, or have replaced a table that does not exist.
+    /// Returns the columns that the table's original does not publish, if it may have one. It may be a copy, by its name, as
+    /// `users_backup`, or by its columns if it `is_undecided`. It may also have replaced a table that does not exist.
     fn hidden_in_originals(
         &self,
         conn: &Connection,
         table: &str,
         columns: &[String],
         previous: &CaptureSpec,
+        is_undecided: bool,
     ) -> Result<Vec<String>> {
-        let name = table.to_ascii_lowercase();
         let key = table::default_key(conn, table)?;
         let mut hidden = Vec::new();
         for options in self.options.iter().filter(|options| !options.table.eq_ignore_ascii_case(table)) {
-            let is_copy = name.contains(&options.table.to_ascii_lowercase());
-            let is_missing = schema::columns(conn, &options.table).step("read the columns of a table")?.is_empty();
+            let theirs = schema::columns(conn, &options.table).step("read the columns of a table")?;
+            let is_missing = theirs.is_empty();
+            let is_copy = identity::has_derived_name(&options.table, table)
+                || is_undecided && identity::are_similar(&theirs, columns);
             if is_copy || is_missing {
                 hidden.extend(options.exclude.iter().flatten().cloned());
             }
@@ -137,7 +147,7 @@ impl Declarations {
     }
 
     /// Returns the record and the plan of a declared table. `previous` is its record so far, which must have followed the
-    /// table's columns. `is_logged` is true for a capture from another file.
+    /// table's columns.
     ///
     /// # Errors
     /// [`StoreError::Refused`] with the reason why the table cannot be captured with these options.
@@ -147,13 +157,13 @@ impl Declarations {
         table: &str,
         options: &CaptureOptions,
         previous: Option<&CaptureSpec>,
-        is_logged: bool,
+        setting: Setting<'_>,
     ) -> Result<(CaptureSpec, TriggerPlan)> {
         let inherited = previous.and_then(|previous| self.inherited_options(table, previous));
         let options = inherited.as_ref().unwrap_or(options);
         let spec = match previous {
             Some(previous) if previous.declared.as_deref() == Some(options) => previous.clone(),
-            _ => self.new_spec(conn, table, options, previous, is_logged)?,
+            _ => self.new_spec(conn, table, options, previous, setting)?,
         };
         let with_own_key = || {
             let key = own_key(conn, table, &spec)?;
@@ -184,17 +194,27 @@ impl Declarations {
         table: &str,
         options: &CaptureOptions,
         previous: Option<&CaptureSpec>,
-        is_logged: bool,
+        setting: Setting<'_>,
     ) -> Result<CaptureSpec> {
         let mut spec = CaptureSpec::new(table, table::column_names(conn, table)?, table::is_pocketbase(conn)?);
-        spec.is_logged = is_logged;
+        spec.is_logged = matches!(setting, Setting::External(_));
+        // Similar columns count only until somebody has decided about the table.
+        let is_undecided = previous.is_none() && spec.is_logged && !self.has_options(table);
         let none = CaptureSpec::default();
         let former = previous.and_then(|previous| previous.declared.as_deref());
         let previous = previous.unwrap_or(&none);
         let named = former.and_then(|former| former.exclude.as_deref()).unwrap_or_default();
         let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(named, column);
         let settings = SecretSettings::find(conn, table, &spec.columns).map(|found| found.columns).unwrap_or_default();
-        let hidden = self.hidden_in_originals(conn, table, &spec.columns, previous)?;
+        let mut hidden = self.hidden_in_originals(conn, table, &spec.columns, previous, is_undecided)?;
+        if let Setting::External(others) = setting
+            && is_undecided
+        {
+            // An original that was renamed has its options under a name that no longer exists.
+            let key = table::default_key(conn, table)?;
+            let inherited = others.iter().flat_map(|other| identity::hidden_by(other, &spec.columns));
+            hidden.extend(inherited.filter(|name| !contains(&key, name)));
+        }
         let integer_ids = table::integer_ids(conn, table, &spec)?;
         // Its name has passed the rules of the release that first published it.
         let was_screened = |column: &str| {
@@ -226,7 +246,7 @@ impl Declarations {
             spec.aggregate_type.clone_from(&previous.aggregate_type);
         }
         // A key that depends on the rows is chosen only once.
-        if is_logged && !previous.key_is_primary && former.is_some_and(|former| former.key.is_none()) {
+        if spec.is_logged && !previous.key_is_primary && former.is_some_and(|former| former.key.is_none()) {
             spec.key.clone_from(&previous.key);
         }
         let include = options.include.iter().flatten().filter(|name| contains(&spec.columns, name)).cloned().collect();

@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::declared::{Declarations, SkippedTable};
+use super::secrets::words;
 use super::spec::{CaptureSpec, contains};
 
 /// Why a table is not captured, although it could be.
@@ -37,6 +38,11 @@ impl Hold {
         }
     }
 
+    /// Returns whether it says what has become of a table that is gone.
+    pub(crate) fn explains_absence_of(&self, table: &str) -> bool {
+        matches!(self, Self::Successor { of, .. } | Self::Undeclared { of } if of.eq_ignore_ascii_case(table))
+    }
+
     pub(crate) fn describe(&self, table: &str) -> SkippedTable {
         let is_problem = matches!(self, Self::Successor { .. } | Self::Undeclared { .. });
         SkippedTable { table: table.into(), reason: self.reason(table), is_named: is_problem }
@@ -53,8 +59,8 @@ impl Hold {
                 )
             }
             Self::Temporary { of } => format!(
-                "it may be a temporary table for a rebuild of {of}; it is captured in ten minutes, or once you name it \
-                 in capture.tables"
+                "it may be a temporary table for a rebuild of {of}; it is captured if it still exists in ten minutes, \
+                 or once you name it in capture.tables"
             ),
             Self::Undeclared { of } => format!(
                 "the captured table {of} was renamed to it, and its events have stopped; add it to capture.tables, or \
@@ -69,16 +75,33 @@ pub(crate) fn is_restricted(spec: &CaptureSpec) -> bool {
     spec.only.is_some() || !spec.exclude.is_empty()
 }
 
-/// Returns whether a table with these columns has one of the captured table's, apart from its key.
-pub(crate) fn shares_a_column(spec: &CaptureSpec, columns: &[String]) -> bool {
-    spec.columns.iter().any(|name| contains(columns, name) && !contains(&spec.key, name))
+/// Returns whether a column says something about its table, unlike `id` and `created_at`.
+fn is_telling(column: &&String) -> bool {
+    const IDS: [&str; 3] = ["id", "uuid", "guid"];
+    const HISTORY: [&str; 5] = ["created", "deleted", "inserted", "modified", "updated"];
+    let is_id = IDS.iter().any(|id| column.eq_ignore_ascii_case(id));
+    !is_id && !words(column).iter().any(|word| HISTORY.contains(&word.as_str()))
 }
 
-/// Returns whether a table with these columns has most of the captured table's, and few others.
-pub(crate) fn has_similar_columns(spec: &CaptureSpec, columns: &[String]) -> bool {
-    let shared = spec.columns.iter().filter(|name| contains(columns, name)).count();
-    // Two tables that have only `id` in common are not alike, but two that join the same ids are.
-    shared > 1 && 2 * shared > spec.columns.len().max(columns.len())
+/// Returns whether two tables have a telling column in common.
+pub(crate) fn share_a_column(one: &[String], other: &[String]) -> bool {
+    one.iter().filter(is_telling).any(|name| contains(other, name))
+}
+
+/// Returns whether each of two tables has most telling columns of the other.
+pub(crate) fn are_similar(one: &[String], other: &[String]) -> bool {
+    let shared = one.iter().filter(is_telling).filter(|name| contains(other, name)).count();
+    let [one, other] = [one, other].map(|columns| columns.iter().filter(is_telling).count());
+    2 * shared > one.max(other)
+}
+
+/// Returns the `columns` of a new table that a captured one with similar columns would not publish.
+pub(crate) fn hidden_by(spec: &CaptureSpec, columns: &[String]) -> Vec<String> {
+    if !is_restricted(spec) || !are_similar(&spec.columns, columns) {
+        return Vec::new();
+    }
+    let is_hidden = |name: &&String| contains(&spec.exclude, name) || spec.only.is_some() && !spec.publishes(name);
+    columns.iter().filter(is_hidden).cloned().collect()
 }
 
 /// Returns whether `name` is like those that tools give to a copy of `table`: `new_users`, `_alembic_tmp_users`.

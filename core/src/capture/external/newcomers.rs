@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 use rusqlite::Connection;
 
 use super::install::Schema;
-use super::layout::Layout;
 use super::plan::Circumstances;
 use super::row::{self, Row};
 use super::store::{READ, RULES, Record, State};
@@ -73,14 +72,20 @@ impl<'a> Newcomers<'a> {
         schema::columns(self.application, name).unwrap_or_default()
     }
 
-    /// Returns the record of a table that is gone, if the new table has similar columns and some of its rows.
+    /// Returns the record of a table that is gone, if the new table is known to have been that one, or has some of its rows.
     pub(super) fn recognize(&self, name: &str, unmatched: &Unmatched<'a>) -> Result<Option<(i64, &'a Record)>> {
+        if let Some(Hold::Undeclared { of }) = self.stored_hold(name)
+            && let Some((id, record)) = unmatched.iter().find(|(_, record)| record.table == *of)
+            && !contains(self.tables, of)
+        {
+            return Ok(Some((*id, record)));
+        }
         if !self.is_new(name) {
             return Ok(None);
         }
+        let columns = self.columns(name);
         for (id, record) in self.gone(unmatched) {
-            let Some(layout) = self.state.layouts.get(&record.layout) else { continue };
-            if identity::has_similar_columns(&record.spec, &self.columns(name)) && self.has_rows_of(name, id, layout)? {
+            if identity::are_similar(&record.spec.columns, &columns) && self.has_rows_of(name, id, record)? {
                 return Ok(Some((id, record)));
             }
         }
@@ -88,8 +93,9 @@ impl<'a> Newcomers<'a> {
     }
 
     /// Returns whether one of the first rows of a table has the id and the hash of a row of `capture`.
-    fn has_rows_of(&self, name: &str, capture: i64, layout: &Layout) -> Result<bool> {
+    fn has_rows_of(&self, name: &str, capture: i64, record: &Record) -> Result<bool> {
         const HASHED: &str = "SELECT 1 FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2 AND hash = ?3";
+        let Some(layout) = self.state.layouts.get(&record.layout) else { return Ok(false) };
         let columns = Vec::from_iter((0..layout.width()).map(|index| format!("x.{}", quote(layout.label(index)))));
         let sql = format!("SELECT {} FROM {} AS x NOT INDEXED LIMIT {SAMPLE_ROWS}", columns.join(", "), quote(name));
         // The migration may also have dropped or renamed a column.
@@ -115,7 +121,7 @@ impl<'a> Newcomers<'a> {
             self.after_upgrade(name),
             self.as_successor(name, &columns, unmatched),
             self.after_takeover(name, &columns),
-            self.as_temporary(name, &columns),
+            self.as_temporary(name, &columns)?,
         ];
         let mut holds = holds.into_iter().flatten();
         let Some(hold) = holds.find(|hold| !hold.is_released(name, self.given.declarations)) else { return Ok(None) };
@@ -136,10 +142,12 @@ impl<'a> Newcomers<'a> {
         }
         let mut suspects = Vec::new();
         for (id, record) in self.state.sorted().into_iter().filter(|(_, record)| self.is_gone(record)) {
-            let has_just_vanished = unmatched.contains_key(&id) && record.definition.is_some();
-            let is_similar = identity::has_similar_columns(&record.spec, columns);
+            // A table that has been held as the copy of another is not this one.
+            let is_other = matches!(self.stored_hold(name), Some(Hold::Temporary { of }) if *of != record.table);
+            let has_just_vanished = unmatched.contains_key(&id) && record.definition.is_some() && !is_other;
+            let is_similar = identity::are_similar(&record.spec.columns, columns);
             let is_suspect = match identity::is_restricted(&record.spec) {
-                true => is_similar || has_just_vanished && identity::shares_a_column(&record.spec, columns),
+                true => is_similar || has_just_vanished && identity::share_a_column(&record.spec.columns, columns),
                 false => is_similar && has_just_vanished,
             };
             if is_suspect {
@@ -164,28 +172,29 @@ impl<'a> Newcomers<'a> {
         Some(Hold::Successor { of: options.table.clone(), aggregate_type, is_restricted: true })
     }
 
-    fn as_temporary(&self, name: &str, columns: &[String]) -> Option<Hold> {
+    fn as_temporary(&self, name: &str, columns: &[String]) -> Result<Option<Hold>> {
         if !self.is_new(name) || (self.given.is_permanent)(name) {
-            return None;
+            return Ok(None);
         }
-        let is_original = |record: &&Record| {
-            record.has_begun
-                && contains(self.tables, &record.table)
-                && identity::has_derived_name(&record.table, name)
-                && identity::has_similar_columns(&record.spec, columns)
-        };
-        let original = self.state.sorted().into_iter().map(|(_, record)| record).find(is_original)?;
-        Some(Hold::Temporary { of: original.table.clone() })
+        for (id, record) in self.state.sorted() {
+            let exists = record.has_begun && contains(self.tables, &record.table);
+            if !exists || !identity::are_similar(&record.spec.columns, columns) {
+                continue;
+            }
+            if identity::has_derived_name(&record.table, name) || self.has_rows_of(name, id, record)? {
+                return Ok(Some(Hold::Temporary { of: record.table.clone() }));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the hold of a table that is not declared, if it was captured under another name.
     pub(super) fn undeclared(&self, name: &str, unmatched: &Unmatched<'a>) -> Option<Hold> {
-        let stored = self.stored_hold(name).filter(|hold| matches!(hold, Hold::Undeclared { .. }));
+        // If the former name is in use again, this one was moved aside.
+        let is_unreplaced = |hold: &&Hold| matches!(hold, Hold::Undeclared { of } if !contains(self.tables, of));
+        let stored = self.stored_hold(name).filter(is_unreplaced);
         let has_triggers = |record: &Record| self.schema.of(name).has_trigger(&triggers::name("insert", &record.table));
-        // A missing table that is declared by name is reported as such.
-        let is_unreported = |record: &Record| !self.given.declarations.is_named(&record.table);
-        let renamed =
-            self.gone(unmatched).into_iter().find(|(_, record)| has_triggers(record) && is_unreported(record));
+        let renamed = self.gone(unmatched).into_iter().find(|(_, record)| has_triggers(record));
         let hold = stored.cloned().or(renamed.map(|(_, record)| Hold::Undeclared { of: record.table.clone() }));
         hold.filter(|hold| !hold.is_released(name, self.given.declarations))
     }

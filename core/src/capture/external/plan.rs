@@ -14,7 +14,7 @@ use super::newcomers::{Newcomers, Unmatched};
 use super::store::{self, RULES, Record, Source, State};
 use super::triggers;
 use crate::capture::columns::{self, ColumnPolicy};
-use crate::capture::declared::{Declarations, IS_VIEW, SkippedTable, Survey};
+use crate::capture::declared::{Declarations, IS_VIEW, Setting, SkippedTable, Survey};
 use crate::capture::identity::{self, Hold};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::{CaptureOptions, CaptureSpec, contains};
@@ -159,7 +159,7 @@ impl Plan {
             unmatched: state.records.iter().map(|(id, record)| (*id, record)).collect(),
             captures: Vec::new(),
             removed: Vec::new(),
-            skipped: given.declarations.missing(application, &tables)?,
+            skipped: Vec::new(),
             deferred: Vec::new(),
             installation: Installation::new(schema.version),
             notices: Vec::new(),
@@ -176,6 +176,7 @@ impl Plan {
                 planner.hold(name, hold);
             }
         }
+        planner.report_missing()?;
         planner.finish(own)
     }
 
@@ -353,7 +354,9 @@ impl<'a> Planner<'a> {
                 suggest!(CaptureRemove, "--database", self.state.source.path.display(), name)
             )));
         }
-        let (spec, plan) = self.given.declarations.resolve(self.conn, name, options, previous, true)?;
+        let others = Vec::from_iter(self.state.records.values().map(|record| &record.spec));
+        let setting = Setting::External(&others);
+        let (spec, plan) = self.given.declarations.resolve(self.conn, name, options, previous, setting)?;
         let records = self.captures.iter().map(|capture| &capture.record).chain(self.unmatched.values().copied());
         if let Some(other) = records.into_iter().find(|other| other.spec.aggregate_type == spec.aggregate_type) {
             return Err(StoreError::Refused(format!(
@@ -465,6 +468,27 @@ impl<'a> Planner<'a> {
             Purpose::Baseline { backfill: self.given.declarations.backfill }
         };
         Comparison::begin(purpose, None)
+    }
+
+    /// Reports the named tables that do not exist, with what has become of them.
+    fn report_missing(&mut self) -> Result<()> {
+        let declarations = self.given.declarations;
+        for mut missing in declarations.missing(self.conn, self.tables)? {
+            if self.held.values().any(|hold| hold.explains_absence_of(&missing.table)) {
+                continue;
+            }
+            let aggregate_type = declarations.options_of(&missing.table).and_then(|options| options.aggregate_type);
+            let aggregate_type = aggregate_type.as_ref().unwrap_or(&missing.table);
+            let mut records = self.captures.iter().map(|capture| &capture.record);
+            if let Some(Record { table, .. }) = records.find(|record| record.spec.aggregate_type == *aggregate_type) {
+                missing.reason = match declarations.has_options(table) {
+                    true => format!("it is now {table}, which has its own options; remove this declaration"),
+                    false => format!("it is now {table}, to which this declaration still applies; change its name"),
+                };
+            }
+            self.skipped.push(missing);
+        }
+        Ok(())
     }
 
     fn finish(mut self, own: &Connection) -> Result<Plan> {

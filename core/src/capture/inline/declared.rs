@@ -8,7 +8,7 @@ use std::time::Duration;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::backfill::BackfillKind;
-use crate::capture::declared::{Declarations, SkippedTable, Survey};
+use crate::capture::declared::{Declarations, Setting, SkippedTable, Survey};
 use crate::capture::inline::drift::Drift;
 use crate::capture::inline::installed::InstalledTriggers;
 use crate::capture::inline::{backfill, capture_of, install, record, sidecar};
@@ -120,7 +120,8 @@ fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result
     if existing.is_none() && !declarations.has_options(name) {
         check_identity(conn, name)?;
     }
-    let (spec, plan) = declarations.resolve(conn, name, &options, existing.as_ref().map(|drift| &drift.spec), false)?;
+    let (spec, plan) =
+        declarations.resolve(conn, name, &options, existing.as_ref().map(|drift| &drift.spec), Setting::Inline)?;
     table::check_rows(conn, &plan)?;
     install::check_names(conn, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
     Ok(Some(Replacement { existing, spec, plan }))
@@ -130,7 +131,7 @@ fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result
 fn check_identity(conn: &Connection, name: &str) -> Result<()> {
     let columns = table::column_names(conn, name)?;
     for (former, spec) in record::recorded(conn)? {
-        let is_similar = identity::is_restricted(&spec) && identity::has_similar_columns(&spec, &columns);
+        let is_similar = identity::is_restricted(&spec) && identity::are_similar(&spec.columns, &columns);
         if is_similar && schema::columns(conn, &former).step(STEP)?.is_empty() {
             return Err(StoreError::Refused(format!(
                 "it may be the captured table {former} under a new name; choose its columns in a [[capture.table]] \

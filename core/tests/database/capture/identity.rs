@@ -141,3 +141,55 @@ fn skipped_table_stays_reported_while_the_schema_keeps_changing() {
         file.daemon().advance(1);
     }
 }
+
+#[test]
+fn copy_of_a_restricted_table_has_its_hidden_columns_withheld_whatever_its_name() {
+    for migration in [
+        &[&format!("ALTER TABLE people RENAME TO archive; CREATE TABLE people {COLUMNS}")[..]][..],
+        &["CREATE TABLE archive AS SELECT * FROM people"],
+        &["ALTER TABLE people RENAME TO customers", "CREATE TABLE archive AS SELECT * FROM customers"],
+    ] {
+        let mut file = people(true);
+        for step in migration {
+            file.run(step);
+            file.settle();
+        }
+        assert!(file.why_skipped("archive").0.contains("temporary table"), "{migration:?}");
+        file.daemon().idle_for(600);
+        let payloads = file.payloads().concat();
+        assert!(payloads.contains("archive.created") && !payloads.contains("private"), "{migration:?}: {payloads}");
+    }
+}
+
+#[test]
+fn table_that_was_declared_by_name_continues_once_its_new_name_is() {
+    let mut file = people(false);
+    file.reconfigure(|settings| settings.declarations.tables = vec!["people".into()]);
+    file.run("ALTER TABLE people RENAME TO customers");
+    file.daemon().settle();
+    assert!(matches!(&file.skipped()[..], [only] if only.reason.contains("people was renamed to it")));
+    file.run("UPDATE customers SET name = 'Anna'");
+    file.reconfigure(|settings| settings.declarations.tables = vec!["customers".into()]);
+    file.settle();
+    assert_eq!(file.history(), ["people.updated 1 2"]);
+}
+
+#[test]
+fn declaration_of_a_renamed_table_is_not_called_stale() {
+    let mut file = people(true);
+    file.run("ALTER TABLE people RENAME TO customers");
+    file.settle();
+    assert!(file.why_skipped("people").0.starts_with("it is now customers, to which this declaration still applies"));
+}
+
+#[test]
+fn ids_and_timestamps_do_not_make_tables_similar() {
+    let create = |table: &str, columns: &str| {
+        format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY, {columns}, created_at, updatedAt);")
+    };
+    let mut file = Kind::External.file(&(create("tags", "name") + &create("posts", "title")));
+    file.declare_all();
+    file.run(&format!("DROP TABLE tags; {} {}", create("invoices", "total"), create("posts_tags", "post_id, tag_id")));
+    file.daemon().settle();
+    assert_eq!(file.skipped(), []);
+}
