@@ -70,8 +70,8 @@ pub(crate) fn follow(
     let hidden_has_vanished = known.iter().any(|column| column.role.is_hidden() && has_vanished(column));
     let resembles_hidden = |column: &str| spec.exclude.iter().chain(&spec.retired).any(|name| extends(column, name));
     let has_secret_name = if spec.declared.is_some() { may_be_secret } else { suggests_secret };
-    let is_suspect = |column: &str| has_secret_name(table, column) && !contains(policy.integer_ids, column);
-    let is_secret = |column: &str| policy.screens && (is_suspect(column) || resembles_hidden(column));
+    let looks_secret = |column: &str| has_secret_name(table, column) && !contains(policy.integer_ids, column);
+    let is_secret = |column: &str| policy.screens && (looks_secret(column) || resembles_hidden(column));
 
     let last_name = |name: &String| {
         let last = known.iter().find(|column| column.name == name).map_or(name.as_str(), |column| column.last_name);

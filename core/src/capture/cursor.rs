@@ -40,7 +40,7 @@ fn independent_of_index(plan: &TriggerPlan) -> Vec<(String, String)> {
     }
 }
 
-/// Lets a connection read the tables that need a collation of the application, by standing in for it. The connection must
+/// Lets a connection read the tables that need a collation of the application, with a substitute for it. The connection must
 /// not write to them, nor rely on the order of their indexes.
 pub(crate) fn substitute_collations(conn: &Connection) -> rusqlite::Result<()> {
     conn.collation_needed(|conn, name| conn.create_collation(name, str::cmp))

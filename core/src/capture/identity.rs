@@ -76,22 +76,22 @@ pub(crate) fn is_restricted(spec: &CaptureSpec) -> bool {
 }
 
 /// Returns whether a column says something about its table, unlike `id` and `created_at`.
-fn is_telling(column: &&String) -> bool {
+fn is_distinctive(column: &&String) -> bool {
     const IDS: [&str; 3] = ["id", "uuid", "guid"];
     const HISTORY: [&str; 5] = ["created", "deleted", "inserted", "modified", "updated"];
     let is_id = IDS.iter().any(|id| column.eq_ignore_ascii_case(id));
     !is_id && !words(column).iter().any(|word| HISTORY.contains(&word.as_str()))
 }
 
-/// Returns whether two tables have a telling column in common.
+/// Returns whether two tables have a distinctive column in common.
 pub(crate) fn share_a_column(one: &[String], other: &[String]) -> bool {
-    one.iter().filter(is_telling).any(|name| contains(other, name))
+    one.iter().filter(is_distinctive).any(|name| contains(other, name))
 }
 
-/// Returns whether each of two tables has most telling columns of the other.
+/// Returns whether each of two tables has most distinctive columns of the other.
 pub(crate) fn are_similar(one: &[String], other: &[String]) -> bool {
-    let shared = one.iter().filter(is_telling).filter(|name| contains(other, name)).count();
-    let [one, other] = [one, other].map(|columns| columns.iter().filter(is_telling).count());
+    let shared = one.iter().filter(is_distinctive).filter(|name| contains(other, name)).count();
+    let [one, other] = [one, other].map(|columns| columns.iter().filter(is_distinctive).count());
     2 * shared > one.max(other)
 }
 

@@ -224,7 +224,7 @@ pub(crate) fn may_be_secret(table: &str, column: &str) -> bool {
         || (is_value || is_in(CONTENT_WORDS, last)) && stores_secrets(table)
 }
 
-/// Whoever knows the id or the value of a login cookie can use it.
+/// The id or the value of a login cookie is enough to log in.
 fn identifies_cookie(table: &str, column: &[String]) -> bool {
     let is_about_cookies = || words(table).concat().trim_end_matches('s').ends_with("cookie");
     match column {

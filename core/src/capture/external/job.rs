@@ -297,9 +297,19 @@ impl<'a> Batch<'a> {
             restored::settle(self.tx, layout.aggregate_type())?;
             cursor.planned = cursor.revision;
         }
-        let table = layout.table().to_owned();
+        self.record_result(*capture, layout.table().into(), &comparison, at)
+    }
+
+    /// Records that a comparison has finished, and returns what is worth reporting.
+    fn record_result(
+        &self,
+        capture: i64,
+        table: String,
+        comparison: &Comparison,
+        at: Millis,
+    ) -> Result<Option<Notice>> {
         let findings = comparison.findings;
-        let mut verified = Verified::read(self.tx, *capture)?;
+        let mut verified = Verified::read(self.tx, capture)?;
         let has_new_rows_without_key = findings.without_key > verified.without_key;
         verified.at = Some(at);
         verified.without_key = findings.without_key;
@@ -311,7 +321,7 @@ impl<'a> Batch<'a> {
             Priority::Background if !has_new_rows_without_key => None,
             Priority::Background | Priority::Urgent => Some(Notice::Compared { table, findings }),
         };
-        verified.write(self.tx, *capture)?;
+        verified.write(self.tx, capture)?;
         Ok(notice)
     }
 

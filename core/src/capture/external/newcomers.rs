@@ -140,22 +140,22 @@ impl<'a> Newcomers<'a> {
         if !self.is_new(name) {
             return None;
         }
-        let mut suspects = Vec::new();
+        let mut candidates = Vec::new();
         for (id, record) in self.state.sorted().into_iter().filter(|(_, record)| self.is_gone(record)) {
             // A table that has been held as the copy of another is not this one.
             let is_other = matches!(self.stored_hold(name), Some(Hold::Temporary { of }) if *of != record.table);
             let has_just_vanished = unmatched.contains_key(&id) && record.definition.is_some() && !is_other;
             let is_similar = identity::are_similar(&record.spec.columns, columns);
-            let is_suspect = match identity::is_restricted(&record.spec) {
+            let is_candidate = match identity::is_restricted(&record.spec) {
                 true => is_similar || has_just_vanished && identity::share_a_column(&record.spec.columns, columns),
                 false => is_similar && has_just_vanished,
             };
-            if is_suspect {
-                suspects.push(record);
+            if is_candidate {
+                candidates.push(record);
             }
         }
-        let suspect = suspects.into_iter().min_by_key(|record| !identity::is_restricted(&record.spec))?;
-        Some(Hold::successor(&suspect.table, &suspect.spec))
+        let candidate = candidates.into_iter().min_by_key(|record| !identity::is_restricted(&record.spec))?;
+        Some(Hold::successor(&candidate.table, &candidate.spec))
     }
 
     /// A lost outbox may have known that the allow-list of a missing table belongs to this one.

@@ -479,7 +479,8 @@ impl<'a> Planner<'a> {
             }
             let aggregate_type = declarations.options_of(&missing.table).and_then(|options| options.aggregate_type);
             let aggregate_type = aggregate_type.as_ref().unwrap_or(&missing.table);
-            let mut records = self.captures.iter().map(|capture| &capture.record);
+            let records = self.captures.iter().map(|capture| &capture.record);
+            let mut records = records.filter(|record| contains(self.tables, &record.table));
             if let Some(Record { table, .. }) = records.find(|record| record.spec.aggregate_type == *aggregate_type) {
                 missing.reason = match declarations.has_options(table) {
                     true => format!("it is now {table}, which has its own options; remove this declaration"),
