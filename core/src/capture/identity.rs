@@ -108,3 +108,13 @@ pub(crate) fn hidden_by(spec: &CaptureSpec, columns: &[String]) -> Vec<String> {
 pub(crate) fn has_derived_name(table: &str, name: &str) -> bool {
     name.to_ascii_lowercase().contains(&table.to_ascii_lowercase())
 }
+
+/// Returns whether a similar table may be meant to replace the captured `table`. `endpoint_tags` beside `tags`
+/// is not, if each has a column that the other lacks.
+pub(crate) fn looks_temporary(table: &str, spec: &CaptureSpec, name: &str, columns: &[String]) -> bool {
+    const WORDS: [&str; 9] = ["altered", "backup", "bak", "copy", "new", "next", "old", "temp", "tmp"];
+    let own_words = words(table);
+    let has_word = words(name).iter().any(|word| WORDS.contains(&word.as_str()) && !own_words.contains(word));
+    let covers = |one: &[String], other: &[String]| other.iter().all(|column| contains(one, column));
+    has_derived_name(table, name) && (has_word || covers(&spec.columns, columns) || covers(columns, &spec.columns))
+}

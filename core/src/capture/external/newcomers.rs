@@ -7,12 +7,13 @@ use rusqlite::Connection;
 use super::install::Schema;
 use super::plan::Circumstances;
 use super::row::{self, Row};
-use super::store::{READ, RULES, Record, State};
+use super::store::{self, READ, RULES, Record, State};
 use super::triggers;
 use crate::capture::declared::Survey;
 use crate::capture::identity::{self, Hold};
 use crate::capture::spec::{CaptureOptions, contains};
 use crate::capture::{split_rejection, table};
+use crate::outbox::versions;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
@@ -119,7 +120,7 @@ impl<'a> Newcomers<'a> {
         let holds = [
             lasting.cloned(),
             self.after_upgrade(name),
-            self.as_successor(name, &columns, unmatched),
+            self.as_successor(name, &columns, unmatched)?,
             self.after_takeover(name, &columns),
             self.as_temporary(name, &columns)?,
         ];
@@ -136,9 +137,9 @@ impl<'a> Newcomers<'a> {
         if was_skipped && self.state.source.rules < RULES { Some(Hold::Upgrade) } else { None }
     }
 
-    fn as_successor(&self, name: &str, columns: &[String], unmatched: &Unmatched<'a>) -> Option<Hold> {
+    fn as_successor(&self, name: &str, columns: &[String], unmatched: &Unmatched<'a>) -> Result<Option<Hold>> {
         if !self.is_new(name) {
-            return None;
+            return Ok(None);
         }
         let mut candidates = Vec::new();
         for (id, record) in self.state.sorted().into_iter().filter(|(_, record)| self.is_gone(record)) {
@@ -148,14 +149,19 @@ impl<'a> Newcomers<'a> {
             let is_similar = identity::are_similar(&record.spec.columns, columns);
             let is_candidate = match identity::is_restricted(&record.spec) {
                 true => is_similar || has_just_vanished && identity::share_a_column(&record.spec.columns, columns),
-                false => is_similar && has_just_vanished,
+                false => is_similar && has_just_vanished && self.was_in_use(id, record)?,
             };
             if is_candidate {
                 candidates.push(record);
             }
         }
-        let candidate = candidates.into_iter().min_by_key(|record| !identity::is_restricted(&record.spec))?;
-        Some(Hold::successor(&candidate.table, &candidate.spec))
+        let candidate = candidates.into_iter().min_by_key(|record| !identity::is_restricted(&record.spec));
+        Ok(candidate.map(|record| Hold::successor(&record.table, &record.spec)))
+    }
+
+    /// Returns whether a table has had rows or events. Otherwise no consumer can miss its type.
+    fn was_in_use(&self, capture: i64, record: &Record) -> Result<bool> {
+        Ok(store::known_rows(self.own, capture)? > 0 || versions::exist(self.own, &record.spec.aggregate_type)?)
     }
 
     /// A lost outbox may have known that the allow-list of a missing table belongs to this one.
@@ -181,7 +187,9 @@ impl<'a> Newcomers<'a> {
             if !exists || !identity::are_similar(&record.spec.columns, columns) {
                 continue;
             }
-            if identity::has_derived_name(&record.table, name) || self.has_rows_of(name, id, record)? {
+            if identity::looks_temporary(&record.table, &record.spec, name, columns)
+                || self.has_rows_of(name, id, record)?
+            {
                 return Ok(Some(Hold::Temporary { of: record.table.clone() }));
             }
         }

@@ -193,3 +193,13 @@ fn ids_and_timestamps_do_not_make_tables_similar() {
     file.daemon().settle();
     assert_eq!(file.skipped(), []);
 }
+
+#[test]
+fn sibling_of_a_table_and_successor_of_an_unused_one_are_not_held() {
+    let mut file = Kind::External.file("CREATE TABLE tags (name, text, run); CREATE TABLE documents (file, owner)");
+    file.declare_all();
+    file.run("CREATE TABLE endpoint_tags (name, text, endpoint); CREATE TABLE new_tags (name, text, job)");
+    file.run("DROP TABLE documents; CREATE TABLE files (file, owner, kind)");
+    file.daemon().settle();
+    assert!(matches!(&file.skipped()[..], [only] if only.table == "new_tags"), "{:?}", file.skipped());
+}
