@@ -210,7 +210,7 @@ impl Declarations {
         if let Setting::External(others) = setting
             && is_undecided
         {
-            // An original that was renamed has its options under a name that no longer exists.
+            // The records also know the originals that were renamed, and the columns that have left them.
             let key = table::default_key(conn, table)?;
             let inherited = others.iter().flat_map(|other| identity::hidden_by(other, &spec.columns));
             hidden.extend(inherited.filter(|name| !contains(&key, name)));

@@ -83,25 +83,31 @@ fn is_distinctive(column: &&String) -> bool {
     !is_id && !words(column).iter().any(|word| HISTORY.contains(&word.as_str()))
 }
 
-/// Returns whether two tables have a distinctive column in common.
-pub(crate) fn share_a_column(one: &[String], other: &[String]) -> bool {
-    one.iter().filter(is_distinctive).any(|name| contains(other, name))
-}
-
 /// Returns whether each of two tables has most distinctive columns of the other.
 pub(crate) fn are_similar(one: &[String], other: &[String]) -> bool {
-    let shared = one.iter().filter(is_distinctive).filter(|name| contains(other, name)).count();
-    let [one, other] = [one, other].map(|columns| columns.iter().filter(is_distinctive).count());
-    2 * shared > one.max(other)
+    let (shared, most) = overlap(one, other);
+    2 * shared > most
 }
 
-/// Returns the `columns` of a new table that a captured one with similar columns would not publish.
+/// Like [`are_similar`], but half of them are enough if the others may have been renamed.
+pub(crate) fn may_be_same(one: &[String], other: &[String]) -> bool {
+    let (shared, most) = overlap(one, other);
+    2 * shared > most || one.len() == other.len() && shared > 0 && 2 * shared == most
+}
+
+/// Returns the number of distinctive columns that two tables share, and that of the one which has more.
+fn overlap(one: &[String], other: &[String]) -> (usize, usize) {
+    let shared = one.iter().filter(is_distinctive).filter(|name| contains(other, name)).count();
+    let [one, other] = [one, other].map(|columns| columns.iter().filter(is_distinctive).count());
+    (shared, one.max(other))
+}
+
+/// Returns the `columns` of a new table that may have values which a captured one does not publish: those that it
+/// excludes, and if the tables are similar, those that its allow-list lacks.
 pub(crate) fn hidden_by(spec: &CaptureSpec, columns: &[String]) -> Vec<String> {
-    if !is_restricted(spec) || !are_similar(&spec.columns, columns) {
-        return Vec::new();
-    }
-    let is_hidden = |name: &&String| contains(&spec.exclude, name) || spec.only.is_some() && !spec.publishes(name);
-    columns.iter().filter(is_hidden).cloned().collect()
+    let has_list = spec.only.is_some() && are_similar(&spec.columns, columns);
+    let is_excluded = |name: &str| contains(&spec.exclude, name) || contains(&spec.retired, name);
+    columns.iter().filter(|name| is_excluded(name) || has_list && !spec.publishes(name)).cloned().collect()
 }
 
 /// Returns whether `name` is like those that tools give to a copy of `table`: `new_users`, `_alembic_tmp_users`.

@@ -23,15 +23,19 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             Notice::Withheld { table, columns } => {
                 withheld.extend(columns.iter().map(|column| format!("{table}.{column}")))
             }
+            Notice::Revealed { table, columns } => {
+                tracing::warn!(table, columns = columns.join(", "), "publishing columns that were left out")
+            }
             Notice::Compared { table, findings } => log_comparison(&table, findings),
-            Notice::Unlogged { table, findings: Findings { created, updated, deleted, .. } } => {
+            Notice::Unlogged { table, findings: Findings { created, updated, deleted, without_key, .. } } => {
                 tracing::warn!(
                     table,
                     created,
                     updated,
                     deleted,
                     "found changes that fired no trigger, and wrote events"
-                )
+                );
+                log_rows_without_key(&table, without_key);
             }
             Notice::Unreadable { table, why } => {
                 tracing::warn!(table, why, "cannot compare a table; changes that fire no trigger have no events")
@@ -82,6 +86,10 @@ fn log_comparison(table: &str, findings: Findings) {
     } else if rows > 0 {
         tracing::info!(table, rows, "compared a table; no row needs an event");
     }
+    log_rows_without_key(table, without_key);
+}
+
+fn log_rows_without_key(table: &str, without_key: u64) {
     if without_key > 0 {
         tracing::warn!(
             table,

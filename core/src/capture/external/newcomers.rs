@@ -36,6 +36,13 @@ pub(super) struct Newcomers<'a> {
     pub(super) tables: &'a [String],
 }
 
+/// How many rows of a new table were read, and how many of them have the id and the hash of a captured row.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sample {
+    rows: usize,
+    equal: usize,
+}
+
 /// The records that no table has claimed, by the id of their capture.
 pub(super) type Unmatched<'a> = HashMap<i64, &'a Record>;
 
@@ -86,36 +93,58 @@ impl<'a> Newcomers<'a> {
         }
         let columns = self.columns(name);
         for (id, record) in self.gone(unmatched) {
-            if identity::are_similar(&record.spec.columns, &columns) && self.has_rows_of(name, id, record)? {
+            let is_same = if identity::are_similar(&record.spec.columns, &columns) {
+                self.sample(name, id, record)?.equal > 0
+            } else if record.definition.is_some() && record.spec.columns.len() == columns.len() {
+                // The table has just vanished, and the same migration may have renamed its columns.
+                let Sample { rows, equal } = self.sample(name, id, record)?;
+                rows > 0 && equal == rows
+            } else {
+                false
+            };
+            if is_same {
                 return Ok(Some((id, record)));
             }
         }
         Ok(None)
     }
 
-    /// Returns whether one of the first rows of a table has the id and the hash of a row of `capture`.
-    fn has_rows_of(&self, name: &str, capture: i64, record: &Record) -> Result<bool> {
+    /// Compares the first rows of a table with the hashes of `capture`. If the table has as many columns as that, one
+    /// that is missing is taken from the same position.
+    fn sample(&self, name: &str, capture: i64, record: &Record) -> Result<Sample> {
         const HASHED: &str = "SELECT 1 FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2 AND hash = ?3";
-        let Some(layout) = self.state.layouts.get(&record.layout) else { return Ok(false) };
-        let columns = Vec::from_iter((0..layout.width()).map(|index| format!("x.{}", quote(layout.label(index)))));
+        let mut sample = Sample::default();
+        let Some(layout) = self.state.layouts.get(&record.layout) else { return Ok(sample) };
+        let current = self.columns(name);
+        let former = &record.spec.columns;
+        let column = |index| {
+            let label = layout.label(index);
+            let may_be_renamed = former.len() == current.len() && !contains(&current, label);
+            let position = former.iter().position(|column| column == label).filter(|_| may_be_renamed);
+            format!("x.{}", quote(position.map_or(label, |position| &current[position])))
+        };
+        let columns = Vec::from_iter((0..layout.width()).map(column));
         let sql = format!("SELECT {} FROM {} AS x NOT INDEXED LIMIT {SAMPLE_ROWS}", columns.join(", "), quote(name));
-        // The migration may also have dropped or renamed a column.
-        let Ok(mut select) = self.application.prepare(&sql) else { return Ok(false) };
+        // The migration may also have dropped a column.
+        let Ok(mut select) = self.application.prepare(&sql) else { return Ok(sample) };
         let mut rows = select.query([]).step(STEP)?;
         // A row that cannot be read is no evidence, and must not stop the other tables.
         while let Ok(Some(found)) = rows.next() {
             let values = (0..layout.width()).map(|index| OwnedValue::from(found.get_ref_unwrap(index)));
             let Some(Row { id, hash, .. }) = Row::new(layout, values.collect()) else { continue };
-            if self.own.exists(HASHED, (capture, row::text(&id), hash)).step(READ)? {
-                return Ok(true);
-            }
+            sample.rows += 1;
+            sample.equal += usize::from(self.own.exists(HASHED, (capture, row::text(&id), hash)).step(READ)?);
         }
-        Ok(false)
+        Ok(sample)
     }
 
     /// Returns why a declared table that was not recognized is not captured yet, if there is a reason.
     pub(super) fn hold(&self, name: &str, unmatched: &Unmatched<'a>) -> Result<Option<Hold>> {
-        let lasting = self.stored_hold(name).filter(|hold| matches!(hold, Hold::Upgrade | Hold::Successor { .. }));
+        let lasting = self.stored_hold(name).filter(|hold| match hold {
+            Hold::Upgrade => true,
+            Hold::Successor { of, .. } => !contains(self.tables, of),
+            Hold::Temporary { .. } | Hold::Undeclared { .. } => false,
+        });
         let columns = self.columns(name);
         let holds = [
             lasting.cloned(),
@@ -146,10 +175,10 @@ impl<'a> Newcomers<'a> {
             // A table that has been held as the copy of another is not this one.
             let is_other = matches!(self.stored_hold(name), Some(Hold::Temporary { of }) if *of != record.table);
             let has_just_vanished = unmatched.contains_key(&id) && record.definition.is_some() && !is_other;
-            let is_similar = identity::are_similar(&record.spec.columns, columns);
+            let may_be_same = identity::may_be_same(&record.spec.columns, columns);
             let is_candidate = match identity::is_restricted(&record.spec) {
-                true => is_similar || has_just_vanished && identity::share_a_column(&record.spec.columns, columns),
-                false => is_similar && has_just_vanished && self.was_in_use(id, record)?,
+                true => may_be_same || has_just_vanished,
+                false => may_be_same && has_just_vanished && self.was_in_use(id, record)?,
             };
             if is_candidate {
                 candidates.push(record);
@@ -188,7 +217,7 @@ impl<'a> Newcomers<'a> {
                 continue;
             }
             if identity::looks_temporary(&record.table, &record.spec, name, columns)
-                || self.has_rows_of(name, id, record)?
+                || self.sample(name, id, record)?.equal > 0
             {
                 return Ok(Some(Hold::Temporary { of: record.table.clone() }));
             }

@@ -53,6 +53,11 @@ pub enum Notice {
         table: String,
         columns: Vec<String>,
     },
+    /// New options publish columns that were left out.
+    Revealed {
+        table: String,
+        columns: Vec<String>,
+    },
     Compared {
         table: String,
         findings: Findings,
@@ -245,6 +250,7 @@ impl<'a> Planner<'a> {
     }
 
     fn add(&mut self, name: &str, options: &CaptureOptions) -> Result<()> {
+        self.give_way_to_former_type(name, options);
         let previous = match self.previous(name, options) {
             None => self.newcomers.recognize(name, &self.unmatched)?,
             known => known,
@@ -273,6 +279,7 @@ impl<'a> Planner<'a> {
             }
             return Ok(());
         };
+        self.report_lost_columns(name, &spec);
         let changes_key = followed.is_some_and(|followed| followed.key != spec.key);
         match previous {
             Some((id, record)) if record.spec.aggregate_type != spec.aggregate_type => {
@@ -282,6 +289,19 @@ impl<'a> Planner<'a> {
             _ => self.capture(previous, spec, &plan, changes_key),
         }
         Ok(())
+    }
+
+    /// Ends the capture of a table that is now declared with the type of one that is gone, so that it continues that.
+    fn give_way_to_former_type(&mut self, name: &str, options: &CaptureOptions) {
+        let Some(wanted) = &options.aggregate_type else { return };
+        let is_free = |record: &&Record| record.spec.aggregate_type == *wanted && !contains(self.tables, &record.table);
+        let own = self.unmatched.iter().find(|(_, record)| record.table.eq_ignore_ascii_case(name));
+        if let Some((&id, _)) = own
+            && self.unmatched.values().any(is_free)
+        {
+            self.unmatched.remove(&id);
+            self.removed.push(id);
+        }
     }
 
     /// Leaves a table to a later plan. If it has been skipped, it stays reported until then.
@@ -425,6 +445,13 @@ impl<'a> Planner<'a> {
         if !columns.is_empty() {
             self.notices.push(Notice::Withheld { table: table.into(), columns });
         }
+        let Some(Record { spec: former, .. }) = former else { return };
+        let was_left_out = |column: &&String| !former.publishes(column) && !contains(&former.pending, column);
+        let revealed = former.columns.iter().filter(was_left_out).filter(|column| spec.publishes(column));
+        let columns = Vec::from_iter(revealed.cloned());
+        if !columns.is_empty() {
+            self.notices.push(Notice::Revealed { table: table.into(), columns });
+        }
     }
 
     /// Returns the comparison of a capture whose record changes from `former` to `record`.
@@ -470,6 +497,17 @@ impl<'a> Planner<'a> {
         Comparison::begin(purpose, None)
     }
 
+    /// Reports the columns of an allow-list that a rebuild may have renamed, which nothing else would show.
+    fn report_lost_columns(&mut self, name: &str, spec: &CaptureSpec) {
+        let lost =
+            Vec::from_iter(spec.only.iter().flatten().filter(|listed| !contains(&spec.columns, listed)).cloned());
+        let has_unlisted = spec.columns.iter().any(|column| !spec.publishes(column));
+        if !lost.is_empty() && has_unlisted {
+            let reason = format!("it no longer has {}; correct `columns` in its [[capture.table]]", lost.join(", "));
+            self.skipped.push(SkippedTable { table: name.into(), reason, is_named: true });
+        }
+    }
+
     /// Reports the named tables that do not exist, with what has become of them.
     fn report_missing(&mut self) -> Result<()> {
         let declarations = self.given.declarations;
@@ -484,7 +522,9 @@ impl<'a> Planner<'a> {
             if let Some(Record { table, .. }) = records.find(|record| record.spec.aggregate_type == *aggregate_type) {
                 missing.reason = match declarations.has_options(table) {
                     true => format!("it is now {table}, which has its own options; remove this declaration"),
-                    false => format!("it is now {table}, to which this declaration still applies; change its name"),
+                    false => format!(
+                        "it is now {table}, to which this declaration still applies; put that name in the configuration"
+                    ),
                 };
             }
             self.skipped.push(missing);

@@ -2,6 +2,7 @@
 
 use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::external::Notice;
 use outboxd_core::capture::inline::declared;
 use serde_json::json;
 
@@ -202,4 +203,51 @@ fn sibling_of_a_table_and_successor_of_an_unused_one_are_not_held() {
     file.run("DROP TABLE documents; CREATE TABLE files (file, owner, kind)");
     file.daemon().settle();
     assert!(matches!(&file.skipped()[..], [only] if only.table == "new_tags"), "{:?}", file.skipped());
+}
+
+#[test]
+fn table_whose_columns_are_renamed_with_it_is_recognized_or_held() {
+    for (is_restricted, rows) in [(false, "*"), (true, "*"), (true, "id + 1, name, diagnosis")] {
+        let file = people(is_restricted);
+        file.run("CREATE TABLE customers (id INTEGER PRIMARY KEY, title, notes)");
+        file.run(&format!("INSERT INTO customers SELECT {rows} FROM people; DROP TABLE people"));
+        file.daemon().settle();
+        let expected = if rows == "*" { &["people.snapshot 1 2"][..] } else { &[] };
+        assert_eq!(file.history(), expected);
+        assert_eq!(file.payloads().concat().contains("private"), !is_restricted);
+        assert!(!is_restricted || file.why_skipped("customers").1);
+    }
+}
+
+#[test]
+fn table_can_take_over_the_type_of_one_that_is_gone_after_it_has_had_its_own() {
+    let mut file = people(false);
+    file.run("CREATE TABLE customers (id INTEGER PRIMARY KEY, a, b, c); DROP TABLE people");
+    file.daemon().settle();
+    file.capture(&CaptureOptions { aggregate_type: Some("people".into()), ..of("customers") });
+    assert_eq!(file.history(), ["people.deleted 1 2"]);
+    assert_eq!(file.list().len(), 1);
+}
+
+#[test]
+fn listed_column_that_a_rebuild_renames_is_reported() {
+    let mut file = people(true);
+    file.run("CREATE TABLE n (id INTEGER PRIMARY KEY, title, diagnosis); INSERT INTO n SELECT * FROM people");
+    file.run("DROP TABLE people; ALTER TABLE n RENAME TO people");
+    file.daemon().settle();
+    assert!(file.why_skipped("people").0.starts_with("it no longer has name"));
+    file.capture(&CaptureOptions { columns: names(&["title"]), ..of("people") });
+    assert_eq!(file.skipped(), []);
+    let is_revealed = |notice: &Notice| matches!(notice, Notice::Revealed { columns, .. } if columns == &["title"]);
+    assert!(file.daemon().notices().iter().any(is_revealed));
+}
+
+#[test]
+fn excluded_column_that_moves_to_a_new_table_is_withheld() {
+    let mut file = people(false);
+    file.capture(&CaptureOptions { exclude: names(&["diagnosis"]), ..of("people") });
+    file.clear_events();
+    file.run("CREATE TABLE records AS SELECT id, diagnosis, 1 AS ward FROM people; ALTER TABLE people DROP diagnosis");
+    file.settle();
+    assert_eq!(file.data(), [json!({"rowid": 1, "id": 1, "ward": 1})]);
 }
