@@ -50,7 +50,6 @@ pub mod prune;
 #[cfg(feature = "daemon")]
 pub mod reader;
 pub mod report;
-#[cfg(feature = "daemon")]
 pub mod restored;
 mod row;
 pub(crate) mod store;
