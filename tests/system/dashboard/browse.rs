@@ -81,7 +81,8 @@ fn captures_page_follows_migrations_and_a_backfill() {
 fn captures_page_shows_another_file_with_its_declarations() {
     let mut fixture = Fixture::new();
     let file = fixture.node.dir().join("shop.db");
-    let tables = "CREATE TABLE users (id INTEGER PRIMARY KEY, api_key TEXT); CREATE TABLE \"<b>log</b>\" (line TEXT)";
+    let tables =
+        "CREATE TABLE users (id INTEGER PRIMARY KEY, api_key TEXT); CREATE TABLE \"<b>log</b>\" (token PRIMARY KEY)";
     rusqlite::Connection::open(&file).expect("opened").execute_batch(tables).expect("executed");
     fixture.node.stop(Duration::from_secs(30)).expect("stopped");
     fixture.node.set("capture.database", "shop.db").set("capture.tables", vec!["*"]).start().expect("up");
@@ -89,7 +90,7 @@ fn captures_page_shows_another_file_with_its_declarations() {
     fixture.open_view("captures");
     let browser = &fixture.browser;
     browser.await_text("shop.db whose changes become events");
-    browser.await_text("<b>log</b>: it has no key");
+    browser.await_text("<b>log</b>: its key token may be a secret");
     browser.await_text(r#"include = ["api_key"]"#);
     await_texts(browser, ".cards .badge", &["columns withheld"]);
     assert_accessible(browser, &fixture.address, &[("captures", "Skipped tables")]);

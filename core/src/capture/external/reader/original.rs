@@ -15,54 +15,64 @@ use crate::outbox::origin::{self, SOURCE_KEY};
 use crate::schema;
 use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::lock_file;
+use crate::sqlite::{lock_file, permissions};
 
 /// The capture from which one or both files were copied.
 #[derive(Clone, Debug)]
 pub struct Original {
     application: PathBuf,
     outbox: PathBuf,
-    /// The source under which it publishes. `None` if that cannot be read.
-    source: Option<String>,
+    /// The source under which it publishes.
+    source: String,
+}
+
+/// A reader would leave -wal and -shm files beside such a file, which its owner could not write either.
+fn is_off_limits(database: &Path) -> bool {
+    permissions::diagnose_permissions(database).is_some()
+}
+
+fn open(database: &Path) -> Option<Connection> {
+    if is_missing_or_empty(database) || is_off_limits(database) {
+        return None;
+    }
+    report::open_application(database, Access::Read).ok()
 }
 
 fn marker(application: &Path) -> Option<Marker> {
-    if is_missing_or_empty(application) {
-        return None;
-    }
-    let conn = report::open_application(application, Access::Read).ok()?;
-    log::marker(&conn).ok()?.map(|(marker, _)| marker)
-}
-
-fn stored_source(outbox: &Path) -> Option<String> {
-    let conn = report::open_application(outbox, Access::Read).ok()?;
-    origin::source(&conn).ok()
+    log::marker(&open(application)?).ok()?.map(|(marker, _)| marker)
 }
 
 impl Original {
     /// Returns `None` once the outbox has captured the file of `settings`, because that then has a log of its own.
     pub fn find(own: &Connection, settings: &ReaderSettings) -> Result<Option<Self>> {
-        let application = match Source::read(own)? {
-            Some(source) => Some(source.path),
-            None => marker(&settings.application).map(|marker| marker.application),
-        };
-        let Some(application) = application.filter(|path| !is_same_file(path, &settings.application)) else {
+        let former = Source::read(own)?.map(|source| source.path);
+        let is_other = |path: &PathBuf| !is_same_file(path, &settings.application) && !is_missing_or_empty(path);
+        if former.as_ref().is_some_and(|path| !is_other(path)) {
             return Ok(None);
-        };
-        let Some(Marker { outbox, .. }) = marker(&application) else { return Ok(None) };
+        }
+        let copied = marker(&settings.application);
+        let application = former.clone().or_else(|| copied.as_ref().map(|marker| marker.application.clone()));
+        let Some(application) = application.filter(is_other) else { return Ok(None) };
+        let current = if is_off_limits(&application) { copied } else { marker(&application) };
+        let Some(Marker { outbox, .. }) = current else { return Ok(None) };
         if is_same_file(&outbox, &settings.outbox) || is_missing_or_empty(&outbox) {
             return Ok(None);
         }
-        let source = lock_file::last_source(&outbox).or_else(|| stored_source(&outbox));
+        let source = match lock_file::last_source(&outbox).or_else(|| origin::source(&open(&outbox)?).ok()) {
+            Some(source) => source,
+            // A copy of the outbox has the original's source until it is separated.
+            None if former.is_some() => origin::source(own)?,
+            None => return Ok(None),
+        };
         Ok(Some(Self { application, outbox, source }))
     }
 
     /// Stores `source` in the copy's outbox, so that it stays apart even if it is started without its configuration.
     ///
     /// # Errors
-    /// [`StoreError::Refused`] if that is the original's source, or may be.
+    /// [`StoreError::Refused`] if that is the original's source.
     pub fn separate(&self, tx: &Transaction<'_>, source: &str) -> Result<()> {
-        if self.source.as_ref().is_none_or(|theirs| theirs == source) {
+        if self.source == source {
             return Err(StoreError::Refused(format!(
                 "this is a copy of the capture of {} into {}, and would publish under its source {source}; set another \
                  `source` and other destinations, or delete or rename those files if the copies replace them",
