@@ -433,6 +433,16 @@ groups:
             `outboxd status` names the table, the reason and the fix.
           runbook_url: docs/troubleshooting.md#outboxdtablesunverified
 
+      - alert: OutboxdCustomEventsWaiting
+        expr: outboxd_problems{kind=~"emit_rejected|events_stranded"} > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: custom events in the captured file of {{ $labels.instance }} are not being sent
+          description: >-
+            `outboxd status` names the reason and the fix.
+          runbook_url: docs/troubleshooting.md#outboxdcustomeventswaiting
+
       - alert: OutboxdSourceShared
         expr: outboxd_source_shared == 1
         for: 5m

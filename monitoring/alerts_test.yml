@@ -255,6 +255,8 @@ tests:
         values: 1x30
       - series: 'outboxd_problems{job="outboxd", instance="keyless", kind="tables_unverified", level="warn"}'
         values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="invalid", kind="emit_rejected", level="fail"}'
+        values: 1x30
     promql_expr_test:
       - expr: count by (alertname, instance, severity) (ALERTS{alertstate="firing"})
         eval_time: 7m
@@ -267,6 +269,7 @@ tests:
           - { value: 1, labels: '{alertname="OutboxdCaptureBehind", instance="behind"}' }
           - { value: 1, labels: '{alertname="OutboxdTablesSkipped", instance="misspelled"}' }
           - { value: 1, labels: '{alertname="OutboxdTablesUnverified", instance="keyless"}' }
+          - { value: 1, labels: '{alertname="OutboxdCustomEventsWaiting", instance="invalid"}' }
   - name: annotation templates are expanded
     interval: 1m
     input_series:

@@ -1,5 +1,8 @@
 //! The public API for writing an event in the caller's transaction.
 
+#[cfg(feature = "rusqlite")]
+mod emit_table;
+
 use std::collections::BTreeMap;
 #[cfg(feature = "rusqlite")]
 use std::sync::Arc;
@@ -89,6 +92,8 @@ pub struct Receipt {
     /// The event id, which consumers receive in the `ce-id` header.
     pub event_id: String,
     /// The aggregate version of the event, whether given by the caller or assigned by the outbox.
+    ///
+    /// It is 0 if the event was written to the table `outboxd_emit`, because the daemon assigns the version later.
     pub aggregate_version: i64,
     /// `false` if an identical event was already in the outbox, in which case nothing was written.
     pub is_new: bool,
@@ -112,8 +117,11 @@ pub enum EnqueueError {
     #[error("{0}")]
     Conflict(String),
     #[cfg(feature = "rusqlite")]
-    /// The database has no outbox tables.
-    #[error("the database has no outbox; create it with `outboxd db init` or by calling `init`")]
+    /// The database has neither an outbox nor the table `outboxd_emit`.
+    #[error(
+        "the database has no outbox; create it with `outboxd db init` or by calling `init`, or in a file that is \
+         captured from outside, create the table of `outboxd db schema --emit-table`"
+    )]
     NoOutbox,
     #[cfg(feature = "rusqlite")]
     /// SQLite returned an error. Use [`rusqlite::Error::sqlite_error_code`] to distinguish, for example, a locked
@@ -207,6 +215,10 @@ impl Event {
     /// transaction that reads before it writes fails immediately, regardless of the busy timeout, if another process
     /// has written in between.
     ///
+    /// In a file that is captured from outside, the event goes to the table of `outboxd db schema --emit-table`. That
+    /// table takes neither [`version`](Self::version) nor [`not_before`](Self::not_before), and the daemon checks the
+    /// headers.
+    ///
     /// # Errors
     ///
     /// Returns an error if no transaction is open, if the event is invalid or conflicts with an existing one, or if
@@ -216,6 +228,18 @@ impl Event {
         if transaction.is_autocommit() {
             return Err(EnqueueError::NoTransaction);
         }
+        if emit_table::exists(transaction) {
+            return emit_table::enqueue(self, transaction);
+        }
+        match self.enqueue_in_outbox(transaction) {
+            // The failed statement has made the connection read a schema that another one has changed.
+            Err(EnqueueError::NoOutbox) if emit_table::exists(transaction) => emit_table::enqueue(self, transaction),
+            result => result,
+        }
+    }
+
+    #[cfg(feature = "rusqlite")]
+    fn enqueue_in_outbox(&self, transaction: &Connection) -> Result<Receipt, EnqueueError> {
         match self.version {
             Some(version) => self.insert(transaction, version),
             // The savepoint ensures that a rejected event does not consume a version.

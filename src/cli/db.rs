@@ -46,8 +46,9 @@ pub(super) fn dispatch(load: LoadOptions, command: DbCommand) -> Result<Exit, Cl
                 .run("migrate", file_use, json, |context| migrate::migrate(context, &options, dry_run, json))
         }
         // This command needs no configuration.
-        DbCommand::Schema { for_migration: false } => render::text(&schema::script()),
-        DbCommand::Schema { for_migration: true } => render::text(&schema::portable::migration_script()),
+        DbCommand::Schema { emit_table: true, .. } => render::text(&schema::emit_table::script()),
+        DbCommand::Schema { for_migration: false, .. } => render::text(&schema::script()),
+        DbCommand::Schema { for_migration: true, .. } => render::text(&schema::portable::migration_script()),
         DbCommand::Check { json } => match Scope::of(existing()?)? {
             Scope::File(context) => check(&context, json.json),
             Scope::Tenants(all) => tenants::commands::check(&all, json.json),

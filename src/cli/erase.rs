@@ -12,7 +12,7 @@ use crate::cli::control::Session;
 use crate::cli::progress::Progress;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit, confirm, verify};
-use crate::control::erase::{self, CHANGE_LOG, EraseFrontEnd, EraseOrder, Erasure, Publishing, STREAM};
+use crate::control::erase::{self, CHANGE_LOG, EMIT_TABLE, EraseFrontEnd, EraseOrder, Erasure, Publishing, STREAM};
 use crate::control::protocol::Request;
 use crate::nats::erase::Eraser;
 use crate::telemetry::humanize::{abridged, count_with};
@@ -108,6 +108,7 @@ impl Erasure {
     fn describe_removed(&self, out: &mut Output) {
         let others = [
             (CHANGE_LOG, ("row of the change log", "rows of the change log")),
+            (EMIT_TABLE, ("row of outboxd_emit", "rows of outboxd_emit")),
             (STREAM, ("message in the stream", "messages in the stream")),
         ];
         let places = PLACES.iter().map(|place| (place.name, place.nouns)).chain(others);

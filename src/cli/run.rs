@@ -25,7 +25,7 @@ pub(crate) struct RunArgs {
     /// Sign the requests of --webhook with the secret in this file
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, requires = "webhook")]
     webhook_secret_file: Option<PathBuf>,
-    /// Capture tables of this file from outside; the outbox is then in --database, by default outboxd.db
+    /// Capture tables and custom events of this file from outside; the outbox is then in --database, by default outboxd.db
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     capture_from: Option<PathBuf>,
     /// Capture this table, or those that match a pattern with *; can be repeated

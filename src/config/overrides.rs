@@ -107,11 +107,6 @@ impl ConfigParser {
         if !options.capture.is_empty() {
             self.read_key(&ValueSource::Argument("--capture"), key("capture.tables"), 0, &list(&options.capture));
         }
-        // Running like this would remove the triggers of an earlier start.
-        if options.capture_from.is_some() && self.config.capture.declarations().is_empty() {
-            let message = "no table is declared; add --capture TABLE, or --capture '*' for all";
-            self.add_problem(&ValueSource::Argument("--capture-from"), 0..0, message.into());
-        }
     }
 
     /// Adds the handler of `--copy` to those of the first inbox, in place of any other for `*`.

@@ -14,6 +14,7 @@ use crate::control::operate::series::{FrontEnd, Series};
 use crate::control::protocol::Request;
 use crate::limits;
 use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
+use outboxd_core::capture::external::emit::erase::EmittedRows;
 use outboxd_core::capture::external::erase::LoggedRows;
 use outboxd_core::erase::{AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered};
 use outboxd_core::event::Seq;
@@ -22,7 +23,7 @@ use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::wal::TruncateResult;
 pub use report::STREAM;
-pub(crate) use report::{CHANGE_LOG, Erasure};
+pub(crate) use report::{CHANGE_LOG, EMIT_TABLE, Erasure};
 use report::{Failure, Remainder};
 
 /// The items that a request carries. A transaction takes as many as it has time for.
@@ -98,12 +99,17 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
     publishing: Option<&Publishing>,
 ) -> Result<Erasure, F::Error> {
     let aggregates = order.aggregates.clone();
-    // The log comes first, so that a change which the reader takes from it meanwhile is seen in one of the two.
-    let read = move |conn: &Connection| Ok((LoggedRows::read(conn, &aggregates), Inventory::read(conn, &aggregates)?));
-    let (logged, mut inventory) = front.read(read).await?;
+    // The application's file comes first, so that a row which the reader takes from it meanwhile is seen in one of the two.
+    let read = move |conn: &Connection| {
+        let emitted = EmittedRows::read(conn, &aggregates);
+        let logged = LoggedRows::read(conn, &aggregates);
+        Ok((emitted, logged, Inventory::read(conn, &aggregates)?))
+    };
+    let (emitted, logged, mut inventory) = front.read(read).await?;
     let report = Erasure::new(&order.aggregates, order.dry_run);
     let mut run = Run { front, transactions: Series::default(), order, publishing, report };
     let logged = run.check_log(logged, &mut inventory);
+    let emitted = run.check_emit_table(emitted, &mut inventory);
     for aggregate in &inventory.stale_copies {
         run.report.leave(Remainder::StaleCopy(aggregate.clone()));
     }
@@ -121,11 +127,13 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
             run.report.add_removed(place, rows.len() as u64);
         }
         run.report.add_removed(CHANGE_LOG, logged.as_ref().map_or(0, |logged| logged.rows));
+        run.report.add_removed(EMIT_TABLE, emitted.count());
         run.report.add_removed(STREAM, messages.found.iter().map(|found| found.messages.len() as u64).sum());
         run.note(messages.failures, messages.missing_streams);
         return Ok(run.finish(logged.as_ref()));
     }
     run.erase_rows(&inventory).await?;
+    run.erase_emitted(emitted).await?;
     if !was_delivered {
         // The relay may have published some of them until they were deleted.
         let earlier = std::mem::replace(&mut messages, run.search_streams(inventory.last_seq).await?);
@@ -187,6 +195,32 @@ impl<F: EraseFrontEnd> Run<'_, F> {
         let unread = logged.unread.iter().map(|(aggregate, rows)| ((aggregate.clone(), Undelivered::Change), *rows));
         inventory.undelivered.extend(unread);
         Some(logged)
+    }
+
+    /// Adds the rows of the emit table that have no event to the inventory.
+    fn check_emit_table(&mut self, emitted: Result<EmittedRows, StoreError>, inventory: &mut Inventory) -> EmittedRows {
+        let emitted =
+            emitted.inspect_err(|error| self.report.fail(Failure::EmitTable(chain(error)))).unwrap_or_default();
+        let unsent = emitted.unsent.iter().map(|(aggregate, rows)| ((aggregate.clone(), Undelivered::Emitted), *rows));
+        inventory.undelivered.extend(unsent);
+        emitted
+    }
+
+    async fn erase_emitted(&mut self, emitted: EmittedRows) -> Result<(), F::Error> {
+        let rows = emitted.count();
+        if rows == 0 {
+            return Ok(());
+        }
+        let taken =
+            self.series(&emitted.unsent_ids, ROWS_PER_REQUEST, |event_ids| EraseStep::Suppress { event_ids }).await?;
+        if taken > 0 {
+            self.report.fail(Failure::BeingDelivered { place: "outbox", rows: taken });
+        }
+        match self.front.read(move |conn| Ok(emitted.delete(conn))).await? {
+            Ok(()) => self.report.add_removed(EMIT_TABLE, rows),
+            Err(error) => self.report.fail(Failure::EmitTable(chain(&error))),
+        }
+        Ok(())
     }
 
     /// Finds the messages of the events up to `last_seq`, and of those that the database does not know.

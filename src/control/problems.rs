@@ -4,6 +4,7 @@
 //! [`Diagnosis`] for each, the list of tenants shows each file's worst, and the metric [counts](gauges) them.
 
 mod catalog;
+mod custom_events;
 mod description;
 mod diagnosis;
 mod disks;
@@ -21,6 +22,7 @@ use crate::control::Services;
 use crate::control::status::Status;
 pub(crate) use catalog::{LATE_SECONDS, LONG_LOG_ROWS, ProblemKind, STARTUP_SECONDS, backlog, finish_maintenance};
 pub(super) use catalog::{Problem, find};
+pub(crate) use custom_events::stranded_finding;
 use description::Description;
 pub(crate) use diagnosis::{Diagnosis, merge};
 pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::config::{Checkpoint, Config, Watch};
+use crate::config::{Checkpoint, Config, LoadOptions, Watch};
 use crate::daemon::database::resolve_source;
 use crate::daemon::{StartError, fail, store_failure};
 use crate::database::DatabaseContext;
@@ -28,8 +28,8 @@ use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::reader::{LogReader, Next, Original, ReaderSettings};
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::direct;
-use outboxd_core::sqlite::connection;
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::{connection, lock_file};
 use outboxd_core::suggestion::Target;
 use outboxd_core::{capture, suggest};
 
@@ -44,6 +44,9 @@ const MAX_WAIT: Duration = Duration::from_millis(250);
 
 /// An error is reported once it has lasted this long. Resets, restores and closing connections cause shorter ones.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
+
+/// How often to check whether an outbox in the application's file has a daemon.
+const SERVED_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The time limit of a step, which may count the rows of a large table.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -60,6 +63,16 @@ pub(super) struct LogCapture {
 pub(super) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings> {
     let settings = ReaderSettings::new(config.capture.database.clone()?, outbox.into(), config.capture.declarations());
     Some(ReaderSettings { barrier: config.relay.barrier, verify: config.capture.verify, ..settings })
+}
+
+/// Refuses `--capture-from` without a table, unless the file has custom events to deliver. A forgotten `--capture` would
+/// otherwise remove every trigger.
+pub(crate) fn check_flags(load: &LoadOptions, config: &Config) -> Result<(), String> {
+    let is_bare = load.capture_from.is_some() && config.capture.declarations().is_empty();
+    let Some(application) = config.capture.database.as_ref().filter(|_| is_bare) else { return Ok(()) };
+    // The daemon creates an outbox that is missing, and reports one that it cannot open.
+    let outbox = direct::open(&config.database.path).ok();
+    report::require_only_emit_table(application, outbox.as_ref()).map_err(|error| chain(&error))
 }
 
 /// Refuses to start a copy of another capture under the same source, before it has published or consumed anything.
@@ -93,7 +106,9 @@ impl LogCapture {
                     suggest!(DbUninstall)
                 );
                 tracing::error!("{problem}");
-                context.shared_status.update(|status| status.capture_log = Some(CaptureLog { problem, unread: 0 }));
+                context
+                    .shared_status
+                    .update(|status| status.capture_log = Some(CaptureLog { problem, ..CaptureLog::default() }));
             }
             return Ok(None);
         };
@@ -126,6 +141,7 @@ impl LogCapture {
             reader: None,
             failing_since: None,
             problem: String::new(),
+            served: None,
         };
         let target = Target::current();
         std::thread::Builder::new()
@@ -164,6 +180,8 @@ struct Worker {
     /// The problem that is being reported.
     problem: String,
     started: watch::Sender<bool>,
+    /// The last answer of [`Self::is_served`], and its time.
+    served: Option<(bool, Instant)>,
 }
 
 impl Worker {
@@ -252,6 +270,14 @@ impl Worker {
         next
     }
 
+    /// Returns whether another daemon relays the outbox in the application's file. Asking briefly takes its lock.
+    fn is_served(&mut self, application: &Path) -> bool {
+        let recent = self.served.filter(|(_, asked_at)| asked_at.elapsed() < SERVED_INTERVAL);
+        let (is_served, _) =
+            *self.served.insert(recent.unwrap_or_else(|| (lock_file::has_relay(application), Instant::now())));
+        is_served
+    }
+
     fn report(&mut self, error: Option<&StoreError>) {
         let reader = self.reader.as_ref();
         let error = error.or(reader.and_then(LogReader::write_error));
@@ -271,7 +297,10 @@ impl Worker {
             tracing::error!(why = problem, "cannot capture the application's changes; retrying, and none is lost");
         }
         let is_started = !problem.is_empty() || reader.is_some_and(LogReader::is_planned);
-        let log = CaptureLog { problem: problem.clone(), unread: reader.map_or(0, LogReader::unread) };
+        let unread = reader.map_or(0, LogReader::unread);
+        let has_pending_outbox = reader.is_some_and(LogReader::has_pending_outbox);
+        let is_stranded = has_pending_outbox && !self.is_served(&path);
+        let log = CaptureLog { problem: problem.clone(), unread, is_stranded };
         self.context.shared_status.update(|status| status.capture_log = Some(log));
         self.started.send_if_modified(|started| is_started && !std::mem::replace(started, true));
         self.problem = problem;

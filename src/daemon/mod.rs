@@ -62,6 +62,7 @@ use crate::telemetry::shared_status::DatabasePhase;
 use crate::telemetry::{log_repeats, trace};
 use broker::BrokerLink;
 use database::Database;
+pub(crate) use log_capture::check_flags as check_capture_flags;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::lock::{self, SharedLock};

@@ -150,6 +150,7 @@ impl Daemon {
         let Startup { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control } =
             &mut startup;
         let Environment { signals, notifier, work, .. } = environment;
+        log_capture::check_flags(&options.load, config).map_err(|why| fail(Exit::Config, "cannot start", &why))?;
         let (store, maintenance_lock) =
             notifier.with_extended_timeout("opening the database", open(config, signals, notifier)).await?;
         if loaded.is_nats_implicitly_disabled {

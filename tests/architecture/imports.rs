@@ -22,7 +22,7 @@ const CORE_LAYERS: Layers = &[
     ("sqlite", &["event", "limits", "platform"]),
     ("schema", &["event", "limits", "sqlite"]),
     ("outbox", &["event", "jetstream", "limits", "schema", "sqlite", "text"]),
-    ("enqueue", &["event", "outbox", "sqlite"]),
+    ("enqueue", &["event", "outbox", "schema", "sqlite"]),
     ("capture", &["event", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
     ("example", &["event", "limits", "outbox", "schema", "sqlite"]),
     ("inbound", &["event", "jetstream", "limits"]),

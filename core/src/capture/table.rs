@@ -112,7 +112,12 @@ pub fn belongs_to_tool(table: &str) -> bool {
     let table = table.to_ascii_lowercase();
     // sqlite-utils writes it from triggers on every table, ours included, so capturing it would recurse.
     const ROW_COUNTS: &str = "_counts";
-    PREFIXES.iter().any(|prefix| table.starts_with(prefix)) || table.contains("__crsql_") || table == ROW_COUNTS
+    // Django, Alembic and Prisma rebuild a table under its name with a prefix.
+    let is_rebuilt_emit_table = table.ends_with("_outboxd_emit");
+    PREFIXES.iter().any(|prefix| table.starts_with(prefix))
+        || table.contains("__crsql_")
+        || table == ROW_COUNTS
+        || is_rebuilt_emit_table
 }
 
 pub(crate) fn is_outboxd_table(lowercase_name: &str) -> bool {

@@ -15,7 +15,7 @@ use crate::capture::{self, CaptureOptions};
 use crate::maintenance::{direct, upgrade};
 use crate::outbox::private_stream;
 use crate::outbox::stream_history::published_stream;
-use crate::schema::{self, SchemaLayout};
+use crate::schema::{self, SchemaLayout, emit_table};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step};
 use crate::webhook::store;
@@ -53,6 +53,9 @@ pub fn survey(path: &Path, tables: &[String]) -> Result<Survey> {
     let mut survey = Survey::default();
     let mut captured = Vec::new();
     let is_empty = schema::inspect(&conn)? == SchemaLayout::Empty;
+    if is_empty && emit_table::exists(&conn)? {
+        schema::require_current(&conn, path)?;
+    }
     // Tables that need a repair or an upgrade first cannot be tried out.
     let can_try = if is_empty { !schema::was_initialized(&conn)? } else { upgrade::outdated(&conn, path)?.is_none() };
     if !is_empty {

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
+use crate::capture::external::emit;
 use crate::event::{AggregateKey, Seq};
 use crate::outbox::{generation, versions};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
@@ -91,6 +92,8 @@ pub enum Undelivered {
     InboundDeletion,
     /// A row of the change log that has no event yet.
     Change,
+    /// A row of the emit table that has no event yet.
+    Emitted,
     /// A message that this durable consumer has not acknowledged.
     AtConsumer(String),
 }
@@ -134,6 +137,8 @@ pub enum EraseStep {
     Begin { aggregates: Vec<AggregateName>, reason: String, force: bool },
     /// Erases rows that a [`Inventory`] has found.
     Rows { place: String, rows: Vec<i64>, force: bool },
+    /// Keeps the rows of the emit table that have these ids from getting events.
+    Suppress { event_ids: Vec<String> },
     /// Deletes outbox rows that were emptied.
     Prune { events: Vec<Seq> },
     /// Records that data is left which another attempt may remove.
@@ -163,6 +168,7 @@ impl EraseStep {
                 let eraser = Eraser::new(tx, *force)?;
                 each(rows, |row| (place.erase)(&eraser, *row))
             }
+            Self::Suppress { event_ids } => each(event_ids, |event_id| emit::erase::suppress(tx, event_id)),
             // Retention deletes them later, if the application's foreign keys allow that.
             Self::Prune { events } if is_referenced(tx, "outbox_events")? => {
                 Ok(EraseProgress { processed: events.len(), kept: 0 })

@@ -19,12 +19,13 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 use rustix::fs::OFlags;
 
+use crate::capture::external::emit;
 use crate::erase;
 use crate::event::{Millis, time};
 use crate::maintenance::{backup, direct, upgrade};
 use crate::outbox::{origin, pause};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
-use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file::LeaderLock;
 use crate::sqlite::locks::LockInspector;
 
@@ -83,6 +84,10 @@ impl PreparedRestore {
         let erasures = match replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(|other| other == source)) {
             Some(replaced) => {
                 let note = direct::write(&candidate.file, |tx| erase::restore::prepare(tx, replaced))?;
+                // The replaced database may be damaged, and a row that is sent again keeps its id.
+                if let Err(error) = direct::write(&candidate.file, |tx| emit::store::keep_finished_ids(tx, replaced)) {
+                    candidate.notes.push(format!("rows of outboxd_emit may be sent again: {}", chain(&error)));
+                }
                 candidate.has_later_events = copies::prepare(&candidate.file, replaced)?;
                 note
             }

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 
 use crate::capture::Captures;
-use crate::capture::external::LOG_TABLE;
-use crate::capture::external::report::{self};
+use crate::capture::external::{LOG_TABLE, prune, report};
 use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};
-use crate::schema::{self, ddl, webhooks};
+use crate::schema::{self, ddl, emit_table, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
@@ -74,6 +73,8 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     }
     // Without the outbox, nothing would record where the triggers are.
     if let Some((mut application, path)) = captured {
+        // Another outbox would send these events again.
+        prune::finished_events(&tx)?;
         remove_log(&mut application, &path)?;
     }
     for (kind, name) in &own_objects {
@@ -115,6 +116,7 @@ fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Opt
     }
     let objects = report::objects(&application)?.into_iter();
     plan.removes.extend(objects.map(|(kind, name)| (kind.into(), format!("{name} in {}", path.display()))));
+    plan.keeps.extend(keep_emit_table(&application, path)?);
     plan.unpublished += report.unread(&application)?.unwrap_or(0);
     Ok(Some((application, path.into())))
 }
@@ -131,7 +133,14 @@ fn uninstall_log(conn: &mut Connection, path: &Path, execute: bool, force: bool)
         Some(reason) => return Err(StoreError::Refused(format!("nothing was removed: {reason}"))),
         None => remove_log(conn, path)?,
     }
-    Ok(UninstallPlan { removes, blockers: Vec::from_iter(blocker), done: execute, ..UninstallPlan::default() })
+    let keeps = Vec::from_iter(keep_emit_table(conn, path)?);
+    Ok(UninstallPlan { removes, keeps, blockers: Vec::from_iter(blocker), done: execute, ..UninstallPlan::default() })
+}
+
+fn keep_emit_table(application: &Connection, path: &Path) -> Result<Option<String>> {
+    let describe =
+        || format!("{} in {}, with its undelivered events: it is the application's", emit_table::NAME, path.display());
+    Ok(emit_table::exists(application)?.then(describe))
 }
 
 fn remove_log(conn: &mut Connection, path: &Path) -> Result<()> {
@@ -157,7 +166,8 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
     }
     for object in ddl::objects().chain(webhooks::OBJECTS).rev() {
         let classic = [ddl::OUTBOX.name, ddl::PROCESSED.name].contains(&object.name);
-        if schema::stored_sql(conn, object.name)?.is_some() && !(classic && was_converted) {
+        let is_kept = classic && was_converted || object.name == emit_table::NAME && emit_table::exists(conn)?;
+        if schema::stored_sql(conn, object.name)?.is_some() && !is_kept {
             remove(object.kind, object.name);
         }
     }

@@ -23,6 +23,7 @@ pub mod pause;
 #[cfg(feature = "daemon")]
 pub mod private_stream;
 pub mod reconcile;
+pub(crate) mod repeats;
 #[cfg(feature = "daemon")]
 pub mod replay;
 pub mod rows;

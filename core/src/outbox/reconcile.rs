@@ -22,6 +22,7 @@ use crate::event::{AggregateKey, Millis, Seq, time};
 use crate::jetstream::stored_event::{StoredEvent, StoredEventPage};
 use crate::limits;
 use crate::outbox::lease::{self, Epoch};
+use crate::outbox::repeats::{self, Repeats};
 use crate::outbox::{audit, generation, versions};
 use crate::schema::webhooks::{SUMMARY_KEY, SUMMARY_MARKER};
 use crate::schema::{self, ddl};
@@ -293,6 +294,9 @@ impl Reconciliation {
         let row: Option<(Seq, bool, Option<i64>)> =
             conn.fetch_optional(ROW, [&event.event_id], |r| r.try_into()).step(STEP)?;
         Ok(match row {
+            Some((_, true, _)) if repeats::is_renumbered(conn, &event.event_id, event.aggregate_version)? => {
+                EventMatch::Lost
+            }
             Some((seq, true, _)) => EventMatch::Pending(seq),
             Some((_, false, at)) if at.is_some_and(|at| at.unsigned_abs() == event.stream_seq) => EventMatch::SyncPoint,
             Some(_) => EventMatch::Explained,
@@ -323,6 +327,7 @@ impl Reconciliation {
         tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 OR key GLOB 'backfill*'", [BACKUP_KEY]).step(STEP)?;
         let (seq, at) = self.newest;
         schema::meta_set(tx, RECONCILED_KEY, format!("{seq} {at}"))?;
+        Repeats::read(tx)?.mark_pending(tx)?;
         if self.into_lost.events > 0 {
             audit::write(tx, actor, "db restore", ddl::OUTBOX.name, &self.into_lost.to_string())?;
         }
@@ -331,7 +336,7 @@ impl Reconciliation {
 }
 
 /// Returns the value of [`RECONCILED_KEY`], or zeros.
-fn reconciled_up_to(conn: &Connection) -> Result<(u64, Millis)> {
+pub(super) fn reconciled_up_to(conn: &Connection) -> Result<(u64, Millis)> {
     let stored = schema::meta_get(conn, RECONCILED_KEY)?;
     let parts = stored.as_deref().and_then(|text| text.split_once(' '));
     Ok(parts.and_then(|(seq, at)| Some((seq.parse().ok()?, at.parse().ok()?))).unwrap_or_default())

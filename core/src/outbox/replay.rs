@@ -310,13 +310,13 @@ fn next_replay_number(tx: &Transaction<'_>) -> Result<i64> {
 }
 
 /// The lower bound for a row with a new message ID, which the relay publishes without a lookup.
-const SKIP_LOOKUP: i64 = -1;
+pub(super) const SKIP_LOOKUP: i64 = -1;
 /// The lower bound for a row that is looked up from the stream's first message.
 const SEARCH_WHOLE_STREAM: i64 = 0;
 
 /// Adds a row to `outboxd_suspects`. `number` is the replay number if the row gets a new message ID, and zero
 /// otherwise.
-fn mark_in_doubt(tx: &Transaction<'_>, event_id: &impl ToSql, number: i64, lower_bound: i64) -> Result<()> {
+pub(super) fn mark_in_doubt(tx: &Transaction<'_>, event_id: &impl ToSql, number: i64, lower_bound: i64) -> Result<()> {
     const PUT: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created, replay)
         SELECT seq, 0, ?2, '', ?3 FROM outbox_events WHERE event_id = ?1
         ON CONFLICT (seq) DO UPDATE SET crashes = 0, floor = excluded.floor, stream_created = '', replay = excluded.replay";

@@ -52,10 +52,20 @@ impl<'a> Allocator<'a> {
     }
 
     pub(crate) fn next(&mut self, aggregate_type: &str, id: &impl ToSql) -> rusqlite::Result<i64> {
+        let version = self.peek(aggregate_type, id)?;
+        self.set(aggregate_type, id, version)?;
+        Ok(version)
+    }
+
+    /// Returns the next version without allocating it.
+    pub(crate) fn peek(&mut self, aggregate_type: &str, id: &impl ToSql) -> rusqlite::Result<i64> {
         let aggregate = (aggregate_type, id, limits::MAX_VERSION, limits::MAX_FOLLOWED_VERSION);
         let last: i64 = self.last.query_row(aggregate, |row| row.get(0))?;
-        self.set.execute((aggregate_type, id, last + 1))?;
         Ok(last + 1)
+    }
+
+    pub(crate) fn set(&mut self, aggregate_type: &str, id: &impl ToSql, version: i64) -> rusqlite::Result<()> {
+        self.set.execute((aggregate_type, id, version)).map(drop)
     }
 }
 

@@ -198,6 +198,33 @@ pub(crate) const LOG_TABLES: [SchemaObject; 3] = [
     ),
 ];
 
+/// What is known about the application's [emit table](super::emit_table). Created on first use.
+///
+/// The first has an entry for each of its rows that has been read. The aggregate is set while the row has no event, and
+/// the reason if the row itself is at fault. The second has the ids of the events, each with a hash of its content
+/// unless that was erased, and the time at which its row has left the table.
+pub(crate) const EMIT_STATE: [SchemaObject; 4] = [
+    table(
+        "CREATE TABLE outboxd_emit_rows (
+    number    INTEGER PRIMARY KEY,
+    hash      INTEGER NOT NULL,
+    bytes     INTEGER NOT NULL,
+    event_id  TEXT,
+    aggregate TEXT,
+    reason    TEXT
+)",
+    ),
+    table(
+        "CREATE TABLE outboxd_emit_ids (
+    event_id   TEXT PRIMARY KEY NOT NULL,
+    content    INTEGER,
+    removed_at INTEGER
+) WITHOUT ROWID",
+    ),
+    index("CREATE INDEX outboxd_emit_blocked ON outboxd_emit_rows (aggregate) WHERE aggregate IS NOT NULL"),
+    index("CREATE INDEX outboxd_emit_removed ON outboxd_emit_ids (removed_at) WHERE removed_at IS NOT NULL"),
+];
+
 /// What the table handler remembers. Created on first use.
 ///
 /// The first has a row for each table of each source, where `label` is the value of the source column. The second has
@@ -242,12 +269,14 @@ pub(crate) const COPY_TABLES: [SchemaObject; 2] = [
 ];
 
 /// Optional tables. The last two are left over from schema 5, since an upgrade keeps them.
-pub(crate) const OPTIONAL_TABLES: [&str; 9] = [
+pub(crate) const OPTIONAL_TABLES: [&str; 11] = [
     IDEMPOTENCY.name,
     ASSET_VERSIONS.name,
     LOG_TABLES[0].name,
     LOG_TABLES[1].name,
     LOG_TABLES[2].name,
+    EMIT_STATE[0].name,
+    EMIT_STATE[1].name,
     COPY_TABLES[0].name,
     COPY_TABLES[1].name,
     "outboxd_inbox_failures",

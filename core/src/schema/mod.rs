@@ -7,6 +7,7 @@
 
 pub mod ddl;
 pub(crate) mod dependents;
+pub mod emit_table;
 pub mod frameworks;
 pub mod migration_tools;
 pub mod portable;
@@ -22,6 +23,7 @@ use rusqlite::{Connection, ToSql, Transaction};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
+use crate::suggest;
 
 /// The prefix of the names of all capture triggers.
 pub(crate) const CAPTURE_TRIGGER_PREFIX: &str = "outboxd_capture_";
@@ -91,6 +93,15 @@ pub fn require_current(conn: &Connection, path: &Path) -> Result<()> {
         SchemaLayout::Ours { version: found } => Err(StoreError::Newer { path, found, known: ddl::VERSION }),
         SchemaLayout::Empty => Err(match outbox_of_change_log(conn) {
             Some(outbox) => StoreError::Captured { path, outbox: outbox.into() },
+            None if emit_table::exists(conn)? && !was_initialized(conn)? => StoreError::Foreign {
+                why: format!(
+                    "it takes custom events for an outbox in another file, so deliver them with `{}`; for an outbox in \
+                     this file, drop that table once it is empty",
+                    suggest!(Run, "--capture-from", path.display())
+                ),
+                table: emit_table::NAME.into(),
+                path,
+            },
             None => StoreError::NoTables { path },
         }),
         SchemaLayout::Classic => Err(StoreError::Classic { path }),
@@ -188,6 +199,12 @@ pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
     for object in repair::expected(tx)? {
         match stored_sql(tx, object.name)? {
             Some((_, sql)) if object.kind == "table" || object.matches(&sql) => continue,
+            Some((kind, _)) if kind == "table" && has_rows(tx, object.name)? => {
+                return Err(StoreError::Refused(format!(
+                    "{} is a table with rows, but this outbox needs the name for its {}; rename the table first",
+                    object.name, object.kind
+                )));
+            }
             Some((kind, _)) => tx.execute_batch(&format!("DROP {kind} {}", quote(object.name))).step(STEP)?,
             None => {}
         }
@@ -202,6 +219,10 @@ pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
     }
     repair::record_debezium(tx)?;
     Ok(changes)
+}
+
+fn has_rows(conn: &Connection, table: &str) -> Result<bool> {
+    conn.exists(&format!("SELECT 1 FROM {}", quote(table)), []).step("read the schema")
 }
 
 fn missing_columns(conn: &Connection, object: &ddl::SchemaObject, sql: &str) -> Result<Vec<String>> {
@@ -318,7 +339,8 @@ pub(crate) fn trigger_names(conn: &Connection) -> Result<Vec<String>> {
 /// Returns whether any object remains that only outboxd creates.
 pub(crate) fn was_initialized(conn: &Connection) -> Result<bool> {
     let exists = |name| stored_sql(conn, name).map(|found| found.is_some());
-    Ok(!trigger_names(conn)?.is_empty() || exists(ddl::EMIT_VIEW.name)? || exists("outboxd_meta")?)
+    let has_view = exists(ddl::EMIT_VIEW.name)? && !emit_table::exists(conn)?;
+    Ok(!trigger_names(conn)?.is_empty() || has_view || exists("outboxd_meta")?)
 }
 
 /// Tests whether writes succeed, by writing about as much as a batch of leases without leaving any data.

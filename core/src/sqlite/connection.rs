@@ -355,11 +355,11 @@ pub fn set_synchronous(conn: &Connection, level: Synchronous) -> Result<()> {
 
 /// Returns whether the database is in rollback mode, and is or may become an outbox.
 ///
-/// A file that has a change log and no outbox keeps its mode. A command that opens it either removes the log, or was
+/// A file that has a change log or the emit table, and no outbox, keeps its mode. A command that opens it either removes the log, or was
 /// given the wrong file and is about to say so.
 fn needs_conversion(conn: &Connection) -> Result<bool> {
-    const IS_ONLY_CAPTURED: &str = "SELECT group_concat(name) IS 'outboxd_changes' FROM sqlite_master
-        WHERE type = 'table' AND name IN ('outboxd_changes', 'outboxd_meta')";
+    const IS_ONLY_CAPTURED: &str = "SELECT max(name = 'outboxd_meta') IS 0 FROM sqlite_master
+        WHERE type = 'table' AND name IN ('outboxd_changes', 'outboxd_emit', 'outboxd_meta')";
     if Journal::of(conn)? == Journal::Wal {
         return Ok(false);
     }

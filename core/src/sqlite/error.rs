@@ -69,8 +69,9 @@ pub enum StoreError {
     NoTables { path: PathBuf },
     /// The file has the change log of an external capture, and no outbox.
     #[error(
-        "{} is captured from outside, and its outbox is {}; pass that file with --database, or end the capture with `{end}`",
-        path.display(), outbox.display(), end = suggest!(DbUninstall, "--database", path.display())
+        "{} is captured from outside, and its outbox is {}; pass that file with --database, add a table for custom events \
+         with `{emit}`, or end the capture with `{end}`",
+        path.display(), outbox.display(), emit = suggest!(DbSchema, "--emit-table"), end = suggest!(DbUninstall, "--database", path.display())
     )]
     Captured { path: PathBuf, outbox: PathBuf },
     #[error("{} has classic outbox tables; convert them with `{migrate}`, which keeps all rows", path.display(), migrate = suggest!(DbMigrate))]

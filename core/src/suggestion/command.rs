@@ -65,6 +65,7 @@ commands! {
     DbMigrate = "db migrate", AnyFiles;
     DbNewSource = "db new-source", OneFile;
     DbRestore = "db restore", OneFile;
+    DbSchema = "db schema", Nothing;
     DbUninstall = "db uninstall", OneFile;
     Dev = "dev", Daemon;
     Doctor = "doctor", AnyFiles;

@@ -1,9 +1,12 @@
 //! Joins the requests of several events into one, whose body is a JSON array or NDJSON.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 use twox_hash::XxHash64;
 
+use crate::event::envelope::json;
 use crate::jetstream::message::{self, BodyFormat, HeaderSink, JSON};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::WebhookRequest;
@@ -69,27 +72,18 @@ fn join_bodies(items: &[&WebhookRequest], format: BatchFormat) -> Bytes {
     body.into()
 }
 
-/// Removes the white space between the tokens of a JSON text. Numbers, escapes and the order of members are kept.
+/// Removes the white space between the tokens of a body, which must be JSON.
 pub(super) fn compact(body: Bytes) -> Result<Bytes, String> {
-    let is_json = std::str::from_utf8(&body).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
-    if !is_json {
+    let text = std::str::from_utf8(&body).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
+    let Some(text) = text else {
         return Err("the body is not JSON, so it cannot be part of a batch; build it with json_object() or \
                     json_quote(), or remove batch"
             .into());
-    }
-    let is_space = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n');
-    if !body.iter().any(is_space) {
-        return Ok(body);
-    }
-    let mut compacted = Vec::from(body);
-    let mut is_in_string = false;
-    let mut is_escaped = false;
-    compacted.retain(|byte| {
-        is_in_string ^= *byte == b'"' && !is_escaped;
-        is_escaped = *byte == b'\\' && !is_escaped;
-        is_in_string || !is_space(byte)
-    });
-    Ok(compacted.into())
+    };
+    Ok(match json::minify(text) {
+        Cow::Borrowed(_) => body,
+        Cow::Owned(compact) => compact.into(),
+    })
 }
 
 #[cfg(test)]

@@ -38,6 +38,9 @@ pub(in crate::cli) enum DbCommand {
         /// Print SQL that runs inside a migration's transaction, any number of times
         #[arg(long)]
         for_migration: bool,
+        /// Print only the table for custom events in a file that is captured from outside
+        #[arg(long, conflicts_with = "for_migration")]
+        emit_table: bool,
     },
     /// Check the database's integrity, tables, triggers and indexes; exit with 1 on failure
     Check {

@@ -1,4 +1,4 @@
-//! `outboxd db prune`, which applies retention once and prunes the change log of an external capture.
+//! `outboxd db prune`, which applies retention once and prunes the change log and the emit table of an external capture.
 
 use serde::Serialize;
 
@@ -10,6 +10,7 @@ use crate::daemon;
 use outboxd_core::capture::external;
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::{direct, retention};
+use outboxd_core::schema::emit_table;
 
 #[derive(Default, Serialize)]
 pub(in crate::cli) struct PruneReport(Vec<PrunedTable>);
@@ -33,6 +34,9 @@ pub(in crate::cli) fn prune(context: &Context) -> Result<PruneReport, CliError> 
     let mut tables = Vec::from_iter(removed.into_iter().map(|(table, removed)| PrunedTable { table, removed }));
     if let Some(removed) = direct::read(context.database(), external::prune::read_rows)? {
         tables.push(PrunedTable { table: external::LOG_TABLE, removed });
+    }
+    if let Some(removed) = direct::read(context.database(), external::prune::finished_events)? {
+        tables.push(PrunedTable { table: emit_table::NAME, removed });
     }
     Ok(PruneReport(tables))
 }

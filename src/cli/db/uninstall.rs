@@ -7,6 +7,7 @@ use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::uninstall::{self, UninstallPlan};
+use outboxd_core::schema::ddl;
 use outboxd_core::suggest;
 
 /// An [`UninstallPlan`] with named fields.
@@ -46,6 +47,11 @@ impl Report for Uninstalled {
         let action = if self.done { "removed" } else { "would remove" };
         out.lines(self.removes.iter().map(|RemovedObject { kind, name }| format!("{action}: {kind} {name}")));
         out.lines(self.keeps.iter().map(|kept| format!("kept: {kept}")));
+        if self.removes.iter().any(|object| object.name == ddl::EMIT_VIEW.name) {
+            out.line(
+                "a new outbox starts its versions at 1 again, so give it a new `source`, or consumers drop its events",
+            );
+        }
         if self.done {
             return;
         }

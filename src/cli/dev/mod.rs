@@ -18,8 +18,8 @@ use crate::cli::context::{self, Context};
 use crate::cli::lab::PrivateServer;
 use crate::cli::{CliError, Exit, access, maintenance, render, run, verify};
 use crate::config::{self, LoadOptions, LoadedConfig, UNIX_PREFIX};
-use crate::daemon::RunOptions;
 use crate::daemon::embedded::{self, EmbeddedDaemon};
+use crate::daemon::{self, RunOptions};
 use crate::signals::{Signal, Signals};
 use outboxd_core::dev::DevDirectory;
 use outboxd_core::dev::feed::Feed;
@@ -80,6 +80,7 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     let database = context.database();
     let has_stream = context.config().nats.enabled;
     let directory = DevDirectory::of(database);
+    daemon::check_capture_flags(&load, context.config()).map_err(CliError::config)?;
     let survey = setup::check(&context, &directory, &tables)?;
     if has_stream {
         PrivateServer::find()?;

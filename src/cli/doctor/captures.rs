@@ -5,7 +5,7 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use crate::cli::capture::verification::describe_verification;
-use crate::control::problems::LONG_LOG_ROWS;
+use crate::control::problems::{LONG_LOG_ROWS, stranded_finding};
 use crate::control::status::CaptureStatus;
 use crate::telemetry::humanize::{abridged, count};
 use outboxd_core::capture::Captures;
@@ -16,6 +16,7 @@ use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_core::schema::migration_tools;
 use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggest;
 
 const CHANGE_LOG: &str = "change log";
@@ -31,7 +32,12 @@ fn change_log(report: &Report) -> Vec<Finding> {
     let read = |conn: Connection| {
         let tools = migration_tools::find_for_log(&conn)?;
         let advice = tools.iter().map(|tool| Finding::ok("migration tool", format!("not checked; {tool}")));
-        Ok([backlog(path, report.unread(&conn)?, &report.outdated(&conn)?)].into_iter().chain(advice).collect())
+        let mut found = vec![backlog(path, report.unread(&conn)?, &report.outdated(&conn)?)];
+        if report::has_pending_events(&conn) && !lock_file::has_relay(path) {
+            found.push(stranded_finding(&path.display().to_string()));
+        }
+        found.extend(advice);
+        Ok(found)
     };
     report::open_application(path, Access::Read).and_then(read).unwrap_or_else(|error| {
         let fix = "remove the cause; the daemon retries, and then sends what has changed";

@@ -8,6 +8,7 @@ use crate::control::problems::ProblemKind;
 use crate::control::status::{CaptureStatus, DatabaseStatus, Status, WithheldColumns};
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::capture::external::report::ComparisonProgress;
 use outboxd_core::suggest;
 
@@ -27,6 +28,7 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         lines.push(("capture", join(&[&tables, &unread.unwrap_or_default()])));
         lines.extend(application_file(&status.database));
         lines.extend(describe_verification(&external.verified).map(|text| ("verified", text)));
+        lines.extend(external.emit_table.as_ref().map(emit_table));
         lines.extend(comparing(&external.comparing));
     }
     lines.extend(skipped_tables(skipped));
@@ -58,6 +60,16 @@ fn application_file(database: &DatabaseStatus) -> Option<Line> {
     }
     parts.extend(database.application_disk_full_in_seconds.map(|left| format!("full in {}", duration(left))));
     Some(("", parts.join(", ")))
+}
+
+fn emit_table(table: &EmitTableStatus) -> Line {
+    let mut parts = vec![format!("{} in outboxd_emit", count(table.rows, "row"))];
+    for (rows, state) in [(table.rejected, "rejected"), (table.blocked, "blocked")] {
+        if rows > 0 {
+            parts.push(format!("{rows} {state}"));
+        }
+    }
+    ("custom", parts.join(", "))
 }
 
 fn comparing(tables: &[ComparisonProgress]) -> Option<Line> {

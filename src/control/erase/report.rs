@@ -15,6 +15,7 @@ use outboxd_core::suggestion::Target;
 
 /// The keys of [`Erasure::removed`] besides the names of the [`PLACES`].
 pub(crate) const CHANGE_LOG: &str = "change_log";
+pub(crate) const EMIT_TABLE: &str = "emit_table";
 pub const STREAM: &str = "stream";
 
 /// The result of an erasure.
@@ -36,7 +37,7 @@ pub(crate) struct Erasure {
 
 impl Erasure {
     pub(super) fn new(aggregates: &Aggregates, dry_run: bool) -> Self {
-        let places = PLACES.iter().map(|place| place.name).chain([CHANGE_LOG, STREAM]);
+        let places = PLACES.iter().map(|place| place.name).chain([CHANGE_LOG, EMIT_TABLE, STREAM]);
         Self {
             aggregates: aggregates.iter().map(ToString::to_string).collect(),
             dry_run,
@@ -74,6 +75,7 @@ impl Erasure {
                 }
                 Undelivered::InboundDeletion => count(*number, "unprocessed inbound deletion"),
                 Undelivered::Change => format!("{} in the change log", count(*number, "unread row")),
+                Undelivered::Emitted => format!("{} in outboxd_emit", count(*number, "unsent row")),
                 Undelivered::AtConsumer(name) => {
                     format!("{} that the durable consumer {name} has not acknowledged", count(*number, "message"))
                 }
@@ -119,6 +121,7 @@ pub(super) enum Failure {
     },
     ChangeLog(String),
     UnreadLog(PathBuf),
+    EmitTable(String),
     Wal,
 }
 
@@ -152,6 +155,7 @@ impl fmt::Display for Failure {
             Self::UnreadLog(path) => {
                 write!(f, "rows in the change log of {}, which the daemon has to read first", path.display())
             }
+            Self::EmitTable(why) => write!(f, "rows in outboxd_emit: {why}"),
             Self::Wal => f.write_str("old pages in the WAL, which another program keeps in use; end its transaction"),
         }
     }

@@ -6,13 +6,14 @@
 use super::description::Description;
 use super::facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
 use super::kind::{Check, Policy, catalog};
-use super::{ProblemLevel, ProblemTopic, disks};
+use super::{ProblemLevel, ProblemTopic, custom_events, disks};
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantsStatus, WebhookStatus};
 use crate::telemetry::humanize::{abridged, bytes, count, count_with, duration, shortlist};
 use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerState, DaemonState, DatabaseProblems, LastReload, NatsStatus, RelayRole, WebhookState,
 };
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::capture::external::report::TableVerification;
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
@@ -114,6 +115,12 @@ catalog! {
     /// The events of a table in another file may not give its rows.
     TablesUnverified { tables: &'a [TableVerification] } =>
         "tables_unverified", Capture, WARN, Check::new("verification", Warn), None;
+    /// Rows of the application's emit table are invalid.
+    EmitRejected { table: &'a EmitTableStatus } =>
+        "emit_rejected", Capture, FAIL, Check::new("custom events", Warn), None;
+    /// A file that is captured from outside has pending events in an outbox of its own, which no daemon serves.
+    EventsStranded { application: &'a str } =>
+        "events_stranded", Capture, FAIL, Check::probed("stranded events", Fail), None;
     /// A restore has taken back changes to captured tables that webhooks may have received.
     ReceiversAhead { tables: &'a [String] } =>
         "receivers_ahead", Capture, WARN, Check::new("receivers", Warn), None;
@@ -366,6 +373,11 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
             found.push(Problem::TablesUnverified { tables });
         }
         found.extend(any(&external.receivers_ahead).map(|tables| Problem::ReceiversAhead { tables }));
+        let rejecting = external.emit_table.as_ref().filter(|table| table.rejected > 0);
+        found.extend(rejecting.map(|table| Problem::EmitRejected { table }));
+        if facts.status.and_then(|status| status.capture.log.as_ref()).is_some_and(|log| log.is_stranded) {
+            found.push(Problem::EventsStranded { application: &external.database });
+        }
     }
     if facts.is_resync_due {
         found.push(Problem::ResyncDue {});
@@ -680,6 +692,8 @@ impl Problem<'_> {
                 let detail = shortlist(doubts.iter()).join(". ");
                 Description::new(headline, &detail).in_doctor(detail, "change the table or its declaration")
             }
+            Self::EmitRejected { table } => custom_events::describe_rejected(table),
+            Self::EventsStranded { application } => custom_events::describe_stranded(application),
             Self::ReceiversAhead { tables } => {
                 let what = format!("webhooks may have received later rows of {} than were restored", abridged(tables));
                 let fix = format!(

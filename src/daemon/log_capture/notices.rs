@@ -62,6 +62,14 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
                  unless capture.backfill is set, run `{}` to send every other row",
                 suggest!(CaptureBackfill, "--missed")
             ),
+            Notice::EmitTable => tracing::info!(%database, "delivering the custom events of the table outboxd_emit"),
+            Notice::Rejected { rows, first } => tracing::error!(
+                rows,
+                rowid = first.rowid,
+                aggregate = first.aggregate,
+                why = first.reason,
+                "rows of outboxd_emit are invalid, and block their aggregates until they are corrected or deleted"
+            ),
             Notice::Advice(advice) => {
                 tracing::warn!("keep migrations from dropping the table outboxd_changes. {advice}")
             }

@@ -217,6 +217,9 @@ pub struct CaptureLog {
     pub unread: u64,
     /// Why changes are not being captured. Empty if they are.
     pub problem: String,
+    /// The application's file has an outbox of its own with pending events, which no daemon serves. Absent if false.
+    #[serde(rename = "stranded", skip_serializing_if = "std::ops::Not::not")]
+    pub is_stranded: bool,
 }
 
 /// The current state of a database. Every status request clones it, so it must stay small.

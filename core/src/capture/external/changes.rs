@@ -4,10 +4,13 @@
 //! batch can end anywhere.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use rusqlite::Connection;
 
+use super::emit::scan::{Emitted, Scan};
+use super::emit::table::LOG_OP;
 use super::layout::{self, Entry, Layout};
 use super::log::{self, FIRST_VALUE, Position, STEP};
 use super::row::{self, Row};
@@ -53,7 +56,9 @@ pub(crate) struct Changes {
     pub(crate) position: Position,
     /// Their [size](log::size).
     pub(crate) bytes: usize,
-    /// They reach the end of the log.
+    /// The rows of the emit table that belong among them.
+    pub(crate) emitted: Emitted,
+    /// They reach the end of the log and of the emit table.
     pub(crate) is_complete: bool,
     /// One of them is missing, or is from triggers that the outbox does not know.
     pub(super) has_gap: bool,
@@ -109,6 +114,7 @@ impl Changes {
         layouts: &HashMap<i64, Arc<Layout>>,
         after: Position,
         limit: usize,
+        mut emit_table: Scan<'_>,
     ) -> Result<Self> {
         let mut statement =
             conn.prepare_cached("SELECT * FROM outboxd_changes WHERE seq > ?1 ORDER BY seq").step(STEP)?;
@@ -118,13 +124,20 @@ impl Changes {
         let mut bytes = 0;
         while let Some(row) = rows.next().step(STEP)? {
             if count == limit || bytes >= BATCH_BYTES {
-                return Ok(batch);
+                return Ok(Self { emitted: emit_table.finish(), ..batch });
+            }
+            let is_emitted = op(row) == LOG_OP;
+            if is_emitted && batch.take_emitted(&mut emit_table, row)?.is_break() {
+                return Ok(Self { emitted: emit_table.finish(), ..batch });
             }
             count += 1;
             batch.bytes += log::size(row);
             let seq = row.get(0).step(STEP)?;
             batch.has_gap |= seq != batch.position.seq + 1;
             batch.position = Position { seq, fingerprint: log::fingerprint(row), ..after };
+            if is_emitted {
+                continue;
+            }
             let (id, entry) = layout::split(op(row));
             let (Some(layout), Some(entry)) = (layouts.get(&id), entry) else {
                 batch.has_gap = true;
@@ -137,18 +150,28 @@ impl Changes {
                 bytes += batch.changes[start..].iter().map(Change::size).sum::<usize>();
             }
         }
-        Ok(Self { is_complete: true, ..batch })
+        let is_complete = emit_table.take_rest(batch.changes.len())?;
+        Ok(Self { is_complete, emitted: emit_table.finish(), ..batch })
+    }
+
+    /// Places the row of the emit table that `logged` names after the changes so far.
+    fn take_emitted(&self, emit_table: &mut Scan<'_>, logged: &rusqlite::Row<'_>) -> Result<ControlFlow<()>> {
+        let Ok(number) = logged.get(FIRST_VALUE) else { return Ok(ControlFlow::Continue(())) };
+        emit_table.take_logged(number, logged.get_ref(FIRST_VALUE + 1).step(STEP)?, self.changes.len())
     }
 
     /// Removes the changes that lack a value although no column has been dropped or renamed. `current_capture` returns
     /// the capture of a layout, if its table still has those columns.
     pub(super) fn remove_valueless(&mut self, current_capture: impl Fn(&Layout) -> Option<i64>) {
+        let mut kept = 0;
         self.changes.retain(|change| {
             let lacks_value = change.row.values.iter().any(|value| row::is_absent(value.as_value()));
-            if !lacks_value || change.operation == Operation::Delete {
-                return true;
+            let is_suspect = lacks_value && change.operation != Operation::Delete;
+            let capture = if is_suspect { current_capture(&change.layout) } else { None };
+            match capture {
+                Some(_) => self.emitted.remove_change(kept),
+                None => kept += 1,
             }
-            let capture = current_capture(&change.layout);
             self.valueless.extend(capture);
             capture.is_none()
         });

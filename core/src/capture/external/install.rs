@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use rusqlite::{Connection, Transaction};
 
+use super::emit::table::{self, EmitTable};
 use super::log::{self, Marker};
 use super::row::digest;
 use super::triggers::{self, ESSENTIAL, PREFIX};
@@ -26,6 +27,7 @@ pub(crate) struct Schema {
     pub(crate) fingerprint: i64,
     /// By the lowercase name of the table.
     tables: HashMap<String, TableObjects>,
+    pub(crate) emit_table: EmitTable,
 }
 
 /// A table with its indexes and triggers.
@@ -55,7 +57,7 @@ impl Schema {
         }
         let version = schema::cookie(conn)?;
         let fingerprint = tables.values().fold(version, |sum, objects| sum.wrapping_add_unsigned(objects.definition));
-        Ok(Self { version, fingerprint, tables })
+        Ok(Self { version, fingerprint, tables, emit_table: EmitTable::read(conn)? })
     }
 
     /// Returns whether the two differ although they have the same version, as after a restore in place.
@@ -66,6 +68,11 @@ impl Schema {
     /// Returns whether the file has no table, apart from SQLite's own. A dump may be loaded into it next, which has a log.
     pub(crate) fn is_blank(&self) -> bool {
         self.tables.keys().all(|table| table.starts_with("sqlite_"))
+    }
+
+    /// Returns whether the file has an outbox of its own.
+    pub(crate) fn has_outbox(&self) -> bool {
+        ["outboxd_meta", "outbox_events"].iter().all(|table| self.tables.contains_key(*table))
     }
 
     pub(super) fn of(&self, table: &str) -> &TableObjects {
@@ -150,6 +157,8 @@ pub(crate) struct Installation {
     pub(crate) marker: Option<Marker>,
     /// The number of values that a row of the log needs.
     pub(super) width: usize,
+    /// The file has an emit table, whose rows so far must come before the changes that are logged next.
+    pub(super) has_emit_table: bool,
     /// The triggers of the tables that are not captured, and those on the log.
     dropped: Vec<String>,
     /// Each table with the name and the statement of its new triggers.
@@ -198,6 +207,9 @@ impl Installation {
                 drop_triggers(tx, &names)?;
                 refused.push((table.clone(), reason));
             }
+        }
+        if part == 0 && self.has_emit_table {
+            table::log_last_row(tx)?;
         }
         Ok(refused)
     }

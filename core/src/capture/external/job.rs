@@ -7,6 +7,8 @@ use rusqlite::{CachedStatement, Connection, OptionalExtension, Transaction};
 use super::changes::{Change, Changes, Operation};
 use super::compare::{Chunk, ChunkEnd};
 use super::comparison::{Comparison, Pass, Priority, Purpose, Repair};
+use super::emit::intake::Intake;
+use super::emit::removal::{Deletion, FinishedRows};
 use super::event::{Draft, EventKind, EventWriter};
 use super::layout::Layout;
 use super::plan::{Notice, Revision};
@@ -51,6 +53,10 @@ pub(crate) enum Work {
     Verify(Vec<i64>, Option<FileStamp>),
     /// Sets the comparison of a capture aside, because its table cannot be read for this reason.
     Fail(i64, String),
+    /// Records that rows of the emit table were deleted at this time.
+    Forget(FinishedRows, Deletion, Millis),
+    /// Has the emit table read from its start again.
+    Rescan,
     /// Only brings the earlier transactions to disk.
     Sync,
 }
@@ -62,7 +68,7 @@ impl Job {
 
     /// Returns whether the commit must be on disk before the reader goes on. A batch that is lost is read again.
     pub fn must_sync(&self) -> bool {
-        !matches!(self.work, Work::Batch(..) | Work::Versions(..) | Work::Verify(..) | Work::Fail(..))
+        matches!(self.work, Work::Begin(_) | Work::ExpectFile | Work::Revise(_) | Work::Sync)
     }
 
     /// # Errors
@@ -90,9 +96,7 @@ impl Job {
             }
             Work::Batch(changes, chunk, now) => {
                 let mut batch = Batch::new(tx, &changes.hidden).step(WRITE)?;
-                for change in &changes.changes {
-                    batch.apply(change)?;
-                }
+                notices.extend(batch.apply_all(changes, &mut cursor, *now)?);
                 if let Some(chunk) = chunk {
                     notices.extend(batch.compare(chunk, *now, &mut cursor)?);
                 }
@@ -111,12 +115,14 @@ impl Job {
                 cursor.planned = cursor.revision;
                 cursor.position = Some(revision.position);
                 cursor.schema = revision.schema;
+                cursor.lose_mark();
             }
             Work::Verify(captures, stamp) => {
                 for capture in captures {
                     store::begin_comparison(tx, *capture, Purpose::Verification)?;
                 }
                 schema::meta_set_json(tx, STAMP_KEY, stamp.as_ref())?;
+                cursor.lose_mark();
             }
             Work::Fail(capture, why) => {
                 let mut comparison = store::comparison(tx, *capture)?;
@@ -124,6 +130,8 @@ impl Job {
                 store::save_comparison(tx, *capture, comparison.as_ref())?;
                 notices.push(Notice::Unreadable { table: store::record(tx, *capture)?.table, why: why.clone() });
             }
+            Work::Forget(rows, deletion, now) => cursor.emitted = rows.forget(tx, *deletion, cursor.emitted, *now)?,
+            Work::Rescan => cursor.lose_mark(),
             Work::Sync => {}
         }
         cursor.write(tx)?;
@@ -244,6 +252,21 @@ impl<'a> Batch<'a> {
         let was_known = self.delete.execute((capture, row::text(&row.id))).step(WRITE)? > 0;
         *self.growth.entry(capture).or_default() -= i64::from(was_known);
         Ok(was_known)
+    }
+
+    /// Writes the events of the changes and of the emit table's rows in their order. Returns the rows that it rejects.
+    fn apply_all(&mut self, changes: &'a Changes, cursor: &mut Cursor, now: Millis) -> Result<Option<Notice>> {
+        if !changes.emitted.has_news(cursor.emitted) {
+            return changes.changes.iter().try_for_each(|change| self.apply(change)).map(|()| None);
+        }
+        let mut intake = Intake::new(self.tx, &changes.emitted, now)?;
+        for (index, change) in changes.changes.iter().enumerate() {
+            intake.take_before(index)?;
+            self.apply(change)?;
+        }
+        let rejected = intake.finish()?;
+        cursor.emitted = changes.emitted.mark;
+        Ok(rejected.first().map(|first| Notice::Rejected { rows: rejected.len(), first: first.clone() }))
     }
 
     fn apply(&mut self, change: &'a Change) -> Result<()> {

@@ -11,6 +11,7 @@
 //! | `newcomers` | Recognize a captured table under a new name, or hold it back |
 //! | `comparison`, `compare` | Why a table is compared, and the queries that find the rows that differ from their hashes |
 //! | `verified` | When each table was last compared, and what that has found |
+//! | `emit` | Custom events from the application's table `outboxd_emit` |
 //! | `job` | The transactions on outboxd's file |
 //! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
 //! | `restored` | Make a restored outbox send the rows that have had later events |
@@ -33,6 +34,7 @@
 pub(crate) mod changes;
 pub(crate) mod compare;
 mod comparison;
+pub mod emit;
 #[cfg(feature = "daemon")]
 pub mod erase;
 mod event;
@@ -45,7 +47,6 @@ mod layout;
 pub(crate) mod log;
 mod newcomers;
 pub(crate) mod plan;
-#[cfg(feature = "daemon")]
 pub mod prune;
 #[cfg(feature = "daemon")]
 pub mod reader;

@@ -7,18 +7,21 @@ use rusqlite::{Connection, Transaction};
 
 use super::compare::Scanner;
 use super::comparison::{Comparison, Findings, Priority, Purpose, Repair};
+use super::emit::report::RejectedRow;
+use super::emit::table::EmitTable;
 use super::install::{Installation, Schema};
 use super::layout::Layout;
 use super::log::Position;
 use super::newcomers::{Newcomers, Unmatched};
 use super::store::{self, RULES, Record, Source, State};
-use super::triggers;
+use super::{emit, triggers};
 use crate::capture::columns::{self, ColumnPolicy};
 use crate::capture::declared::{Declarations, IS_VIEW, Setting, SkippedTable, Survey};
 use crate::capture::identity::{self, Hold};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::capture::{split_rejection, table};
+use crate::schema::emit_table::NAME as EMIT_TABLE;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
 
@@ -71,6 +74,13 @@ pub enum Notice {
     Unreadable {
         table: String,
         why: String,
+    },
+    /// The file has an emit table now.
+    EmitTable,
+    /// This many of its rows are invalid.
+    Rejected {
+        rows: usize,
+        first: RejectedRow,
     },
     /// How to keep a migration tool from dropping the log.
     Advice(String),
@@ -169,6 +179,7 @@ impl Plan {
             installation: Installation::new(schema.version),
             notices: Vec::new(),
         };
+        planner.add_emit_table();
         let declared = tables.iter().filter_map(|name| Some((name, given.declarations.options_of(name)?)));
         // A table keeps its aggregate type if a new one asks for it too.
         let (known, new): (Vec<_>, Vec<_>) =
@@ -289,6 +300,26 @@ impl<'a> Planner<'a> {
             _ => self.capture(previous, spec, &plan, changes_key),
         }
         Ok(())
+    }
+
+    /// Gives the emit table its trigger, or reports why it cannot be read.
+    fn add_emit_table(&mut self) {
+        match &self.schema.emit_table {
+            EmitTable::Missing => {}
+            EmitTable::Unusable(reason) => {
+                self.skipped.push(SkippedTable { table: EMIT_TABLE.into(), reason: reason.clone(), is_named: true });
+            }
+            EmitTable::Usable(_) => {
+                let triggers = vec![emit::table::trigger()];
+                if !self.schema.of(EMIT_TABLE).has_exactly(&triggers) {
+                    self.installation.replace(EMIT_TABLE, triggers);
+                }
+                if !self.state.source.has_emit_table {
+                    self.notices.push(Notice::EmitTable);
+                }
+                self.installation.has_emit_table = true;
+            }
+        }
     }
 
     /// Ends the capture of a table that is now declared with the type of one that is gone, so that it continues that.
@@ -515,6 +546,13 @@ impl<'a> Planner<'a> {
             if self.held.values().any(|hold| hold.explains_absence_of(&missing.table)) {
                 continue;
             }
+            if missing.table.eq_ignore_ascii_case(EMIT_TABLE) && self.schema.emit_table != EmitTable::Missing {
+                if !declarations.has_options(EMIT_TABLE) {
+                    continue;
+                }
+                missing.reason =
+                    "its rows are sent as they are, so no option applies; remove its [[capture.table]]".into();
+            }
             let aggregate_type = declarations.options_of(&missing.table).and_then(|options| options.aggregate_type);
             let aggregate_type = aggregate_type.as_ref().unwrap_or(&missing.table);
             let records = self.captures.iter().map(|capture| &capture.record);
@@ -554,10 +592,11 @@ impl<'a> Planner<'a> {
             }
         }
         let Self { state, given, captures, deferred, mut installation, mut notices, .. } = self;
+        let has_emit_table = installation.has_emit_table;
         let is_kept = |table: &str| {
             let is_captured =
                 |capture: &Capture| capture.layout.is_some() && capture.record.table.eq_ignore_ascii_case(table);
-            contains(&deferred, table) || captures.iter().any(is_captured)
+            contains(&deferred, table) || captures.iter().any(is_captured) || has_emit_table && table == EMIT_TABLE
         };
         installation.drop_others(self.schema, is_kept);
         let triggers = self.schema.triggers_on_log();
@@ -577,7 +616,8 @@ impl<'a> Planner<'a> {
         if given.is_takeover {
             notices.push(Notice::TakenOver);
         }
-        let source = Source { declarations: given.declarations.clone(), rules: RULES, ..state.source.clone() };
+        let source =
+            Source { declarations: given.declarations.clone(), rules: RULES, has_emit_table, ..state.source.clone() };
         let revision =
             Revision { source, survey, captures, removed: self.removed, position: given.position, schema: None };
         Ok(Plan { revision, installation, notices, deferred })

@@ -1,12 +1,14 @@
-//! Prunes the change log for a command, with or without a daemon. The reader prunes it by itself.
+//! Prunes the change log and the emit table for a command, with or without a daemon. The reader prunes them by itself.
 
 use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
+use super::emit;
+use super::emit::removal::FinishedRows;
 use super::log::{self, Continuity, Position, STEP};
 use super::report::{self, Report};
-use super::store::State;
+use super::store::{Source, State};
 use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::writes::guest::{GuestWriter, Urgency};
@@ -88,8 +90,42 @@ fn prune_part(tx: &Transaction<'_>, position: Position, end: i64, remains: Remai
     Ok(Progress::Pruned(rows))
 }
 
-/// Runs `job` on the application's file, unless that is gone or has no log of this outbox.
+/// Deletes the rows of the emit table whose events are finished, and returns their number. Returns `None` unless the
+/// captured file has that table.
+pub fn finished_events(own: &Connection) -> Result<Option<u64>> {
+    let Some(source) = Source::read(own)?.filter(|source| source.has_emit_table) else { return Ok(None) };
+    if !emit::store::exists(own)? {
+        return Ok(Some(0));
+    }
+    let delete = |application: &Connection| {
+        let mut writer = GuestWriter::new(application, Urgency::Required)?;
+        let mut total = 0;
+        let mut next = Some(FinishedRows::first(own)?);
+        while let Some(finished) = next.filter(|finished| !finished.is_empty()) {
+            // E4: the deliveries must survive a power failure.
+            wal::sync(Path::new(own.path().unwrap_or_default()))?;
+            total += writer.write(|tx| finished.delete(tx))?.rows;
+            next = finished.next(own)?;
+        }
+        writer.sync()?;
+        Ok(total)
+    };
+    Ok(with_application(own, &source.path, Access::Write, delete)?.or(Some(0)))
+}
+
+/// Like [`with_application`], unless the file has no log.
 pub(super) fn with_log<T>(
+    own: &Connection,
+    path: &Path,
+    access: Access,
+    job: impl FnOnce(&Connection) -> Result<T>,
+) -> Result<Option<T>> {
+    let if_logged = |application: &Connection| log::exists(application)?.then(|| job(application)).transpose();
+    Ok(with_application(own, path, access, if_logged)?.flatten())
+}
+
+/// Runs `job` on the application's file, unless that is gone or is captured by another outbox.
+pub(super) fn with_application<T>(
     own: &Connection,
     path: &Path,
     access: Access,
@@ -102,5 +138,5 @@ pub(super) fn with_log<T>(
     let _descriptors = descriptors::postpone_closing();
     let application = report::open_application(path, access)?;
     let is_ours = Report::read(own)?.map_or(Ok(false), |report| report.owns(own, &application))?;
-    if is_ours && log::exists(&application)? { job(&application).map(Some) } else { Ok(None) }
+    if is_ours { job(&application).map(Some) } else { Ok(None) }
 }

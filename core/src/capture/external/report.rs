@@ -9,6 +9,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::comparison::{Comparison, Pass, Priority, Purpose};
+use super::emit;
+use super::emit::report::EmitTableStatus;
+use super::emit::table::EmitTable;
 use super::event::EventKind;
 use super::install::{self, Schema};
 use super::log::{self, Continuity};
@@ -26,7 +29,8 @@ use crate::outbox::audit;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::sql_text::quote;
-use crate::sqlite::{journal, permissions};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::{descriptors, journal, permissions};
 use crate::suggest;
 use crate::suggestion::spelling::did_you_mean;
 use crate::text::count_with;
@@ -46,6 +50,9 @@ pub struct ExternalCaptures {
     /// The tables of which webhooks may have received later rows than a restore has brought back, until their next
     /// backfill.
     pub receivers_ahead: Vec<String>,
+    /// Present if the file has the table `outboxd_emit`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub emit_table: Option<EmitTableStatus>,
 }
 
 /// What the comparisons of a table with its events have found.
@@ -107,6 +114,38 @@ pub fn outbox_path(application: &Connection) -> Result<Option<PathBuf>> {
     Ok(marker
         .filter(|marker| FileIdentity::from_path(&marker.application) == file_of(application))
         .map(|marker| marker.outbox))
+}
+
+/// Returns whether a captured file has an outbox of its own with pending events. That needs a daemon of its own.
+pub fn has_pending_events(application: &Connection) -> bool {
+    const SQL: &str = "SELECT 1 FROM outbox_events WHERE status = 'pending' AND EXISTS (SELECT 1 FROM outboxd_meta)";
+    application.exists(SQL, []).unwrap_or(false)
+}
+
+/// Refuses to capture no table, unless that leaves the emit table to deliver and removes no capture.
+///
+/// # Errors
+/// [`StoreError::Refused`] with the reason, or an error of one of the files.
+pub fn require_only_emit_table(application: &Path, outbox: Option<&Connection>) -> Result<()> {
+    let refused = |why: String| Err(StoreError::Refused(format!("no table is declared, {why}")));
+    // In the daemon, the reader opens and closes the same file.
+    let _descriptors = descriptors::postpone_closing();
+    let conn = application.exists().then(|| open_application(application, Access::Read)).transpose()?;
+    let schema = conn.as_ref().map(Schema::read).transpose()?.unwrap_or_default();
+    let report = outbox.map(Report::read).transpose()?.flatten();
+    let has_records = report.is_some_and(|report| report.records().next().is_some());
+    let has_triggers = schema.log_triggers().iter().any(|name| *name != emit::table::trigger_name());
+    let shown = application.display();
+    if has_records || has_triggers {
+        refused(format!(
+            "but tables of {shown} are captured; repeat the --capture flags, or end those captures with --capture \
+             outboxd_emit"
+        ))
+    } else if schema.emit_table == EmitTable::Missing {
+        refused(format!("and {shown} has no table outboxd_emit; add --capture TABLE, or --capture '*' for all"))
+    } else {
+        Ok(())
+    }
 }
 
 fn file_of(conn: &Connection) -> Option<FileIdentity> {
@@ -201,6 +240,7 @@ impl Report {
             comparing: comparing.map(|(id, comparison)| self.progress(own, *id, comparison)).collect::<Result<_>>()?,
             verified,
             receivers_ahead: Vec::new(),
+            emit_table: self.state.source.has_emit_table.then(|| EmitTableStatus::read(own)).transpose()?,
         })
     }
 

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::comparison::{Comparison, Purpose};
+use super::emit::scan::Mark;
 use super::install::Schema;
 use super::layout::Layout;
 use super::log::Position;
@@ -46,6 +47,9 @@ pub(crate) struct Source {
     /// The [triggers](super::triggers) must accept the long names of result columns.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_long_names: bool,
+    /// The file has an emit table that can be read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_emit_table: bool,
 }
 
 /// How far the reader has come. Every transaction of the reader writes it.
@@ -59,6 +63,9 @@ pub(crate) struct Cursor {
     pub(crate) position: Option<Position>,
     /// The fingerprint of the application's schema for which all triggers are in place.
     pub(crate) schema: Option<i64>,
+    /// How far the emit table has been read. `None` while none of its rows is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) emitted: Option<Mark>,
 }
 
 /// A captured table.
@@ -133,6 +140,11 @@ impl Cursor {
 
     pub(super) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
         schema::meta_set_json(tx, CURSOR_KEY, Some(self))
+    }
+
+    /// Has the emit table read from its start again.
+    pub(super) fn lose_mark(&mut self) {
+        self.emitted = self.emitted.map(|_| Mark::LOST);
     }
 }
 

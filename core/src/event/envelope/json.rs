@@ -67,3 +67,19 @@ impl<'de, F: FnMut(Cow<'de, str>, &'de str)> Visitor<'de> for MemberVisitor<F> {
         Ok(())
     }
 }
+
+/// Removes the white space between the tokens of a valid JSON text. Numbers, escapes and the order of members are kept.
+pub(crate) fn minify(json: &str) -> Cow<'_, str> {
+    if !json.bytes().any(|byte| byte.is_ascii_whitespace()) {
+        return json.into();
+    }
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    let mut compact = json.to_owned();
+    compact.retain(|character| {
+        is_in_string ^= character == '"' && !is_escaped;
+        is_escaped = character == '\\' && !is_escaped;
+        is_in_string || !character.is_ascii_whitespace()
+    });
+    compact.into()
+}

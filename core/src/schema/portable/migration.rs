@@ -28,7 +28,8 @@ pub fn migration_script() -> String {
     statements.extend(others.map(create_if_missing));
     statements.push(insert_meta());
     format!(
-        "-- the tables of outboxd {program} (schema version {version}), for a migration; SQLite 3.35 or newer\n{};\n",
+        "-- the tables of outboxd {program} (schema version {version}), for a migration; SQLite 3.35 or newer\n\
+         -- a file that is captured from outside needs the table of `outboxd db schema --emit-table` instead\n{};\n",
         statements.join(&format!(";\n{STATEMENT_SEPARATOR}\n\n")),
         program = env!("CARGO_PKG_VERSION"),
         version = ddl::VERSION,
@@ -43,12 +44,16 @@ const CREATE_CHECKS: &str = "CREATE TEMP TABLE IF NOT EXISTS outboxd_migration_c
     other_processed INTEGER
         CONSTRAINT \"outboxd: the database has an incompatible table processed_events; rename it first\"
         CHECK (NOT other_processed),
+    emit_table INTEGER
+        CONSTRAINT \"outboxd: the database has the table outboxd_emit, which takes the same INSERT; it needs no outbox\"
+        CHECK (NOT emit_table),
     other_version INTEGER
         CONSTRAINT \"outboxd: the database has another schema version; print this script again with its outboxd\"
         CHECK (NOT other_version)
 )";
 
-const CHECK_TABLES: &str = "INSERT INTO outboxd_migration_checks (other_outbox, other_processed) VALUES (
+const CHECK_TABLES: &str = "INSERT INTO outboxd_migration_checks (emit_table, other_outbox, other_processed) VALUES (
+    (SELECT count(*) FROM sqlite_master WHERE lower(name) = 'outboxd_emit' AND type = 'table'),
     (SELECT max(lower(name) = 'outbox_events') > max(name IN ('outboxd_meta', 'outboxd_emit')) FROM sqlite_master),
     (SELECT sum(lower(name) IN ('event_id', 'processed_at')) < 2 FROM pragma_table_info('processed_events')))";
 

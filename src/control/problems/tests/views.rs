@@ -13,6 +13,7 @@ use crate::telemetry::shared_status::{
     ParkedAggregate, RelayRole, SharedDatabaseStatus,
 };
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::capture::external::report::{ExternalCaptures, TableVerification};
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
@@ -95,7 +96,7 @@ impl Scene {
             }
             ChangesUncaptured => database.problems.uncaptured = why(),
             ChangesMissed => stats.captures.missed = ["orders".into()].into(),
-            CaptureStopped => database.capture_log = Some(CaptureLog { problem: why(), unread: 0 }),
+            CaptureStopped => database.capture_log = Some(CaptureLog { problem: why(), ..Default::default() }),
             CaptureBehind => database.capture_log = Some(CaptureLog { unread: 1 << 20, ..Default::default() }),
             TablesSkipped => stats.captures.skipped = [SkippedTable { is_named: true, ..Default::default() }].into(),
             CaptureOutdated => database.problems.capture_drift = why(),
@@ -112,6 +113,14 @@ impl Scene {
             ReceiversAhead => {
                 let receivers_ahead = vec!["orders".into()];
                 stats.captures.external = Some(Box::new(ExternalCaptures { receivers_ahead, ..Default::default() }));
+            }
+            EmitRejected => {
+                let emit_table = Some(EmitTableStatus { rejected: 1, ..Default::default() });
+                stats.captures.external = Some(Box::new(ExternalCaptures { emit_table, ..Default::default() }));
+            }
+            EventsStranded => {
+                stats.captures.external = Some(Box::default());
+                database.capture_log = Some(CaptureLog { is_stranded: true, ..Default::default() });
             }
             ResyncDue => stats.captures.is_resync_due = true,
             CopyDiverged => {

@@ -11,8 +11,11 @@ use super::{LogReader, WriteFn};
 use crate::capture::external::changes::Changes;
 use crate::capture::external::compare::{Chunk, Scanner};
 use crate::capture::external::comparison::Priority;
+use crate::capture::external::emit::removal::FinishedRows;
+use crate::capture::external::emit::scan::Scan;
+use crate::capture::external::emit::table::EmitTable;
 use crate::capture::external::job::{Job, Work};
-use crate::capture::external::store::State;
+use crate::capture::external::store::{Cursor, State};
 use crate::capture::external::{Notice, log, report};
 use crate::event::Millis;
 use crate::sqlite::error::{Result, StoreError, chain};
@@ -51,8 +54,12 @@ impl LogReader {
         let required = if seen.plan == PlanState::Outdated { Urgency::DuringMigration } else { Urgency::Required };
         let written = match action {
             Action::Repair { is_settled } => self.repair(file, state, required, is_settled, write, now),
-            Action::Prune { seq, is_long: true } => prune(file, state, seq, required, write),
-            Action::Prune { seq, is_long: false } => prune(file, state, seq, Urgency::Optional, write),
+            Action::Prune { seq, is_long: true } => self.prune(file, state, seq, required, write, clock),
+            Action::Prune { seq, is_long: false } => self.prune(file, state, seq, Urgency::Optional, write, clock),
+            Action::Rescan => {
+                write(Job::new(state.cursor, Work::Rescan))?;
+                return Ok(action);
+            }
             Action::Verify => {
                 self.begin_round(state, seen.changed_at, write, now)?;
                 return Ok(action);
@@ -80,7 +87,10 @@ impl LogReader {
         now: Instant,
     ) -> Result<Batch> {
         let position = state.cursor.position.unwrap_or_default();
-        let mut changes = Changes::read(snapshot, &state.layouts, position, self.settings.batch_rows)?;
+        let limit = self.settings.batch_rows;
+        let emit_table = self.schema.as_ref().map_or(&EmitTable::Missing, |schema| &schema.emit_table);
+        let emitted = Scan::new(snapshot, emit_table, state.cursor.emitted, limit)?;
+        let mut changes = Changes::read(snapshot, &state.layouts, position, limit, emitted)?;
         changes.hidden = state.hidden_by(&self.settings.declarations);
         changes.remove_valueless(|layout| {
             let schema = self.schema.as_ref()?;
@@ -141,7 +151,8 @@ impl LogReader {
         };
         // Even without an event, a position that a power failure takes back would be a gap.
         let has_moved = changes.position != state.cursor.position.unwrap_or_default();
-        let depends_on_snapshot = has_moved || chunk.as_ref().is_some_and(|chunk| !chunk.is_empty());
+        let has_emitted = changes.emitted.has_news(state.cursor.emitted);
+        let depends_on_snapshot = has_moved || has_emitted || chunk.as_ref().is_some_and(|chunk| !chunk.is_empty());
         if self.settings.barrier && depends_on_snapshot {
             file.sync()?;
         }
@@ -165,6 +176,47 @@ impl LogReader {
         self.notices.extend(write(Job::new(state.cursor, Work::Fail(capture, describe_table_error(&error))))?);
         // A damaged file is closed without a checkpoint.
         if error.is_corruption() { Err(error) } else { Ok(()) }
+    }
+
+    /// Prunes the log up to `seq`, and deletes the rows of the emit table whose events are finished.
+    fn prune(
+        &mut self,
+        file: &ApplicationFile,
+        state: &State,
+        seq: i64,
+        urgency: Urgency,
+        write: WriteFn<'_>,
+        clock: Millis,
+    ) -> Result<()> {
+        let finished = match state.cursor.emitted {
+            Some(_) => FinishedRows::first(&self.own)?,
+            None => FinishedRows::default(),
+        };
+        // L3, E4: the position and the deliveries must survive a power failure.
+        write(Job::new(state.cursor, Work::Sync))?;
+        let position = state.cursor.position.unwrap_or_default();
+        let delete_rows = |tx: &Transaction<'_>| {
+            log::prune(tx, position, seq)?;
+            let deletion = finished.delete(tx)?;
+            file.ensure_in_place()?;
+            Ok(deletion)
+        };
+        let deletion = file.with_writer(urgency, |writer| {
+            let deletion = writer.write(delete_rows)?;
+            // The next step may prune again.
+            if urgency != Urgency::Optional {
+                writer.pause();
+            }
+            Ok(deletion)
+        })?;
+        self.deliveries.record_prune();
+        if finished.is_empty() {
+            return Ok(());
+        }
+        // E1: a power failure must not bring back rows that have lost their entries.
+        file.sync()?;
+        let synced = Cursor { revision: state.cursor.revision + 1, ..state.cursor };
+        write(Job::new(synced, Work::Forget(finished, deletion, clock))).map(drop)
     }
 
     /// Records how an action that writes to the application's file has ended. Reading goes on if it has failed.
@@ -209,22 +261,4 @@ fn describe_table_error(error: &StoreError) -> String {
         ),
         other => chain(other),
     }
-}
-
-fn prune(file: &ApplicationFile, state: &State, seq: i64, urgency: Urgency, write: WriteFn<'_>) -> Result<()> {
-    // L3: the position must survive a power failure.
-    write(Job::new(state.cursor, Work::Sync))?;
-    let position = state.cursor.position.unwrap_or_default();
-    let delete_rows = |tx: &Transaction<'_>| {
-        log::prune(tx, position, seq)?;
-        file.ensure_in_place()
-    };
-    file.with_writer(urgency, |writer| {
-        writer.write(delete_rows)?;
-        // The next step may prune again.
-        if urgency != Urgency::Optional {
-            writer.pause();
-        }
-        Ok(())
-    })
 }

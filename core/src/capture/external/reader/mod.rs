@@ -7,6 +7,7 @@
 mod act;
 mod activity;
 mod copying;
+mod emit_watch;
 mod file;
 mod observe;
 mod original;
@@ -39,6 +40,7 @@ use crate::sqlite::stamp::FileStamp;
 use activity::Activity;
 pub use copying::FileUse;
 use copying::{Copying, MAX_COPY_TIME};
+use emit_watch::{Corrections, Deliveries};
 use file::{ApplicationFile, Ownership, Placement, Probe};
 use observe::ReadBytes;
 pub use original::Original;
@@ -138,10 +140,13 @@ pub struct LogReader {
     stability: Stability,
     rounds: Rounds,
     pace: Pace,
+    deliveries: Deliveries,
+    corrections: Corrections,
     /// The queries of the table that is being compared, with its definition.
     scanner: Option<(Option<i64>, Scanner)>,
     unread: u64,
     is_planned: bool,
+    has_pending_outbox: bool,
     /// This reader has seen the log as its own.
     has_owned_log: bool,
     write_error: Option<StoreError>,
@@ -179,9 +184,12 @@ impl LogReader {
             stability: Stability::default(),
             rounds: Rounds::default(),
             pace: Pace::default(),
+            deliveries: Deliveries::default(),
+            corrections: Corrections::default(),
             scanner: None,
             unread: 0,
             is_planned: false,
+            has_pending_outbox: false,
             has_owned_log: false,
             write_error: None,
             notices: Vec::new(),
@@ -207,6 +215,11 @@ impl LogReader {
     /// Returns whether the triggers matched the schema and the declarations at the last step.
     pub fn is_planned(&self) -> bool {
         self.is_planned
+    }
+
+    /// Returns whether the application's file had an outbox of its own with pending events at the last step.
+    pub fn has_pending_outbox(&self) -> bool {
+        self.has_pending_outbox
     }
 
     /// Returns why the last write to the application's file has failed. Reading goes on meanwhile.
@@ -277,6 +290,10 @@ impl LogReader {
         }
         if is_written {
             self.activity.record_change(now);
+            self.corrections.record_write();
+            self.rest = None;
+        }
+        if self.deliveries.update(&self.own, state.cursor.emitted, now)? {
             self.rest = None;
         }
         // The caller cannot watch a WAL before it exists, so it may have missed this write.
@@ -372,6 +389,7 @@ impl LogReader {
             | Action::Read { .. }
             | Action::Prune { .. }
             | Action::Checkpoint
+            | Action::Rescan
             | Action::Verify => Next::Now,
             // Each snapshot can block a commit, so none is taken without a reason.
             Action::Poll(_) if is_rollback => {

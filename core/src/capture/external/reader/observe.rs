@@ -5,12 +5,15 @@ use std::time::Instant;
 use rusqlite::Connection;
 
 use super::file::ApplicationFile;
-use super::schedule::{FileState, LogRange, Observation, PlanState};
+use super::schedule::{EmitState, FileState, LogRange, Observation, PlanState};
 use super::{FileUse, LogReader};
 use crate::capture::external::changes::Changes;
 use crate::capture::external::comparison::Comparison;
+use crate::capture::external::emit::scan;
+use crate::capture::external::emit::table::EmitTable;
 use crate::capture::external::install::Schema;
 use crate::capture::external::log::{self, Continuity, Position};
+use crate::capture::external::report;
 use crate::capture::external::store::{RULES, State};
 use crate::capture::identity::Hold;
 use crate::schema;
@@ -73,6 +76,8 @@ impl LogReader {
         if compared.is_none() {
             self.rounds.finish(now);
         }
+        let emitted = self.observe_emit_table(snapshot, &schema.emit_table, state, is_writing, now)?;
+        self.has_pending_outbox = schema.has_outbox() && report::has_pending_events(snapshot);
         self.schema = Some(schema);
         self.unread = log.map_or(0, |log| log.last.abs_diff(log.position));
         self.is_planned = plan == PlanState::Current;
@@ -101,8 +106,31 @@ impl LogReader {
             may_be_copied,
             release_at,
             verify_at: self.rounds.due_at().filter(|_| self.settings.verify),
+            emitted,
         };
         Ok((seen, compared.map(|(id, _)| *id)))
+    }
+
+    fn observe_emit_table(
+        &mut self,
+        snapshot: &Connection,
+        table: &EmitTable,
+        state: &State,
+        is_writing: bool,
+        now: Instant,
+    ) -> Result<EmitState> {
+        let mark = state.cursor.emitted;
+        let has_correction = self.corrections.check(&self.own, snapshot, table, mark, now)?;
+        // The snapshot may lack a commit that has been announced.
+        if is_writing {
+            self.corrections.record_write();
+        }
+        Ok(EmitState {
+            has_unread: scan::is_due(snapshot, table, mark)?,
+            has_correction,
+            check_at: self.corrections.due_at(),
+            removable: self.deliveries.removable,
+        })
     }
 
     /// Returns when the first table that is held as a temporary one is due to be captured.

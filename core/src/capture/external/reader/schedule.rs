@@ -82,6 +82,28 @@ pub(super) struct Observation {
     pub(super) release_at: Option<Instant>,
     /// When the next round of verification is due, if one is.
     pub(super) verify_at: Option<Instant>,
+    pub(super) emitted: EmitState,
+}
+
+/// What is to be done about the emit table.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct EmitState {
+    pub(super) has_unread: bool,
+    /// A row that has no event has changed, or is gone.
+    pub(super) has_correction: bool,
+    /// When those rows are checked next.
+    pub(super) check_at: Option<Instant>,
+    pub(super) removable: Removable,
+}
+
+/// How many rows of the emit table have finished events.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Removable {
+    #[default]
+    None,
+    Some,
+    /// They are deleted although the application is busy.
+    Many,
 }
 
 impl Observation {
@@ -147,13 +169,15 @@ pub(super) enum Action {
     Read {
         compare: bool,
     },
-    /// Prunes the log up to `seq`. Unless the log `is_long`, that can wait.
+    /// Prunes the log up to `seq`, and the emit table. Unless one of them `is_long`, that can wait.
     Prune {
         seq: i64,
         is_long: bool,
     },
     /// Begins a comparison of all tables.
     Verify,
+    /// Has the emit table read from its start again.
+    Rescan,
     /// Empties the WAL.
     Checkpoint,
     /// Looks again after this time, whether or not the file is written.
@@ -257,7 +281,11 @@ pub(super) struct Schedule {
 impl Schedule {
     pub(super) fn decide(&mut self, seen: &Observation, now: Instant) -> Action {
         self.observe(seen, now);
-        let mut timers = Timers { now, earliest: seen.release_at.filter(|at| *at > now) };
+        if seen.emitted.has_correction {
+            return Action::Rescan;
+        }
+        let earliest = [seen.release_at, seen.emitted.check_at].into_iter().flatten().filter(|at| *at > now).min();
+        let mut timers = Timers { now, earliest };
         self.repair(seen, &mut timers)
             .or_else(|| verify(seen, &mut timers))
             .or_else(|| self.read_or_prune(seen, &mut timers))
@@ -291,7 +319,8 @@ impl Schedule {
         let prunable = self.boundaries.read - first;
         let has_many_rows = prunable >= 2 * PRUNE_ROWS;
         let has_many_bytes = prunable > 0 && self.prunable_bytes >= log.max_bytes();
-        let is_long = has_many_rows || has_many_bytes;
+        let has_many_events = seen.emitted.removable == Removable::Many && self.unsettled.is_none();
+        let is_long = has_many_rows || has_many_bytes || has_many_events;
         let prune = Action::Prune { seq: first + prunable.min(PRUNE_ROWS), is_long };
         if is_long && timers.is_due(self.write_at) {
             return Some(prune);
@@ -301,11 +330,12 @@ impl Schedule {
             Some(Priority::Background) => timers.is_due(seen.compare_at),
             None => false,
         };
-        if position < last || compare {
+        if position < last || seen.emitted.has_unread || compare {
             return Some(Action::Read { compare });
         }
+        let has_prunable = prunable > 0 || seen.emitted.removable != Removable::None;
         // The application may be between two steps of a migration.
-        let may_prune = prunable > 0 && self.unsettled.is_none() && !seen.is_writing;
+        let may_prune = has_prunable && self.unsettled.is_none() && !seen.is_writing;
         if may_prune && timers.is_due(Some(self.idle_prune_at(seen, timers.now)).max(self.write_at)) {
             return Some(prune);
         }

@@ -15,6 +15,7 @@ fn idle(position: i64, last: i64) -> Observation {
         release_at: None,
         verify_at: None,
         compare_at: None,
+        emitted: EmitState::default(),
     }
 }
 

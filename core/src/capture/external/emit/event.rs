@@ -1,0 +1,97 @@
+//! Checks a row of the emit table, and gives it the envelope that the view `outboxd_emit` would. Pure.
+
+use std::borrow::Cow;
+
+use rusqlite::types::ValueRef;
+use serde_json::value::RawValue;
+
+use super::table::EmitRow;
+use crate::capture::external::row;
+use crate::event::envelope::{self, Envelope, NewEvent, json};
+use crate::event::{Millis, time};
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::values::as_text;
+
+/// An event without its version. In errors, the text says what is wrong with the row, and quotes none of its data.
+#[derive(Debug)]
+pub(super) struct CustomEvent<'a> {
+    pub(super) event_id: &'a str,
+    pub(super) aggregate_type: &'a str,
+    pub(super) aggregate_id: Cow<'a, str>,
+    pub(super) event_type: &'a str,
+    schema_version: i64,
+    pub(super) occurred_at: Millis,
+    /// Without whitespace between its tokens.
+    pub(super) data: Box<RawValue>,
+    pub(super) headers_json: Option<&'a str>,
+}
+
+impl<'a> CustomEvent<'a> {
+    pub(super) fn of(row: &'a EmitRow) -> Result<Self, String> {
+        let aggregate_id = match &row.aggregate_id {
+            OwnedValue::Integer(number) => number.to_string().into(),
+            other => text("aggregate_id", other)?.into(),
+        };
+        let schema_version = match row.schema_version {
+            OwnedValue::Null => 1,
+            OwnedValue::Integer(number) => number,
+            _ => return Err("schema_version must be an integer".into()),
+        };
+        let occurred_at = time::parse(&as_text(row.created_at.as_value()));
+        let headers_json = match &row.headers_json {
+            OwnedValue::Null => None,
+            // ORMs store these for a field that is not set.
+            other => Some(json_text("headers_json", other)?).filter(|text| !["", "null"].contains(text)),
+        };
+        Ok(Self {
+            event_id: text("event_id", &row.event_id)?,
+            aggregate_type: text("aggregate_type", &row.aggregate_type)?,
+            aggregate_id,
+            event_type: text("event_type", &row.event_type)?,
+            schema_version,
+            occurred_at: occurred_at.ok_or_else(|| format!("created_at must be {}", time::FORMS))?,
+            data: minify(json_text("data", &row.data)?).map_err(|error| format!("data is not JSON: {error}"))?,
+            headers_json,
+        })
+    }
+
+    /// Returns a hash that tells a repeat of this event from another one with its id. A repeat may have another time.
+    pub(super) fn content(&self) -> i64 {
+        let headers = self.headers_json.unwrap_or_default();
+        let texts = [self.aggregate_type, &self.aggregate_id, self.event_type, self.data.get(), headers];
+        let chain = |seed, text: &str| row::digest(seed, text.as_bytes());
+        texts.into_iter().fold(self.schema_version.cast_unsigned(), chain).cast_signed()
+    }
+
+    pub(super) fn envelope(&self, version: i64) -> Result<NewEvent, String> {
+        let envelope = Envelope {
+            event_id: self.event_id,
+            event_type: self.event_type,
+            schema_version: self.schema_version,
+            aggregate_type: self.aggregate_type,
+            aggregate_id: &self.aggregate_id,
+            aggregate_version: version,
+            occurred_at: &time::rfc3339(self.occurred_at),
+            data: &*self.data,
+        };
+        let bytes = serde_json::to_vec(&envelope).map_err(|error| error.to_string())?;
+        envelope::parse_event_of_any_size(&bytes.into()).map_err(|error| error.to_string())
+    }
+}
+
+fn text<'a>(column: &str, value: &'a OwnedValue) -> Result<&'a str, String> {
+    value.as_value().as_str().map_err(|_| format!("{column} must be text in UTF-8"))
+}
+
+/// Some drivers bind the result of their JSON encoder as a blob.
+fn json_text<'a>(column: &str, value: &'a OwnedValue) -> Result<&'a str, String> {
+    match value.as_value() {
+        ValueRef::Blob(bytes) => str::from_utf8(bytes).map_err(|_| format!("{column} must be JSON text in UTF-8")),
+        _ => text(column, value),
+    }
+}
+
+fn minify(data: &str) -> serde_json::Result<Box<RawValue>> {
+    let valid: &RawValue = serde_json::from_str(data)?;
+    RawValue::from_string(json::minify(valid.get()).into_owned())
+}

@@ -1,0 +1,138 @@
+//! Writes the events of the rows that a scan has found, or records why a row has none.
+
+use std::iter::Peekable;
+use std::slice;
+
+use rusqlite::Transaction;
+
+use super::event::CustomEvent;
+use super::report::RejectedRow;
+use super::scan::{self, Emitted, PlacedRow};
+use super::store::{self, Outcome, READ, Remembered, WRITE};
+use super::table::EmitRow;
+use crate::event::Millis;
+use crate::outbox::insert::{self, InsertOptions, InsertResult};
+use crate::outbox::repeats::Repeats;
+use crate::outbox::replay::is_erased;
+use crate::outbox::versions::Allocator;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+const REUSED_ID: &str = "a different event has had this event_id, or the row was changed after it had been read";
+
+/// The rows of one transaction.
+pub(crate) struct Intake<'a> {
+    tx: &'a Transaction<'a>,
+    emitted: &'a Emitted,
+    remaining: Peekable<slice::Iter<'a, PlacedRow>>,
+    versions: Allocator<'a>,
+    repeats: Repeats,
+    now: Millis,
+    /// The rows that were not known to be invalid.
+    rejected: Vec<RejectedRow>,
+}
+
+impl<'a> Intake<'a> {
+    pub(crate) fn new(tx: &'a Transaction<'a>, emitted: &'a Emitted, now: Millis) -> Result<Self> {
+        store::create_tables(tx)?;
+        Ok(Self {
+            tx,
+            emitted,
+            remaining: emitted.rows.iter().peekable(),
+            versions: Allocator::new(tx).step(WRITE)?,
+            repeats: Repeats::read(tx)?,
+            now,
+            rejected: Vec::new(),
+        })
+    }
+
+    /// Takes the rows that come before the change with this index.
+    pub(crate) fn take_before(&mut self, change: usize) -> Result<()> {
+        while let Some(placed) = self.remaining.next_if(|placed| placed.place <= change) {
+            self.take(placed)?;
+        }
+        Ok(())
+    }
+
+    /// Takes the other rows, and returns those that were newly rejected.
+    pub(crate) fn finish(mut self) -> Result<Vec<RejectedRow>> {
+        self.take_before(usize::MAX)?;
+        if let Some(first) = scan::first_after(self.emitted.mark).filter(|_| self.emitted.is_complete) {
+            store::remove_entries(self.tx, first..=i64::MAX, self.now)?;
+        }
+        Ok(self.rejected)
+    }
+
+    fn take(&mut self, PlacedRow { row, gap_from, .. }: &PlacedRow) -> Result<()> {
+        if *gap_from < row.number {
+            store::remove_entries(self.tx, *gap_from..=row.number - 1, self.now)?;
+        }
+        let entry = store::entry(self.tx, row.number)?;
+        let previous = entry.as_ref().filter(|entry| entry.hash == row.hash).map(|entry| &entry.outcome);
+        if matches!(previous, Some(Outcome::Taken(_))) {
+            return Ok(());
+        }
+        if entry.is_some() {
+            store::remove_entries(self.tx, row.number..=row.number, self.now)?;
+        }
+        let outcome = match CustomEvent::of(row) {
+            Ok(event) => self.admit(row, &event)?,
+            Err(reason) => Outcome::Rejected(reason),
+        };
+        if let Outcome::Rejected(reason) = &outcome
+            && previous != Some(&outcome)
+        {
+            let aggregate = row.aggregate().to_string();
+            self.rejected.push(RejectedRow { rowid: row.number, aggregate, reason: reason.clone() });
+        }
+        store::add_entry(self.tx, row, &outcome)
+    }
+
+    fn admit(&mut self, row: &EmitRow, event: &CustomEvent<'_>) -> Result<Outcome> {
+        let content = event.content();
+        let is_repeat = match store::remembered(self.tx, event.event_id)? {
+            Some(Remembered::Content(known)) => Some(known == content),
+            Some(Remembered::Erased) => Some(true),
+            None => self.equals_stored_event(event)?,
+        };
+        let outcome = match is_repeat {
+            Some(true) => Outcome::Taken(event.event_id.into()),
+            Some(false) => Outcome::Rejected(REUSED_ID.into()),
+            None if store::is_blocked(self.tx, row)? => Outcome::Blocked,
+            None => self.insert(event)?,
+        };
+        if matches!(outcome, Outcome::Taken(_)) {
+            store::remember(self.tx, event.event_id, content)?;
+        }
+        Ok(outcome)
+    }
+
+    /// Compares an event with the one of its id in the outbox, which may outlast the memory of the id.
+    fn equals_stored_event(&self, event: &CustomEvent<'_>) -> Result<Option<bool>> {
+        const SQL: &str = concat!(
+            "SELECT aggregate_type = ?2 AND aggregate_id = ?3 AND event_type = ?4 AND (",
+            is_erased!(),
+            " OR iif(json_valid(payload_json), payload_json -> 'data', NULL) IS ?5) FROM outbox_events WHERE event_id = ?1"
+        );
+        let values = (event.event_id, event.aggregate_type, &event.aggregate_id, event.event_type, event.data.get());
+        self.tx.fetch_optional(SQL, values, |row| row.get(0)).step(READ)
+    }
+
+    fn insert(&mut self, event: &CustomEvent<'_>) -> Result<Outcome> {
+        let version = self.versions.peek(event.aggregate_type, &event.aggregate_id).step(WRITE)?;
+        let envelope = match event.envelope(version) {
+            Ok(envelope) => envelope,
+            Err(reason) => return Ok(Outcome::Rejected(reason)),
+        };
+        let options = InsertOptions { headers_json: event.headers_json.map(String::from), ..InsertOptions::default() };
+        match insert::enqueue(self.tx, &envelope, &options)? {
+            InsertResult::Created | InsertResult::Exists => {}
+            InsertResult::IdConflict { what }
+            | InsertResult::VersionConflict { what }
+            | InsertResult::Rejected { what } => return Ok(Outcome::Rejected(what)),
+        }
+        self.versions.set(event.aggregate_type, &event.aggregate_id, version).step(WRITE)?;
+        self.repeats.mark_if_older(self.tx, event.event_id, event.occurred_at)?;
+        Ok(Outcome::Taken(envelope.event_id))
+    }
+}

@@ -1,0 +1,105 @@
+//! Deletes the rows of the emit table whose events are finished.
+
+use rusqlite::{Connection, Transaction};
+
+use super::scan::Mark;
+use super::store::{self, READ};
+use super::table::{self, EmitTable};
+use crate::capture::external::log::PRUNE_BYTES;
+use crate::event::Millis;
+use crate::sqlite::error::{Result, Step};
+
+/// The most rows that one transaction deletes.
+const MAX_ROWS: usize = 2_000;
+
+/// The rows that one transaction can delete.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FinishedRows {
+    rows: Vec<Mark>,
+    /// They fill the transaction, and there may be more.
+    pub(crate) is_full: bool,
+}
+
+/// What a transaction has found in the table.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Deletion {
+    pub(crate) rows: u64,
+    /// One of the numbers has another row now, or a changed one.
+    has_changed_row: bool,
+}
+
+impl FinishedRows {
+    /// Finds the first of them. The tables of the [`store`] must exist.
+    pub(crate) fn first(own: &Connection) -> Result<Self> {
+        Self::starting_at(own, i64::MIN)
+    }
+
+    /// Finds those that follow these, unless there are none.
+    pub(crate) fn next(&self, own: &Connection) -> Result<Option<Self>> {
+        let first = self.rows.last().filter(|_| self.is_full).and_then(|last| last.number.checked_add(1));
+        first.map(|first| Self::starting_at(own, first)).transpose()
+    }
+
+    fn starting_at(own: &Connection, first: i64) -> Result<Self> {
+        let sql = format!(
+            "SELECT number, hash, bytes FROM outboxd_emit_rows x WHERE number >= ?1 AND event_id IS NOT NULL AND {}
+            ORDER BY number",
+            store::is_finished(own)?
+        );
+        let mut statement = own.prepare_cached(&sql).step(READ)?;
+        let mut found = Self::default();
+        let mut total = 0;
+        for row in statement.query_map([first], |row| <(i64, i64, i64)>::try_from(row)).step(READ)? {
+            let (number, hash, bytes) = row.step(READ)?;
+            found.rows.push(Mark { number, hash });
+            total += bytes;
+            found.is_full = found.rows.len() >= MAX_ROWS || total >= PRUNE_BYTES as i64;
+            if found.is_full {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Deletes those that the application's table still has unchanged.
+    pub(crate) fn delete(&self, application: &Transaction<'_>) -> Result<Deletion> {
+        let mut deletion = Deletion::default();
+        if self.is_empty() {
+            return Ok(deletion);
+        }
+        let emit_table = EmitTable::read(application)?;
+        for row in &self.rows {
+            match emit_table.hash(application, row.number)? {
+                Some(hash) if hash == row.hash => {
+                    table::delete(application, row.number)?;
+                    deletion.rows += 1;
+                }
+                Some(_) => deletion.has_changed_row = true,
+                None => {}
+            }
+        }
+        Ok(deletion)
+    }
+
+    /// Records their `deletion` in outboxd's file, and returns the mark that replaces `mark`.
+    pub(crate) fn forget(
+        &self,
+        tx: &Transaction<'_>,
+        deletion: Deletion,
+        mark: Option<Mark>,
+        now: Millis,
+    ) -> Result<Option<Mark>> {
+        for row in &self.rows {
+            store::remove_entries(tx, row.number..=row.number, now)?;
+        }
+        store::expire_ids(tx, now)?;
+        match mark {
+            Some(mark) if !deletion.has_changed_row => store::last_entry_up_to(tx, mark),
+            Some(_) | None => Ok(Some(Mark::LOST)),
+        }
+    }
+}

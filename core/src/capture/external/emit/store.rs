@@ -1,0 +1,180 @@
+//! What outboxd's file holds about the emit table: an entry for each row that has been read, and the ids of the events.
+
+use std::ops::RangeInclusive;
+
+use rusqlite::{Connection, Transaction};
+
+use super::scan::Mark;
+use super::table::EmitRow;
+use crate::event::Millis;
+use crate::schema::{self, ddl, webhooks};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+
+pub(super) const READ: &str = "read what is known about outboxd_emit";
+pub(super) const WRITE: &str = "record what is known about outboxd_emit";
+
+/// How long an id is remembered after its row has left the table.
+const ID_RETENTION: Millis = 30 * 86_400_000;
+
+/// The most ids that expire in one transaction. It is more than one transaction removes rows, so expiry keeps up.
+const EXPIRED_IDS: i64 = 4_000;
+
+pub(crate) fn exists(conn: &Connection) -> Result<bool> {
+    Ok(!schema::columns(conn, ddl::EMIT_STATE[0].name).step(READ)?.is_empty())
+}
+
+pub(super) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
+    if !exists(tx)? {
+        for object in ddl::EMIT_STATE {
+            tx.execute_batch(object.sql).step(WRITE)?;
+        }
+    }
+    Ok(())
+}
+
+/// What has become of a row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// It has, or has had, the event with this id.
+    Taken(String),
+    /// It is invalid for this reason.
+    Rejected(String),
+    /// An earlier row of its aggregate has no event.
+    Blocked,
+}
+
+/// The record of a row that has been read.
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) hash: i64,
+    pub(super) outcome: Outcome,
+}
+
+pub(super) fn entry(conn: &Connection, number: i64) -> Result<Option<Entry>> {
+    const SQL: &str = "SELECT hash, event_id, reason FROM outboxd_emit_rows WHERE number = ?1";
+    let read = |row: &rusqlite::Row<'_>| {
+        let outcome = match (row.get(1)?, row.get(2)?) {
+            (Some(event_id), _) => Outcome::Taken(event_id),
+            (None, Some(reason)) => Outcome::Rejected(reason),
+            (None, None) => Outcome::Blocked,
+        };
+        Ok(Entry { hash: row.get(0)?, outcome })
+    };
+    conn.fetch_optional(SQL, [number], read).step(READ)
+}
+
+pub(super) fn add_entry(tx: &Transaction<'_>, row: &EmitRow, outcome: &Outcome) -> Result<()> {
+    const SQL: &str = "INSERT INTO outboxd_emit_rows (number, hash, bytes, event_id, aggregate, reason)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
+    let (event_id, aggregate, reason) = match outcome {
+        Outcome::Taken(event_id) => (Some(event_id), None, None),
+        Outcome::Rejected(reason) => (None, Some(row.aggregate().to_string()), Some(reason)),
+        Outcome::Blocked => (None, Some(row.aggregate().to_string()), None),
+    };
+    tx.execute_cached(SQL, (row.number, row.hash, row.bytes as i64, event_id, aggregate, reason)).step(WRITE).map(drop)
+}
+
+/// Removes the entries of rows that have left the table. Their ids expire from `now` on.
+pub(super) fn remove_entries(tx: &Transaction<'_>, numbers: RangeInclusive<i64>, now: Millis) -> Result<()> {
+    const DELETE: &str = "DELETE FROM outboxd_emit_rows WHERE number BETWEEN ?1 AND ?2";
+    const RELEASE: &str = "UPDATE outboxd_emit_ids SET removed_at = ?3
+        WHERE event_id IN (SELECT event_id FROM outboxd_emit_rows WHERE number BETWEEN ?1 AND ?2)";
+    let (first, last) = numbers.into_inner();
+    tx.execute_cached(RELEASE, (first, last, now)).step(WRITE)?;
+    tx.execute_cached(DELETE, (first, last)).step(WRITE).map(drop)
+}
+
+/// Returns whether a row before this one has the same aggregate and no event.
+pub(super) fn is_blocked(conn: &Connection, row: &EmitRow) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outboxd_emit_rows WHERE aggregate = ?1 AND number < ?2";
+    conn.exists(SQL, (row.aggregate().to_string(), row.number)).step(READ)
+}
+
+/// Returns up to `limit` of the rows with these numbers that have no event, in their order.
+pub(crate) fn without_event(conn: &Connection, numbers: RangeInclusive<i64>, limit: usize) -> Result<Vec<Mark>> {
+    const SQL: &str = "SELECT number, hash FROM outboxd_emit_rows WHERE number IN (
+        SELECT number FROM outboxd_emit_rows INDEXED BY outboxd_emit_blocked
+        WHERE aggregate IS NOT NULL AND number BETWEEN ?1 AND ?2 ORDER BY number LIMIT ?3) ORDER BY number";
+    conn.fetch_all(SQL, (numbers.start(), numbers.end(), limit as i64), read_mark).step(READ)
+}
+
+/// Returns the mark that replaces `mark` after entries were removed.
+pub(super) fn last_entry_up_to(conn: &Connection, mark: Mark) -> Result<Option<Mark>> {
+    const SQL: &str = "SELECT number, hash FROM outboxd_emit_rows WHERE number <= ?1 ORDER BY number DESC LIMIT 1";
+    match conn.fetch_optional(SQL, [mark.number], read_mark).step(READ)? {
+        // The table is being read again, and has not been read as far as these entries.
+        None if count_entries(conn)? > 0 => Ok(Some(Mark::LOST)),
+        last => Ok(last),
+    }
+}
+
+fn read_mark(row: &rusqlite::Row<'_>) -> rusqlite::Result<Mark> {
+    Ok(Mark { number: row.get(0)?, hash: row.get(1)? })
+}
+
+pub(crate) fn count_entries(conn: &Connection) -> Result<u64> {
+    conn.fetch_one("SELECT count(*) FROM outboxd_emit_rows", [], |row| row.get(0)).map(i64::unsigned_abs).step(READ)
+}
+
+/// What is remembered about an id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Remembered {
+    /// The hash of its event's content.
+    Content(i64),
+    /// Its row was erased before it had an event.
+    Erased,
+}
+
+pub(super) fn remembered(conn: &Connection, event_id: &str) -> Result<Option<Remembered>> {
+    let read =
+        |row: &rusqlite::Row<'_>| Ok(row.get::<_, Option<i64>>(0)?.map_or(Remembered::Erased, Remembered::Content));
+    conn.fetch_optional("SELECT content FROM outboxd_emit_ids WHERE event_id = ?1", [event_id], read).step(READ)
+}
+
+/// Remembers an id for as long as its row is in the table.
+pub(super) fn remember(tx: &Transaction<'_>, event_id: &str, content: i64) -> Result<()> {
+    const SQL: &str =
+        "INSERT INTO outboxd_emit_ids (event_id, content) VALUES (?1, ?2) ON CONFLICT DO UPDATE SET removed_at = NULL";
+    tx.execute_cached(SQL, (event_id, content)).step(WRITE).map(drop)
+}
+
+/// Remembers an id that is not in the table, unless it is known. Without `content`, it counts as erased.
+pub(super) fn remember_removed(tx: &Transaction<'_>, event_id: &str, content: Option<i64>) -> Result<()> {
+    const SQL: &str = "INSERT INTO outboxd_emit_ids (event_id, content, removed_at) VALUES (?1, ?2, unixepoch() * 1000)
+        ON CONFLICT DO NOTHING";
+    tx.execute_cached(SQL, (event_id, content)).step(WRITE).map(drop)
+}
+
+pub(super) fn expire_ids(tx: &Transaction<'_>, now: Millis) -> Result<()> {
+    const SQL: &str = "DELETE FROM outboxd_emit_ids
+        WHERE event_id IN (SELECT event_id FROM outboxd_emit_ids WHERE removed_at < ?1 LIMIT ?2)";
+    tx.execute_cached(SQL, (now - ID_RETENTION, EXPIRED_IDS)).step(WRITE).map(drop)
+}
+
+/// Returns the condition that the event `x.event_id` is finished: every destination has it, or it is gone.
+pub(super) fn is_finished(conn: &Connection) -> Result<String> {
+    const AT_WEBHOOK: &str = "OR EXISTS (SELECT 1 FROM outboxd_webhooks w WHERE w.position < e.seq
+        OR EXISTS (SELECT 1 FROM outboxd_webhook_deliveries d WHERE d.webhook = w.name AND d.seq = e.seq))";
+    let at_webhook = if webhooks::exist_unless_dropped(conn)? { AT_WEBHOOK } else { "" };
+    Ok(format!(
+        "NOT EXISTS (SELECT 1 FROM outbox_events e WHERE e.event_id = x.event_id
+            AND (e.status <> 'published' {at_webhook}))"
+    ))
+}
+
+/// Adds to a backup the ids of the events that the database which it replaces has finished, so that their rows are not
+/// sent again.
+pub(crate) fn keep_finished_ids(backup: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+    if !exists(replaced)? {
+        return Ok(());
+    }
+    create_tables(backup)?;
+    let sql = format!("SELECT event_id, content FROM outboxd_emit_ids x WHERE {}", is_finished(replaced)?);
+    let mut statement = replaced.prepare(&sql).step(READ)?;
+    for id in statement.query_map([], |row| <(String, Option<i64>)>::try_from(row)).step(READ)? {
+        let (event_id, content) = id.step(READ)?;
+        remember_removed(backup, &event_id, content)?;
+    }
+    Ok(())
+}

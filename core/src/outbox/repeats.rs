@@ -1,0 +1,77 @@
+//! Events that a restored or new outbox reads from the [emit table](crate::schema::emit_table) a second time.
+//!
+//! Such an event keeps its id, and may get another version. The stream would refuse it under the message id of the
+//! first, so it is published as a replay. Consumers recognize it by its `ce-id`.
+
+use rusqlite::{Connection, Transaction};
+
+use super::{lease, reconcile, replay};
+use crate::event::{Millis, Seq};
+use crate::schema::{self, ddl};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::sql_seq;
+
+const STEP: &str = "find the events that may be repeats";
+
+/// How far the application's clock may be ahead of the server's.
+const CLOCK_SKEW: Millis = 600_000;
+
+/// The stream's newest event at the last reconciliation. Any older row may have been published.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Repeats {
+    /// Its sequence, which serves as a replay number that no earlier outbox has used for the same event. Zero if there
+    /// was no reconciliation.
+    stream_seq: u64,
+    stored_at: Millis,
+}
+
+impl Repeats {
+    pub(crate) fn read(conn: &Connection) -> Result<Self> {
+        let (stream_seq, stored_at) = reconcile::reconciled_up_to(conn)?;
+        Ok(Self { stream_seq, stored_at })
+    }
+
+    /// Gives a new event a message id of its own, if its row is from before the reconciliation.
+    pub(crate) fn mark_if_older(self, tx: &Transaction<'_>, event_id: &str, created_at: Millis) -> Result<()> {
+        if created_at <= self.stored_at.saturating_add(CLOCK_SKEW) { self.mark(tx, event_id) } else { Ok(()) }
+    }
+
+    /// Does the same for the events that were read before the reconciliation had ended, unless they may be in the
+    /// stream as they are.
+    pub(super) fn mark_pending(self, tx: &Transaction<'_>) -> Result<()> {
+        const PENDING: &str = "SELECT seq, event_id FROM outboxd_emit_rows CROSS JOIN outbox_events USING (event_id)
+            WHERE status = 'pending' AND seq NOT IN (SELECT seq FROM outboxd_suspects)";
+        const TOUCH: &str = "INSERT INTO outboxd_touched (aggregate_type, aggregate_id)
+            SELECT aggregate_type, aggregate_id FROM outbox_events WHERE seq = ?1";
+        if !has_emit_state(tx)? {
+            return Ok(());
+        }
+        let leased = lease::leased_rows(tx, Millis::MIN)?;
+        let pending: Vec<(Seq, String)> = tx.fetch_all(PENDING, [], |row| row.try_into()).step(STEP)?;
+        for (seq, event_id) in pending.iter().filter(|(seq, _)| leased.binary_search(seq).is_err()) {
+            self.mark(tx, event_id)?;
+            // The relay may have read it already.
+            tx.execute_cached(TOUCH, [seq]).step(STEP)?;
+        }
+        Ok(())
+    }
+
+    fn mark(self, tx: &Transaction<'_>, event_id: &str) -> Result<()> {
+        if self.stream_seq == 0 {
+            return Ok(());
+        }
+        replay::mark_in_doubt(tx, &event_id, sql_seq(self.stream_seq), replay::SKIP_LOOKUP)
+    }
+}
+
+fn has_emit_state(conn: &Connection) -> Result<bool> {
+    Ok(!schema::columns(conn, ddl::EMIT_STATE[0].name).step(STEP)?.is_empty())
+}
+
+/// Returns whether the outbox has read the event with this id again, and has given it another version than `published`.
+pub(super) fn is_renumbered(conn: &Connection, event_id: &str, published: i64) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outbox_events CROSS JOIN outboxd_emit_ids USING (event_id)
+        WHERE event_id = ?1 AND aggregate_version <> ?2";
+    Ok(has_emit_state(conn)? && conn.exists(SQL, (event_id, published)).step(STEP)?)
+}

@@ -1,0 +1,44 @@
+//! What is said about the custom events of a file that is captured from outside.
+
+use super::description::Description;
+use crate::telemetry::humanize::count_with;
+use outboxd_core::capture::external::emit::report::{EmitTableStatus, RejectedRow};
+use outboxd_core::maintenance::check::Finding;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
+
+pub(super) fn describe_rejected(table: &EmitTableStatus) -> Description {
+    const FIX: &str = "correct or delete those rows in the application's file";
+    let describe =
+        |RejectedRow { rowid, aggregate, reason }: &RejectedRow| format!("row {rowid} ({aggregate}): {reason}");
+    let items = Vec::from_iter(table.first_rejected.iter().map(describe));
+    let listed = items.join(". ");
+    let headline =
+        format!("{} invalid", count_with(table.rejected, "row of outboxd_emit is", "rows of outboxd_emit are"));
+    let advice = format!("Later rows of the same aggregate wait until you {FIX}.");
+    Description::new(&headline, format!("{listed}. {advice}"))
+        .in_doctor(format!("{headline}: {listed}"), FIX)
+        .with_items(items, advice)
+}
+
+pub(super) fn describe_stranded(application: &str) -> Description {
+    let Finding { detail, fix, .. } = stranded_finding(application);
+    Description::new("The application's custom events are not sent", format!("{detail}; {fix}")).in_doctor(detail, fix)
+}
+
+/// Describes the pending events in the outbox of a captured file that no daemon serves.
+pub(crate) fn stranded_finding(application: &str) -> Finding {
+    // The options of this daemon do not apply to that outbox.
+    let target = Target::default();
+    let run = suggest!(Run, "--database", application, "--config", "FILE").render(&target);
+    let uninstall = suggest!(DbUninstall, "--database", application, "--yes").render(&target);
+    let schema = suggest!(DbSchema, "--emit-table").render(&target);
+    Finding::fail(
+        "stranded events",
+        format!("{application} has an outbox of its own with pending events, and no daemon serves it"),
+        format!(
+            "deliver them with `{run}`, where FILE has the destinations and no [capture]; to need only one daemon \
+             afterwards, replace that outbox with a table, by `{uninstall}` and the SQL of `{schema}`"
+        ),
+    )
+}
