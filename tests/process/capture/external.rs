@@ -1,6 +1,7 @@
 //! Capture from another file, with a real daemon. The reader's decisions are tested in `outboxd-core`.
 
 mod commands;
+mod custom_events;
 mod faults;
 mod harmless;
 mod life_cycle;
@@ -153,6 +154,13 @@ impl Shop {
                 };
             }
             if rows == table { Ok(()) } else { Err(format!("{rows:?} for {table:?}\n{}", self.node.log())) }
+        });
+    }
+
+    fn await_problem(&self, kind: &str, is_present: bool) {
+        let has_kind = |problems: &Vec<Value>| problems.iter().any(|problem| problem["kind"] == kind);
+        await_status(&self.node, kind, TIMEOUT, |status| {
+            status["troubles"].as_array().is_some_and(has_kind) == is_present
         });
     }
 

@@ -2,6 +2,7 @@
 //! order reproduces the table.
 
 mod backfill;
+mod emit_table;
 mod events;
 mod exclusion;
 mod gaps;

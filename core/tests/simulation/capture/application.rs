@@ -85,6 +85,12 @@ impl Application {
         self.conn.prepare_cached(sql).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
     }
 
+    /// Returns nothing if the query's table does not exist.
+    pub(super) fn numbers(&self, sql: &str) -> Vec<i64> {
+        let Ok(mut select) = self.conn.prepare_cached(sql) else { return Vec::new() };
+        select.query_map([], |row| row.get(0)).unwrap().map_while(Result::ok).collect()
+    }
+
     fn has_extra_column(&self, table: &str) -> bool {
         !self.texts(&format!("SELECT name FROM pragma_table_info('{table}') WHERE name = 'extra'")).is_empty()
     }

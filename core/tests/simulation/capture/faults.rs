@@ -2,6 +2,7 @@
 
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::report;
+use outboxd_core::schema::emit_table;
 use rusqlite::Connection;
 
 use super::super::database::Database;
@@ -15,6 +16,7 @@ use super::simulator::{EPOCH, Simulator, open_outbox};
 impl Simulator {
     pub(super) fn perform(&mut self, step: Step) {
         self.update_application_disk();
+        self.check_emitted_rows();
         let rng = &mut Rng::new(step.seed);
         let (table, key) = rng.pick(&TABLES);
         match step.action {
@@ -65,11 +67,16 @@ impl Simulator {
             Action::Publish => self.sync_outbox(),
             Action::Crash => self.stop_daemon(),
             Action::PowerFailure => self.lose_power(rng),
+            Action::Emit => (0..rng.between(1, 3)).for_each(|_| self.emit(true, rng)),
+            Action::EmitInvalid => self.emit(false, rng),
+            Action::Correct => self.correct(rng.one_in(2)),
+            Action::RebuildEmitTable => self.rebuild_emit_table(rng),
+            Action::Deliver => self.deliver(rng.between(1, 4)),
         }
     }
 
     /// Runs statements of the application. If they `are_logged`, each change must get its own event.
-    fn execute(&mut self, sql: &str, are_logged: bool) {
+    pub(super) fn execute(&mut self, sql: &str, are_logged: bool) {
         self.note(|| format!("  {}", sql.lines().next().unwrap_or_default()));
         self.written_at = (self.written_at + 2).max((EPOCH + self.now) & !1);
         Database::set_clock(self.written_at);
@@ -78,6 +85,7 @@ impl Simulator {
             self.oracle.check(lacks_log, Invariant::Writable, || format!("{sql}: {error}"));
         }
         self.is_written = true;
+        self.record_emitted_rows();
         self.oracle.record(self.application.rows(), self.written_at, are_logged);
         self.oracle.check(!self.application.log().contains(&true), Invariant::Hidden, || sql.into());
     }
@@ -93,7 +101,10 @@ impl Simulator {
     }
 
     pub(super) fn reset(&mut self) {
-        let sql = self.application.creation();
+        let mut sql = self.application.creation();
+        if self.has_emit_table {
+            sql += &emit_table::script();
+        }
         self.replace_application(&FileCopy::default(), &sql);
     }
 
@@ -133,6 +144,7 @@ impl Simulator {
     fn replace_outbox(&mut self, copy: &FileCopy) {
         self.outbox = Connection::open_in_memory().unwrap();
         self.outbox = open_outbox(copy, &self.settings.outbox);
+        self.rewind_custom_events();
         self.sync_outbox();
     }
 
@@ -163,6 +175,7 @@ impl Simulator {
             self.note(|| "  the application's file loses what was not synced".into());
             self.application.replace(&self.application_disk.copy);
             self.oracle.undo(self.application_disk.changes, self.application.rows());
+            self.undo_emitted_rows(self.application_disk.emitted);
         }
         if rng.one_in(2) {
             self.note(|| "  outboxd's file loses what was not synced".into());

@@ -24,6 +24,13 @@ pub(crate) enum InjectedBug {
     ExclusionIsIgnored,
     TimersNeverFire,
     VerificationIsOff,
+    /// A crash keeps the entries of the emit table's rows, but not their events.
+    CrashLosesCustomEvents,
+    /// A prune takes an event that has been written for one that has been delivered.
+    PruneIgnoresDelivery,
+    /// An id is forgotten with its row, so a restore sends that again.
+    IdsAreForgotten,
+    InvalidRowBlocksNothing,
 }
 
 impl InjectedBug {
@@ -38,6 +45,10 @@ impl InjectedBug {
         (Self::ExclusionIsIgnored, Invariant::Hidden),
         (Self::TimersNeverFire, Invariant::Converged),
         (Self::VerificationIsOff, Invariant::Converged),
+        (Self::CrashLosesCustomEvents, Invariant::Kept),
+        (Self::PruneIgnoresDelivery, Invariant::Kept),
+        (Self::IdsAreForgotten, Invariant::Once),
+        (Self::InvalidRowBlocksNothing, Invariant::Ordered),
     ];
 
     pub(super) fn misconfigure(self, settings: &mut ReaderSettings) {
@@ -59,6 +70,17 @@ impl InjectedBug {
                     "UPDATE outboxd_log_captures SET comparison = NULL WHERE comparison -> '$.pass.hashes' NOTNULL";
                 world.outbox.execute_batch(sql).unwrap();
             }
+            (Self::PruneIgnoresDelivery, Moment::AfterBatch) => {
+                let sql = "UPDATE outbox_events SET status = 'published' WHERE aggregate_type = 'cart'";
+                world.outbox.execute_batch(sql).unwrap();
+            }
+            // The tables do not exist before the first custom event.
+            (Self::IdsAreForgotten, Moment::AfterBatch) => {
+                let _ = world.outbox.execute_batch("DELETE FROM outboxd_emit_ids WHERE removed_at IS NOT NULL");
+            }
+            (Self::InvalidRowBlocksNothing, Moment::AfterBatch) => {
+                let _ = world.outbox.execute_batch("DELETE FROM outboxd_emit_rows WHERE event_id IS NULL");
+            }
             _ => {}
         }
     }
@@ -68,6 +90,7 @@ impl InjectedBug {
             Self::RestartEndsComparison if world.has_baseline => "UPDATE outboxd_log_captures SET comparison = NULL",
             Self::HashesAreUnstable => "UPDATE outboxd_log_rows SET hash = random()",
             Self::VersionIsSkipped => "UPDATE outboxd_versions SET version = version + 1",
+            Self::CrashLosesCustomEvents => "DELETE FROM outbox_events WHERE aggregate_type = 'cart'",
             _ => return,
         };
         world.outbox.execute_batch(sql).unwrap();

@@ -12,9 +12,11 @@
 //! | `simulator` | the clock, and a daemon that commits the reader's jobs |
 //! | `faults` | what each step does |
 //! | `oracle` | the history of the rows, and the invariants |
+//! | `custom_events` | the emit table, its receiver and its invariants |
 //! | `injected_bugs` | deliberate bugs that must violate them |
 
 mod application;
+mod custom_events;
 mod disk;
 mod faults;
 mod injected_bugs;
@@ -57,7 +59,7 @@ mod tests {
     use super::super::runner;
     use super::*;
 
-    /// L1 to L8 of the capture from another file, in every journal mode.
+    /// L1 to L8 of the capture from another file and E1 to E4 of its emit table, in every journal mode.
     #[test]
     fn reader_invariants_hold_under_faults() {
         runner::assert_invariants_hold::<CaptureSimulation>(1..101);

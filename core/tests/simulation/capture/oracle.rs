@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::custom_events;
 use outboxd_core::event::Millis;
 use rusqlite::Connection;
 use serde_json::Value;
@@ -16,7 +17,7 @@ pub(crate) enum Invariant {
     Committed,
     /// L1, L3: a change that was logged has an event by the time the reader waits.
     Complete,
-    /// L1: it has only one, and those of a row are in the order of its changes.
+    /// L1, E3: it has only one, and those of an aggregate are in commit order.
     Ordered,
     /// The versions of a row are consecutive.
     Versions,
@@ -28,6 +29,12 @@ pub(crate) enum Invariant {
     Converged,
     /// The log is then empty, and the reader commits nothing more.
     Quiet,
+    /// E4: a row leaves the emit table only after its event was delivered.
+    Kept,
+    /// E2: it gets a second event only if outboxd's file has lost the first.
+    Once,
+    /// E1: soon after all rows are valid and all events delivered, the emit table is empty.
+    Drained,
     /// L6: an excluded value is not logged.
     Hidden,
     /// The application's statements fail only while its log is dropped, and the reader does not wait then.
@@ -182,9 +189,13 @@ impl Oracle {
 
     /// Checks the new events, and describes them.
     pub(super) fn read(&mut self, outbox: &Connection) -> Vec<String> {
-        let mut select = outbox.prepare_cached("SELECT seq, payload_json FROM outbox_events WHERE seq > ?1").unwrap();
+        const SQL: &str = "SELECT seq, payload_json FROM outbox_events WHERE seq > ?1 AND aggregate_type <> ?2";
+        let mut select = outbox.prepare_cached(SQL).unwrap();
         let mut descriptions = Vec::new();
-        for found in select.query_map([self.consumer.seq], |row| <(i64, String)>::try_from(row)).unwrap() {
+        for found in select
+            .query_map((self.consumer.seq, custom_events::AGGREGATE_TYPE), |row| <(i64, String)>::try_from(row))
+            .unwrap()
+        {
             let (seq, payload) = found.unwrap();
             let event = Event::parse(&payload);
             self.check_origin(&event);

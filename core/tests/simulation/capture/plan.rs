@@ -33,6 +33,14 @@ pub(crate) enum Action {
     PowerFailure,
     /// A write with the triggers switched off.
     UnloggedWrite,
+    /// Rows are written to the emit table, some of them with the triggers switched off.
+    Emit,
+    EmitInvalid,
+    /// The invalid rows are corrected or deleted.
+    Correct,
+    RebuildEmitTable,
+    /// The relay delivers the custom events of some aggregates.
+    Deliver,
 }
 
 impl Action {
@@ -41,7 +49,12 @@ impl Action {
         Self::Write, Self::IgnoredWrite, Self::Rollback, Self::Migrate, Self::Rebuild, Self::RebuildAsItWas,
         Self::DropTriggers, Self::DropLog, Self::EmptyLog, Self::Reset, Self::Backup, Self::RestoreApplication,
         Self::RestoreOutbox, Self::Backfill, Self::Publish, Self::Crash, Self::PowerFailure, Self::UnloggedWrite,
+        Self::Emit, Self::EmitInvalid, Self::Correct, Self::RebuildEmitTable, Self::Deliver,
     ];
+
+    fn concerns_emit_table(self) -> bool {
+        self >= Self::Emit
+    }
 
     pub(super) fn stops_daemon(self) -> bool {
         matches!(self, Self::Crash | Self::PowerFailure | Self::RestoreOutbox)
@@ -50,10 +63,9 @@ impl Action {
     /// Returns whether the first comparison must be complete. Until then, a change that is not logged cannot be told
     /// from what the table had before.
     pub(super) fn needs_baseline(self) -> bool {
-        !matches!(
-            self,
-            Self::Write | Self::IgnoredWrite | Self::Rollback | Self::Publish | Self::Crash | Self::PowerFailure
-        )
+        let is_logged = matches!(self, Self::Write | Self::IgnoredWrite | Self::Rollback);
+        let concerns_daemon = matches!(self, Self::Publish | Self::Crash | Self::PowerFailure);
+        !is_logged && !concerns_daemon
     }
 }
 
@@ -91,7 +103,15 @@ pub(super) enum Start {
     Backfill,
 }
 
+/// Each as often as it is to be chosen.
+#[rustfmt::skip]
+const EMIT_ACTIONS: [Action; 10] = [
+    Action::Emit, Action::Emit, Action::Emit, Action::Emit, Action::Deliver, Action::Deliver, Action::Deliver,
+    Action::EmitInvalid, Action::Correct, Action::RebuildEmitTable,
+];
+
 pub(super) struct SeedPlan {
+    pub(super) has_emit_table: bool,
     pub(super) start: Start,
     pub(super) journal_mode: &'static str,
     pub(super) batch_rows: usize,
@@ -104,13 +124,22 @@ impl SeedPlan {
         let mut rng = Rng::new(seed);
         // A seed with few kinds of faults reaches states that the others would destroy.
         let mut faults = vec![Action::Crash, Action::PowerFailure, Action::Backup];
-        faults.extend(Action::ALL.iter().filter(|action| **action != Action::UnloggedWrite && rng.one_in(3)));
+        let optional =
+            Action::ALL.iter().filter(|action| **action != Action::UnloggedWrite && !action.concerns_emit_table());
+        faults.extend(optional.filter(|_| rng.one_in(3)));
         // The other seeds must converge without a round of verification.
         if seed.is_multiple_of(4) {
             faults.extend([Action::UnloggedWrite; 3]);
         }
-        let steps = (0..rng.between(15, 45)).map(|_| {
-            let action = if rng.one_in(2) { Action::Write } else { rng.pick(&faults) };
+        let has_emit_table = seed.is_multiple_of(3);
+        let steps = (0..rng.between(15, 45) * if has_emit_table { 2 } else { 1 }).map(|_| {
+            let action = if has_emit_table && rng.one_in(2) {
+                rng.pick(&EMIT_ACTIONS)
+            } else if rng.one_in(2) {
+                Action::Write
+            } else {
+                rng.pick(&faults)
+            };
             let moment = rng.one_in(2).then(|| rng.pick(Moment::ALL));
             let pause = if moment.is_some() { 3_500 } else { rng.pick(&[0, 0, 0, 100, 1_000, 3_500]) };
             Step { action, pause, moment, seed: rng.next() }
@@ -118,6 +147,7 @@ impl SeedPlan {
         let steps = steps.collect();
         Self {
             steps,
+            has_emit_table,
             start: rng.pick(&[Start::NewFile, Start::Baseline, Start::Backfill]),
             batch_rows: rng.pick(&[1, 3, 100]),
             chunk_rows: rng.pick(&[1, 3, 100]),

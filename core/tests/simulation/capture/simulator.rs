@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use super::custom_events::CustomEvents;
 use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::declared::Declarations;
 use outboxd_core::capture::external::Notice;
@@ -59,6 +60,8 @@ pub(super) struct Synced {
     pub(super) copy: FileCopy,
     /// The length of the oracle's history.
     pub(super) changes: usize,
+    /// The stamp of the last custom event.
+    pub(super) emitted: i64,
 }
 
 pub(super) struct Simulator {
@@ -78,6 +81,8 @@ pub(super) struct Simulator {
     /// The triggers and the log are known to be in place, so every change must get its own event.
     pub(super) is_logging: bool,
     pub(super) has_baseline: bool,
+    pub(super) has_emit_table: bool,
+    pub(super) custom: CustomEvents,
     pub(super) oracle: Oracle,
     pub(super) bug: Option<InjectedBug>,
     pub(super) injected: Vec<(Action, Option<Moment>)>,
@@ -136,6 +141,8 @@ impl Simulator {
             is_written: false,
             is_logging: false,
             has_baseline: plan.start != Start::Baseline,
+            has_emit_table: plan.has_emit_table,
+            custom: CustomEvents::default(),
             oracle: Oracle::new(plan.start),
             bug,
             injected: Vec::new(),
@@ -165,6 +172,9 @@ impl Simulator {
         self.steps = steps;
         let recovery_time = if self.application.journal_mode == "wal" { RECOVERY_TIME } else { ROLLBACK_RECOVERY_TIME };
         self.run_until_quiet_for(recovery_time);
+        if self.has_emit_table {
+            self.drain_emit_table(recovery_time);
+        }
         self.oracle.check_complete();
         if self.injected.iter().all(|(action, _)| *action != Action::UnloggedWrite) {
             self.oracle.check_converged();
@@ -179,6 +189,17 @@ impl Simulator {
         self.run_a_day_later();
         let last_job_at = self.last_job_at;
         self.oracle.check(last_job_at < verified_at, Invariant::Quiet, || format!("the last job was at {last_job_at}"));
+    }
+
+    fn drain_emit_table(&mut self, recovery_time: Millis) {
+        self.update_application_disk();
+        self.correct(false);
+        self.last_step_at = self.now;
+        self.run_until_quiet_for(RECOVERY_TIME);
+        self.deliver(3);
+        self.last_step_at = self.now;
+        self.run_until_quiet_for(recovery_time);
+        self.check_emit_table_is_empty();
     }
 
     /// Lets the longest interval between two rounds of verification pass.
@@ -253,6 +274,7 @@ impl Simulator {
         for notice in reader.take_notices() {
             self.note(|| format!("  {notice:?}"));
         }
+        self.check_emitted_rows();
         let is_planned = reader.is_planned();
         let write_error = reader.write_error().cloned();
         self.reader = Some(reader);
@@ -305,6 +327,7 @@ impl Simulator {
         for event in self.oracle.read(&self.outbox) {
             self.note(|| format!("    {event}"));
         }
+        self.check_custom_events();
         if job.must_sync() && !(self.bug == Some(InjectedBug::JobsAreNotSynced) && self.is_logging) {
             self.sync_outbox();
         }
@@ -334,7 +357,11 @@ impl Simulator {
     }
 
     pub(super) fn sync_application(&mut self) {
-        self.application_disk = Synced { copy: FileCopy::read(&self.application.path), changes: self.oracle.changes() };
+        self.application_disk = Synced {
+            copy: FileCopy::read(&self.application.path),
+            changes: self.oracle.changes(),
+            emitted: self.custom.stamp,
+        };
     }
 
     /// Takes note of a sync by the reader. This must happen before the application writes again.

@@ -2,8 +2,10 @@
 
 use std::collections::HashSet;
 
+use super::custom_events::emit;
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
+use outboxd_lab::server::unused_port;
 use serde_json::Value;
 
 use super::{NOTES, TIMEOUT, eventually, run};
@@ -147,4 +149,67 @@ fn table_without_a_key_is_copied() {
     });
     let links = application::query_string(&pair.copy.database(), "SELECT group_concat(rowid || a || b) FROM links");
     assert_eq!(links.expect("read table"), "212,312");
+}
+
+#[test]
+fn repeat_with_another_version_is_published_and_later_versions_are_higher() {
+    for reads_first in [false, true] {
+        let world = World::new();
+        let mut node = world.bare_node("shop");
+        std::fs::File::create(node.database()).expect("create database");
+        let database = application::open(&node.database()).expect("open database");
+        node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("source", "shop");
+        node.set("capture.tables", vec!["outboxd_emit"]).write_config().expect("write config");
+        let events = [emit(1, r#"{"n":1}"#), emit(1, r#"{"n":2}"#)].concat();
+        let save = "CREATE TABLE saved AS SELECT * FROM outboxd_emit WHERE id = 2";
+        database.execute_batch(&format!("{} {events} {save}", run(&node, "db schema --emit-table"))).expect("emit");
+        let await_stream = |count| {
+            eventually("the events in the stream", TIMEOUT, || match world.client().messages("EVENTS") {
+                Ok(messages) if messages.len() >= count => Ok(messages),
+                other => Err(format!("{:?}", other.map(|messages| messages.len()))),
+            })
+        };
+        node.start().expect("start daemon");
+        await_stream(2);
+        node.stop(TIMEOUT).expect("stop");
+        for name in ["outboxd.db", "outboxd.db-wal", "outboxd.db-shm"] {
+            let _ = std::fs::remove_file(node.dir().join(name));
+        }
+        database.execute_batch("DELETE FROM outboxd_emit").expect("prune");
+        let bring_back = format!("INSERT INTO outboxd_emit SELECT * FROM saved; {}", emit(1, r#"{"n":3}"#));
+        if reads_first {
+            database.execute_batch(&bring_back).expect("emit");
+            node.set("nats.urls", vec![format!("nats://127.0.0.1:{}", unused_port().expect("a free port"))]);
+            node.write_config().expect("write config");
+            node.spawn().expect("start daemon");
+            await_status(&node, "the rows to be read", TIMEOUT, |status| status["outbox"]["pending"] == 2);
+            node.stop(TIMEOUT).expect("stop");
+            node.set("nats.urls", vec![world.nats.url()]).start().expect("start daemon");
+        } else {
+            node.start().expect("start daemon");
+            await_status(&node, "the reconciliation", TIMEOUT, |status| status["nats"]["reason"] == "");
+            database.execute_batch(&bring_back).expect("emit");
+        }
+        let parse = |payload: &[u8]| serde_json::from_slice::<Value>(payload).expect("parse JSON");
+        let events = Vec::from_iter(await_stream(4).iter().map(|message| parse(&message.payload)));
+        let found = Vec::from_iter(
+            events.iter().map(|event| format!("{} v{}", event["data"]["n"], event["aggregate_version"])),
+        );
+        assert_eq!(found, ["1 v1", "2 v2", "2 v3", "3 v4"], "{}", node.log());
+        assert_eq!(events[1]["event_id"], events[2]["event_id"]);
+    }
+}
+
+#[test]
+fn custom_events_leave_a_copy_equal_and_healthy() {
+    let pair = Pair::start();
+    let about_a_row = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+        VALUES ('notes', 1, 'notes.shared', '{}')";
+    pair.execute(&format!("{} {about_a_row}", run(&pair.source, "db schema --emit-table")));
+    await_status(&pair.source, "the table", TIMEOUT, |status| status["capture"]["external"]["emit_table"].is_object());
+    pair.execute("UPDATE notes SET body = 'new'");
+    pair.await_equal();
+    assert!(!run(&pair.copy, &format!("copy schema {}", pair.source.database().display())).contains("outboxd_emit"));
+    let status = pair.copy.status().expect("status");
+    assert!(status["troubles"].as_array().expect("problems").iter().all(|it| it["about"] == "disk"), "{status}");
 }

@@ -1,9 +1,8 @@
 //! What the daemon does and shows about changes that fired no trigger, and about restored and copied files.
 
 use rusqlite::config::DbConfig;
-use serde_json::Value;
 
-use super::{Shop, TIMEOUT, await_status};
+use super::{Shop, TIMEOUT};
 use crate::support::doctor::DoctorReport;
 
 impl Shop {
@@ -11,13 +10,6 @@ impl Shop {
         let conn = self.connect();
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).expect("switch triggers off");
         conn.execute_batch(sql).expect(sql);
-    }
-
-    fn await_problem(&self, kind: &str, is_present: bool) {
-        let has_kind = |problems: &Vec<Value>| problems.iter().any(|problem| problem["kind"] == kind);
-        await_status(&self.node, kind, TIMEOUT, |status| {
-            status["troubles"].as_array().is_some_and(has_kind) == is_present
-        });
     }
 }
 

@@ -1,0 +1,130 @@
+//! The table `outboxd_emit` beside a capture, and an outbox that was created there instead.
+
+use std::process::Stdio;
+
+use outboxd_lab::process::Process;
+use outboxd_lab::receiver::{Receiver, Response};
+
+use super::{Shop, TIMEOUT};
+use crate::support::doctor::DoctorReport;
+
+const ROWS: &str = "SELECT count(*) FROM outboxd_emit";
+
+pub(super) fn emit(cart: u32, data: &str) -> String {
+    format!(
+        "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) \
+         VALUES ('cart', {cart}, 'cart.changed', '{data}');"
+    )
+}
+
+impl Shop {
+    fn with_emit_table() -> Self {
+        let shop = Self::new_in("wal");
+        shop.execute(&shop.run("db schema --emit-table"));
+        shop
+    }
+}
+
+#[test]
+fn row_stays_until_the_last_webhook_has_its_event() {
+    let mut shop = Shop::with_emit_table();
+    let slow = Receiver::start().expect("start receiver");
+    slow.always(Response::status(400));
+    shop.node.add_webhook("slow", &slow.url());
+    shop.execute(&emit(1, "{}"));
+    shop.node.start().expect("start daemon");
+    shop.assert_events(0, &["cart.changed 1"]);
+    slow.wait_for_requests(1, TIMEOUT).expect("a request");
+    shop.run("db prune");
+    assert_eq!(shop.count(ROWS), 1);
+    assert!(shop.run("status").contains("1 row in outboxd_emit"));
+    slow.always(Response::status(204));
+    shop.run("events retry --webhook slow --all");
+    shop.await_count(ROWS, 0);
+    assert_eq!(slow.accepted().len(), 1);
+}
+
+#[test]
+fn invalid_row_is_a_problem_in_every_view_until_it_is_corrected() {
+    let shop = Shop::with_emit_table().with_first_event();
+    shop.execute(&[emit(1, "{oops}"), emit(1, "{}"), emit(2, "{}")].concat());
+    shop.assert_events(1, &["cart.changed 2"]);
+    shop.await_problem("emit_rejected", true);
+    DoctorReport::run(&shop.node).assert_finding(
+        "custom events",
+        "warn",
+        "row 1 (cart/1): data is not JSON",
+        "correct",
+    );
+    assert!(shop.node.log().contains("rows of outboxd_emit are invalid") && !shop.node.log().contains("oops"));
+    shop.execute("UPDATE outboxd_emit SET data = '{}' WHERE id = 1");
+    shop.assert_events(2, &["cart.changed 1", "cart.changed 1"]);
+    shop.await_problem("emit_rejected", false);
+}
+
+#[test]
+fn erased_rows_leave_the_table_and_are_not_sent_after_a_restore() {
+    let mut shop = Shop::with_emit_table().with_first_event();
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.execute(&[emit(1, r#"{"name":"Ann"}"#), emit(2, "{}")].concat());
+    shop.execute("CREATE TABLE saved AS SELECT * FROM outboxd_emit WHERE aggregate_id = '1'");
+    let erase = "erase --aggregate cart/1 --reason request --yes";
+    assert!(shop.refusal(erase).contains("1 unsent row in outboxd_emit"));
+    assert!(shop.run(&format!("{erase} --force")).contains("1 row of outboxd_emit"));
+    assert_eq!(shop.count(ROWS), 1);
+    shop.execute("INSERT INTO outboxd_emit SELECT * FROM saved; DROP TABLE saved");
+    shop.node.start().expect("start daemon");
+    shop.await_count(ROWS, 0);
+    shop.assert_events(1, &["cart.changed 2"]);
+}
+
+#[test]
+fn capture_from_alone_delivers_the_table_but_never_ends_a_capture() {
+    let mut shop = Shop::with_emit_table().with_first_event();
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.node.unset("capture").write_config().expect("write config");
+    assert!(shop.refusal("run --capture-from app.db").contains("tables of"));
+    shop.node.set("capture.database", "app.db").set("capture.tables", vec!["outboxd_emit"]);
+    shop.node.start().expect("start daemon");
+    shop.await_count("SELECT count(*) FROM sqlite_master WHERE type = 'trigger'", 1);
+    shop.await_problem("tables_skipped", false);
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.node.unset("capture").write_config().expect("write config");
+    shop.execute(&emit(1, "{}"));
+    let mut command = shop.node.command(&["run", "--capture-from", "app.db"]);
+    let _daemon =
+        Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()), "outboxd run").expect("start daemon");
+    shop.assert_events(1, &["cart.changed 1"]);
+}
+
+#[test]
+fn uninstall_keeps_the_table_with_its_undelivered_rows() {
+    let mut shop = Shop::with_emit_table().with_first_event();
+    shop.execute(&emit(1, "{}"));
+    shop.assert_events(1, &["cart.changed 1"]);
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.execute(&emit(2, "{}"));
+    let output = shop.run("db uninstall --yes --force");
+    assert!(output.contains("kept: outboxd_emit") && output.contains("a new `source`"), "{output}");
+    assert_eq!(shop.count("SELECT sum(aggregate_id) FROM outboxd_emit"), 2);
+    assert_eq!(shop.count("SELECT count(*) FROM sqlite_master WHERE name GLOB 'outbox*'"), 1);
+}
+
+#[test]
+fn outbox_in_a_captured_file_is_reported_until_a_daemon_serves_it() {
+    let shop = Shop::start_in("wal");
+    assert!(shop.refusal("db init app.db").contains("db schema --emit-table"));
+    shop.execute(&format!("{} {}", shop.run("db schema --for-migration"), emit(1, "{}")));
+    shop.await_problem("events_stranded", true);
+    DoctorReport::run(&shop.node).assert_finding("stranded events", "fail", "no daemon serves it", "--emit-table");
+
+    let mut second = shop.site.bare_node("second");
+    second.add_webhook("all", &shop.receiver.url()).set("database.path", shop.node.database().display().to_string());
+    second.start().expect("start daemon");
+    shop.assert_events(1, &["cart.changed 1"]);
+    shop.await_problem("events_stranded", false);
+    second.stop(TIMEOUT).expect("stop");
+    super::run(&second, "db uninstall --yes");
+    shop.execute(&format!("{} {}", shop.run("db schema --emit-table"), emit(2, "{}")));
+    shop.assert_events(2, &["cart.changed 2"]);
+}
