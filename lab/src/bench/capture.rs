@@ -4,6 +4,7 @@
 //! are for the first.
 
 mod comparison;
+mod custom_events;
 mod delivery;
 mod lock_errors;
 mod outbox_insert;
@@ -33,6 +34,7 @@ pub(super) fn capture(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "backlog": delivery::backlog(ctx)?,
         "comparison": comparison::measure(ctx)?,
         "verification": verification::measure(ctx)?,
+        "custom_events": custom_events::measure(ctx)?,
         "outbox_insert": outbox_insert::measure(ctx)?,
     }))
 }

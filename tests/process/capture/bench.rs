@@ -33,6 +33,8 @@ fn benchmark_reports_every_measurement_beside_its_baseline() {
         "/comparison/tenth_with_text_key/peak_resident_mib",
         "/verification/wal/seconds",
         "/verification/rollback/longest_commit_ms/during",
+        "/custom_events/cached/table_ratio_to_bare",
+        "/custom_events/prepared/view_ratio_to_bare",
         "/outbox_insert/ratio_to_classic",
     ] {
         let value = result["capture"].pointer(field).and_then(Value::as_f64);
