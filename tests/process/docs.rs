@@ -89,7 +89,8 @@ impl Operator {
         // The executable under test is already built.
         operator.install_stub("cargo", "test \"$1\" = install");
         operator.install_stub("journalctl", "cat daemon.log");
-        let shell = "import sqlite3, sys; sqlite3.connect(sys.argv[1], isolation_level=None).execute(sys.argv[2])";
+        let shell = "import sqlite3, sys; sqlite3.connect(sys.argv[1], isolation_level=None, timeout=30)\
+            .executescript(sys.argv[2] if sys.argv[2:] else sys.stdin.read())";
         operator.install_stub("sqlite3", &format!("exec python3 -c '{shell}' \"$@\""));
         operator
     }

@@ -19,17 +19,21 @@ fn code_block(page: &str, language: &str, needles: &[&str]) -> String {
 #[test]
 fn readme_transaction_is_published() {
     let world = World::new();
-    let mut node = world.node("shop");
+    let mut node = world.bare_node("shop");
+    std::fs::File::create(node.database()).expect("create the database");
+    node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["orders"]);
     let shell = code_block("README.md", "console", &["CREATE TABLE"]);
     let create_table = shell.split('"').nth(1).expect("a quoted CREATE TABLE statement");
     let transaction = code_block("README.md", "sql", &["outboxd_emit"]);
     let database = application::open(&node.database()).expect("open the database");
     database.execute_batch(create_table).expect("create the table");
+    database.execute_batch(&outboxd_core::schema::emit_table::script()).expect("create the emit table");
     database.execute_batch(&transaction).expect("run the transaction");
 
     node.start().expect("start the daemon");
-    await_published(&node, 1, s(20));
-    let messages = world.client().messages("EVENTS").expect("read the stream");
+    let messages = eventually("the event is published", s(20), || {
+        world.client().messages("EVENTS").ok().filter(|messages| !messages.is_empty()).ok_or_else(|| node.log())
+    });
     assert_eq!(messages[0].subject, "events.order.42.placed");
     assert_eq!(messages[0].header("ce-type"), "order.placed");
 }

@@ -82,6 +82,10 @@ impl Shell {
             let mut command = self.command(&format!("exec {program}"));
             command.stdout(log.try_clone().expect("clone the log handle")).stderr(log);
             self.background.push(Process::spawn(&mut command, program).expect("start the program"));
+            // A user does not type the next command before the daemon has created its triggers.
+            if program.contains("--capture-from") {
+                self.run("outboxd capture list --database outboxd.db | grep -w ok");
+            }
         } else {
             // Retry, because a program that was just started may not be ready yet.
             return eventually(line, s(30), || self.try_run(line));
@@ -119,8 +123,12 @@ impl Shell {
 
     /// Waits until the published events have the `expected` types, oldest first.
     fn await_events(&mut self, expected: &[&str]) {
+        self.await_events_in("outboxd events list --database outboxd.db", expected);
+    }
+
+    fn await_events_in(&mut self, list: &str, expected: &[&str]) {
         eventually("published events", s(30), || {
-            let output = self.try_run("outboxd events list --status published --json")?;
+            let output = self.try_run(&format!("{list} --status published --json"))?;
             let events: Vec<serde_json::Value> = serde_json::from_str(&output).map_err(|e| format!("{e}: {output}"))?;
             let types: Vec<&str> = events.iter().rev().filter_map(|event| event["event_type"].as_str()).collect();
             if types == expected { Ok(()) } else { Err(output) }
@@ -146,6 +154,23 @@ fn assert_contains(output: &str, expected: &str) {
 /// Splits a page at a second-level heading.
 fn split_at_heading<'a>(page: &'a str, heading: &str) -> (&'a str, &'a str) {
     page.split_at(page.find(&format!("\n## {heading}\n")).expect(heading))
+}
+
+/// Returns a framework's section of the page about an outbox in the application's file.
+fn inline_guide(framework: &str) -> String {
+    let page = page("docs/frameworks/inline.md");
+    let (_, section) = split_at_heading(&page, framework);
+    section[1..].split("\n## ").next().expect("a section").to_owned()
+}
+
+impl Shell {
+    /// Checks that a database has a complete outbox, which takes an event.
+    fn assert_has_outbox(&mut self, file: &str) {
+        let emit =
+            "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('a', 1, 'b', '{}')";
+        application::open(&self.home().join(file)).expect("open the database").execute_batch(emit).expect("emit");
+        self.run(&format!("outboxd db check --database {file}"));
+    }
 }
 
 /// Dependencies of the Python guides and their migration tools, pinned so that upgrades are deliberate.
@@ -177,35 +202,82 @@ def upgrade():
     op.execute('INSERT INTO orders (id) VALUES (1)')",
 ];
 
+fn sqlalchemy_project() -> Shell {
+    let mut shell = Shell::new(&python());
+    shell.run("alembic init alembic && sed -i 's#^sqlalchemy.url.*#sqlalchemy.url = sqlite:///shop.db#' alembic.ini");
+    shell.run(
+        "sed -i 's#^target_metadata = None#from shop import Base; target_metadata = Base.metadata#' alembic/env.py",
+    );
+    SQLALCHEMY_APPLICATION.iter().for_each(|file| shell.write_file(file));
+    shell.run("alembic upgrade head");
+    shell
+}
+
 /// This test publishes to the stream, and those of the other guides to a webhook.
 #[test]
 fn sqlalchemy_guide_tests_and_publishes_events() {
-    let mut shell = Shell::new(&python());
-    shell.run("alembic init alembic && sed -i 's#^sqlalchemy.url.*#sqlalchemy.url = sqlite:///shop.db#' alembic.ini");
-    SQLALCHEMY_APPLICATION.iter().for_each(|file| shell.write_file(file));
+    let mut shell = sqlalchemy_project();
     let guide = page("docs/frameworks/python.md").replace(&format!(" --webhook {ENDPOINT}"), "");
     assert_contains(&shell.follow(&guide), "Ran 1 test");
-    shell.await_events(&["order.updated", "order.paid"]);
+    shell.await_events(&["order.paid", "orders.updated"]);
+}
+
+#[test]
+fn sqlalchemy_migration_creates_an_outbox() {
+    let mut shell = sqlalchemy_project();
+    shell.follow(&inline_guide("SQLAlchemy"));
+    shell.assert_has_outbox("shop.db");
+    shell.run("export OUTBOXD_DATABASE_PATH=shop.db");
+    shell.run("outboxd run &");
+    shell.run("outboxd events list --status published | grep -q a/1");
     // A reload cannot change the daemon's environment, so doctor must not suggest one when only variables differ.
     let output = shell.try_run("OUTBOXD_RELAY_BATCH=7 outboxd doctor || [ $? = 3 ]").expect("doctor");
     assert!(output.contains("OUTBOXD_ variables") && !output.contains("outboxd reload"), "{output}");
 }
 
-#[test]
-fn django_guide_tests_and_delivers_events() {
+fn django_project() -> Shell {
     const MODEL: &str = "# shop/models.py\nfrom django.db import models\n\n\nclass Order(models.Model):\n    state = models.TextField()";
     let mut shell = Shell::new(&python());
-    // The guide assumes an existing project.
     shell.run("django-admin startproject mysite .");
     shell.run("python manage.py startapp shop");
     shell.write_file(MODEL);
     shell.write_file("# append to mysite/settings.py\nINSTALLED_APPS += ['shop']");
     shell.run("python manage.py makemigrations && python manage.py migrate");
     shell.run("python manage.py shell -c \"from shop.models import Order; Order.objects.create(state='placed')\"");
+    shell
+}
+
+#[test]
+fn django_guide_tests_and_delivers_events_through_a_migration() {
+    let mut shell = django_project();
     assert_contains(&shell.follow(&page("docs/frameworks/django.md")), "Ran 1 test");
-    shell.await_posted(&["order.updated", "order.paid"]);
+    shell.await_posted(&["shop_order.updated", "order.paid"]);
+
+    // The new field makes Django rebuild the table, while that has an undelivered event.
+    let pay = "python manage.py shell -c \"from shop.orders import pay; pay(2, 'card')\"";
+    shell.run("outboxd pause --database outboxd.db");
+    shell.run(pay);
+    shell.run("sed -i 's/^    event_type = .*/&\\n    note = models.TextField(default=\"\")/' shop/models.py");
+    shell.run("python manage.py makemigrations shop && python manage.py migrate");
+    shell.run(pay);
+    assert_contains(&shell.run("python manage.py test"), "Ran 1 test");
+    shell.run("outboxd resume --database outboxd.db");
+    eventually("the events", s(30), || {
+        let paid = shell.receiver.accepted().into_iter().map(|request| request.json());
+        let paid = paid.filter(|event| event["event_type"] == "order.paid");
+        let paid =
+            Vec::from_iter(paid.map(|event| format!("{} v{}", event["aggregate_id"], event["aggregate_version"])));
+        if paid == [r#""1" v1"#, r#""2" v1"#, r#""2" v2"#] { Ok(()) } else { Err(format!("{paid:?}")) }
+    });
+}
+
+#[test]
+fn django_migration_creates_an_outbox() {
+    let mut shell = django_project();
+    shell.follow(&inline_guide("Django"));
     // The migration also runs on a database that already has the tables.
-    shell.run("python manage.py migrate shop 0001 && python manage.py migrate && outboxd db check");
+    shell.run("python manage.py migrate shop 0001 && python manage.py migrate");
+    shell.assert_has_outbox("db.sqlite3");
 }
 
 #[test]
@@ -214,11 +286,10 @@ fn node_guide_tests_and_delivers_events() {
     let mut shell = Shell::new(&packages);
     link_packages(&packages, &shell.home());
     assert_contains(&shell.follow(split_at_heading(&page("docs/frameworks/node.md"), "Drizzle").0), "pass 1");
-    shell.await_posted(&["order.paid", "order.created", "order.updated", "order.paid"]);
+    shell.await_posted(&["order.paid", "orders.created", "orders.updated", "order.paid"]);
 }
 
-#[test]
-fn drizzle_guide_creates_the_tables() {
+fn drizzle_project() -> Shell {
     let packages = packages("frameworks-drizzle", DRIZZLE, |dir| {
         std::fs::write(dir.join("package.json"), DRIZZLE).expect("write package.json");
         npm_install(dir, "");
@@ -232,10 +303,29 @@ fn drizzle_guide_creates_the_tables() {
         export default { dialect: 'sqlite', schema: './schema.js', dbCredentials: { url: 'file:shop.db' } };",
     );
     shell.run("npx drizzle-kit generate");
+    shell
+}
+
+#[test]
+fn drizzle_model_takes_events() {
+    let mut shell = drizzle_project();
     shell.follow(split_at_heading(&page("docs/frameworks/node.md"), "Drizzle").1);
-    let emit = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('a', 1, 'b', '{}')";
-    application::open(&shell.home().join("shop.db")).expect("open the database").execute_batch(emit).expect("emit");
-    shell.run("outboxd db check --database shop.db");
+    shell.write_file(
+        "// emit.mjs
+        import { drizzle } from 'drizzle-orm/libsql';
+        import { events } from './schema.js';
+        await drizzle('file:shop.db').insert(events).values({ aggregateType: 'a', aggregateId: '1', eventType: 'b', data: {} });",
+    );
+    shell.run("node emit.mjs");
+    shell.run(&format!("outboxd run --capture-from shop.db --capture orders --webhook {} &", shell.receiver.url()));
+    shell.await_posted(&["b"]);
+}
+
+#[test]
+fn drizzle_migration_creates_an_outbox() {
+    let mut shell = drizzle_project();
+    shell.follow(&inline_guide("Node.js"));
+    shell.assert_has_outbox("shop.db");
 }
 
 const DRIZZLE: &str = include_str!("applications/drizzle/package.json");
@@ -253,7 +343,7 @@ fn examples_page_delivers_signed_events_to_the_webhook_example() {
     std::os::unix::fs::symlink(example(""), shell.home().join("examples")).expect("link the examples");
     let address = format!("127.0.0.1:{}", unused_port().expect("find a free port"));
     shell.follow(&page("examples/README.md").replace("127.0.0.1:3000", &address));
-    shell.await_events(&["order.placed", "order.shipped"]);
+    shell.await_events_in("outboxd events list", &["order.placed", "order.shipped"]);
     assert_eq!(shell.run("sqlite3 sales.db 'SELECT * FROM sales'"), "Ann|1250\n");
 
     let unsigned = format!("curl --silent --output /dev/null --write-out '%{{http_code}}' --data '{{}}' {address}");
@@ -323,7 +413,7 @@ fn express_receiver_accepts_posted_events() {
 fn go_guide_tests_and_delivers_events() {
     let mut shell = Shell::new(&go());
     assert_contains(&shell.follow(&page("docs/frameworks/go.md")), "PASS\nok");
-    shell.await_posted(&["order.placed", "order.created", "order.placed"]);
+    shell.await_posted(&["order.placed", "orders.created", "order.placed"]);
 }
 
 /// Creates the application that the Rails guide assumes, from Debian's gems and with the paths of Rails 8.
@@ -338,13 +428,40 @@ bin/rails db:migrate
 bin/rails runner 'Order.create!(state: "placed")'
 "#;
 
+const PASSED: &str = "1 runs, 1 assertions, 0 failures, 0 errors";
+
 #[test]
-fn rails_guide_tests_delivers_and_consumes_events() {
+fn rails_guide_tests_and_delivers_events() {
     let mut shell = Shell::new(Path::new("/usr/bin"));
     shell.try_run(RAILS_APPLICATION).expect("create the application");
-    const PASSED: &str = "1 runs, 1 assertions, 0 failures, 0 errors";
     assert_contains(&shell.follow(&page("docs/frameworks/rails.md")), PASSED);
-    shell.await_posted(&["order.updated", "order.paid"]);
+    shell.await_posted(&["orders.updated", "order.paid"]);
+    let schema = shell.run("bin/rails db:schema:dump && cat db/schema.rb");
+    assert!(schema.contains("outboxd_emit") && !schema.contains("outboxd_changes"), "{schema}");
+}
+
+/// The model of the view that the page describes, and a test that writes through it.
+const RAILS_VIEW_TEST: &str = r#"# test/models/event_test.rb
+require "test_helper"
+
+class Event < ApplicationRecord
+  self.table_name = "outboxd_emit"
+  attribute :data, :json
+end
+
+class EventTest < ActiveSupport::TestCase
+  test "an event reaches the outbox" do
+    Event.create!(aggregate_type: "order", aggregate_id: 1, event_type: "order.paid", data: {})
+    assert_equal ["order.paid"], Event.connection.select_values("SELECT event_type FROM outbox_events")
+  end
+end"#;
+
+#[test]
+fn rails_migration_creates_an_outbox_and_the_worker_consumes_events() {
+    let mut shell = Shell::new(Path::new("/usr/bin"));
+    shell.try_run(RAILS_APPLICATION).expect("create the application");
+    shell.follow(&inline_guide("Rails"));
+    shell.write_file(RAILS_VIEW_TEST);
     let schema = shell.run("cat db/schema.rb");
     assert!(schema.contains("orders") && !schema.contains("outbox") && !schema.contains("_events"), "{schema}");
     // Parallel tests truncate every table of a database that they reuse.

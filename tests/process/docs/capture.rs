@@ -1,4 +1,4 @@
-//! Runs the commands of docs/capture.md and docs/capture/moving.md.
+//! Runs the commands of docs/capture.md and of the pages in docs/capture/.
 
 use outboxd_lab::application;
 use outboxd_lab::nats_client::Client;
@@ -111,4 +111,16 @@ fn documented_move_keeps_the_source_and_the_versions() {
         Value::from_iter(events.map(describe)),
         json!([["shop", "orders.created", 1], ["shop", "orders.updated", 2], ["shop", "orders.deleted", 3]])
     );
+}
+
+#[test]
+fn custom_events_page_delivers_its_event() {
+    let mut operator = Operator::without_config();
+    let receiver = Receiver::start().expect("a receiver");
+    let text = page("docs/capture/custom-events.md").replace("https://example.com/events", &receiver.url());
+    operator.change_shop("CREATE TABLE orders (id INTEGER PRIMARY KEY, state); INSERT INTO orders (id) VALUES (4711)");
+    operator.run_block(&text, "--emit-table");
+    operator.change_shop(&block(&text, "sql", "BEGIN"));
+    let requests = receiver.wait_for_accepted(2, s(20)).expect("two events");
+    assert!(requests.iter().any(|request| request.json()["data"] == json!({"method": "card"})));
 }
