@@ -46,6 +46,7 @@ impl Exit {
             StoreError::Classic { .. }
             | StoreError::Captured { .. }
             | StoreError::Foreign { .. }
+            | StoreError::HasEmitTable { .. }
             | StoreError::Older { .. }
             | StoreError::Newer { .. }
             | StoreError::NotADatabase { .. }
@@ -66,6 +67,7 @@ impl Exit {
             StoreError::Classic { .. }
             | StoreError::Newer { .. }
             | StoreError::Foreign { .. }
+            | StoreError::HasEmitTable { .. }
             | StoreError::Captured { .. } => Self::Config,
             // Restarting would not repair a corrupt database.
             error if error.is_corruption() => Self::Config,

@@ -297,8 +297,8 @@ fn warnings(config: &Config) -> Vec<Violation> {
         stream_only_warnings(&config.relay, &mut violations);
     }
     if config.capture.database.is_some() && config.capture.declarations().is_empty() {
-        let message = "capture.database is set, but no table is declared; set capture.tables, which is \
-                       [\"outboxd_emit\"] for custom events alone";
+        let message = "capture.database is set, but no table is declared; set capture.tables or pass --capture, \
+                       with outboxd_emit for custom events alone";
         violations.push((&["capture.database"], message.into()));
     }
     retention_warnings(config, &mut violations);

@@ -135,6 +135,7 @@ impl Problem {
             | StoreError::Captured { .. }
             | StoreError::Classic { .. }
             | StoreError::Foreign { .. }
+            | StoreError::HasEmitTable { .. }
             | StoreError::Older { .. }
             | StoreError::Newer { .. } => Self::new(StatusCode::INTERNAL_SERVER_ERROR, text),
         }

@@ -79,15 +79,17 @@ impl PreparedRestore {
         if let Some(Ok(pause)) = replaced.as_ref().map(pause::read) {
             direct::write(&candidate.file, |tx| pause::replace(tx, pause))?;
         }
+        // A file that was created after a loss has another source, but has delivered rows of the same table.
+        if let Some(replaced) = &replaced
+            && let Err(error) = direct::write(&candidate.file, |tx| emit::store::keep_finished_ids(tx, replaced))
+        {
+            candidate.notes.push(format!("rows of outboxd_emit may be sent again: {}", chain(&error)));
+        }
         let source = origin::source(&opened.conn)?;
         // Each step advances version counters, which hides from the later ones what it has accounted for.
         let erasures = match replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(|other| other == source)) {
             Some(replaced) => {
                 let note = direct::write(&candidate.file, |tx| erase::restore::prepare(tx, replaced))?;
-                // The replaced database may be damaged, and a row that is sent again keeps its id.
-                if let Err(error) = direct::write(&candidate.file, |tx| emit::store::keep_finished_ids(tx, replaced)) {
-                    candidate.notes.push(format!("rows of outboxd_emit may be sent again: {}", chain(&error)));
-                }
                 candidate.has_later_events = copies::prepare(&candidate.file, replaced)?;
                 note
             }

@@ -138,8 +138,13 @@ fn uninstall_log(conn: &mut Connection, path: &Path, execute: bool, force: bool)
 }
 
 fn keep_emit_table(application: &Connection, path: &Path) -> Result<Option<String>> {
-    let describe =
-        || format!("{} in {}, with its undelivered events: it is the application's", emit_table::NAME, path.display());
+    let describe = || {
+        format!(
+            "{} in {}: it is the application's, and a new outbox would send its rows",
+            emit_table::NAME,
+            path.display()
+        )
+    };
     Ok(emit_table::exists(application)?.then(describe))
 }
 

@@ -23,7 +23,6 @@ use rusqlite::{Connection, ToSql, Transaction};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
 
 /// The prefix of the names of all capture triggers.
 pub(crate) const CAPTURE_TRIGGER_PREFIX: &str = "outboxd_capture_";
@@ -93,15 +92,7 @@ pub fn require_current(conn: &Connection, path: &Path) -> Result<()> {
         SchemaLayout::Ours { version: found } => Err(StoreError::Newer { path, found, known: ddl::VERSION }),
         SchemaLayout::Empty => Err(match outbox_of_change_log(conn) {
             Some(outbox) => StoreError::Captured { path, outbox: outbox.into() },
-            None if emit_table::exists(conn)? && !was_initialized(conn)? => StoreError::Foreign {
-                why: format!(
-                    "it takes custom events for an outbox in another file, so deliver them with `{}`; for an outbox in \
-                     this file, drop that table once it is empty",
-                    suggest!(Run, "--capture-from", path.display())
-                ),
-                table: emit_table::NAME.into(),
-                path,
-            },
+            None if emit_table::exists(conn)? && !was_initialized(conn)? => StoreError::HasEmitTable { path },
             None => StoreError::NoTables { path },
         }),
         SchemaLayout::Classic => Err(StoreError::Classic { path }),

@@ -130,6 +130,7 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
         StoreError::NoFile { .. } => format!("run `{init}`, or correct database.path", init = suggest!(DbInit)),
         StoreError::NoTables { .. } => suggest!(DbInit).to_string(),
         StoreError::Captured { outbox, .. } => format!("run `{}`", suggest!(Doctor, "--database", outbox.display())),
+        StoreError::HasEmitTable { .. } => "pass the file that is to have the outbox with --database".into(),
         StoreError::Classic { .. } => format!(
             "run `{dry_run}`, then `{migrate}`",
             dry_run = suggest!(DbMigrate, "--dry-run"),

@@ -142,7 +142,10 @@ pub fn require_only_emit_table(application: &Path, outbox: Option<&Connection>) 
              outboxd_emit"
         ))
     } else if schema.emit_table == EmitTable::Missing {
-        refused(format!("and {shown} has no table outboxd_emit; add --capture TABLE, or --capture '*' for all"))
+        refused(format!(
+            "and {shown} has no table outboxd_emit; add --capture TABLE, --capture '*' for all, or --capture outboxd_emit \
+             for custom events alone"
+        ))
     } else {
         Ok(())
     }

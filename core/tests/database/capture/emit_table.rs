@@ -189,6 +189,21 @@ fn row_that_is_changed_after_it_was_read_is_kept_and_reported() {
 }
 
 #[test]
+fn optional_column_with_a_default_can_be_added_to_rows_that_were_read() {
+    const INSERT: &str =
+        "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data, created_at)
+        SELECT id, 'a', 1, id, '{}', datetime() FROM (SELECT 'e' || count(*) AS id FROM outboxd_emit);";
+    for column in ["headers_json DEFAULT '{}'", "schema_version DEFAULT 2"] {
+        let mut file = external_file("wal", &format!("{ORDERS} {MODEL}"));
+        file.capture(&of("orders"));
+        file.run(INSERT);
+        file.run(&format!("ALTER TABLE outboxd_emit ADD COLUMN {column}; {INSERT}"));
+        file.daemon().settle();
+        assert_eq!(file.history(), ["e0 1 1", "e1 1 2"], "{column}");
+    }
+}
+
+#[test]
 fn table_that_cannot_be_read_is_reported_and_loses_nothing() {
     let faults = [
         (
@@ -244,19 +259,26 @@ fn undelivered_custom_events_survive_the_loss_of_the_outbox() {
 
 #[test]
 fn restore_of_the_outbox_keeps_the_ids_of_delivered_events() {
-    let mut file = shop("wal");
-    let outbox = file.daemon().settings.outbox.clone();
-    let copy = outbox.with_file_name("backup.db");
-    backup::backup(&outbox, &copy).unwrap();
-    file.run(&emit("a/1", "delivered"));
-    file.deliver();
-    file.run(&emit("a/2", "undelivered"));
-    assert_eq!(file.history().len(), 2);
-    let settings = file.daemon.take().unwrap().settings.clone();
-    PreparedRestore::prepare(&outbox, &copy).unwrap().install(0).unwrap();
-    file.daemon = Some(kinds::Daemon::start(settings));
-    file.daemon().settle();
-    assert_eq!(file.history(), ["undelivered 2 1"]);
+    for is_lost in [false, true] {
+        let mut file = shop("wal");
+        let outbox = file.daemon().settings.outbox.clone();
+        let copy = outbox.with_file_name("backup.db");
+        backup::backup(&outbox, &copy).unwrap();
+        if is_lost {
+            file.lose_outbox();
+            file.daemon().settle();
+            file.run_in_outbox("UPDATE outboxd_meta SET value = 'another' WHERE key = 'source'");
+        }
+        file.run(&emit("a/1", "delivered"));
+        file.deliver();
+        file.run(&emit("a/2", "undelivered"));
+        assert_eq!(file.history().len(), 2);
+        let settings = file.daemon.take().unwrap().settings.clone();
+        PreparedRestore::prepare(&outbox, &copy).unwrap().install(0).unwrap();
+        file.daemon = Some(kinds::Daemon::start(settings));
+        file.daemon().settle();
+        assert_eq!(file.history(), ["undelivered 2 1"], "{is_lost}");
+    }
 }
 
 #[test]
@@ -273,7 +295,7 @@ fn command_prunes_beside_the_reader() {
 fn init_refuses_the_file_and_leaves_it_as_it_is() {
     let file = external_file("delete", &format!("{} {}", emit_table::script(), emit("a/1", "one")));
     let error = maintenance::init(&file.path, "", false).unwrap_err().to_string();
-    assert!(error.contains("--capture-from"), "{error}");
+    assert!(error.contains("--capture outboxd_emit`"), "{error}");
     assert_eq!(texts(&file.conn, "PRAGMA journal_mode"), ["delete"]);
     assert_eq!((file.number(ROWS), file.number("SELECT count(*) FROM sqlite_master WHERE type = 'table'")), (1, 1));
 }

@@ -55,12 +55,12 @@ impl<'a> CustomEvent<'a> {
         })
     }
 
-    /// Returns a hash that tells a repeat of this event from another one with its id. A repeat may have another time.
+    /// Returns a hash that tells a repeat of this event from another one with its id. A repeat may have another time,
+    /// and a migration that adds an optional column gives old rows its default.
     pub(super) fn content(&self) -> i64 {
-        let headers = self.headers_json.unwrap_or_default();
-        let texts = [self.aggregate_type, &self.aggregate_id, self.event_type, self.data.get(), headers];
+        let texts = [self.aggregate_type, &self.aggregate_id, self.event_type, self.data.get()];
         let chain = |seed, text: &str| row::digest(seed, text.as_bytes());
-        texts.into_iter().fold(self.schema_version.cast_unsigned(), chain).cast_signed()
+        texts.into_iter().fold(0, chain).cast_signed()
     }
 
     pub(super) fn envelope(&self, version: i64) -> Result<NewEvent, String> {
