@@ -148,8 +148,8 @@ pub(crate) struct EndpointOutline {
 
 /// One database's share of a webhook endpoint.
 pub trait EndpointShare {
-    /// Resolves when a request with a body of this size may be posted. Dropping the future withdraws the request.
-    fn wait_for_turn(&self, bytes: usize, is_retry: bool) -> BoxFuture<'static, EndpointTurn>;
+    /// Resolves when the request may be posted. Dropping the future withdraws it.
+    fn wait_for_turn(&self, request: &WebhookRequest, is_retry: bool) -> BoxFuture<'static, EndpointTurn>;
 
     /// Keeps a drained webhook's memory, whose monotonic clock started at `origin`, until the database is reopened.
     fn remember(&self, origin: Instant, memory: EndpointMemory);

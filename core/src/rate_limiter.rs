@@ -5,6 +5,7 @@
 //! limiters of HTTP servers often allow no burst at all.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::event::Millis;
 
@@ -14,15 +15,39 @@ pub(crate) const BURST_WINDOW: Millis = 100;
 /// The same for a sender that must not burst. It just covers the resolution of timers.
 const TIMER_SLACK: Millis = 4;
 
-/// A limit per second. Zero means unlimited.
+/// The limit of a publisher, per second. Zero means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MaxRate {
     pub events: u64,
-    /// Counts subjects, headers and payloads for a stream, and request bodies for a webhook.
+    /// Counts subjects, headers and payloads.
     pub bytes: u64,
 }
 
-/// Limits one sender to a [`MaxRate`].
+/// The limit of a webhook. Zero means unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequestRate {
+    /// The least time from one request to the next.
+    pub interval: Duration,
+    /// Counts request bodies.
+    pub bytes_per_second: u64,
+}
+
+impl RequestRate {
+    pub fn per_second(requests: u32) -> Self {
+        Self::per(Duration::from_secs(1), requests)
+    }
+
+    pub fn per(period: Duration, requests: u32) -> Self {
+        Self { interval: period.checked_div(requests).unwrap_or_default(), bytes_per_second: 0 }
+    }
+}
+
+/// Returns the time that an amount takes at a rate, which is unlimited if it is zero.
+fn micros_for(amount: usize, per_second: u64) -> u64 {
+    if per_second == 0 { 0 } else { (amount as u64 * 1_000_000).div_ceil(per_second) }
+}
+
+/// Limits one sender to a [`MaxRate`] or a [`RequestRate`].
 #[derive(Debug, Default)]
 pub struct RateLimiter {
     /// The earliest time at which the next message may be sent.
@@ -45,25 +70,21 @@ impl RateLimiter {
 
     /// Accounts for messages that are sent now.
     pub(crate) fn consume(&mut self, events: usize, bytes: usize, rate: MaxRate, now: Millis) {
-        self.consume_since(now - BURST_WINDOW, events, bytes, rate);
-    }
-
-    /// Accounts for one message that is sent now, and lets no burst follow a pause.
-    pub(crate) fn consume_evenly(&mut self, bytes: usize, rate: MaxRate, now: Millis) {
-        self.consume_since(now - TIMER_SLACK, 1, bytes, rate);
-    }
-
-    /// Accounts for messages. Credit from before `earliest` has expired.
-    fn consume_since(&mut self, earliest: Millis, events: usize, bytes: usize, rate: MaxRate) {
-        if rate.is_unlimited() {
-            return;
-        }
-        let micros_for = |amount: usize, per_second: u64| match per_second {
-            0 => 0,
-            _ => (amount as u64 * 1_000_000).div_ceil(per_second),
-        };
         let cost = micros_for(events, rate.events).max(micros_for(bytes, rate.bytes));
-        self.next_send_micros = self.next_send_micros.max(earliest * 1_000).saturating_add_unsigned(cost);
+        self.consume_since(now - BURST_WINDOW, cost);
+    }
+
+    /// Accounts for one request that is sent now, and lets no burst follow a pause.
+    pub(crate) fn consume_evenly(&mut self, bytes: usize, rate: RequestRate, now: Millis) {
+        let interval = rate.interval.as_nanos().div_ceil(1_000) as u64;
+        self.consume_since(now - TIMER_SLACK, interval.max(micros_for(bytes, rate.bytes_per_second)));
+    }
+
+    /// Delays the next message by a cost in microseconds. Credit from before `earliest` has expired.
+    fn consume_since(&mut self, earliest: Millis, cost: u64) {
+        if cost > 0 {
+            self.next_send_micros = self.next_send_micros.max(earliest * 1_000).saturating_add_unsigned(cost);
+        }
     }
 }
 
@@ -169,6 +190,13 @@ mod tests {
             let share = events * 100 / 4;
             assert!(sent.iter().all(|sent| sent.abs_diff(share) <= share / 50), "{events}/s, {idle} idle: {sent:?}");
         }
+    }
+
+    #[test]
+    fn requests_can_be_more_than_a_second_apart() {
+        let mut limiter = RateLimiter::default();
+        limiter.consume_evenly(100, RequestRate::per(Duration::from_secs(60), 30), 10 * SECOND);
+        assert_eq!(limiter.blocked_until(10 * SECOND), Some(12 * SECOND - TIMER_SLACK + 1));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Converts one TOML value to the [`Value`] of a key, accepting the spellings of [`normalize`].
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
 use toml::Spanned;
@@ -8,8 +9,11 @@ use toml::de::DeValue;
 
 use crate::config::keys::{Attribute, ValueKind};
 use crate::config::problem::did_you_mean;
+use crate::config::rate::{Period, Rate};
 use crate::config::value::{Field, Value, parse_duration, parse_size, quoted};
 use crate::config::{endpoint_url, normalize};
+use outboxd_core::webhook::route::Method;
+use outboxd_core::webhook::settings::MethodStatuses;
 
 /// Wraps text that did not come from the TOML parser.
 pub(super) fn string(text: &str) -> Spanned<DeValue<'_>> {
@@ -30,14 +34,20 @@ pub(super) fn parse_env_value<'a>(kind: &ValueKind, text: &'a str) -> Spanned<De
             let quoted = DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
             quoted.unwrap_or_else(|| string(text))
         }
-        ValueKind::TextList { .. } | ValueKind::DurationList { .. } | ValueKind::StatusList { .. } => {
-            let list = DeValue::parse(unquoted).ok().filter(|value| value.get_ref().is_array());
+        ValueKind::TextList { .. }
+        | ValueKind::DurationList { .. }
+        | ValueKind::StatusList { .. }
+        | ValueKind::StatusesByMethod => {
+            let takes_table = matches!(kind, ValueKind::StatusesByMethod);
+            let is_list = |value: &DeValue<'_>| value.is_array() || takes_table && value.is_table();
+            let list = DeValue::parse(unquoted).ok().filter(|value| is_list(value.get_ref()));
             let quoted = || DeValue::parse(text.trim()).ok().filter(|value| value.get_ref().is_str());
             list.or_else(quoted).unwrap_or_else(|| string(text))
         }
         ValueKind::Bool
         | ValueKind::Count { .. }
         | ValueKind::Size { .. }
+        | ValueKind::Rate
         | ValueKind::Factor
         | ValueKind::Handlers => DeValue::parse(unquoted).unwrap_or_else(|_| string(unquoted)),
     }
@@ -107,6 +117,14 @@ pub(super) fn scalar(kind: &ValueKind, value: &DeValue<'_>) -> Result<Value, Str
             durations.collect::<Result<_, _>>().map(Value::Durations).map_err(|reason| format!(": {reason}"))
         }
         ValueKind::StatusList { min } => statuses(value, *min).map(Value::Statuses),
+        ValueKind::StatusesByMethod => statuses_by_method(value).map(Value::MethodStatuses),
+        ValueKind::Rate => {
+            let rate = match integer(value) {
+                Some(count) => Rate::new(count, Period::Second),
+                None => value.as_str().and_then(Rate::parse),
+            };
+            rate.map(Value::Rate).ok_or_else(mismatch)
+        }
         ValueKind::Factor => {
             let number = match value {
                 DeValue::Float(float) => float.as_str().parse().ok(),
@@ -155,6 +173,17 @@ fn statuses(value: &DeValue<'_>, min: u16) -> Result<Vec<u16>, String> {
         }
         single => status(single).map(|status| vec![status]),
     }
+}
+
+fn statuses_by_method(value: &DeValue<'_>) -> Result<MethodStatuses, String> {
+    const MIN: u16 = 200;
+    let DeValue::Table(table) = value else { return statuses(value, MIN).map(MethodStatuses::AnyMethod) };
+    let mut lists: BTreeMap<Method, Vec<u16>> = BTreeMap::new();
+    for (name, list) in table {
+        let method = name.get_ref().parse().map_err(|reason| format!(": {reason}, not {}", quoted(name.get_ref())))?;
+        lists.entry(method).or_default().extend(statuses(list.get_ref(), MIN)?);
+    }
+    Ok(MethodStatuses::ByMethod(lists))
 }
 
 type Normalize = fn(&str) -> String;

@@ -14,7 +14,7 @@ use outboxd_core::capture::{CaptureOptions, Image};
 use outboxd_core::inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings, TableTarget};
 use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::publisher::next_action::RetryPolicy;
-use outboxd_core::rate_limiter;
+use outboxd_core::rate_limiter::RequestRate;
 use outboxd_core::webhook::settings::WebhookSettings;
 
 impl MaxRate {
@@ -86,23 +86,26 @@ impl Webhook {
     /// Returns the settings that decide what is sent and when.
     pub fn settings(&self) -> WebhookSettings {
         let expression = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let requests = RequestRate::per(self.max_rate.events.period.duration(), self.max_rate.events.count);
         WebhookSettings {
             name: self.name.clone(),
             event_types: self.event_types.clone(),
             filter: expression(&self.filter),
             method: self.method.clone(),
             path: expression(&self.path),
+            trailing_slash: self.trailing_slash,
             body: expression(&self.body),
             format: self.format,
             batch: (self.batch > 0).then_some(self.batch),
             batch_format: self.batch_format,
+            batch_body: expression(&self.batch_body),
             delivered_statuses: self.delivered_statuses.clone(),
             rejected_statuses: self.rejected_statuses.clone(),
             concurrency: self.concurrency,
             timeout: self.timeout,
             retry_schedule: self.retry_schedule.clone(),
             block_on_failure: self.on_failed == OnFailed::Hold,
-            max_rate: rate_limiter::MaxRate { events: self.max_rate.events.into(), bytes: self.max_rate.bytes },
+            max_rate: RequestRate { bytes_per_second: self.max_rate.bytes, ..requests },
         }
     }
 }

@@ -3,7 +3,9 @@
 use serde_json::{Value as Json, json};
 
 use crate::config::keys::{Attribute, HANDLER_KEYS, KEYS, Key, ReloadClass, ValueKind, tables};
+use crate::config::rate;
 use crate::config::tables::{REPEATED_TABLES, RepeatedTable, shorthand};
+use outboxd_core::webhook::route::Method;
 
 const HEADER: &str = "\
 # outboxd configuration, with every key set to its default. Omitted keys keep their defaults; unknown keys are errors.
@@ -88,9 +90,13 @@ pub fn schema() -> Json {
         if let Some(key) = shorthand(table) {
             // Each keyword applies only to values of its own type.
             let plain = property(key);
-            node["type"] = json!(["object", plain["type"]]);
-            node["minimum"] = plain["minimum"].clone();
-            node["maximum"] = plain["maximum"].clone();
+            let plain_types = plain["type"].as_array().cloned().unwrap_or_else(|| vec![plain["type"].clone()]);
+            node["type"] = [vec![json!("object")], plain_types].concat().into();
+            for keyword in ["minimum", "maximum", "pattern"] {
+                if let Some(value) = plain.get(keyword) {
+                    node[keyword] = value.clone();
+                }
+            }
         }
     }
     for table in REPEATED_TABLES {
@@ -121,9 +127,14 @@ fn object(title: &str) -> Json {
     json!({ "title": title, "type": "object", "additionalProperties": false, "properties": {} })
 }
 
+fn status_list(min: u16) -> Json {
+    json!({ "type": "array", "items": { "type": "integer", "minimum": min, "maximum": 599, "not": { "enum": [429, 503] } } })
+}
+
 fn property<T>(key: &Key<T>) -> Json {
     const DURATION: &str = r"^\s*([0-9]+(\.[0-9]+)?\s*[A-Za-zµ]+\s*)+$";
     const SIZE: &str = r"^\s*[0-9]+(\.[0-9]+)?\s*([kKmMgGtT][iI]?)?[bB]?\s*$";
+    const RATE: &str = r"^\s*[0-9]+\s*/\s*(s|sec|second|m|min|minute|h|hour)\s*$";
     let mut property = match &key.kind {
         ValueKind::Text { .. } | ValueKind::Path { required: false } => json!({ "type": "string" }),
         ValueKind::Path { required: true } => json!({ "type": "string", "minLength": 1 }),
@@ -137,9 +148,19 @@ fn property<T>(key: &Key<T>) -> Json {
         ValueKind::DurationList { max_len } => {
             json!({ "type": "array", "maxItems": max_len, "items": { "type": "string", "pattern": DURATION } })
         }
-        ValueKind::StatusList { min } => json!({ "type": "array", "items": {
-            "type": "integer", "minimum": min, "maximum": 599, "not": { "enum": [429, 503] },
-        } }),
+        ValueKind::StatusList { min } => status_list(*min),
+        ValueKind::StatusesByMethod => json!({ "oneOf": [
+            status_list(200),
+            {
+                "type": "object",
+                "propertyNames": { "enum": Method::ALL.map(Method::as_str) },
+                "additionalProperties": status_list(200),
+            },
+        ] }),
+        // Each keyword applies only to values of its own type.
+        ValueKind::Rate => {
+            json!({ "type": ["integer", "string"], "minimum": 0, "maximum": rate::MAX_COUNT, "pattern": RATE })
+        }
         ValueKind::Factor => json!({ "type": "number", "minimum": 1 }),
         ValueKind::Choice(names) => json!({ "enum": names() }),
         ValueKind::TextList { min_len: 0, .. } => json!({ "type": "array", "items": { "type": "string" } }),

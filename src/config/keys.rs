@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::config::coerce::default_field;
+use crate::config::rate::{self, Rate};
 use crate::config::value::{
     Apply, Checkpoint, Deliver, Field, LogFormat, Manage, OnFailed, OnGap, Ordering, Value, Watch, names,
 };
@@ -23,6 +24,7 @@ use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::tenants::types::TenantName;
 use outboxd_core::webhook::batch::BatchFormat;
+use outboxd_core::webhook::settings::MethodStatuses;
 
 /// How a reload applies a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +67,10 @@ pub enum ValueKind {
     DurationList { max_len: usize },
     /// A list of HTTP statuses from `min` to 599, other than those that ask a client to come back later.
     StatusList { min: u16 },
+    /// Such a list from 200, or a table with one for each method.
+    StatusesByMethod,
+    /// A number per second, or a string such as "30/min".
+    Rate,
     /// A finite number of at least 1.
     Factor,
     /// One of a fixed set of names.
@@ -98,6 +104,14 @@ impl ValueKind {
                 format!("a list of at most {max_len} durations, such as [\"5s\", \"1m\"]")
             }
             ValueKind::StatusList { min } => format!("a list of HTTP statuses from {min} to 599, such as [404, 409]"),
+            ValueKind::StatusesByMethod => {
+                "a list of HTTP statuses from 200 to 599, such as [409], or one for each method, such as \
+                 { DELETE = [404] }"
+                    .into()
+            }
+            ValueKind::Rate => {
+                format!("an integer from 0 to {}, or one with /s, /min or /h, such as \"30/min\"", rate::MAX_COUNT)
+            }
             ValueKind::Factor => "a number of at least 1".into(),
             ValueKind::Choice(names) => {
                 let quoted: Vec<String> = names().iter().map(|n| format!("\"{n}\"")).collect();
@@ -561,6 +575,8 @@ keys! {
             "\"\"", Hot,
             "Computes a JSON array of segments to append to the URL's path, such as json_array('documents', \
              :aggregate_id). Each is percent-encoded. It has the same parameters as filter.";
+        trailing_slash: bool, Bool, "false", Hot,
+            "End the path with a slash, as Django REST framework expects.";
         body(Unlogged): String, EXPRESSION, "\"\"", Hot,
             "Computes the request body, such as json_object('text', 'Order ' || :aggregate_id || ' paid'). It has \
              the same parameters as filter. If empty, format decides. NULL means no body, for DELETE only.";
@@ -572,9 +588,18 @@ keys! {
              with the same method and path, and never waits to fill.";
         batch_format: BatchFormat, Choice(names::<BatchFormat>), "\"array\"", Hot,
             "Body of a batch. \"array\" is a JSON array of the events' bodies, and \"ndjson\" has one per line.";
-        delivered_statuses: Vec<u16>, StatusList { min: 200 }, "[]", Hot,
-            "Statuses that deliver an event besides 2xx, such as 404 for a repeated DELETE. A batch of several events \
-             that gets one is split.";
+        batch_body(Unlogged): String,
+            Text {
+                description: "an SQL expression, or \"\" for none",
+                normalize: normalize::sql,
+                check: validate::batch_body,
+            },
+            "\"\"", Hot,
+            "Computes the body of a batch from :batch, which is the array or the NDJSON text, such as \
+             json_object('records', json(:batch)). It can also use :source and :tenant.";
+        delivered_statuses: MethodStatuses, ValueKind::StatusesByMethod, "[]", Hot,
+            "Statuses that deliver an event besides 2xx, such as { DELETE = [404] } for a repeated DELETE. A plain \
+             list applies to every method. A batch of several events that gets one is split.";
         rejected_statuses: Vec<u16>, StatusList { min: 300 }, "[]", Hot,
             "Statuses that reject an event and count as an attempt, besides 400, 413 and 422.";
         concurrency: usize, Count { min: 1, max: 256 }, "16", Hot,
@@ -603,8 +628,8 @@ keys! {
     }
 
     [[webhook].max_rate] WebhookMaxRate {
-        events: u32, Count { min: 0, max: 1_000_000 }, "0", Hot,
-            "Maximum requests per second, or 0 for no limit. max_rate = 10 is short for max_rate.events = 10.";
+        events: Rate, ValueKind::Rate, "0", Hot,
+            "Maximum requests per second, a rate such as \"30/min\", or 0 for no limit. max_rate = 10 is short for max_rate.events = 10.";
         bytes: u64, Size { min: 0 }, "0", Hot,
             "Maximum bytes of request bodies per second, or 0 for no limit.";
     }
@@ -884,7 +909,7 @@ mod tests {
     #[test]
     fn key_of_a_repeated_table_addresses_the_table_at_its_index() {
         let mut config = Config { webhooks: vec![Webhook::default(); 2], ..Config::default() };
-        (find("webhook.max_rate.events").unwrap().field)(&mut config, 1).set(Value::Count(7));
-        assert_eq!((config.webhooks[0].max_rate.events, config.webhooks[1].max_rate.events), (0, 7));
+        (find("webhook.max_rate.bytes").unwrap().field)(&mut config, 1).set(Value::Bytes(7));
+        assert_eq!((config.webhooks[0].max_rate.bytes, config.webhooks[1].max_rate.bytes), (0, 7));
     }
 }

@@ -18,6 +18,7 @@ mod overrides;
 mod parser;
 mod paths;
 mod problem;
+pub mod rate;
 mod relations;
 mod reload;
 pub mod tables;

@@ -16,6 +16,8 @@ use outboxd_core::jetstream::subject::{SubjectTemplate, overlap};
 use outboxd_core::suggest;
 use outboxd_core::webhook::batch::BatchFormat;
 use outboxd_core::webhook::expression;
+use outboxd_core::webhook::route::Method;
+use outboxd_core::webhook::settings::MethodStatuses;
 
 /// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.
 type Violation = (&'static [&'static str], String);
@@ -203,7 +205,10 @@ fn webhook_errors(webhook: &Webhook, earlier: &[Webhook]) -> Vec<Violation> {
         let message = format!("{subject}: cert_file and key_file must be set together");
         violations.push((&["webhook.cert_file", "webhook.key_file"], message));
     }
-    if let Some(status) = webhook.delivered_statuses.iter().find(|status| webhook.rejected_statuses.contains(status)) {
+    // A status that delivers with one method may well reject with the others.
+    if let MethodStatuses::AnyMethod(delivered) = &webhook.delivered_statuses
+        && let Some(status) = delivered.iter().find(|status| webhook.rejected_statuses.contains(status))
+    {
         let message =
             format!("{subject} has {status} in delivered_statuses and in rejected_statuses; remove it from one");
         violations.push((&["webhook.delivered_statuses", "webhook.rejected_statuses"], message));
@@ -230,6 +235,16 @@ fn webhook_warnings(webhook: &Webhook) -> Vec<Violation> {
     if webhook.batch == 0 && webhook.batch_format != BatchFormat::default() {
         let text = "batch_format has no effect without batches; set batch, for example to 100";
         warnings.push((&["webhook.batch_format"], text.into()));
+    }
+    if webhook.batch == 0 && !webhook.batch_body.is_empty() {
+        let text = "batch_body has no effect without batches; set batch, for example to 100";
+        warnings.push((&["webhook.batch_body"], text.into()));
+    }
+    let delivers_any_404 = matches!(&webhook.delivered_statuses, MethodStatuses::AnyMethod(all) if all.contains(&404));
+    if delivers_any_404 && webhook.method.parse() != Ok(Method::Delete) {
+        let text = "404 in delivered_statuses also counts a POST, PUT or PATCH that stored nothing as delivered; write \
+                    delivered_statuses = { DELETE = [404] }";
+        warnings.push((&["webhook.delivered_statuses"], text.into()));
     }
     warnings.into_iter().map(|(keys, text)| (keys, format!("{}: {text}", describe_webhook(webhook)))).collect()
 }

@@ -227,6 +227,11 @@ pub(super) fn expression(text: &str) -> Result<(), String> {
     if text.is_empty() { Ok(()) } else { expression::check(text) }
 }
 
+/// Validates a webhook's `batch_body`, which may be empty.
+pub(super) fn batch_body(text: &str) -> Result<(), String> {
+    if text.is_empty() { Ok(()) } else { expression::check_batch_body(text) }
+}
+
 /// Validates a webhook's `method`.
 pub(super) fn method(text: &str) -> Result<(), String> {
     expression::check_method(text)

@@ -7,12 +7,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::config::keys::{HANDLER_KEYS, Handler, Key};
+use crate::config::rate::Rate;
 use outboxd_core::backoff::Jitter;
 use outboxd_core::capture::Image;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::webhook::batch::BatchFormat;
+use outboxd_core::webhook::settings::MethodStatuses;
 
 /// The value of one key.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,6 +28,8 @@ pub enum Value {
     List(Vec<String>),
     Durations(Vec<Duration>),
     Statuses(Vec<u16>),
+    MethodStatuses(MethodStatuses),
+    Rate(Rate),
     Handlers(Vec<Handler>),
 }
 
@@ -44,7 +48,12 @@ impl fmt::Display for Value {
                 write!(f, "[{}]", items.join(", "))
             }
             Value::Durations(items) => Value::List(items.iter().copied().map(format_duration).collect()).fmt(f),
-            Value::Statuses(items) => write!(f, "{items:?}"),
+            Value::Statuses(items) | Value::MethodStatuses(MethodStatuses::AnyMethod(items)) => write!(f, "{items:?}"),
+            Value::MethodStatuses(MethodStatuses::ByMethod(lists)) => {
+                let pairs = Vec::from_iter(lists.iter().map(|(method, items)| format!("{method} = {items:?}")));
+                write!(f, "{{ {} }}", pairs.join(", "))
+            }
+            Value::Rate(rate) => rate.fmt(f),
             Value::Handlers(handlers) => f.write_str(&Handler::to_toml(handlers, |_, value| value.to_string())),
         }
     }
@@ -242,6 +251,8 @@ field!(Duration, Duration, v => v, this => *this);
 field!(Vec<String>, List, v => v, this => this.clone());
 field!(Vec<Duration>, Durations, v => v, this => this.clone());
 field!(Vec<u16>, Statuses, v => v, this => this.clone());
+field!(MethodStatuses, MethodStatuses, v => v, this => this.clone());
+field!(Rate, Rate, v => v, this => *this);
 field!(Vec<Handler>, Handlers, v => v, this => this.clone());
 
 /// An enum whose variants have names in the configuration file.

@@ -101,6 +101,9 @@ pub(crate) struct StatusProblem {
     /// The consequence or the remedy that follows the items. Empty if there are none.
     #[serde(default)]
     pub advice: String,
+    /// The webhook concerned, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub webhook: Option<String>,
 }
 
 impl StatusProblem {
@@ -109,8 +112,8 @@ impl StatusProblem {
         let kind = problem.kind();
         let about = kind.policy().topic;
         let level = kind.policy().status?;
-        let Description { headline: text, detail, items, advice, .. } = problem.describe();
-        Some(Self { kind: Some(kind), about, level, text, detail, items, advice })
+        let Description { headline: text, detail, items, advice, webhook, .. } = problem.describe();
+        Some(Self { kind: Some(kind), about, level, text, detail, items, advice, webhook })
     }
 }
 

@@ -162,6 +162,7 @@ mod tests {
                 event_type: "asset.moved".into(),
                 status,
                 filtered: false,
+                outcome: None,
                 attempt_count: 2,
                 created_at: "2026-12-01 12:00:00.000".into(),
                 available_at: "2026-12-01 12:00:00.000".into(),

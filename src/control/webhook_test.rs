@@ -22,7 +22,7 @@ use outboxd_core::webhook::batch;
 use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::route::Method;
 use outboxd_core::webhook::settings::{WebhookSettings, matches_event_type};
-use outboxd_core::webhook::types::{PostResult, Prepared, ResultClass, WebhookRequest};
+use outboxd_core::webhook::types::{PostResult, Prepared, RequestKind, ResultClass, WebhookRequest};
 
 /// The type of the sample, by which a receiver can tell it from real events.
 pub(crate) const EVENT_TYPE: &str = "outboxd.test";
@@ -113,8 +113,12 @@ impl WebhookTester {
             Some(event) => self.stored_request(sample, event)?,
             None => self.sample_request(sample, now)?,
         };
-        if request.is_batch_item {
-            request = batch::join(&[&request], &self.webhook.settings());
+        if request.kind == RequestKind::BatchItem {
+            let settings = self.webhook.settings();
+            let batch = batch::join(&[&request], &settings);
+            let fault =
+                |reason| Fault::new(Exit::Failure, format!("nothing was sent: {reason}"), "correct the expression");
+            request = builder(settings, sample).apply_batch_body(batch).map_err(fault)?;
         }
         Ok(if dry_run {
             TestOutcome::DryRun(self.preview(request, now))
@@ -133,9 +137,11 @@ impl WebhookTester {
                 (Some(*status), *retry_after, format!("HTTP {status}: {detail}"))
             }
             PostResult::Response { status, retry_after, .. } => (Some(*status), *retry_after, posted.describe()),
-            PostResult::NotSent(_) | PostResult::NoResponse(_) => (None, None, posted.describe()),
+            PostResult::NotSent(_) | PostResult::NoResponse(_) | PostResult::Invalid(_) => {
+                (None, None, posted.describe())
+            }
         };
-        let class = self.webhook.settings().classify(&posted);
+        let class = self.webhook.settings().classify(method, &posted);
         let signed = self.webhook.secret_file.is_some();
         let failure = status.filter(|_| class != ResultClass::Delivered);
         WebhookTest {

@@ -98,10 +98,12 @@ pub(crate) fn broker_settings(config: &Config) -> PublishSettings {
 mod tests {
     use super::*;
     use crate::config::keys::{KEYS, Key, ReloadClass, ValueKind};
+    use crate::config::rate::Rate;
     use crate::config::value::Value;
     use crate::config::{Apply, Handler, Webhook};
     use crate::http_client::ClientOptions;
     use crate::nats::consume::PullSettings;
+    use outboxd_core::webhook::settings::MethodStatuses;
 
     /// Returns all settings that a reload passes to the components. The options of a client hide secrets from `Debug`.
     fn component_settings(config: &Config) -> (String, Vec<ClientOptions>) {
@@ -137,6 +139,8 @@ mod tests {
             (Value::List(old), _) => Value::List([old, vec!["x.>".into()]].concat()),
             (Value::Durations(old), _) => Value::Durations(old[1..].to_vec()),
             (Value::Statuses(old), _) => Value::Statuses([old, vec![404]].concat()),
+            (Value::MethodStatuses(_), _) => Value::MethodStatuses(MethodStatuses::AnyMethod(vec![404])),
+            (Value::Rate(old), _) => Value::Rate(Rate { count: old.count + 1, ..old }),
             (Value::Handlers(_), _) => {
                 Value::Handlers(vec![Handler { event_type: "*".into(), apply: Apply::Store, ..Handler::default() }])
             }

@@ -179,13 +179,12 @@ pub(super) async fn event_counts(
     params: Result<Query<EventsQuery>, QueryRejection>,
 ) -> JsonResult<EventCounts> {
     let query = query_params(params)?;
-    let is_retrying = query.status == Some(StatusFilter::Retrying);
-    if query.after.is_some() || query.limit.is_some() || query.preview.is_some() || is_retrying {
-        return Err(bad_request("after, limit, preview and status=retrying apply only to /v1/events"));
+    if query.after.is_some() || query.limit.is_some() || query.preview.is_some() {
+        return Err(bad_request("after, limit and preview apply only to /v1/events"));
     }
     let filter = query.into_filter()?;
     let _permit = app.search_permit.acquire().await;
-    read(&app, move |conn| browse::counts(conn, &filter, limits::HTTP_SEARCH_TIMEOUT / 3)).await
+    read(&app, move |conn| browse::counts(conn, &filter, limits::HTTP_SEARCH_TIMEOUT / 4)).await
 }
 
 /// An event and what has happened to it.

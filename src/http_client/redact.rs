@@ -1,6 +1,6 @@
 //! Removes secrets from the text of a response, since receivers often quote the request in their errors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use foldhash::HashSet;
 use percent_encoding::percent_decode_str;
@@ -13,36 +13,65 @@ const RUN: usize = 8;
 /// Shorter values are not treated as secrets, because they would match ordinary text.
 const MIN_CHARS: usize = 4;
 
-/// The runs of characters in the secrets of one endpoint, by their length. Every response is searched for them.
+/// The most letters of a word in a URL. A longer one is probably random.
+const MAX_WORD_CHARS: usize = 14;
+
+/// What is removed from the responses of one endpoint.
 #[derive(Default)]
-pub(super) struct Redactor(BTreeMap<usize, HashSet<Vec<char>>>);
+pub(super) struct Redactor {
+    /// The runs of characters in the secrets, by their length.
+    runs: BTreeMap<usize, HashSet<Vec<char>>>,
+    /// Texts that are removed only where they occur whole, because they contain ordinary words.
+    wholes: BTreeSet<String>,
+}
+
+/// Returns a text as it is, and as a URL or JSON would escape it. A short one has no spellings.
+fn spellings(text: &str) -> Vec<String> {
+    if text.chars().count() < MIN_CHARS {
+        return Vec::new();
+    }
+    let escaped = |escape: fn(char) -> String| {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || !c.is_ascii() || "-._~".contains(c);
+        String::from_iter(text.chars().map(|c| if is_plain(c) { c.into() } else { escape(c) }))
+    };
+    let escapes: [fn(char) -> String; 6] = [
+        |c| c.into(),
+        |c| format!("%{:02X}", u32::from(c)),
+        |c| format!("%{:02x}", u32::from(c)),
+        |c| if c == '/' { r"\/".into() } else { c.into() },
+        |c| if c == '/' { c.into() } else { format!(r"\u{:04X}", u32::from(c)) },
+        |c| if c == '/' { c.into() } else { format!(r"\u{:04x}", u32::from(c)) },
+    ];
+    escapes.map(escaped).into()
+}
+
+/// Returns a part of a URL as it is written, and decoded.
+fn readings(part: &str) -> [String; 3] {
+    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    [part.into(), decode(part), decode(&part.replace('+', " "))]
+}
+
+/// Returns whether a segment of a path is a name such as `documents` or `order-lines`.
+fn is_name(segment: &str) -> bool {
+    let is_word = |word: &str| word.len() <= MAX_WORD_CHARS && word.bytes().all(|byte| byte.is_ascii_lowercase());
+    segment.split(['-', '_', '.']).all(is_word)
+}
+
+/// Returns whether a value of a query is a phrase, such as an SQL statement.
+fn is_phrase(value: &str) -> bool {
+    let [.., decoded] = readings(value);
+    let is_word = |word: &str| word.bytes().all(|byte| byte.is_ascii_alphabetic() || b"_.".contains(&byte));
+    decoded.split(' ').count() > 2 && decoded.split(' ').all(is_word)
+}
 
 impl Redactor {
-    /// Adds a secret, also as a URL or JSON would escape it.
+    /// Adds a secret.
     pub(super) fn add(&mut self, secret: &str) {
-        let escaped = |escape: fn(char) -> String| {
-            let is_plain = |c: char| c.is_ascii_alphanumeric() || !c.is_ascii() || "-._~".contains(c);
-            String::from_iter(secret.chars().map(|c| if is_plain(c) { c.into() } else { escape(c) }))
-        };
-        let escapes: [fn(char) -> String; 6] = [
-            |c| c.into(),
-            |c| format!("%{:02X}", u32::from(c)),
-            |c| format!("%{:02x}", u32::from(c)),
-            |c| if c == '/' { r"\/".into() } else { c.into() },
-            |c| if c == '/' { c.into() } else { format!(r"\u{:04X}", u32::from(c)) },
-            |c| if c == '/' { c.into() } else { format!(r"\u{:04x}", u32::from(c)) },
-        ];
-        if secret.chars().count() >= MIN_CHARS {
-            for escape in escapes {
-                self.add_exact(&escaped(escape));
-            }
+        for spelling in spellings(secret) {
+            let chars = Vec::from_iter(spelling.chars());
+            let run = RUN.min(chars.len());
+            self.runs.entry(run).or_default().extend(chars.windows(run).map(Vec::from));
         }
-    }
-
-    fn add_exact(&mut self, secret: &str) {
-        let secret: Vec<char> = secret.chars().collect();
-        let run = RUN.min(secret.len());
-        self.0.entry(run).or_default().extend(secret.windows(run).map(Vec::from));
     }
 
     /// Adds a header value, and separately the credentials in one such as `Bearer TOKEN` or `key=TOKEN`.
@@ -51,25 +80,45 @@ impl Redactor {
         self.add(value.rsplit([' ', '=']).next().unwrap_or_default());
     }
 
-    /// Adds the user info, path and query of a URL, both as written and decoded.
+    /// Adds the user info, path and query of a URL.
     pub(super) fn add_url(&mut self, url: &Url) {
         let query = url.query().unwrap_or_default();
-        let values = query.split('&').filter_map(|pair| pair.rsplit('=').next());
-        // A short segment of only letters is a word such as `hook`, which an error message may well use.
-        let segments = url.path().split('/').filter(|segment| segment.contains(|c: char| c.is_ascii_digit()));
-        let whole = [url.username(), url.password().unwrap_or_default(), url.path(), query];
-        for part in whole.into_iter().chain(values).chain(segments) {
-            self.add(part);
-            self.add(&percent_decode_str(part).decode_utf8_lossy());
+        let mut secrets = vec![url.username(), url.password().unwrap_or_default()];
+        let mut wholes = vec![url.path().to_owned(), query.to_owned()];
+        for segment in url.path().split('/') {
+            wholes.push(format!("/{segment}"));
+            if !is_name(segment) {
+                secrets.push(segment);
+            }
+        }
+        for pair in query.split('&') {
+            let value = pair.split_once('=').map_or(pair, |(_, value)| value);
+            if is_phrase(value) {
+                wholes.push(value.to_owned());
+            } else {
+                secrets.push(value);
+            }
+        }
+        for secret in secrets.into_iter().flat_map(readings) {
+            self.add(&secret);
+        }
+        for whole in wholes.iter().flat_map(|whole| readings(whole)) {
+            self.wholes.extend(spellings(&whole));
         }
     }
 
     /// Returns the first `max_chars` characters of the text, with `***` for each secret.
     pub(super) fn excerpt(&self, text: &str, max_chars: usize) -> String {
         // Looking past the end finds a secret that is cut off there.
-        let text: Vec<char> = text.chars().take(max_chars + RUN).collect();
+        let margin = self.wholes.iter().map(String::len).fold(RUN, usize::max);
+        let start = String::from_iter(text.chars().take(max_chars + margin));
+        let text = Vec::from_iter(start.chars());
         let mut is_secret = vec![false; text.len()];
-        for (&run, parts) in &self.0 {
+        for (offset, whole) in self.wholes.iter().flat_map(|whole| start.match_indices(whole)) {
+            let first = start[..offset].chars().count();
+            is_secret[first..first + whole.chars().count()].fill(true);
+        }
+        for (&run, parts) in &self.runs {
             for (start, window) in text.windows(run).enumerate() {
                 if parts.contains(window) {
                     is_secret[start..start + run].fill(true);
@@ -111,5 +160,26 @@ mod tests {
             assert_eq!(redactor.excerpt(text, 200), expected);
         }
         assert_eq!(redactor.excerpt("ä=sk_live_0123456789", 5), "ä=***");
+    }
+
+    #[test]
+    fn words_of_a_url_are_removed_only_where_it_is_quoted() {
+        let url = "http://a.example/indexes/products/documents/aBcDeFgHiJkL?query=INSERT+INTO+t+FORMAT+JSONEachRow\
+                   &input_format_null_as_default=0&key=onlyletters";
+        let mut redactor = Redactor::default();
+        redactor.add_url(&url.parse().unwrap());
+        for kept in [
+            r#"{"indexUid":"products","type":"documentAdditionOrUpdate"}"#,
+            "while parsing JSONEachRow format; enable input_format_null_as_default",
+        ] {
+            assert_eq!(redactor.excerpt(kept, 200), kept);
+        }
+        for (text, expected) in [
+            ("no route /indexes/products", "no route ***"),
+            ("bad token aBcDeFgH..., key onlyletters", "bad token ***..., key ***"),
+            ("in INSERT INTO t FORMAT JSONEachRow", "in ***"),
+        ] {
+            assert_eq!(redactor.excerpt(text, 200), expected);
+        }
     }
 }

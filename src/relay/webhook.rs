@@ -140,7 +140,7 @@ impl Actor for Webhook {
 
 impl WebhookState {
     fn step(&mut self, input: WebhookInput) {
-        if input.withdraws_requests(self.args.machine.settings()) {
+        if self.args.machine.withdraws_requests(&input) {
             self.waiting = None;
         }
         match &input {
@@ -207,11 +207,12 @@ impl WebhookState {
             let result = PostResult::NotSent("the webhook was removed from the configuration".into());
             return self.spawn_input(async move { WebhookInput::Posted(seq, result) });
         };
+        let builder = self.builder.clone();
         let Some(share) = endpoint.share() else {
-            let response = endpoint.post(request, now);
+            let response = send(endpoint, builder, request, now);
             return self.spawn_input(async move { WebhookInput::Posted(seq, response.await) });
         };
-        let turn = share.wait_for_turn(request.body.len(), self.args.machine.is_retry(seq));
+        let turn = share.wait_for_turn(&request, self.args.machine.is_retry(seq));
         let (withdrawn, _) = self.waiting.get_or_insert_with(|| {
             let token = CancellationToken::new();
             (token.clone(), token.drop_guard())
@@ -226,7 +227,7 @@ impl WebhookState {
                 finish = turn => finish,
             };
             let _ = actor.cast(WebhookMsg::Input(WebhookInput::Started(seq)));
-            let result = endpoint.post(request, clock.now()).await;
+            let result = send(endpoint, builder, request, clock.now()).await;
             finish(&result);
             WebhookInput::Posted(seq, result)
         });
@@ -261,6 +262,23 @@ impl WebhookState {
 
 fn request_builder(settings: &Arc<WebhookSettings>, relay: &RelayArgs) -> Arc<RequestBuilder> {
     Arc::new(RequestBuilder::new(settings.clone(), &relay.settings.source).with_tenant(relay.settings.tenant.clone()))
+}
+
+/// Posts a request, after `batch_body` has been applied on another thread.
+async fn send(
+    endpoint: Arc<dyn WebhookEndpoint>,
+    builder: Arc<RequestBuilder>,
+    mut request: WebhookRequest,
+    now: Millis,
+) -> PostResult {
+    if builder.has_batch_body_for(&request) {
+        request = match tokio::task::spawn_blocking(move || builder.apply_batch_body(request)).await {
+            Ok(Ok(request)) => request,
+            Ok(Err(reason)) => return PostResult::Invalid(reason),
+            Err(error) => return PostResult::NotSent(error.to_string()),
+        };
+    }
+    endpoint.post(request, now).await
 }
 
 /// Runs a read and prepares the requests for its events. With `barrier`, their commits are on disk afterwards.

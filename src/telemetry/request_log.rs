@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits;
 use outboxd_core::event::{Millis, time};
 use outboxd_core::webhook::route::Route;
-use outboxd_core::webhook::types::{PostResult, ResultClass};
+use outboxd_core::webhook::types::{EventLabel, PostResult, ResultClass};
 
 /// A request that has ended.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(crate) struct Exchange {
     pub sent_at: Millis,
     pub duration: Duration,
     pub route: Route,
-    pub event_ids: Vec<String>,
+    pub events: Vec<EventLabel>,
     pub tenant: Option<Arc<str>>,
     pub result: PostResult,
     pub class: ResultClass,
@@ -34,13 +34,17 @@ impl Exchange {
     fn response(&self) -> (Option<u16>, &str) {
         match &self.result {
             PostResult::Response { status, detail, .. } => (Some(*status), detail),
-            PostResult::NotSent(reason) | PostResult::NoResponse(reason) => (None, reason),
+            PostResult::NotSent(reason) | PostResult::NoResponse(reason) | PostResult::Invalid(reason) => {
+                (None, reason)
+            }
         }
     }
 
     fn size(&self) -> usize {
-        let ids: usize = self.event_ids.iter().map(|id| size_of::<String>() + id.len()).sum();
-        size_of::<Self>() + ids + self.route.path.as_str().len() + self.response().1.len()
+        let text =
+            |event: &EventLabel| event.id.len() + event.event_type.len() + event.key.kind.len() + event.key.id.len();
+        let events: usize = self.events.iter().map(|event| size_of::<EventLabel>() + text(event)).sum();
+        size_of::<Self>() + events + self.route.path.as_str().len() + self.response().1.len()
     }
 }
 
@@ -53,6 +57,9 @@ pub(crate) struct LoggedRequest {
     pub tenant: Option<String>,
     /// The IDs of its events.
     pub events: Vec<String>,
+    /// The type and the aggregate of each of these events, in the same order.
+    #[serde(default)]
+    pub event_details: Vec<LoggedEvent>,
     pub method: String,
     /// The segments that `path` appended to the URL, whose own path may be a secret.
     pub path: String,
@@ -64,13 +71,32 @@ pub(crate) struct LoggedRequest {
     pub response: String,
 }
 
+/// An event of a request.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct LoggedEvent {
+    pub event_type: String,
+    pub aggregate_type: String,
+    pub aggregate_id: String,
+}
+
+impl From<&EventLabel> for LoggedEvent {
+    fn from(event: &EventLabel) -> Self {
+        Self {
+            event_type: event.event_type.to_string(),
+            aggregate_type: event.key.kind.to_string(),
+            aggregate_id: event.key.id.to_string(),
+        }
+    }
+}
+
 impl From<&Exchange> for LoggedRequest {
     fn from(exchange: &Exchange) -> Self {
         let (status, response) = exchange.response();
         Self {
             at: time::rfc3339(exchange.sent_at),
             tenant: exchange.tenant.as_deref().map(Into::into),
-            events: exchange.event_ids.clone(),
+            events: exchange.events.iter().map(|event| event.id.clone()).collect(),
+            event_details: exchange.events.iter().map(LoggedEvent::from).collect(),
             method: exchange.route.method.to_string(),
             path: exchange.route.path.as_str().into(),
             result: exchange.class.into(),
@@ -120,7 +146,7 @@ pub(crate) struct RequestFilter {
 
 impl RequestFilter {
     fn matches(&self, exchange: &Exchange) -> bool {
-        self.event.as_ref().is_none_or(|id| exchange.event_ids.contains(id))
+        self.event.as_ref().is_none_or(|id| exchange.events.iter().any(|event| event.id == *id))
             && self.tenant.as_deref().is_none_or(|name| exchange.tenant.as_deref() == Some(name))
             && !(self.only_failed && exchange.class == ResultClass::Delivered)
     }
@@ -210,6 +236,7 @@ impl fmt::Debug for RequestLogs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outboxd_core::event::AggregateKey;
 
     fn record(log: &RequestLog, event: &str, status: u16) {
         let result = PostResult::Response { status, retry_after: None, detail: String::new() };
@@ -217,7 +244,7 @@ mod tests {
             sent_at: 0,
             duration: Duration::ZERO,
             route: Route::default(),
-            event_ids: vec![event.into()],
+            events: vec![EventLabel::new(event, "order.paid", AggregateKey::new("order", "1"))],
             tenant: Some(status.to_string().into()),
             class: result.class(),
             result,

@@ -94,7 +94,7 @@ fn variables_add_a_webhook_unless_they_are_blank() {
         [("OUTBOXD_WEBHOOK_RETRY_SCHEDULE", ""), ("OUTBOXD_WEBHOOK_MAX_RATE", "4"), ("OUTBOXD_WEBHOOK_URL", URL)];
     let config = load(None, "", &variables).unwrap().config;
     let default = config.webhook("default").unwrap();
-    assert_eq!((default.url.as_str(), default.max_rate.events, default.retry_schedule.len()), (URL, 4, 0));
+    assert_eq!((default.url.as_str(), default.max_rate.events.count, default.retry_schedule.len()), (URL, 4, 0));
     assert!(config.nats.enabled);
 
     assert_eq!(load(None, "", &[("OUTBOXD_WEBHOOK_URL", " ")]).unwrap().config.webhooks, []);

@@ -6,9 +6,10 @@ use outboxd::config::keys::ReloadClass;
 use outboxd::config::tables::MAX_WEBHOOKS;
 use outboxd::config::{self, LoadOptions, ReloadPlan};
 use outboxd_core::jetstream::message::BodyFormat;
-use outboxd_core::rate_limiter::MaxRate;
+use outboxd_core::rate_limiter::RequestRate;
 use outboxd_core::webhook::batch::BatchFormat;
-use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::route::Method;
+use outboxd_core::webhook::settings::{MethodStatuses, WebhookSettings};
 
 use super::{PATH, assert_one, parse, problems, warnings};
 
@@ -46,7 +47,9 @@ method = "put"
 path = "json_array(:tenant)"
 batch = 100
 batch_format = "ndjson"
-delivered_statuses = [404, 410]
+delivered_statuses = { DELETE = [404, 410] }
+trailing_slash = true
+batch_body = "json_quote(:batch)"
 rejected_statuses = [409]
 concurrency = 256
 timeout = "2s"
@@ -82,13 +85,15 @@ fn each_table_has_its_own_values() {
         path: Some("json_array(:tenant)".into()),
         batch: Some(100),
         batch_format: BatchFormat::Ndjson,
-        delivered_statuses: vec![404, 410],
+        trailing_slash: true,
+        batch_body: Some("json_quote(:batch)".into()),
+        delivered_statuses: MethodStatuses::ByMethod([(Method::Delete, vec![404, 410])].into()),
         rejected_statuses: vec![409],
         concurrency: 256,
         timeout: billing.timeout,
         retry_schedule: vec![Duration::ZERO, Duration::from_secs(60)],
         block_on_failure: false,
-        max_rate: MaxRate { events: 5, bytes: 1_024 },
+        max_rate: RequestRate { bytes_per_second: 1_024, ..RequestRate::per_second(5) },
     };
     assert_eq!(billing.settings(), expected);
     assert_eq!(billing.url, "https://Bob:Hunter2@billing.example:8443/Hunter2?key=Hunter2");
@@ -102,10 +107,32 @@ fn each_table_has_its_own_values() {
 }
 
 #[test]
+fn plain_404_is_doubted_unless_every_request_is_a_delete() {
+    assert_one(&warnings(&webhook("a", "delivered_statuses = [404]")), "4:", &["{ DELETE = [404] }"]);
+    for keys in [
+        "delivered_statuses = [404]\nmethod = 'delete'",
+        "delivered_statuses = { DELETE = [404] }\nrejected_statuses = [404]",
+    ] {
+        assert_eq!(parse(&webhook("a", keys)).unwrap().warnings, [], "{keys}");
+    }
+}
+
+#[test]
+fn rate_has_a_period() {
+    for (rate, seconds) in [("'30/min'", 2), ("'4/h'", 900), ("1", 1), ("'0/h'", 0)] {
+        let config = parse(&webhook("a", &format!("max_rate = {rate}"))).unwrap().config;
+        assert_eq!(config.webhooks[0].settings().max_rate.interval, Duration::from_secs(seconds), "{rate}");
+    }
+}
+
+#[test]
 fn other_spellings_give_the_same_configuration() {
     let cases = [
         ("max_rate = 10", "max_rate.events = 10"),
         ("max_rate = { events = 10 }", "[webhook.max_rate]\nevents = 10"),
+        ("max_rate = '10/s'", "max_rate = 10"),
+        ("max_rate = '30 / Minute'", "max_rate.events = '30/min'"),
+        ("delivered_statuses.delete = 404", "delivered_statuses = { DELETE = [404] }"),
         ("retry_schedule = '5s, 1 min'", "retry_schedule = ['5s', '1m']"),
         ("retry_schedule = ''", "retry_schedule = []"),
         ("event_types = ['a.*, b']", "event_types = ['a.*', 'b']"),
@@ -144,7 +171,11 @@ fn invalid_value_is_reported_at_its_own_table() {
         ("path = 'json_array(id)'", "no such column: id"),
         ("batch = 1001", "webhook.batch must be an integer from 0 to 1000"),
         ("batch_format = 'jsonl'", "one of \"array\", \"ndjson\""),
-        ("delivered_statuses = [404, 600]", "a list of HTTP statuses from 200 to 599, such as [404, 409], not 600"),
+        ("delivered_statuses = [404, 600]", "such as { DELETE = [404] }, not 600"),
+        ("delivered_statuses = { GET = [404] }", "must be POST, PUT, PATCH or DELETE, not \"GET\""),
+        ("max_rate = '30/day'", "with /s, /min or /h"),
+        ("batch_body = \"'{}'\"", "it must use :batch"),
+        ("batch_body = ':batch || :data'", "a batch has only the parameters :batch, :source and :tenant"),
         ("delivered_statuses = [503]", "503 asks to try again later"),
         ("rejected_statuses = [200]", "from 300 to 599"),
         ("max_rate = 0.5", "webhook.max_rate.events must be an integer"),
@@ -385,6 +416,6 @@ fn schema_accepts_one_table_or_a_list_and_a_plain_rate() {
     assert_eq!(webhook["maxItems"], MAX_WEBHOOKS);
     for table in [webhook, &webhook["items"]] {
         assert_eq!(table["required"], serde_json::json!(["name"]));
-        assert_eq!(table["properties"]["max_rate"]["type"], serde_json::json!(["object", "integer"]));
+        assert_eq!(table["properties"]["max_rate"]["type"], serde_json::json!(["object", "integer", "string"]));
     }
 }

@@ -9,6 +9,7 @@ mod filtered;
 mod lifecycle;
 mod maintenance;
 mod operations;
+mod outcomes;
 mod recipes;
 mod request_log;
 mod stalls;

@@ -28,6 +28,7 @@ mod network_namespace;
 mod oldest_sqlite;
 mod package;
 mod privileges;
+mod rest;
 mod storage;
 mod systemd;
 mod wheel;

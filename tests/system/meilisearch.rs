@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use outboxd_lab::LabError;
 use outboxd_lab::http::HttpClient;
+use outboxd_lab::node::CommandOutput;
 use outboxd_lab::process::Process;
 use outboxd_lab::server::unused_port;
 use rand::rngs::StdRng;
@@ -44,6 +45,18 @@ impl Meilisearch {
     fn get(&self, path: &str) -> Result<Value, LabError> {
         let response = HttpClient::connect(&self.address)?.with_key(KEY).send("GET", path, &[], b"")?;
         Ok(serde_json::from_str(&response.body).unwrap_or_default())
+    }
+
+    /// Runs the commands of the recipe that create the index, and waits for their tasks.
+    fn create_index(&self) {
+        let (_, rest) = include_str!("../../docs/recipes.md").split_once("```sh\n").expect("a script");
+        let script = rest.split_once("```").expect("its end").0.replace("127.0.0.1:7700", &self.address);
+        let output = Command::new("sh").args(["-e", "-c", &script]).env("KEY", KEY).output().expect("sh");
+        assert!(output.status.success(), "{output:?}");
+        eventually("the index", TIMEOUT, || match self.get("/tasks?statuses=succeeded").expect("the tasks") {
+            tasks if tasks["total"] == 2 => Ok(()),
+            tasks => Err(tasks.to_string()),
+        });
     }
 
     fn products(&self) -> Products {
@@ -90,11 +103,17 @@ fn index_equals_its_table_after_writes_deletions_a_rebuild_and_kills() {
     let site = Site::new();
     let rng = &mut StdRng::seed_from_u64(1);
     let server = Meilisearch::start(site.path());
+    server.create_index();
     let (mut node, application) = site.recipe("search", &format!("http://{}", server.address));
     write_file(&node, "search.headers", &format!("Authorization: Bearer {KEY}\n"));
     write_randomly(&application, rng);
     node.start().expect("start");
     server.await_equal(&application);
+
+    // Every id starts with these digits, which are "sku" in hexadecimal.
+    assert_eq!(server.get("/indexes/products/search?q=736B75").expect("a search")["hits"], json!([]));
+    let log = node.cli(&["webhook", "log", "search"]).and_then(CommandOutput::ok).expect("the log");
+    assert!(log.contains(r#""indexUid":"products""#) && log.contains("documentAdditionOrUpdate"), "{log}");
 
     let last_task = || server.get("/tasks?limit=1").expect("the tasks")["results"][0]["uid"].clone();
     for round in 0..4 {

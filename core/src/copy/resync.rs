@@ -26,7 +26,7 @@ use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
-use crate::webhook::store::{self, skipped};
+use crate::webhook::store;
 
 /// How far the resync of a table has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,10 +77,6 @@ pub fn start(tx: &Transaction<'_>, actor: &str, table: &str) -> Result<ResyncPro
     let id = uuid::Uuid::now_v7().to_string();
     start.write(tx, &id, &spec.aggregate_type)?;
     schema::meta_set_json(tx, &key(&start.table), Some(&StoredResync { id: id.clone(), ..StoredResync::default() }))?;
-    // Lists would otherwise show the events as delivered to these webhooks.
-    for webhook in store::list(tx)? {
-        skipped::enable(tx, &webhook.name)?;
-    }
     audit::write(tx, actor, "copy resync", &start.table, &id)?;
     Ok(ResyncProgress { table: start.table, id, rows: 0, finished: false })
 }

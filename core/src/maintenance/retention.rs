@@ -26,6 +26,7 @@ use crate::schema::{meta_get, meta_set, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
+use crate::webhook::store::outcomes;
 
 /// The time and row limits of one prefetch. A transaction deletes only prefetched rows.
 const PREFETCH_TIME: Duration = Duration::from_millis(20);
@@ -297,6 +298,9 @@ pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Resul
             Err(rusqlite::Error::SqliteFailure(error, _)) if error.code == ErrorCode::ConstraintViolation => {}
             Err(error) => return Err(StoreError::classify("delete expired rows", error)),
         }
+    }
+    if class == RetentionClass::Published && removed.deleted > 0 {
+        outcomes::prune(tx, ids[0], ids[removed.processed - 1])?;
     }
     Ok(removed)
 }

@@ -9,6 +9,7 @@
 mod counts;
 mod details;
 mod filter;
+mod finishes;
 mod preview;
 mod search;
 mod summary;
@@ -33,6 +34,7 @@ use crate::sqlite::values;
 pub use crate::webhook::event_state::EventStatus;
 use crate::webhook::operations::find_webhook;
 use crate::webhook::store;
+pub use crate::webhook::store::outcomes::DeliveryOutcome;
 pub use counts::{EventCounts, StateCount, counts};
 pub use details::{EventDetails, EventRef, details};
 pub use filter::{EventFilter, StatusFilter};
@@ -214,8 +216,8 @@ pub fn details_at<'a>(
     let Some(mut event) = details(conn, event, now)? else { return Ok(None) };
     let deliveries: Vec<_> =
         webhooks.iter().map(|stored| webhooks::delivery(conn, stored, &event.line, now)).collect::<Result<_>>()?;
-    if let (Some(_), [(state, delivery)]) = (webhook, deliveries.as_slice()) {
-        event.line = event.line.at_webhook(state, delivery.filtered);
+    if let (Some(_), [(standing, _)]) = (webhook, deliveries.as_slice()) {
+        event.line = event.line.at_webhook(standing);
         event.failing_since = None;
         event.lease = None;
         event.lease_expires_at = None;

@@ -9,7 +9,9 @@ use twox_hash::XxHash64;
 use crate::event::envelope::json;
 use crate::jetstream::message::{self, BodyFormat, HeaderSink, JSON};
 use crate::webhook::settings::WebhookSettings;
-use crate::webhook::types::WebhookRequest;
+use crate::webhook::types::{RequestKind, WebhookRequest};
+
+pub(super) const NDJSON: &str = "application/x-ndjson";
 
 /// How the bodies of a batch are joined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,12 +37,12 @@ pub fn join(items: &[&WebhookRequest], settings: &WebhookSettings) -> WebhookReq
         route: items[0].route.clone(),
         headers: Vec::new(),
         body: join_bodies(items, settings.batch_format),
-        is_batch_item: false,
-        event_ids: items.iter().flat_map(|item| &item.event_ids).cloned().collect(),
+        kind: RequestKind::Batch,
+        events: items.iter().flat_map(|item| &item.events).cloned().collect(),
         tenant: items[0].tenant.clone(),
     };
     let content_type = match (settings.batch_format, settings.format) {
-        (BatchFormat::Ndjson, _) => "application/x-ndjson",
+        (BatchFormat::Ndjson, _) => NDJSON,
         (BatchFormat::Array, BodyFormat::CloudEvents) if settings.body.is_none() => {
             "application/cloudevents-batch+json"
         }
@@ -89,9 +91,12 @@ pub(super) fn compact(body: Bytes) -> Result<Bytes, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::event::AggregateKey;
+    use crate::webhook::types::EventLabel;
 
     fn item(id: &str, body: &'static str) -> WebhookRequest {
-        WebhookRequest { id: id.into(), body: body.into(), event_ids: vec![id.into()], ..WebhookRequest::default() }
+        let events = vec![EventLabel::new(id, "order.paid", AggregateKey::new("order", id))];
+        WebhookRequest { id: id.into(), body: body.into(), events, ..WebhookRequest::default() }
     }
 
     #[test]
@@ -116,7 +121,7 @@ mod tests {
             let request = join(&[&a, &b], &settings);
             assert_eq!([join(&[&a], &settings).body, request.body], [one, two]);
             assert_eq!(request.headers, [("Content-Type", content_type.to_owned())]);
-            assert_eq!(request.event_ids, ["a", "b"]);
+            assert_eq!(request.events, [&a.events[..], &b.events].concat());
         }
     }
 

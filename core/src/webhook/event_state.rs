@@ -14,6 +14,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
 use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::StoredWebhook;
+use crate::webhook::store::outcomes::DeliveryOutcome;
 
 /// An unfinished row of `outboxd_webhook_deliveries`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,8 +91,8 @@ impl EventStatus {
     }
 
     /// Returns the status for a person to read.
-    pub(crate) fn label(self, is_filtered: bool) -> &'static str {
-        if is_filtered { "filtered" } else { self.as_str() }
+    pub(crate) fn label(self, outcome: Option<DeliveryOutcome>) -> &'static str {
+        outcome.map_or(self.as_str(), DeliveryOutcome::label)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Evaluates `filter`, `method`, `path` and `body`, which are SQL expressions with the parameters of inbox SQL handlers.
+//! Evaluates `filter`, `method`, `path` and `body`, which are SQL expressions with the parameters of inbox SQL handlers,
+//! and `batch_body`, which has its own.
 //!
 //! Each expression has a private in-memory connection without tables, so it cannot read or change the application's
 //! data and takes no locks. It is limited in time and in the size of its values.
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
-use rusqlite::{CachedStatement, Connection, ErrorCode};
+use rusqlite::{CachedStatement, Connection, ErrorCode, ToSql};
 use serde::de::IgnoredAny;
 
 use crate::inbound::identity::InboundEvent;
@@ -35,6 +36,19 @@ const INSTRUCTIONS: i32 = 100;
 /// The text is not a single valid expression, or it names a table or an unknown parameter.
 pub fn check(sql: &str) -> Result<(), String> {
     Compiled::new(sql, Role::Value).map(drop)
+}
+
+/// Like [`check`], for a `batch_body`.
+///
+/// # Errors
+/// As for [`check`], or the expression leaves out the events.
+pub fn check_batch_body(sql: &str) -> Result<(), String> {
+    let compiled = Compiled::new(sql, Role::Batch)?;
+    if compiled.parameters.iter().any(|name| name == ":batch") {
+        Ok(())
+    } else {
+        Err("it must use :batch, as in json_object('records', json(:batch))".into())
+    }
 }
 
 /// Checks a `method`, which is a name or an expression.
@@ -171,6 +185,45 @@ impl BodyTemplate {
     }
 }
 
+/// A `batch_body`.
+pub(super) struct BatchTemplate(Expression);
+
+/// The values of the parameters of a `batch_body`.
+pub(super) struct BatchParameters<'a> {
+    pub(super) batch: &'a str,
+    pub(super) source: &'a str,
+    pub(super) tenant: Option<&'a str>,
+}
+
+impl BatchParameters<'_> {
+    fn problem(name: Option<&str>) -> Option<String> {
+        match name {
+            Some(":batch" | ":source" | ":tenant") => None,
+            _ => Some("a batch has only the parameters :batch, :source and :tenant; read an event in body".into()),
+        }
+    }
+
+    fn value(&self, name: &str) -> Option<&str> {
+        match name {
+            ":batch" => Some(self.batch),
+            ":source" => Some(self.source),
+            _ => self.tenant,
+        }
+    }
+}
+
+impl BatchTemplate {
+    pub(super) fn new(sql: &str) -> Self {
+        Self(Expression::new(sql, Role::Batch))
+    }
+
+    /// Returns the content type and the body.
+    pub(super) fn render(&self, batch: &BatchParameters<'_>) -> Result<(&'static str, Bytes), String> {
+        let rendered = self.0.evaluate_with(|name| Ok(batch.value(name)), to_body);
+        rendered.map_err(|reason| format!("batch_body: {reason}"))
+    }
+}
+
 fn to_body(value: ValueRef<'_>) -> Result<(&'static str, Bytes), String> {
     match value {
         // Sending nothing would lose the event without a trace, and is almost always the result of a missing member.
@@ -196,6 +249,7 @@ fn to_body(value: ValueRef<'_>) -> Result<(&'static str, Bytes), String> {
 enum Role {
     Filter,
     Value,
+    Batch,
 }
 
 /// An expression that is compiled on first use, so that a failure to do so is reported for the event.
@@ -215,6 +269,14 @@ impl Expression {
         event: &Parameters<'_>,
         convert: impl FnOnce(ValueRef<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
+        self.evaluate_with(|name| parameter_value(name, &event.event, event.tenant), convert)
+    }
+
+    fn evaluate_with<V: ToSql, T>(
+        &self,
+        parameter: impl Fn(&str) -> Result<V, String>,
+        convert: impl FnOnce(ValueRef<'_>) -> Result<T, String>,
+    ) -> Result<T, String> {
         let mut slot = self.compiled.lock();
         let compiled = match &mut *slot {
             Some(compiled) => compiled,
@@ -222,8 +284,7 @@ impl Expression {
         };
         let mut statement = compiled.statement()?;
         for (index, name) in (1usize..).zip(&compiled.parameters) {
-            let value = parameter_value(name, &event.event, event.tenant)?;
-            statement.raw_bind_parameter(index, value).map_err(describe)?;
+            statement.raw_bind_parameter(index, parameter(name)?).map_err(describe)?;
         }
         compiled.run(&mut statement, convert)
     }
@@ -241,12 +302,16 @@ impl Compiled {
         let expression = single_expression(sql)?;
         let query = match role {
             Role::Filter => format!("SELECT ({expression}) IS TRUE"),
-            Role::Value => format!("SELECT ({expression})"),
+            Role::Value | Role::Batch => format!("SELECT ({expression})"),
         };
         let conn = open().map_err(describe)?;
         let statement = conn.prepare_cached(&query).map_err(|error| with_advice(describe(error)))?;
         let names = (1..=statement.parameter_count()).map(|index| statement.parameter_name(index));
-        let checked = |name: Option<&str>| parameter_problem(name).map_or(Ok(name.unwrap_or_default().into()), Err);
+        let problem = match role {
+            Role::Filter | Role::Value => parameter_problem,
+            Role::Batch => BatchParameters::problem,
+        };
+        let checked = |name: Option<&str>| problem(name).map_or(Ok(name.unwrap_or_default().into()), Err);
         let parameters = names.map(checked).collect::<Result<_, _>>()?;
         drop(statement);
         Ok(Self { conn, query, parameters })

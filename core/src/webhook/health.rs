@@ -16,6 +16,7 @@
 use std::time::Duration;
 
 use crate::event::Millis;
+use crate::webhook::route::Method;
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::throttle::{self, Throttle, Ticket};
 use crate::webhook::types::{Lane, PostResult, ResultClass};
@@ -72,6 +73,7 @@ impl Demand {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attempt {
     pub(super) lane: Lane,
+    pub(super) method: Method,
     pub(super) sent_at: Millis,
     is_probe: bool,
     /// A retry that no untried event was waiting for. It does not hold up those that come later, even if it hangs.
@@ -218,6 +220,7 @@ impl EndpointHealth {
         &mut self,
         lane: Lane,
         demand: Demand,
+        method: Method,
         bytes: usize,
         settings: &WebhookSettings,
         now: Millis,
@@ -225,6 +228,7 @@ impl EndpointHealth {
         self.turns.sort_by_key(|other| *other == lane);
         let attempt = Attempt {
             lane,
+            method,
             sent_at: now,
             is_probe: self.is_probing(lane),
             is_background: !demand.has_untried(),
@@ -258,10 +262,13 @@ impl EndpointHealth {
         now: Millis,
         random: f64,
     ) -> bool {
-        let class = settings.classify(result);
+        if matches!(result, PostResult::Invalid(_)) {
+            return true;
+        }
+        let class = settings.classify(attempt.method, result);
         let elapsed = now - attempt.sent_at;
         let ticket = attempt.ticket.with_others_in_flight(self.in_flight.total);
-        let is_overload = self.throttle.record(ticket, attempt.lane, result, elapsed, settings);
+        let is_overload = self.throttle.record(ticket, attempt.lane, result, class, elapsed, settings);
         match class {
             ResultClass::Delivered | ResultClass::Rejected => self.on_response(attempt),
             ResultClass::Gone => {}

@@ -24,6 +24,7 @@
 //!   untried aggregates between it and the nearer end of the backlog, and for as many from the other end. A success
 //!   among the oldest events ends that alternation, until they have failed for a second again.
 //! - W8: A batch has at most one event per aggregate, and only a 2xx delivers it. Its failure costs no attempt.
+//! - W9: Every finished event has a true [outcome](store::outcomes). It is `delivered` only if the endpoint accepted it.
 
 pub mod batch;
 pub mod deliveries;

@@ -30,6 +30,7 @@ use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::event_state::EventState;
+use crate::webhook::store::outcomes::{Changes, Entry};
 use crate::webhook::{store, summary};
 pub use backlog::discard_backlog;
 pub(crate) use discards::RecentDiscards;
@@ -223,6 +224,8 @@ fn give_up(tx: &Transaction<'_>, webhook: &str, selection: &Selection, now: Mill
             tx.execute_cached(MARK, (webhook, event.seq, &*event.key.kind, &*event.key.id)).step("discard events")?;
         }
     }
+    let named = selection.events.iter().map(|event| (event.seq, Some(Entry::discarded(now))));
+    Changes { passed: None, named: named.collect() }.write(tx, webhook)?;
     announce(tx, selection, now)
 }
 

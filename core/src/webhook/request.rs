@@ -15,11 +15,13 @@ use crate::inbound::identity::{InboundEvent, read_body, webhook_id};
 use crate::jetstream::head::all_bytes;
 use crate::jetstream::message::{self, HeaderSink, JSON, percent_encode_into};
 use crate::limits;
-use crate::webhook::batch;
-use crate::webhook::expression::{BodyTemplate, Filter, MethodTemplate, Parameters, PathTemplate};
+use crate::webhook::batch::{self, BatchFormat};
+use crate::webhook::expression::{
+    BatchParameters, BatchTemplate, BodyTemplate, Filter, MethodTemplate, Parameters, PathTemplate,
+};
 use crate::webhook::route::Route;
 use crate::webhook::settings::{WebhookSettings, matches_event_type};
-use crate::webhook::types::{Prepared, WebhookRequest};
+use crate::webhook::types::{EventLabel, Prepared, RequestKind, WebhookRequest};
 
 /// The headers of an event that are passed on to an HTTP endpoint.
 pub const FORWARDED: [&str; 3] = ["content-type", "traceparent", "tracestate"];
@@ -33,6 +35,7 @@ pub struct RequestBuilder {
     method: MethodTemplate,
     path: Option<PathTemplate>,
     body: Option<BodyTemplate>,
+    batch_body: Option<BatchTemplate>,
 }
 
 impl RequestBuilder {
@@ -42,7 +45,8 @@ impl RequestBuilder {
         let method = MethodTemplate::new(&settings.method);
         let path = settings.path.as_deref().map(PathTemplate::new);
         let body = settings.body.as_deref().map(BodyTemplate::new);
-        Self { settings, source: source.to_owned(), tenant: None, filter, method, path, body }
+        let batch_body = settings.batch_body.as_deref().map(BatchTemplate::new);
+        Self { settings, source: source.to_owned(), tenant: None, filter, method, path, body, batch_body }
     }
 
     /// Makes the requests name the tenant, if there is one.
@@ -84,7 +88,10 @@ impl RequestBuilder {
         message::check_columns(event).map_err(|error| error.to_string())?;
 
         let method = self.method.render(|| &*parameters)?;
-        let path = self.path.as_ref().map(|path| path.render(&parameters)).transpose()?.unwrap_or_default();
+        let mut path = self.path.as_ref().map(|path| path.render(&parameters)).transpose()?.unwrap_or_default();
+        if self.settings.trailing_slash {
+            path = path.with_trailing_slash();
+        }
         let [data_type, traceparent, tracestate] = forwarded_headers(event);
         let time = to_rfc3339(&event.created_at);
         let content = match &self.body {
@@ -97,16 +104,17 @@ impl RequestBuilder {
             }
         };
         let (content_type, body) = content.unzip();
+        let is_batch_item = self.settings.batch.is_some() && body.is_some();
         let mut request = WebhookRequest {
             id: webhook_id(&self.source, &event.event_id),
             route: Route { method, path },
             headers: Vec::new(),
-            is_batch_item: self.settings.batch.is_some() && body.is_some(),
+            kind: if is_batch_item { RequestKind::BatchItem } else { RequestKind::Single },
             body: body.unwrap_or_default(),
-            event_ids: vec![event.event_id.clone()],
+            events: vec![EventLabel::new(&event.event_id, &event.event_type, event.key.clone())],
             tenant: self.tenant.clone(),
         };
-        if request.is_batch_item {
+        if is_batch_item {
             request.body = batch::compact(request.body)?;
             return Ok(Prepared::Send(request));
         }
@@ -119,6 +127,32 @@ impl RequestBuilder {
         request.headers.extend(traceparent.map(|value| ("traceparent", value)));
         request.headers.extend(tracestate.map(|value| ("tracestate", value)));
         Ok(Prepared::Send(request))
+    }
+
+    /// Returns whether [`Self::apply_batch_body`] changes this request, and so may block like [`Self::prepare`].
+    pub fn has_batch_body_for(&self, request: &WebhookRequest) -> bool {
+        self.batch_body.is_some() && request.kind == RequestKind::Batch
+    }
+
+    /// Replaces the body of a batch with the result of `batch_body`.
+    ///
+    /// # Errors
+    /// The expression fails.
+    pub fn apply_batch_body(&self, mut request: WebhookRequest) -> Result<WebhookRequest, String> {
+        let Some(template) = self.batch_body.as_ref().filter(|_| request.kind == RequestKind::Batch) else {
+            return Ok(request);
+        };
+        let batch = &String::from_utf8_lossy(&request.body);
+        let (mut content_type, body) =
+            template.render(&BatchParameters { batch, source: &self.source, tenant: self.tenant.as_deref() })?;
+        // Whether lines are also valid JSON depends on their number.
+        if self.settings.batch_format == BatchFormat::Ndjson && body.ends_with(b"\n") {
+            content_type = batch::NDJSON;
+        }
+        request.body = body;
+        request.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
+        request.push_plain("Content-Type", content_type);
+        Ok(request)
     }
 
     /// Returns the event as the SQL handler of an inbox would see it.

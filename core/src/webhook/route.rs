@@ -17,7 +17,7 @@ pub struct Route {
 }
 
 /// The methods that change a resource.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Method {
     #[default]
     Post,
@@ -27,7 +27,9 @@ pub enum Method {
 }
 
 impl Method {
-    pub(crate) fn as_str(self) -> &'static str {
+    pub const ALL: [Self; 4] = [Self::Post, Self::Put, Self::Patch, Self::Delete];
+
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Post => "POST",
             Self::Put => "PUT",
@@ -41,8 +43,7 @@ impl FromStr for Method {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let mut methods = [Self::Post, Self::Put, Self::Patch, Self::Delete].into_iter();
-        let found = methods.find(|method| method.as_str().eq_ignore_ascii_case(name.trim()));
+        let found = Self::ALL.into_iter().find(|method| method.as_str().eq_ignore_ascii_case(name.trim()));
         found.ok_or_else(|| "the method must be POST, PUT, PATCH or DELETE".into())
     }
 }
@@ -53,8 +54,8 @@ impl fmt::Display for Method {
     }
 }
 
-/// Any number of percent-encoded segments, each after a slash. None of them is empty, `.` or `..`, so a URL that ends
-/// with them stays below its own path.
+/// Any number of percent-encoded segments, each after a slash. A URL that ends with them stays below its own
+/// path, even at a server that decodes them before it resolves `..`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PathSuffix(String);
 
@@ -72,10 +73,10 @@ impl PathSuffix {
                 Value::Null => return Err(format!("segment {number} is NULL; check the member that it is read from")),
                 _ => return Err(format!("segment {number} is neither text nor a number")),
             };
-            if matches!(text.as_str(), "" | "." | "..") {
+            if let Some(problem) = escape_from_segment(&text) {
                 return Err(format!(
-                    "segment {number} is {text:?}, which would address another resource; give it a prefix, or leave \
-                     the event out with filter"
+                    "segment {number} {problem}, which could address another resource; encode it, for example with \
+                     hex(), or leave the event out with filter"
                 ));
             }
             path.push('/');
@@ -87,8 +88,25 @@ impl PathSuffix {
         Ok(Self(path))
     }
 
+    pub fn with_trailing_slash(self) -> Self {
+        Self(self.0 + "/")
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+}
+
+/// Returns how a segment could lead out of its place, if it could.
+fn escape_from_segment(text: &str) -> Option<&'static str> {
+    // Servlet containers drop what follows a semicolon.
+    let mut names = text.split(['/', '\\']).map(|part| part.split(';').next().unwrap_or_default());
+    if names.any(|part| matches!(part, "." | "..")) {
+        Some("has . or .. as a part of a path")
+    } else if text.split(['/', '\\']).all(str::is_empty) {
+        Some("is empty, or has only slashes")
+    } else {
+        None
     }
 }
 
@@ -113,7 +131,12 @@ mod tests {
         assert_eq!(path(&json!(["a/b", 7, "%2e", "é?#\\", "..."])).unwrap(), "/a%2Fb/7/%252e/%C3%A9%3F%23%5C/...");
         assert_eq!(PathSuffix::from_json(b"[123456789012345678901, 1.10]").unwrap().0, "/123456789012345678901/1.10");
         for (segments, expected) in [
-            (json!(["docs", ""]), r#"segment 2 is """#),
+            (json!(["docs", ""]), "segment 2 is empty"),
+            (json!(["/"]), "only slashes"),
+            (json!(["../users/1"]), "another resource"),
+            (json!(["a\\..\\.."]), "another resource"),
+            (json!(["a/./b"]), "another resource"),
+            (json!(["..;/admin"]), "another resource"),
             (json!(["."]), "another resource"),
             (json!(["docs", ".."]), "another resource"),
             (json!(["docs", null]), "segment 2 is NULL"),
@@ -128,8 +151,11 @@ mod tests {
     proptest! {
         #[test]
         fn any_text_stays_one_segment(text in "[./\\\\?#%;@: \r\n\0a-zé]{1,12}") {
-            prop_assume!(text != "." && text != "..");
-            let path = path(&json!([text])).unwrap();
+            let Ok(path) = path(&json!([text])) else {
+                prop_assert!(text.contains('.') || text.trim_matches(['/', '\\']).is_empty());
+                return Ok(());
+            };
+            prop_assert!(text.split(['/', '\\']).all(|part| part != "." && part != ".."));
             let segment = path.strip_prefix('/').unwrap();
             prop_assert!(segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".%".contains(&byte)));
             prop_assert_eq!(percent_decode_str(segment).decode_utf8().unwrap(), text);

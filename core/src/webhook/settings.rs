@@ -1,10 +1,12 @@
 //! The settings that decide what is sent to a webhook and when. The URL and the credentials belong to its HTTP client.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::jetstream::message::BodyFormat;
-use crate::rate_limiter::MaxRate;
+use crate::rate_limiter::RequestRate;
 use crate::webhook::batch::BatchFormat;
+use crate::webhook::route::Method;
 use crate::webhook::types::{PostResult, ResultClass};
 
 /// The settings of one webhook.
@@ -19,14 +21,17 @@ pub struct WebhookSettings {
     pub method: String,
     /// An SQL expression for the segments that are appended to the URL's path.
     pub path: Option<String>,
+    pub trailing_slash: bool,
     /// An SQL expression for the request body.
     pub body: Option<String>,
     pub format: BodyFormat,
     /// The maximum number of events in a request, or `None` if events are not sent in batches.
     pub batch: Option<usize>,
     pub batch_format: BatchFormat,
+    /// An SQL expression that turns the joined bodies of a batch into the request body.
+    pub batch_body: Option<String>,
     /// Statuses that deliver or reject an event, besides those of [`PostResult::class`].
-    pub delivered_statuses: Vec<u16>,
+    pub delivered_statuses: MethodStatuses,
     pub rejected_statuses: Vec<u16>,
     /// The maximum number of requests in flight, at least 1.
     pub concurrency: usize,
@@ -36,7 +41,29 @@ pub struct WebhookSettings {
     pub retry_schedule: Vec<Duration>,
     /// Whether a failed event blocks its successors.
     pub block_on_failure: bool,
-    pub max_rate: MaxRate,
+    pub max_rate: RequestRate,
+}
+
+/// Statuses that have a meaning for the requests with any method, or with certain ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MethodStatuses {
+    AnyMethod(Vec<u16>),
+    ByMethod(BTreeMap<Method, Vec<u16>>),
+}
+
+impl Default for MethodStatuses {
+    fn default() -> Self {
+        Self::AnyMethod(Vec::new())
+    }
+}
+
+impl MethodStatuses {
+    fn contains(&self, method: Method, status: u16) -> bool {
+        match self {
+            Self::AnyMethod(statuses) => statuses.contains(&status),
+            Self::ByMethod(lists) => lists.get(&method).is_some_and(|statuses| statuses.contains(&status)),
+        }
+    }
 }
 
 impl WebhookSettings {
@@ -48,24 +75,28 @@ impl WebhookSettings {
             filter: None,
             method: "POST".into(),
             path: None,
+            trailing_slash: false,
             body: None,
             format: BodyFormat::Envelope,
             batch: None,
             batch_format: BatchFormat::Array,
-            delivered_statuses: Vec::new(),
+            batch_body: None,
+            delivered_statuses: MethodStatuses::default(),
             rejected_statuses: Vec::new(),
             concurrency: 1,
             timeout: Duration::from_secs(15),
             retry_schedule: Vec::new(),
             block_on_failure: true,
-            max_rate: MaxRate::default(),
+            max_rate: RequestRate::default(),
         }
     }
 
     /// Returns what the result of a request with one event means. The endpoint's health follows this for any request.
-    pub fn classify(&self, result: &PostResult) -> ResultClass {
+    pub fn classify(&self, method: Method, result: &PostResult) -> ResultClass {
         match result {
-            PostResult::Response { status, .. } if self.delivered_statuses.contains(status) => ResultClass::Delivered,
+            PostResult::Response { status, .. } if self.delivered_statuses.contains(method, *status) => {
+                ResultClass::Delivered
+            }
             PostResult::Response { status, .. } if self.rejected_statuses.contains(status) => ResultClass::Rejected,
             _ => result.class(),
         }
@@ -73,8 +104,8 @@ impl WebhookSettings {
 
     /// Like [`Self::classify`], for a request with this many events. One of `delivered_statuses` may concern only one of
     /// several events, so it rejects their batch.
-    pub fn classify_batch(&self, result: &PostResult, events: usize) -> ResultClass {
-        match self.classify(result) {
+    pub fn classify_batch(&self, method: Method, result: &PostResult, events: usize) -> ResultClass {
+        match self.classify(method, result) {
             ResultClass::Delivered if events > 1 && result.class() != ResultClass::Delivered => ResultClass::Rejected,
             class => class,
         }
@@ -93,17 +124,30 @@ mod tests {
     #[test]
     fn configured_statuses_override_the_defaults_and_deliver_no_batch() {
         use ResultClass::{Ambiguous, Delivered, Rejected};
-        let delivered_statuses = vec![200, 404, 410];
+        let delivered_statuses = MethodStatuses::AnyMethod(vec![200, 404, 410]);
         let rejected_statuses = vec![409];
         let settings = WebhookSettings { delivered_statuses, rejected_statuses, ..WebhookSettings::new("crm") };
         let classes = |events| {
             [200, 404, 410, 409, 422, 500].map(|status| {
                 let result = PostResult::Response { status, retry_after: None, detail: String::new() };
-                settings.classify_batch(&result, events)
+                settings.classify_batch(Method::Post, &result, events)
             })
         };
         assert_eq!(classes(1), [Delivered, Delivered, Delivered, Rejected, Rejected, Ambiguous]);
         assert_eq!(classes(2), [Delivered, Rejected, Rejected, Rejected, Rejected, Ambiguous]);
+    }
+
+    #[test]
+    fn status_for_one_method_delivers_no_other() {
+        use ResultClass::{Delivered, Rejected};
+        let delivered_statuses = MethodStatuses::ByMethod([(Method::Delete, vec![404])].into());
+        let settings =
+            WebhookSettings { delivered_statuses, rejected_statuses: vec![404], ..WebhookSettings::new("crm") };
+        let not_found = PostResult::Response { status: 404, retry_after: None, detail: String::new() };
+        assert_eq!(
+            Method::ALL.map(|method| settings.classify(method, &not_found)),
+            [Rejected, Rejected, Rejected, Delivered]
+        );
     }
 
     #[test]

@@ -13,6 +13,7 @@ use foldhash::HashMap;
 
 use crate::event::Millis;
 use crate::webhook::health::{Attempt, Demand, EndpointHealth, SLOW_PACE};
+use crate::webhook::route::Method;
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::{Lane, PostResult, ResultClass};
 
@@ -25,6 +26,7 @@ const OUTAGE_TIME: Millis = 5_000;
 #[derive(Clone, Debug)]
 pub struct TurnRequest {
     pub tenant: Arc<str>,
+    pub method: Method,
     /// The size of the body.
     pub bytes: usize,
     /// Its event has failed before, or its tenant is in an outage.
@@ -36,6 +38,12 @@ pub struct TurnRequest {
 pub struct Turn {
     tenant: Arc<str>,
     attempt: Attempt,
+}
+
+impl Turn {
+    pub fn method(&self) -> Method {
+        self.attempt.method
+    }
 }
 
 /// The state of an endpoint that tenants share. Each waiting request has a `W`, with which the caller answers it.
@@ -91,7 +99,7 @@ impl<W> SharedEndpoint<W> {
         let (request, waiter) = self.waiting.remove(self.next_of(lane)?)?;
         self.waiting.make_contiguous().sort_by_key(|(other, _)| other.tenant == request.tenant);
         *self.in_flight.entry(request.tenant.clone()).or_default() += 1;
-        let attempt = self.health.start(lane, demand, request.bytes, &self.settings, now);
+        let attempt = self.health.start(lane, demand, request.method, request.bytes, &self.settings, now);
         Some((Turn { tenant: request.tenant, attempt }, waiter))
     }
 
@@ -123,7 +131,7 @@ impl<W> SharedEndpoint<W> {
         self.health.release(attempt);
         let Some(result) = result else { return };
         self.health.record(attempt, result, false, &self.settings, now, random);
-        if !matches!(self.settings.classify(result), ResultClass::Outage | ResultClass::Ambiguous) {
+        if !matches!(self.settings.classify(attempt.method, result), ResultClass::Outage | ResultClass::Ambiguous) {
             self.failed.clear();
         } else if attempt.lane != Lane::Retry && !self.failed.contains(&tenant) && self.failed.len() < OUTAGE_TENANTS {
             self.failed.push(tenant);

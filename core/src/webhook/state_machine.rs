@@ -97,22 +97,6 @@ pub enum Notice {
     Operator,
 }
 
-impl WebhookInput {
-    /// Returns whether requests that still wait for their turn must be withdrawn, because the machine might not send
-    /// them after this input.
-    pub fn withdraws_requests(&self, settings: &WebhookSettings) -> bool {
-        match self {
-            Self::Drain | Self::Suspend | Self::Reassign(_) => true,
-            Self::Reconfigure(_) | Self::Notice(Notice::Operator | Notice::Modified(_)) => true,
-            Self::Posted(_, result) => {
-                !matches!(settings.classify(result), ResultClass::Delivered | ResultClass::Rejected)
-            }
-            Self::Tick | Self::Notice(Notice::NewEvents) | Self::Read(_) | Self::Written(_) => false,
-            Self::Started(_) | Self::Withdrawn(_) => false,
-        }
-    }
-}
-
 /// What a drained machine has learned about its endpoint. A tenant's file is opened many times, and would otherwise
 /// restart its backoff and the splitting of a failed batch each time.
 #[derive(Debug)]

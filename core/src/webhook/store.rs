@@ -1,6 +1,7 @@
 //! The rows of `outboxd_webhooks`: registration, positions and pauses.
 
-pub(crate) mod skipped;
+pub mod outcomes;
+mod pages;
 mod start;
 
 use std::sync::Arc;
@@ -93,9 +94,6 @@ pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_s
         if tx.execute_cached(UPDATE, (&webhook.name, &event_types)).step(STEP)? == 0 {
             start::insert(tx, &webhook.name, &event_types)?;
         }
-        if webhook.filter.is_some() {
-            skipped::enable(tx, &webhook.name)?;
-        }
     }
     for webhook in list(tx)?.iter().filter(|webhook| webhook.is_configured && webhook.is_starting) {
         start::step(tx, webhook)?;
@@ -107,7 +105,7 @@ pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_s
 pub(super) fn delete(tx: &Transaction<'_>, name: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_webhooks WHERE name = ?1", [name]).step("remove the webhook")?;
     webhooks::resumes::delete(tx, name)?;
-    skipped::delete(tx, name)?;
+    outcomes::delete(tx, name)?;
     start::end(tx, name)
 }
 
@@ -137,7 +135,8 @@ fn rewind_after_reset(tx: &Transaction<'_>) -> Result<()> {
     const STEP: &str = "check the positions of the webhooks";
     let rewound: Vec<String> = tx.fetch_all(REWIND, [highest_seq(tx)?], |row| row.get(0)).step(STEP)?;
     for name in rewound {
-        tx.execute("DELETE FROM outboxd_webhook_deliveries WHERE webhook = ?1", [name]).step(STEP)?;
+        tx.execute("DELETE FROM outboxd_webhook_deliveries WHERE webhook = ?1", [&name]).step(STEP)?;
+        outcomes::delete(tx, &name)?;
     }
     Ok(())
 }

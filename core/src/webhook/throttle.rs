@@ -104,13 +104,14 @@ impl Throttle {
         ticket: Ticket,
         lane: Lane,
         result: &PostResult,
+        class: ResultClass,
         elapsed: Millis,
         settings: &WebhookSettings,
     ) -> bool {
-        let is_delivered = settings.classify(result) == ResultClass::Delivered;
+        let is_delivered = class == ResultClass::Delivered;
         let is_slow = is_slow(elapsed, settings);
         let is_load = match result {
-            PostResult::NotSent(_) => return false,
+            PostResult::NotSent(_) | PostResult::Invalid(_) => return false,
             PostResult::Response { status: 429 | 503, .. } if !self.retries_fail => {
                 self.spacing = (self.spacing * WIDEN).clamp(1.0, MAX_SPACING);
                 true

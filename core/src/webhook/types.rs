@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use smol_str::SmolStr;
 
+use crate::event::AggregateKey;
 use crate::webhook::route::Route;
 
 /// An unsigned request for one event or for a batch.
@@ -16,11 +18,34 @@ pub struct WebhookRequest {
     /// Headers that describe the event, named as in its stream message. Values are printable ASCII.
     pub headers: Vec<(&'static str, String)>,
     pub body: Bytes,
-    /// The body is compact JSON, and the request is sent only as part of a [batch](super::batch).
-    pub is_batch_item: bool,
+    pub kind: RequestKind,
     /// The events in the request and their tenant, for the request log.
-    pub event_ids: Vec<String>,
+    pub events: Vec<EventLabel>,
     pub tenant: Option<Arc<str>>,
+}
+
+/// How a request relates to [batches](super::batch).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RequestKind {
+    #[default]
+    Single,
+    /// The body is compact JSON, and the request is sent only as part of a batch.
+    BatchItem,
+    Batch,
+}
+
+/// What tells a person which event a request has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EventLabel {
+    pub id: String,
+    pub event_type: SmolStr,
+    pub key: AggregateKey,
+}
+
+impl EventLabel {
+    pub fn new(id: &str, event_type: &str, key: AggregateKey) -> Self {
+        Self { id: id.into(), event_type: event_type.into(), key }
+    }
 }
 
 /// What a webhook's settings make of an event.
@@ -63,6 +88,8 @@ pub enum PostResult {
     NotSent(String),
     /// The request timed out, or the connection closed first. The receiver may have processed it.
     NoResponse(String),
+    /// Nothing was sent, because `batch_body` failed for these events. This says nothing about the endpoint.
+    Invalid(String),
 }
 
 /// What a [`PostResult`] means for the delivery.
@@ -86,7 +113,7 @@ impl PostResult {
         match self {
             PostResult::Response { status: 200..=299, .. } => ResultClass::Delivered,
             PostResult::Response { status: 429 | 503, .. } | PostResult::NotSent(_) => ResultClass::Outage,
-            PostResult::Response { status: 400 | 413 | 422, .. } => ResultClass::Rejected,
+            PostResult::Response { status: 400 | 413 | 422, .. } | PostResult::Invalid(_) => ResultClass::Rejected,
             PostResult::Response { status: 410, .. } => ResultClass::Gone,
             PostResult::Response { .. } | PostResult::NoResponse(_) => ResultClass::Ambiguous,
         }
@@ -97,7 +124,7 @@ impl PostResult {
         match self {
             PostResult::NotSent(_) => Some(Duration::ZERO),
             PostResult::Response { status: 429 | 503, retry_after, .. } => *retry_after,
-            PostResult::Response { .. } | PostResult::NoResponse(_) => None,
+            PostResult::Response { .. } | PostResult::NoResponse(_) | PostResult::Invalid(_) => None,
         }
     }
 
@@ -116,7 +143,9 @@ impl PostResult {
             PostResult::Response { status: status @ 200..=299, .. } => format!("HTTP {status}"),
             PostResult::Response { status, detail, .. } if detail.is_empty() => format!("HTTP {status}"),
             PostResult::Response { status, detail, .. } => format!("HTTP {status}: {detail}"),
-            PostResult::NotSent(reason) | PostResult::NoResponse(reason) => reason.clone(),
+            PostResult::NotSent(reason) | PostResult::NoResponse(reason) | PostResult::Invalid(reason) => {
+                reason.clone()
+            }
         }
     }
 }

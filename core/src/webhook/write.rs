@@ -16,6 +16,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::fence::{Control, Fence};
 use crate::webhook::read::DueTimes;
+use crate::webhook::store::outcomes::{Changes, Entry};
 use crate::webhook::{store, summary, sweep};
 
 const STEP: &str = "record the deliveries of a webhook";
@@ -128,22 +129,27 @@ impl WriteJob {
             changed_queues.insert(&result.key);
         }
         let discarded = tx.fetch_all(PASS_DISCARDED, (webhook, self.from, self.to), |row| row.get(0)).step(STEP)?;
-        if store::skipped::is_enabled(tx, webhook)? {
-            self.record_skipped(tx, &discarded)?;
-        }
+        self.outcomes(discarded).write(tx, webhook)?;
         for key in changed_queues {
             deliveries::promote(tx, Queue { webhook, key })?;
         }
         self.outdated.iter().try_for_each(|seq| sweep::repair(tx, webhook, *seq, self.now))
     }
 
-    /// Records the events that the position passes without a result or a row, and those whose result says so.
-    fn record_skipped(&self, tx: &Transaction<'_>, discarded: &[Seq]) -> Result<()> {
-        let unfinished = self.unfinished.iter().map(|event| event.seq);
-        let mut handled: BTreeMap<Seq, bool> =
-            unfinished.chain(discarded.iter().copied()).map(|seq| (seq, false)).collect();
-        handled.extend(self.results.iter().map(|result| (result.seq, result.outcome == Outcome::Skipped)));
-        store::skipped::record(tx, &self.fence.webhook, (self.from, self.to), &handled)
+    /// An event that the position passes without a result or a row was filtered. A discard has recorded itself, but a
+    /// request that was in flight may have succeeded since.
+    fn outcomes(&self, discarded: Vec<Seq>) -> Changes {
+        let mut named = BTreeMap::new();
+        let attempted = self.results.iter().map(|result| result.seq).filter(|seq| *seq > self.from);
+        let unfinished = self.unfinished.iter().map(|event| event.seq).chain(attempted);
+        named.extend(unfinished.map(|seq| (seq, Some(Entry::NONE))));
+        named.extend(discarded.into_iter().map(|seq| (seq, None)));
+        named.extend(self.results.iter().filter_map(|result| match result.outcome {
+            Outcome::Finished => Some((result.seq, Some(Entry::delivered(self.now)))),
+            Outcome::Skipped => Some((result.seq, Some(Entry::filtered(self.now)))),
+            Outcome::Requeued | Outcome::Retry { .. } | Outcome::Failed { .. } => None,
+        }));
+        Changes { passed: Some((self.from.saturating_add(1)..=self.to, Entry::filtered(self.now))), named }
     }
 
     /// Returns false in the usual case, in which an event is finished before the position reaches it.

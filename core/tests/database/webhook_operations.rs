@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rusqlite::{Connection, Transaction};
 use outboxd_core::event::{AggregateKey, Millis, Seq, time};
+use outboxd_core::webhook::store::outcomes::{Entry, Changes};
 use outboxd_core::maintenance;
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::outbox::{audit, reconcile};
@@ -16,7 +18,6 @@ use outboxd_core::webhook::deliveries::{self, Queue};
 use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::{operations, store, summary};
-use rusqlite::{Connection, Transaction};
 
 const NOW: Millis = 1_791_336_000_000;
 
@@ -187,6 +188,11 @@ impl TestDb {
     }
 
     /// Lists events one page at a time, as `a1:failed a2:pending`.
+    fn deliver(&mut self, webhook: &str, seq: i64) {
+        let delivered = Changes { passed: None, named: [(seq, Some(Entry::delivered(NOW)))].into() };
+        self.write(|tx| deliveries::delete(tx, webhook, seq).and_then(|_| delivered.write(tx, webhook)));
+    }
+
     fn list(&self, webhook: &str, mut filter: EventFilter) -> String {
         filter.webhook = Some(webhook.into());
         let mut found = Vec::new();
@@ -256,7 +262,7 @@ fn discard_unblocks_the_aggregate_and_keeps_the_event() {
 
     assert_eq!(db.list("picky", EventFilter::default()), "b1:published a3:pending a2:pending a1:discarded");
     db.replay(Some("picky"), &["a1"]);
-    db.write(|tx| deliveries::delete(tx, "picky", 1));
+    db.deliver("picky", 1);
     assert_eq!(db.list("picky", with_status(StatusFilter::Published)), "b1:published a1:published");
 }
 
@@ -535,7 +541,7 @@ fn backlog_at_a_webhook_is_passed_unless_a_leader_does_that() {
     assert_eq!(db.statuses(), "published published published pending");
     assert_eq!(db.list("picky", EventFilter::default()), "a3:pending a2:discarded a1:discarded");
     db.replay(Some("picky"), &["a1"]);
-    db.write(|tx| deliveries::delete(tx, "picky", 1));
+    db.deliver("picky", 1);
     assert_eq!(db.list("picky", with_status(StatusFilter::Published)), "a1:published");
 }
 

@@ -1,5 +1,4 @@
-//! `outboxd events show`, which prints every column of an event, its lease, its crash count and its state at each
-//! webhook.
+//! `outboxd events show`, which prints an event, its state at each webhook, and then the relay's columns.
 
 use serde::Serialize;
 
@@ -42,40 +41,48 @@ impl Report for ShownEvent {
     fn text(&self, out: &mut Output) {
         let event = &self.event;
         let line = &self.event.line;
-        let fields = [
-            ("seq", cell(&line.seq)),
+        let field = |(name, value): (&str, String)| format!("{name:<18} {value}");
+        let content = [
             ("event_id", cell(&line.event_id)),
+            ("event_type", cell(&line.event_type)),
             ("aggregate_type", cell(&line.aggregate_type)),
             ("aggregate_id", cell(&line.aggregate_id)),
             ("aggregate_version", cell(&line.aggregate_version)),
-            ("event_type", cell(&line.event_type)),
-            ("status", cell(line.label())),
-            ("attempt_count", cell(&line.attempt_count)),
             ("created_at", cell(&line.created_at)),
-            ("available_at", cell(&line.available_at)),
+            ("schema_version", cell(&event.schema_version)),
+            ("headers_json", cell(&event.headers_json)),
+            ("payload_json", cell(&event.payload_json)),
+        ];
+        out.lines(content.map(field));
+        out.line("");
+        if !self.webhooks.is_empty() {
+            out.table(&webhook_table(&self.webhooks));
+            out.line("");
+        }
+        let progress = [
+            ("status", cell(line.label())),
             ("published_at", cell(&line.published_at)),
             ("stream", cell(&line.stream)),
             ("stream_seq", cell(&line.stream_seq)),
+            ("attempt_count", cell(&line.attempt_count)),
             ("last_error", cell(&line.last_error)),
-            ("schema_version", cell(&event.schema_version)),
             ("failing_since", cell(&event.failing_since)),
+            ("available_at", cell(&line.available_at)),
+            ("seq", cell(&line.seq)),
             ("holds", cell(&event.holds)),
             ("lease", cell(&event.lease)),
             ("lease_expires_at", cell(&event.lease_expires_at)),
             ("crashes", cell(&event.crashes)),
             ("payload_is_blob", cell(&event.payload_is_blob)),
-            ("headers_json", cell(&event.headers_json)),
-            ("payload_json", cell(&event.payload_json)),
         ];
-        out.lines(fields.map(|(name, value)| format!("{name:<18} {value}")));
-        if self.webhooks.is_empty() {
-            return;
-        }
-        let rows = self.webhooks.iter().map(|at| {
-            let behind = at.behind.as_ref().map(|behind| &behind.event_id);
-            cells![at.name, at.label(), at.attempt_count, at.next_attempt_at, behind, at.last_error]
-        });
-        out.line("");
-        out.table(&Listing::of(["webhook", "status", "attempts", "next_attempt_at", "behind", "last_error"], rows));
+        out.lines(progress.map(field));
     }
+}
+
+fn webhook_table(webhooks: &[WebhookDelivery]) -> Listing {
+    let rows = webhooks.iter().map(|at| {
+        let behind = at.behind.as_ref().map(|behind| &behind.event_id);
+        cells![at.name, at.label(), at.outcome_at, at.attempt_count, at.next_attempt_at, behind, at.last_error]
+    });
+    Listing::of(["webhook", "status", "at", "attempts", "next_attempt_at", "behind", "last_error"], rows)
 }

@@ -3,8 +3,8 @@
 use super::TimelineEntry;
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::LiveStatus;
-use outboxd_core::event::time;
-use outboxd_core::reports::browse::{EventOverview, EventStatus, WebhookDelivery};
+use outboxd_core::event::{Millis, time};
+use outboxd_core::reports::browse::{DeliveryOutcome, EventOverview, EventStatus, WebhookDelivery};
 
 /// Returns the timeline of an event at the webhooks in `event.webhooks`, leaving out the stream.
 pub(crate) fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry> {
@@ -26,16 +26,28 @@ pub(crate) fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<Timeli
         };
         entries.push(entry(delivery.last_error_at.as_deref(), what, error.clone()));
     }
+    for delivery in &event.webhooks {
+        let Some(outcome) = delivery.outcome else { continue };
+        let what = format!("{} at {}", outcome.label(), delivery.name);
+        entries.push(entry(delivery.outcome_at.as_deref(), what, explain(outcome).into()));
+    }
     if let Some(at) = &event.line.published_at {
         entries.push(entry(Some(at), "published".into(), "every webhook is done with it".into()));
     }
-    entries.sort_by_key(|entry| entry.at.as_deref().and_then(time::parse));
-    for delivery in event.webhooks.iter().filter(|delivery| delivery.filtered) {
-        entries.push(entry(None, format!("filtered at {}", delivery.name), "no request was sent".into()));
-    }
+    entries.sort_by_key(|entry| entry.at.as_deref().and_then(time::parse).unwrap_or(Millis::MAX));
     let waits = event.webhooks.iter().map(|delivery| waits_for(delivery, status)).filter(|waits| !waits.is_empty());
     entries.extend(waits.map(|waits| entry(None, "waiting".into(), waits)));
     entries
+}
+
+fn explain(outcome: DeliveryOutcome) -> &'static str {
+    match outcome {
+        DeliveryOutcome::Delivered => "the endpoint accepted it",
+        DeliveryOutcome::Filtered => "no request was sent",
+        DeliveryOutcome::Discarded => "an operator gave it up",
+        DeliveryOutcome::NeverOwed => "the webhook was added later; a replay would send it",
+        DeliveryOutcome::Unknown => "by an earlier release, which did not record whether it was sent",
+    }
 }
 
 /// Like [`super::waits_for`], at one webhook.

@@ -190,10 +190,15 @@ impl WebhookEndpoint for TenantEndpoint {
 }
 
 impl EndpointShare for TenantEndpoint {
-    fn wait_for_turn(&self, bytes: usize, is_retry: bool) -> BoxFuture<'static, EndpointTurn> {
+    fn wait_for_turn(&self, request: &WebhookRequest, is_retry: bool) -> BoxFuture<'static, EndpointTurn> {
         self.memory.has_asked.store(true, Ordering::Relaxed);
         let (reply, granted) = oneshot::channel();
-        let request = TurnRequest { tenant: self.tenant.clone(), bytes, is_retry };
+        let request = TurnRequest {
+            tenant: self.tenant.clone(),
+            method: request.route.method,
+            bytes: request.body.len(),
+            is_retry,
+        };
         let webhook = self.webhook.clone();
         let dispatcher = self.dispatcher.clone();
         let _ = dispatcher.send(Message::Ask { webhook, request, reply, dispatcher: dispatcher.clone() });

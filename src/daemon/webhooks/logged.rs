@@ -23,15 +23,15 @@ impl WebhookEndpoint for LoggedEndpoint {
         let settings = self.settings.clone();
         let log = self.log.clone();
         let route = request.route.clone();
-        let event_ids = std::mem::take(&mut request.event_ids);
+        let events = std::mem::take(&mut request.events);
         let tenant = request.tenant.take();
         let response = self.client.post(request, now);
         Box::pin(async move {
             let started = Instant::now();
             let result = response.await;
             let duration = started.elapsed();
-            let class = settings.classify_batch(&result, event_ids.len());
-            log.record(Exchange { sent_at: now, duration, route, event_ids, tenant, result: result.clone(), class });
+            let class = settings.classify_batch(route.method, &result, events.len());
+            log.record(Exchange { sent_at: now, duration, route, events, tenant, result: result.clone(), class });
             result
         })
     }

@@ -4,7 +4,7 @@
 import { h, number } from "./dom.js";
 
 /**
- * @typedef {"pending" | "published" | "failed"} State
+ * @typedef {"pending" | "retrying" | "published" | "failed"} State
  *
  * @typedef {object} Counts The response of `/v1/event-counts`.
  * @property {Record<State, { count: number, complete: boolean }>} states
@@ -20,6 +20,7 @@ import { h, number } from "./dom.js";
 /** @type {[State, string][]} */
 const STATES = [
   ["pending", "Pending"],
+  ["retrying", "Retrying"],
   ["published", "Published"],
   ["failed", "Failed"],
 ];

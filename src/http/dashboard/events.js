@@ -3,7 +3,14 @@
 import { facets, isExpanded, stateCounts } from "./counts.js";
 import { button, bytes, count, fact, fill, h, number, time, when, withTimes } from "./dom.js";
 import { actions, empty, heading, listing, ticked, ticks } from "./lists.js";
-import { deliveries, destinationChoice, destinations, statusBadge } from "./webhooks.js";
+import { deliveries, destinationChoice, destinations, explainOutcome, listAddress, statusBadge, withRetries } from "./webhooks.js";
+
+const RETRY_NOW = {
+  name: "Retry",
+  verb: "events_retry",
+  status: "retrying",
+  why: "The events that were refused and wait for their next attempt are due now. Scheduled events keep their time.",
+};
 
 /** What can be done with events of a state. An act with a `status` is only for the events that this filter selects. */
 const ACTS = {
@@ -11,15 +18,8 @@ const ACTS = {
     { name: "Retry", verb: "events_retry", why: "The events become pending again, and their attempt counts are reset." },
     { name: "Discard", verb: "events_discard" },
   ],
-  pending: [
-    {
-      name: "Retry",
-      verb: "events_retry",
-      status: "retrying",
-      why: "The events that were refused and wait for their next attempt are due now. Scheduled events keep their time.",
-    },
-    { name: "Discard", verb: "events_discard" },
-  ],
+  pending: [RETRY_NOW, { name: "Discard", verb: "events_discard" }],
+  retrying: [RETRY_NOW, { name: "Discard", verb: "events_discard" }],
   published: [
     {
       name: "Replay",
@@ -46,6 +46,13 @@ export function query(options) {
   return wanted;
 }
 
+/** Offers to send all events now that wait for a retry at a webhook, or in the stream. */
+export async function retryAll(webhook, tools) {
+  const wanted = new URLSearchParams({ status: "retrying", ...(webhook && { webhook }) });
+  const ids = await tools.matches(`/v1/events?${wanted}&`, (row) => row.event_id, (row) => row.seq);
+  if (ids?.length > 0) tools.confirm({ ...RETRY_NOW, noun: "event", ids, isAll: true, webhook });
+}
+
 /** The value of an `input` for date and time: without a zone, in the reader's own. */
 function local(at) {
   if (!at) return "";
@@ -68,6 +75,7 @@ export function events(root, { found, options, counts, daemon }, tools) {
   const byState = stateCounts(counts, asked(options), daemon);
   fill(root, [
     ["title", [status, webhook], () => title(status, webhook)],
+    ["retrying", status === "failed" && daemon ? withRetries(daemon) : [], retryingNotes],
     ["destination", [destinations(daemon), address], ([choices]) => destinationChoice(choices, asked(options), place)],
     [
       "counts",
@@ -84,10 +92,27 @@ export function events(root, { found, options, counts, daemon }, tools) {
   ]);
 }
 
+/** Leads from the failed events to those that have attempts left. */
+function retryingNotes(waiting) {
+  const note = ({ name, events }) =>
+    h(
+      "p",
+      {},
+      h(
+        "a",
+        { href: listAddress(name, "retrying"), "data-key": `retrying ${name}` },
+        `${count(events, "rejected event")} waiting for a retry${name && ` at webhook ${name}`}`,
+      ),
+    );
+  return h("div", {}, waiting.map(note));
+}
+
 function title(status, webhook) {
   const leads = {
     failed:
       "Failed events are not retried automatically, and each blocks the later events of its aggregate. Fix the cause and retry, or discard them.",
+    retrying:
+      "Each was refused and waits for its next attempt, and so do the later events of its aggregate. Fix the cause and retry, or discard them.",
     pending: "Committed by the application but not yet published, oldest first.",
   };
   const name = status ? `${status[0].toUpperCase()}${status.slice(1)} events` : "Events";
@@ -194,6 +219,7 @@ function list(found, options, tick, tools) {
     if (isNarrow || long) return empty("No events match the filter.", long);
     return {
       failed: () => empty("No failed events.", "Events that cannot be published appear here."),
+      retrying: () => empty("No events wait for a retry.", "Events that a destination has refused appear here."),
       pending: () => empty("No pending events.", "Events that are waiting to be published appear here."),
     }[options.get("status")]?.() ?? empty("No events yet.", "Events appear here as soon as they are committed.");
   }
@@ -234,7 +260,7 @@ function preview({ preview }) {
 
 /** Where it is, why it failed, or what it waits for. */
 function state(row, isAtWebhook) {
-  if (row.filtered) return "not sent to this webhook";
+  if (row.outcome) return explainOutcome(row.outcome);
   if (row.status === "published" && (isAtWebhook || row.stream === "<webhooks>")) return null;
   if (row.status === "published") {
     return row.stream_seq == null ? "by another program" : `${row.stream} ${row.stream_seq}`;

@@ -1,10 +1,11 @@
 // The first view: is all well, and if not, what is it and what helps.
 
 import { button, bytes, count, fact, fill, h, number, span, time } from "./dom.js";
+import { retryAll } from "./events.js";
 import { historySection, roles } from "./history.js";
 import { explanation, prose } from "./problems.js";
 import { preview } from "./tenants.js";
-import { cards, failures, furthestBehind } from "./webhooks.js";
+import { cards, failures, furthestBehind, listAddress, oldestPending } from "./webhooks.js";
 
 /** What helps against a trouble of the status, by what it is about. */
 const HELP = {
@@ -13,15 +14,19 @@ const HELP = {
   paused: { order: { verb: "resume" }, label: "Resume" },
 };
 
+/** The kinds of troubles whose events wait for a retry. */
+const RETRYING = ["events_retrying", "webhook_retrying", "webhook_rejecting"];
+
 /** The troubles of a status, the worst first, as the command line has them: `{ level, text, detail, link, order }`. */
 export function findings({ troubles, inbox, tenants }) {
-  return troubles.map(({ about, level, text, detail, items, advice }) => ({
+  return troubles.map(({ kind, about, level, text, detail, items, advice, webhook }) => ({
     level: level === "fail" ? "bad" : "warn",
     text,
     detail,
     items,
     advice,
     ...HELP[about],
+    ...(!tenants && RETRYING.includes(kind) && { link: listAddress(webhook, "retrying"), label: "Show", retry: { webhook } }),
     ...(about === "inbox" && inbox.waiting > 0 && { link: "#/waiting", label: "Show" }),
     ...(tenants && about === "tenants" && { link: "#/tenants", label: "Show" }),
     // Only the command line resumes all tenants.
@@ -49,7 +54,8 @@ export function headline(status, found, { publishes }) {
   return ["good", `Healthy: all events are ${status.nats.enabled ? "published" : "delivered"}`];
 }
 
-export function overview(root, { status, span: covered, history, log, worst }, { order, cover, pause }) {
+export function overview(root, { status, span: covered, history, log, worst }, tools) {
+  const { order, cover, pause } = tools;
   const found = findings(status);
   const hasBroker = status.nats.enabled;
   const sent = hasBroker ? "published" : "delivered";
@@ -57,16 +63,16 @@ export function overview(root, { status, span: covered, history, log, worst }, {
   const delivered = history.hour.findLast((sample) => sample.latency_p95_seconds != null);
   const { outbox, rates } = status;
   const backlog = furthestBehind(status, "pending");
-  const oldest = furthestBehind(status, "oldest_pending_age_seconds");
+  const oldest = oldestPending(status);
   const posted = hasBroker && history.hour.at(-1)?.webhooks;
-  const { total: failed, blocked: held, address } = failures(status);
+  const { total: failed, blocked: held, address, retrying, blockedByRetries, retryingAddress } = failures(status);
   const { dead, processed, duplicates, durables } = status.inbox;
   const waiting = durables.reduce((total, durable) => total + durable.waiting + durable.to_post, 0);
   // Rates, history and the log exist only for the whole daemon.
   const isTenant = Boolean(status.tenant);
   const parts = [
     ["title", null, () => h("h1", { class: "hidden" }, "Overview")],
-    ["verdict", [headline(status, found, does), found], ([[level, text, hint]]) => verdict(level, text, hint, found, order)],
+    ["verdict", [headline(status, found, does), found], ([[level, text, hint]]) => verdict(level, text, hint, found, tools)],
     [
       "figures",
       [outbox, rates, dead, processed, duplicates, waiting, does, delivered, failures(status), backlog, oldest, posted],
@@ -76,7 +82,12 @@ export function overview(root, { status, span: covered, history, log, worst }, {
           { class: "figures" },
           does.publishes && [
             figure("Pending", number(backlog.value), place(backlog, `not yet ${sent}`), null, backlog.address),
-            figure("Oldest pending", span(oldest.value), place(oldest, "among due events"), oldest.value > 30 && "warn"),
+            figure(
+              "Oldest pending",
+              span(oldest.value),
+              place(oldest, oldest.isRetrying ? "waits for a retry" : "among due events"),
+              oldest.value > 30 && "warn",
+            ),
             figure(
               hasBroker ? "Published" : "Delivered",
               isTenant ? number(outbox.published) : `${number(rates.published_per_second)}/s`,
@@ -88,7 +99,15 @@ export function overview(root, { status, span: covered, history, log, worst }, {
               delivered ? span(delivered.latency_p50_seconds) : "–",
               delivered ? `p95 ${span(delivered.latency_p95_seconds)}` : `commit to ${hasBroker ? "ack" : "response"}`,
             ),
-            figure("Failed", number(failed), `${count(held, "aggregate")} blocked`, failed > 0 && "bad", address),
+            retrying > 0 &&
+              figure("Retrying", number(retrying), `${count(blockedByRetries, "aggregate")} blocked`, "warn", retryingAddress),
+            figure(
+              "Failed",
+              number(failed),
+              failed === 0 && retrying > 0 ? "after the last attempt" : `${count(held, "aggregate")} blocked`,
+              failed > 0 && "bad",
+              address,
+            ),
           ],
           !does.publishes && [
             figure("Applied", `${number(rates.applied_per_second)}/s`, "over the last 30 seconds"),
@@ -112,12 +131,14 @@ export function overview(root, { status, span: covered, history, log, worst }, {
   fill(root, parts.filter(Boolean));
 }
 
-function verdict(level, text, hint, found, order) {
+function verdict(level, text, hint, found, tools) {
   const [first, ...others] = found;
-  const help = ({ link, label, order: does, ...problem }) => [
+  const help = ({ link, label, order: does, retry, ...problem }) => [
     explanation(problem),
     link && h("a", { href: link, class: "button", "data-key": text }, label),
-    does && button(label, () => order(does), { "data-key": label }),
+    does && button(label, () => tools.order(does), { "data-key": label }),
+    retry &&
+      button("Retry…", () => retryAll(retry.webhook, tools), { class: "first", "data-key": `retry ${retry.webhook}` }),
   ];
   return h(
     "section",

@@ -11,6 +11,7 @@ import { requestsAddress } from "./webhooks.js";
  * @property {string} at
  * @property {?string} tenant
  * @property {string[]} events
+ * @property {{ event_type: string, aggregate_type: string, aggregate_id: string }[]} event_details
  * @property {string} method
  * @property {string} path
  * @property {string} result
@@ -90,7 +91,13 @@ function events(request, webhook, wanted) {
   const links = named.map((event) => {
     const view = `#/events?${new URLSearchParams({ webhook, event })}`;
     const href = request.tenant === null ? view : pageOf(request.tenant, view);
-    return h("div", {}, h("a", { href, class: "id" }, event));
+    const details = request.event_details[request.events.indexOf(event)];
+    return h(
+      "div",
+      {},
+      h("a", { href }, h("b", {}, details.event_type), h("small", { class: "id" }, event)),
+      h("small", { class: "id" }, `${details.aggregate_type}/${details.aggregate_id}`),
+    );
   });
   return [
     links,

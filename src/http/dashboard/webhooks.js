@@ -2,7 +2,7 @@
 // Webhooks: their cards in the overview, the choice of a destination in event lists, and an event's deliveries.
 // Responses and errors come from other servers, so they only ever become text nodes.
 
-import { button, count, fact, h, number, span, time } from "./dom.js";
+import { button, count, fact, h, instant, number, span, time } from "./dom.js";
 
 /**
  * @typedef {object} Webhook An entry of `webhooks` in the status.
@@ -22,20 +22,23 @@ import { button, count, fact, h, number, span, time } from "./dom.js";
  * @property {?string} retry_after
  * @property {?string} paused_until
  * @property {boolean} rejecting
- * @property {?{ events: number, blocked_aggregates: number }} retries
+ * @property {?Retries} retries
+ *
+ * @typedef {{ events: number, blocked_aggregates: number, oldest_created_at: ?string }} Retries
  *
  * @typedef {{ pending: number, oldest_pending_age_seconds: number }} Backlog
  *
  * @typedef {object} Status
  * @property {Webhook[]} webhooks
  * @property {{ enabled: boolean }} nats
- * @property {Backlog & { failed: number, held_aggregates: number }} outbox
+ * @property {Backlog & { failed: number, held_aggregates: number, retries: ?Retries }} outbox
  * @property {object} [tenants]
  *
  * @typedef {object} Delivery The state of an event at one webhook.
  * @property {string} name
  * @property {string} status
- * @property {boolean} [filtered]
+ * @property {?string} outcome
+ * @property {?string} outcome_at
  * @property {number} attempt_count
  * @property {?string} last_error
  * @property {?string} next_attempt_at
@@ -50,7 +53,26 @@ import { button, count, fact, h, number, span, time } from "./dom.js";
  * The class of the badge for each state of a webhook that is not neutral.
  * @type {Record<string, string>}
  */
-const BADGES = { active: "published", outage: "failed", rejecting: "failed", paused: "pending", removed: "pending" };
+const BADGES = {
+  active: "published",
+  outage: "failed",
+  rejecting: "failed",
+  retrying: "pending",
+  paused: "pending",
+  removed: "pending",
+};
+
+/**
+ * The word, the class of the badge and the explanation for each outcome of an event at a webhook.
+ * @type {Record<string, { word: string, badge: string, why?: string }>}
+ */
+const OUTCOMES = {
+  delivered: { word: "delivered", badge: "published" },
+  filtered: { word: "filtered", badge: "skipped", why: "Not sent: the filter or event_types left it out." },
+  discarded: { word: "discarded", badge: "discarded" },
+  never_owed: { word: "never owed", badge: "skipped", why: "Not sent: the webhook was added later." },
+  unknown: { word: "finished", badge: "neutral", why: "An earlier release did not record whether it was sent." },
+};
 
 /**
  * Returns the address of a webhook's events.
@@ -58,7 +80,7 @@ const BADGES = { active: "published", outage: "failed", rejecting: "failed", pau
  * @param {string} [status]
  */
 export function listAddress(webhook, status) {
-  const query = new URLSearchParams({ ...(status === "pending" && { status }), ...(webhook && { webhook }) });
+  const query = new URLSearchParams({ ...(status && status !== "failed" && { status }), ...(webhook && { webhook }) });
   return `#/${status === "failed" ? "failed" : "events"}${query.size > 0 ? `?${query}` : ""}`;
 }
 
@@ -86,10 +108,37 @@ export function furthestBehind({ webhooks, nats, outbox }, field) {
 }
 
 /**
- * Counts the failed events and blocked aggregates of all destinations, and returns the address of a list with failures.
+ * Returns the destinations with rejected events that wait for a retry. `name` is empty for the stream.
  * @param {Status} status
  */
-export function failures({ webhooks, nats, outbox }) {
+export function withRetries({ webhooks, nats, outbox }) {
+  const all = [...(nats.enabled ? [{ ...outbox, name: "" }] : []), ...webhooks];
+  return all.flatMap(({ name, retries }) => (retries ? [{ name, ...retries }] : []));
+}
+
+/**
+ * Returns the age of the oldest pending event like `furthestBehind`, also if it waits for a retry and so is not due.
+ * @param {Status} status
+ */
+export function oldestPending(status) {
+  let oldest = { ...furthestBehind(status, "oldest_pending_age_seconds"), isRetrying: false };
+  for (const { name, oldest_created_at: created } of withRetries(status)) {
+    const value = created ? Math.round((Date.now() - Number(instant(created))) / 1000) : 0;
+    if (value > oldest.value) {
+      oldest = { value, webhook: name, others: 0, address: listAddress(name, "retrying"), isRetrying: true };
+    }
+  }
+  return oldest;
+}
+
+/**
+ * Counts the failed events, those that wait for a retry, and the blocked aggregates of all destinations. Each address
+ * is that of a list with such events.
+ * @param {Status} status
+ */
+export function failures(status) {
+  const { webhooks, nats, outbox } = status;
+  const waiting = withRetries(status);
   /** @param {"failed" | "held_aggregates"} field */
   const sum = (field) => {
     const atWebhooks = webhooks.reduce((total, webhook) => total + webhook[field], 0);
@@ -100,6 +149,9 @@ export function failures({ webhooks, nats, outbox }) {
   return {
     total: sum("failed"),
     blocked: sum("held_aggregates"),
+    retrying: waiting.reduce((total, { events }) => total + events, 0),
+    blockedByRetries: waiting.reduce((total, { blocked_aggregates: blocked }) => total + blocked, 0),
+    retryingAddress: listAddress(waiting[0]?.name ?? "", "retrying"),
     address: first && outbox.failed === 0 ? listAddress(first.name, "failed") : "#/failed",
   };
 }
@@ -126,7 +178,8 @@ export function cards(webhooks, tools) {
  */
 function card(webhook, tools) {
   const { name, pending, scheduled, failed, retries, held_aggregates: blocked, paused_until: until } = webhook;
-  const state = webhook.state === "active" && webhook.rejecting ? "rejecting" : webhook.state;
+  const trouble = webhook.rejecting ? "rejecting" : retries && "retrying";
+  const state = (webhook.state === "active" && trouble) || webhook.state;
   /** @type {(status: string, total: number) => HTMLElement} */
   const link = (status, total) =>
     h("a", { href: listAddress(name, status), "data-key": `${status} ${name}` }, count(total, "event"));
@@ -152,8 +205,14 @@ function card(webhook, tools) {
         link("pending", pending),
         age > 0 && h("small", {}, `oldest due for ${span(age)}`),
         scheduled > 0 && h("small", {}, `${number(scheduled)} scheduled`),
-        retries && h("small", {}, `${number(retries.events)} rejected and waiting for a retry`),
       ]),
+      fact(
+        "Retrying",
+        retries && [
+          link("retrying", retries.events),
+          retries.blocked_aggregates > 0 && h("small", {}, `${count(retries.blocked_aggregates, "aggregate")} blocked`),
+        ],
+      ),
       fact("Failed", [link("failed", failed), blocked > 0 && h("small", {}, `${count(blocked, "aggregate")} blocked`)]),
       fact("Last response", result(webhook.last_response, webhook.last_response_at)),
       fact(
@@ -173,15 +232,17 @@ function card(webhook, tools) {
 }
 
 /**
- * Returns the destinations whose events can be listed, with the number of failed events at each. `name` is empty for
- * the outbox itself.
+ * Returns the destinations whose events can be listed, with the number of events that have failed or wait for a retry at
+ * each. `name` is empty for the outbox itself.
  * @param {?Status} status
  */
 export function destinations(status) {
   if (!status?.webhooks.length) return [];
+  /** @param {string} name */
+  const retrying = (name) => withRetries(status).find((destination) => destination.name === name)?.events ?? 0;
   return [
-    { name: "", label: status.nats.enabled ? "Stream" : "Outbox", failed: status.outbox.failed },
-    ...status.webhooks.map(({ name, failed }) => ({ name, label: name, failed })),
+    { name: "", label: status.nats.enabled ? "Stream" : "Outbox", failed: status.outbox.failed + retrying("") },
+    ...status.webhooks.map(({ name, failed }) => ({ name, label: name, failed: failed + retrying(name) })),
   ];
 }
 
@@ -201,7 +262,7 @@ export function destinationChoice(choices, filter, address) {
       "a",
       { href: address(changed), "aria-current": isCurrent && "true", "data-key": `destination ${name}` },
       label,
-      failed > 0 && h("span", { class: "count" }, number(failed), h("span", { class: "hidden" }, " failed")),
+      failed > 0 && h("span", { class: "count" }, number(failed), h("span", { class: "hidden" }, " failed or retrying")),
     );
   });
   return h(
@@ -212,11 +273,20 @@ export function destinationChoice(choices, filter, address) {
 }
 
 /**
- * Returns the badge of an event or a delivery. A filtered event has the status `published`, but was not sent.
- * @param {{ status: string, filtered?: boolean }} event
+ * Returns the badge of an event or a delivery. At a webhook, the status `published` does not mean that it was sent.
+ * @param {{ status: string, outcome?: ?string }} event
  */
-export function statusBadge({ status, filtered }) {
-  return h("span", { class: `badge ${filtered ? "skipped" : status}` }, filtered ? "filtered" : status);
+export function statusBadge({ status, outcome }) {
+  const { word, badge } = OUTCOMES[outcome ?? ""] ?? { word: status, badge: status };
+  return h("span", { class: `badge ${badge}` }, word);
+}
+
+/**
+ * Explains an outcome, unless its word says all.
+ * @param {?string} outcome
+ */
+export function explainOutcome(outcome) {
+  return OUTCOMES[outcome ?? ""]?.why;
 }
 
 /**
@@ -261,10 +331,12 @@ export function deliveries(event, all, buttons) {
  * Returns the lines that explain the state of a delivery.
  * @param {Delivery} delivery
  */
-function progress({ status, filtered, attempt_count: attempts, last_error: error, next_attempt_at: next, behind }) {
+function progress(delivery) {
+  const { status, outcome, attempt_count: attempts, last_error: error, next_attempt_at: next, behind } = delivery;
   return [
-    status === "skipped" && "Its type is not in the webhook's event_types.",
-    filtered && "Not sent: the filter or event_types that the webhook had at the time left it out.",
+    outcome !== "never_owed" && delivery.outcome_at && time(delivery.outcome_at),
+    status === "skipped" && !outcome && "Its type is not in the webhook's event_types.",
+    explainOutcome(outcome),
     error && (attempts > 0 ? `${count(attempts, "attempt")}: ${error}` : error),
     behind && `Behind ${behind.event_id} (${behind.status}) of the same aggregate`,
     next && ["Next attempt at ", time(next)],

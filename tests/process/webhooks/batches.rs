@@ -103,3 +103,24 @@ fn batch_has_one_route_and_at_most_4_mib() {
     let totals = ["tiny", "wide"].map(|path| received[&format!("POST /events/{path}")].iter().sum::<usize>());
     assert_eq!((received.len(), totals), (3, [2, 4]));
 }
+
+#[test]
+fn batch_body_is_signed_and_its_failure_is_narrowed_down_to_one_event() {
+    const GUILTY: &str = "a-evt-000000007";
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let receiver = site.webhook(&mut node, "bulk");
+    let batch_body = format!("iif(instr(:batch, '{GUILTY}'), NULL, json_object('records', json(:batch)))");
+    node.set_webhook("bulk", "batch", 10).set_webhook("bulk", "batch_body", batch_body);
+    node.set_webhook("bulk", "retry_schedule", vec!["10ms"]);
+    site.application(&node).commit(&EventGenerator::new("a", 40).take(40)).unwrap();
+    node.start().unwrap();
+    await_webhook(&node, "bulk", "all but one event", |webhook| webhook["failed"] == 1 && webhook["pending"] == 0);
+
+    let requests = receiver.requests();
+    let records: usize = requests.iter().map(|request| request.json()["records"].as_array().unwrap().len()).sum();
+    assert_eq!(records, 39);
+    assert!(requests.len() < 20 && requests.iter().all(|request| is_signed(request, SECRET)), "{requests:?}");
+    let failed = node.cli(&["events", "show", GUILTY, "--webhook", "bulk"]).unwrap().ok().unwrap();
+    assert!(failed.contains("batch_body: the result is NULL"), "{failed}");
+}

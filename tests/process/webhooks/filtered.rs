@@ -45,7 +45,7 @@ fn filtered_events_stay_marked_after_the_filter_changes_until_they_are_replayed(
     };
     assert_eq!(delivery("evt-1"), ("published".into(), Value::Null));
     assert_eq!(delivery("evt-2"), ("published".into(), true.into()));
-    assert_eq!(get(&node, "/v1/events/2?by=seq")["timeline"][2]["what"], "filtered at chat");
+    assert_eq!(get(&node, "/v1/events/2?by=seq")["timeline"][1]["what"], "filtered at chat");
 
     node.set_webhook("chat", "filter", ":aggregate_id = 'pump'").write_config().expect("write config");
     run(&node, &["reload"]);

@@ -48,12 +48,9 @@ fn rest_collection_follows_its_table_and_an_id_stays_in_its_segment() {
         DELETE FROM products WHERE id IN ('old', 'lost')";
     application.execute_batch(changes).unwrap();
 
-    receiver.wait_for_requests(2 + 4 + 1 + 2, TIMEOUT).unwrap();
-    await_webhook(&node, "catalog", "only .. to fail", |webhook| webhook["failed"] == 1 && webhook["pending"] == 0);
-    assert_eq!(
-        json!(*collection.lock().unwrap()),
-        json!({"a/b": "two", "../up": "one", "q?x#y": "one", "%2e é": "one"})
-    );
+    receiver.wait_for_requests(2 + 3 + 1 + 2, TIMEOUT).unwrap();
+    await_webhook(&node, "catalog", "the dots to fail", |webhook| webhook["failed"] == 2 && webhook["pending"] == 0);
+    assert_eq!(json!(*collection.lock().unwrap()), json!({"a/b": "two", "q?x#y": "one", "%2e é": "one"}));
     assert_eq!(
         Vec::from_iter(receiver.requests().iter().filter(|it| !it.is_accepted()).map(|it| it.status)),
         [Some(404)]
@@ -89,7 +86,8 @@ fn ndjson_sink_gets_one_row_per_change() {
     assert_eq!(Value::from_iter(rows.iter().map(columns)), expected);
     let requests = receiver.requests();
     assert!(requests.len() < 4 && requests[0].header("content-type") == "application/x-ndjson", "{requests:?}");
-    assert_eq!(requests[0].target, "/?query=INSERT+INTO+order_changes+FORMAT+JSONEachRow");
+    let strict = "input_format_skip_unknown_fields=0&input_format_null_as_default=0";
+    assert_eq!(requests[0].target, format!("/?query=INSERT+INTO+order_changes+FORMAT+JSONEachRow&{strict}"));
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn operator_retries_and_replays_at_one_webhook() {
 
     fixture.open("events?event=evt-2");
     browser.await_text("Behind evt-1 (failed)");
-    browser.await_text("crm published");
+    browser.await_text("crm delivered");
 
     fixture.open("failed");
     browser.await_text("Outbox");
@@ -94,13 +94,14 @@ fn request_log_shows_responses_as_text_and_leads_to_their_events() {
     browser.run("document.querySelector('[data-key=\"requests billing\"]').click()");
     browser.await_text("Requests to webhook billing");
     browser.await_text("rejected HTTP 422");
+    browser.await_text("asset/tank");
     browser.await_text(MARKUP);
     assert_eq!(browser.run("return document.getElementById('injected')"), serde_json::Value::Null);
     browser.run("document.querySelector('tbody a').click()");
     browser.await_text("Show all destinations");
 
     fixture.open("events?event=evt-2");
-    browser.await_text("crm published");
+    browser.await_text("crm delivered");
     browser.run("document.querySelector('[data-key=\"requests crm\"]').click()");
     browser.await_text("The latest requests with event evt-2");
     assert_eq!(browser.run("return document.querySelectorAll('dialog[open], tbody tr').length"), 1);
@@ -165,6 +166,40 @@ fn operator_sends_the_events_that_wait_for_a_retry() {
     browser.click("Retry 1 event");
     crm.wait_for_accepted(5, TIMEOUT).expect("the last event");
     assert_eq!(crm.accepted_ids()[2..], ["evt-3", "evt-4", "evt-5"]);
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
+fn every_view_counts_the_events_that_wait_for_a_retry_and_the_banner_sends_them() {
+    let mut fixture = Fixture::new();
+    fixture.billing.always(Response::ok());
+    fixture.node.set_webhook("crm", "retry_schedule", vec!["10h"]).write_config().expect("write config");
+    for command in [&["reload"][..], &["events", "retry", "--webhook", "billing", "--all"]] {
+        fixture.node.cli(command).and_then(CommandOutput::ok).expect("a command");
+    }
+    let Fixture { browser, node, crm, site, .. } = &fixture;
+    crm.always(Response::status(400));
+    let events = [("evt-3", "pump", 1), ("evt-4", "pump", 2), ("evt-5", "pipe", 1)];
+    let events = events.map(|(id, asset, version)| NewEvent::asset(id, asset, version, "Part"));
+    site.application(node).commit(&events).expect("commit");
+    browser.await_text("2 rejected events wait for a retry at webhook crm");
+    browser.await_text("crm retrying");
+    let tiles = browser.run("return document.querySelector('.figures').textContent").to_string();
+    assert!(tiles.contains("Retrying21 aggregate blocked") && !tiles.contains("0 aggregates"), "{tiles}");
+
+    fixture.open("failed");
+    browser.await_text("2 rejected events waiting for a retry at webhook crm");
+    browser.run("document.querySelector('[data-key=\"retrying crm\"]').click()");
+    browser.await_text("Retrying events at webhook crm");
+    browser.await_text("Retrying 2");
+    assert_eq!(browser.run("return document.querySelectorAll('tbody tr').length"), 2);
+
+    fixture.open("");
+    crm.always(Response::ok());
+    browser.click("Retry…");
+    browser.click("Retry 2 events");
+    browser.await_text("Healthy: all events are delivered");
+    assert_eq!(crm.accepted().len(), 5);
     assert_eq!(browser.console_messages(), [""; 0]);
 }
 

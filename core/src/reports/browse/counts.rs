@@ -44,6 +44,8 @@ pub struct EventCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct StateCounts {
     pub pending: StateCount,
+    /// Those of the pending events that have been refused and wait for their next attempt.
+    pub retrying: StateCount,
     pub published: StateCount,
     pub failed: StateCount,
 }
@@ -74,7 +76,8 @@ pub fn counts(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> 
         let in_state = EventFilter { status: Some(status), event_types: Vec::new(), after: None, ..filter.clone() };
         let (events, complete) = scan(conn, &in_state, time_limit)?;
         let count = events.iter().filter(|event| filter.matches_type(&event.event_type)).count();
-        if filter.status.is_none_or(|wanted| wanted == status) {
+        let is_listed = filter.status.map_or(status != StatusFilter::Retrying, |wanted| wanted == status);
+        if is_listed {
             types_complete &= complete;
             for event in events {
                 *by_type.entry(event.event_type).or_insert(0) += 1;
@@ -84,6 +87,7 @@ pub fn counts(conn: &Connection, filter: &EventFilter, time_limit: Duration) -> 
     };
     let states = StateCounts {
         pending: count(StatusFilter::Pending)?,
+        retrying: count(StatusFilter::Retrying)?,
         published: count(StatusFilter::Published)?,
         failed: count(StatusFilter::Failed)?,
     };

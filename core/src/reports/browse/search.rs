@@ -45,7 +45,7 @@ pub fn find_with_all_errors(conn: &Connection, filter: &EventFilter, limit: u32)
 /// ignored, and the last `seq` that was read, which is `after` if there are no newer events.
 pub fn newer(conn: &Connection, filter: &EventFilter, after: Seq, limit: u32) -> Result<(Vec<EventSummary>, Seq)> {
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
-    let mut webhook = filter.webhook.as_deref().map(|name| WebhookView::read(conn, name, filter)).transpose()?;
+    let mut webhook = filter.webhook.as_deref().map(|name| WebhookView::read(conn, name)).transpose()?;
     let sql = format!("SELECT {COLUMNS} FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2");
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
     let mut rows = statement.query((after, limit)).step(STEP)?;
@@ -71,7 +71,7 @@ pub(super) fn search(
 ) -> Result<(Vec<EventSummary>, Option<SearchCursor>)> {
     // A webhook's position and its deliveries must come from one snapshot.
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
-    let mut webhook = filter.webhook.as_deref().map(|name| WebhookView::read(conn, name, filter)).transpose()?;
+    let mut webhook = filter.webhook.as_deref().map(|name| WebhookView::read(conn, name)).transpose()?;
     let sources = match webhook {
         Some(_) => webhook_search::sources(filter).iter().map(|source| (*source).to_owned()).collect(),
         None => vec![source(filter)],

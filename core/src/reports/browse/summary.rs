@@ -4,10 +4,12 @@ use rusqlite::Row;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::finishes::Standing;
 use crate::event::Seq;
 use crate::outbox::rows::integer;
 use crate::sqlite::values::{optional_text, text};
-use crate::webhook::event_state::{EventState, EventStatus};
+use crate::webhook::event_state::EventStatus;
+use crate::webhook::store::outcomes::DeliveryOutcome;
 
 /// Columns of `outbox_events`. Times are UTC.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -24,6 +26,9 @@ pub struct EventSummary {
     /// Present, and true, if the webhook in the `webhook` parameter finished the event without sending it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub filtered: bool,
+    /// What has become of the event at the webhook in the `webhook` parameter. Absent until it is finished there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<DeliveryOutcome>,
     pub attempt_count: i64,
     pub created_at: String,
     pub available_at: String,
@@ -57,6 +62,7 @@ impl EventSummary {
             event_type: text(row, EVENT_TYPE)?.into_owned(),
             status: row.get(STATUS)?,
             filtered: false,
+            outcome: None,
             attempt_count: integer(row, 7)?.unwrap_or(0),
             created_at: text(row, CREATED_AT)?.into_owned(),
             available_at: text(row, 9)?.into_owned(),
@@ -68,10 +74,12 @@ impl EventSummary {
     }
 
     /// Replaces the fields that describe the stream with the state at a webhook.
-    pub(super) fn at_webhook(self, state: &EventState, filtered: bool) -> Self {
+    pub(super) fn at_webhook(self, standing: &Standing) -> Self {
+        let state = &standing.state;
         Self {
             status: state.into(),
-            filtered,
+            filtered: standing.is_filtered(),
+            outcome: standing.outcome(),
             attempt_count: state.row().map_or(0, |row| row.attempts),
             last_error: state.row().and_then(|row| row.last_error.clone()),
             published_at: None,
@@ -81,8 +89,8 @@ impl EventSummary {
         }
     }
 
-    /// Returns the status for a person to read, which tells a filtered event from a delivered one.
+    /// Returns the status for a person to read, which is the outcome if there is one.
     pub fn label(&self) -> &'static str {
-        self.status.label(self.filtered)
+        self.status.label(self.outcome)
     }
 }

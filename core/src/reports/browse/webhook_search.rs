@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use rusqlite::{Connection, Row};
 
 use super::filter::{EventFilter, StatusFilter};
+use super::finishes::Finishes;
 use super::summary::{EVENT_ID, EVENT_TYPE, EventSummary, SEQ};
 use crate::event::Seq;
 use crate::schema::webhooks::SUMMARY_MARKER;
@@ -12,8 +13,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState, EventStatus};
-use crate::webhook::operations::{RecentDiscards, find_webhook};
-use crate::webhook::store::skipped::SkippedEvents;
+use crate::webhook::operations::find_webhook;
 use crate::webhook::store::{self, StoredWebhook};
 
 const STEP: &str = "list the events of a webhook";
@@ -54,19 +54,16 @@ pub(super) fn sources(filter: &EventFilter) -> &'static [&'static str] {
 pub(super) struct WebhookView<'a> {
     conn: &'a Connection,
     webhook: StoredWebhook,
-    discards: RecentDiscards,
-    skipped: SkippedEvents,
+    finishes: Finishes<'a>,
     /// Events that are known to have no delivery row.
     gap: Option<RangeInclusive<Seq>>,
 }
 
 impl<'a> WebhookView<'a> {
-    pub(super) fn read(conn: &'a Connection, name: &str, filter: &EventFilter) -> Result<Self> {
+    pub(super) fn read(conn: &'a Connection, name: &str) -> Result<Self> {
         let webhook = find_webhook(conn, name)?;
-        // The discards concern only finished events.
-        let discards =
-            if filter.is_oldest_first() { RecentDiscards::default() } else { RecentDiscards::read(conn, name)? };
-        Ok(Self { conn, webhook, discards, skipped: SkippedEvents::new(name), gap: None })
+        let finishes = Finishes::read(conn, &webhook)?;
+        Ok(Self { conn, webhook, finishes, gap: None })
     }
 
     pub(super) fn position(&self) -> Seq {
@@ -77,15 +74,15 @@ impl<'a> WebhookView<'a> {
     pub(super) fn select(&mut self, filter: &EventFilter, row: &Row<'_>) -> Result<Option<EventSummary>> {
         let seq = row.get(SEQ).step(STEP)?;
         let state = self.state(seq, &text(row, EVENT_TYPE).step(STEP)?)?;
-        if state == EventState::Unmatched {
+        // These lists have only unfinished events.
+        if state == EventState::Unmatched || filter.is_oldest_first() && !state.is_unfinished() {
             return Ok(None);
         }
-        let state = self.discards.apply(state, seq, &text(row, EVENT_ID).step(STEP)?);
-        if !filter.matches_state(&state) {
+        let standing = self.finishes.resolve(state, seq, &text(row, EVENT_ID).step(STEP)?)?;
+        if !filter.matches_state(&standing.state) {
             return Ok(None);
         }
-        let filtered = state == EventState::Done && self.skipped.contains(self.conn, seq)?;
-        Ok(Some(EventSummary::read(row).step(STEP)?.at_webhook(&state, filtered)))
+        Ok(Some(EventSummary::read(row).step(STEP)?.at_webhook(&standing)))
     }
 
     fn state(&mut self, seq: Seq, event_type: &str) -> Result<EventState> {

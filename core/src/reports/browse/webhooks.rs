@@ -4,6 +4,7 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::finishes::{Finishes, Standing};
 use super::{BlockingEvent, EventSummary, MAX_BLOCKED_COUNT};
 use crate::event::{Millis, time};
 use crate::outbox::rows::StoredText;
@@ -11,10 +12,10 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState, EventStatus};
-use crate::webhook::operations::{RecentDiscards, is_paused};
+use crate::webhook::operations::is_paused;
 use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::StoredWebhook;
-use crate::webhook::store::skipped::SkippedEvents;
+use crate::webhook::store::outcomes::DeliveryOutcome;
 
 /// The state of an event at one webhook. Times are UTC.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
@@ -27,6 +28,10 @@ pub struct WebhookDelivery {
     /// that it had then left the event out. The status is `published`. Earlier releases did not record this.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub filtered: bool,
+    /// What has become of the event, or of its last replay. Null until the webhook has finished it.
+    pub outcome: Option<DeliveryOutcome>,
+    /// When that was recorded. For `never_owed`, when the webhook was added. Null if an earlier release finished it.
+    pub outcome_at: Option<String>,
     pub attempt_count: i64,
     pub last_error: Option<String>,
     pub last_error_at: Option<String>,
@@ -42,9 +47,9 @@ pub struct WebhookDelivery {
 }
 
 impl WebhookDelivery {
-    /// Returns the status for a person to read, which tells a filtered event from a delivered one.
+    /// Returns the status for a person to read, which is the outcome if there is one.
     pub fn label(&self) -> &'static str {
-        self.status.label(self.filtered)
+        self.status.label(self.outcome)
     }
 }
 
@@ -54,14 +59,14 @@ pub(super) fn delivery(
     webhook: &StoredWebhook,
     line: &EventSummary,
     now: Millis,
-) -> Result<(EventState, WebhookDelivery)> {
+) -> Result<(Standing, WebhookDelivery)> {
     let state = event_state::at(conn, webhook, line.seq, &line.event_type)?;
-    let state = RecentDiscards::read(conn, &webhook.name)?.apply(state, line.seq, &line.event_id);
-    let delivery = describe(conn, webhook, line, &state, now)?;
-    Ok((state, delivery))
+    let standing = Finishes::read(conn, webhook)?.resolve(state, line.seq, &line.event_id)?;
+    let delivery = describe(conn, webhook, line, &standing, now)?;
+    Ok((standing, delivery))
 }
 
-/// Returns the number of later events that a listed event blocks at the webhook, and its state there.
+/// Returns the number of later events that a listed event blocks at the webhook, and its state there without an outcome.
 pub(super) fn listed(
     conn: &Connection,
     webhook: &StoredWebhook,
@@ -73,22 +78,25 @@ pub(super) fn listed(
         EventState::Failed(row) if row.blocks => count_blocked(conn, webhook, line)?,
         _ => 0,
     };
-    Ok((waiting, describe(conn, webhook, line, &state, now)?))
+    Ok((waiting, describe(conn, webhook, line, &Standing { state, finish: None }, now)?))
 }
 
 fn describe(
     conn: &Connection,
     webhook: &StoredWebhook,
     line: &EventSummary,
-    state: &EventState,
+    standing: &Standing,
     now: Millis,
 ) -> Result<WebhookDelivery> {
+    let state = &standing.state;
     let row = state.row();
     let is_queued = matches!(state, EventState::Unread | EventState::Pending(_));
     Ok(WebhookDelivery {
         name: webhook.name.clone(),
         status: state.into(),
-        filtered: *state == EventState::Done && SkippedEvents::new(&webhook.name).contains(conn, line.seq)?,
+        filtered: standing.is_filtered(),
+        outcome: standing.outcome(),
+        outcome_at: standing.finish.and_then(|finish| finish.at).map(time::format_stored),
         attempt_count: row.map_or(0, |row| row.attempts),
         last_error: row.and_then(|row| row.last_error.clone()),
         last_error_at: row.and_then(|row| row.last_error_at).map(time::format_stored),

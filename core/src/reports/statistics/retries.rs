@@ -3,12 +3,13 @@
 //! They are not due, so no age of a backlog includes them or the events behind them. Everything here is read from the
 //! database, and therefore holds after a restart and for a closed file.
 
-use rusqlite::{Connection, Row};
+use rusqlite::{Connection, Params, Row};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::unsigned;
-use crate::event::{Millis, Seq};
+use crate::event::{Millis, Seq, time};
+use crate::outbox::rows::timestamp;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
 use crate::webhook::settings::matches_event_type;
@@ -34,6 +35,8 @@ pub struct Retries {
     pub events: u64,
     /// The number of aggregates with later events that wait behind them.
     pub blocked_aggregates: u64,
+    /// When the oldest of them was committed, as an RFC 3339 time.
+    pub oldest_created_at: Option<String>,
     /// False while the rejections may be a passing fault.
     pub lasting: bool,
     /// The reason for the latest rejection.
@@ -54,6 +57,8 @@ impl Retries {
         self.events += other.events;
         self.blocked_aggregates += other.blocked_aggregates;
         self.since_accepted += other.since_accepted;
+        let times = [self.oldest_created_at.take(), other.oldest_created_at.clone()];
+        self.oldest_created_at = times.into_iter().flatten().min();
         let is_more_serious = other.lasting && !self.lasting;
         if is_more_serious || self.last_error.is_empty() {
             self.last_error.clone_from(&other.last_error);
@@ -73,7 +78,9 @@ impl Retries {
             FROM outbox_events AS head WHERE attempt_count > 0 AND failing_since IS NOT NULL AND seq IN (
                 SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
                 WHERE status = 'pending' ORDER BY seq LIMIT ?1)";
-        conn.fetch_one(SQL, (SCAN_LIMIT, now, LASTING_MILLIS), Self::from_row)
+        const OLDEST: &str = "SELECT created_at FROM outbox_events INDEXED BY idx_outbox_delivery
+            WHERE status = 'pending' AND attempt_count > 0 AND failing_since IS NOT NULL ORDER BY seq LIMIT 1";
+        Self::read(conn, (SQL, (SCAN_LIMIT, now, LASTING_MILLIS)), (OLDEST, []))
     }
 
     pub(super) fn of_webhook(
@@ -91,20 +98,39 @@ impl Retries {
             FROM (SELECT * FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
                 WHERE webhook = ?1 AND due_at IS NOT NULL ORDER BY due_at LIMIT ?2) AS head
             WHERE state = 'pending' AND attempts > 0";
+        const OLDEST: &str = "SELECT created_at FROM outbox_events WHERE seq = (
+            SELECT min(seq) FROM (SELECT * FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
+                WHERE webhook = ?1 AND due_at IS NOT NULL ORDER BY due_at LIMIT ?2)
+            WHERE state = 'pending' AND attempts > 0)";
         let accepted = newest_accepted(conn, webhook)?.unwrap_or(0);
         let parameters = (&webhook.name, SCAN_LIMIT, now, LASTING_MILLIS, LASTING_ATTEMPTS, accepted);
-        conn.fetch_one(SQL, parameters, Self::from_row)
+        Self::read(conn, (SQL, parameters), (OLDEST, (&webhook.name, SCAN_LIMIT)))
     }
 
-    fn from_row(row: &Row<'_>) -> rusqlite::Result<Option<Box<Self>>> {
-        let retries = Self {
+    /// Also finds the oldest event with a query for its `created_at`. A second min() would make `last_error` arbitrary.
+    fn read(
+        conn: &Connection,
+        (counts, parameters): (&str, impl Params),
+        (oldest, oldest_parameters): (&str, impl Params),
+    ) -> rusqlite::Result<Option<Box<Self>>> {
+        let mut retries = conn.fetch_one(counts, parameters, Self::from_row)?;
+        if retries.events == 0 {
+            return Ok(None);
+        }
+        let created = conn.fetch_optional(oldest, oldest_parameters, |row| timestamp(row, 0))?;
+        retries.oldest_created_at = created.flatten().map(time::rfc3339);
+        Ok(Some(Box::new(retries)))
+    }
+
+    fn from_row(row: &Row<'_>) -> rusqlite::Result<Self> {
+        Ok(Self {
             events: unsigned(row, 0)?,
             blocked_aggregates: unsigned(row, 1)?,
+            oldest_created_at: None,
             lasting: unsigned(row, 2)? > 0,
             since_accepted: unsigned(row, 3)?,
             last_error: optional_text(row, 4)?.unwrap_or_default(),
-        };
-        Ok((retries.events > 0).then(|| Box::new(retries)))
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::*;
-use crate::rate_limiter::MaxRate;
+use crate::rate_limiter::RequestRate;
 
 const TIMEOUT: Millis = 15_000;
 
@@ -42,7 +42,7 @@ impl Sender {
     fn start(&mut self, lanes: &[Lane]) -> Attempt {
         let (lane, at) = self.next(lanes).expect("a request is allowed");
         self.now = at;
-        self.health.start(lane, demand(lanes), 0, &self.settings, at)
+        self.health.start(lane, demand(lanes), Method::Post, 0, &self.settings, at)
     }
 
     fn finish(&mut self, attempt: Attempt, result: &PostResult) {
@@ -187,7 +187,7 @@ fn rate_limit_without_a_burst_is_approached() {
     for (max_rate, least, most_refused) in [(40, 2_390, 0), (0, 1_800, 1_800)] {
         let mut sender = Sender::new();
         let mut free_at = 0;
-        sender.settings.max_rate = MaxRate { events: max_rate, bytes: 0 };
+        sender.settings.max_rate = RequestRate::per_second(max_rate);
         let [delivered, refused] = sender.run(60_000, |_, now| {
             let is_allowed = now >= free_at;
             free_at = if is_allowed { now + 20 } else { free_at };

@@ -1,6 +1,4 @@
-//! Tells discarded events from delivered ones.
-//!
-//! Once a webhook's position has passed a discarded event, only the audit log records the discard.
+//! Finds the discards of earlier releases, which only the audit log records.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -11,7 +9,6 @@ use super::{audit_verb, backlog};
 use crate::event::Seq;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-use crate::webhook::event_state::EventState;
 
 /// How many of the newest audit entries are read.
 const MAX_AUDIT_ROWS: u32 = 5_000;
@@ -65,14 +62,11 @@ impl RecentDiscards {
         Ok(recent)
     }
 
-    /// Changes [`EventState::Done`] to [`EventState::Discarded`] if the event was discarded and not replayed since.
-    pub(crate) fn apply(&self, state: EventState, seq: Seq, event_id: &str) -> EventState {
-        if state != EventState::Done {
-            return state;
-        }
+    /// Returns whether the event was discarded and not replayed since.
+    pub(crate) fn contains(&self, seq: Seq, event_id: &str) -> bool {
         let backlog = self.backlogs.iter().rfind(|(seqs, entry)| seqs.contains(&seq) && entry.names(event_id));
         let discard = self.discards.get(event_id).copied().max(backlog.map(|(_, entry)| entry.id));
         let is_in_effect = |discard| !self.replays.iter().any(|replay| replay.id > discard && replay.names(event_id));
-        if discard.is_some_and(is_in_effect) { EventState::Discarded } else { state }
+        discard.is_some_and(is_in_effect)
     }
 }

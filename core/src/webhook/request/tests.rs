@@ -215,14 +215,14 @@ fn event_chooses_the_method_and_the_path() {
 
     assert_invalid(of_tenant.prepare(&typed("GET", 1)), "method: the method must be POST, PUT, PATCH or DELETE");
     let climbing = PendingEvent { key: AggregateKey::new("order", ".."), ..typed("PUT", 1) };
-    assert_invalid(of_tenant.prepare(&climbing), r#"path: segment 2 is "..""#);
+    assert_invalid(of_tenant.prepare(&climbing), "path: segment 2 has . or ..");
 }
 
 #[test]
 fn only_a_delete_may_have_no_body_and_is_then_no_part_of_a_batch() {
     for batch in [None, Some(10)] {
         let request = sent(rest_builder(batch).prepare(&typed("order.deleted", 8)));
-        assert!(request.body.is_empty() && !request.is_batch_item);
+        assert!(request.body.is_empty() && request.kind == RequestKind::Single);
         assert_eq!((header(&request, "content-type"), header(&request, "ce-id")), (None, Some("evt-1")));
         assert_invalid(rest_builder(batch).prepare(&typed("PUT", 8)), "body: the result is NULL");
     }
@@ -231,7 +231,7 @@ fn only_a_delete_may_have_no_body_and_is_then_no_part_of_a_batch() {
 #[test]
 fn item_of_a_batch_is_compact_json_without_headers() {
     let item = sent(rest_builder(Some(10)).prepare(&typed("PUT", 1)));
-    assert!(item.is_batch_item && item.headers.is_empty() && item.body == "[1,2]", "{item:?}");
+    assert!(item.kind == RequestKind::BatchItem && item.headers.is_empty() && item.body == "[1,2]", "{item:?}");
     let opaque = PendingEvent { payload: "a,b".into(), ..event() };
     assert_invalid(builder(|settings| settings.batch = Some(10)).prepare(&opaque), "the body is not JSON");
 }
@@ -247,5 +247,36 @@ fn check_rejects_a_method_or_path_that_no_event_can_satisfy() {
     assert_eq!(check_path("json_array('docs', :aggregate_id)"), Ok(()));
     for invalid in ["/docs/{id}", "docs", "'docs'", "json_array('..')", "json_array(:id)"] {
         assert!(check_path(invalid).is_err(), "{invalid}");
+    }
+}
+
+#[test]
+fn trailing_slash_ends_any_path() {
+    for (path, expected) in [(Some("json_array(:aggregate_id)"), "/4711/"), (None, "/")] {
+        let builder = builder(|settings| {
+            settings.path = path.map(Into::into);
+            settings.trailing_slash = true;
+        });
+        assert_eq!(sent(builder.prepare(&event())).route.path.as_str(), expected);
+    }
+}
+
+#[test]
+fn batch_body_replaces_the_body_and_its_type() {
+    for (batch_format, sql, body, content_type) in [
+        (BatchFormat::Array, "json_object('of', :source, 'all', json(:batch))", r#"{"of":"shop","all":[8]}"#, JSON),
+        (BatchFormat::Ndjson, ":batch", "8\n", batch::NDJSON),
+        (BatchFormat::Ndjson, "json_object('lines', :batch)", r#"{"lines":"8\n"}"#, JSON),
+    ] {
+        let builder = builder(|settings| {
+            settings.batch = Some(10);
+            settings.batch_format = batch_format;
+            settings.body = Some(":aggregate_version".into());
+            settings.batch_body = Some(sql.into());
+        });
+        let joined = batch::join(&[&sent(builder.prepare(&event()))], &builder.settings);
+        let request = builder.apply_batch_body(joined).unwrap();
+        assert_eq!(request.body, body);
+        assert_eq!(request.headers, [("Content-Type", content_type.to_owned())]);
     }
 }

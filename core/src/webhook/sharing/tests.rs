@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::rate_limiter::MaxRate;
+use crate::rate_limiter::RequestRate;
 
 type Endpoint = SharedEndpoint<&'static str>;
 
@@ -15,7 +15,7 @@ fn endpoint(concurrency: usize) -> Endpoint {
 
 fn ask(endpoint: &mut Endpoint, tenant: &'static str, is_retry: bool, count: usize) {
     for _ in 0..count {
-        endpoint.enqueue(TurnRequest { tenant: tenant.into(), bytes: 10, is_retry }, tenant);
+        endpoint.enqueue(TurnRequest { tenant: tenant.into(), method: Method::Post, bytes: 10, is_retry }, tenant);
     }
 }
 
@@ -71,8 +71,7 @@ fn hanging_requests_of_one_tenant_leave_room_for_others() {
 
 #[test]
 fn rate_holds_for_all_tenants_together() {
-    let mut endpoint =
-        SharedEndpoint::new(WebhookSettings { max_rate: MaxRate { events: 2, bytes: 0 }, ..settings(16) });
+    let mut endpoint = SharedEndpoint::new(WebhookSettings { max_rate: RequestRate::per_second(2), ..settings(16) });
     ask(&mut endpoint, "a", false, 2);
     ask(&mut endpoint, "b", false, 1);
     let mut now = Some(1_000);
@@ -141,7 +140,10 @@ fn tenant_behind_hundreds_that_are_refused_waits_for_about_a_second() {
     let mut endpoint = endpoint(1);
     let now = &mut 0;
     for number in 0..300 {
-        endpoint.enqueue(TurnRequest { tenant: number.to_string().into(), bytes: 10, is_retry: false }, "refused");
+        endpoint.enqueue(
+            TurnRequest { tenant: number.to_string().into(), method: Method::Post, bytes: 10, is_retry: false },
+            "refused",
+        );
     }
     ask(&mut endpoint, "healthy", false, 1);
     while let (turn, "refused") = await_turn(&mut endpoint, now) {

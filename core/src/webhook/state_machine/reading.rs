@@ -18,7 +18,7 @@ use crate::outbox::lease::Fenced;
 use crate::sqlite::error::Result;
 use crate::webhook::read::{DueRead, DueTimes, Eligibility, ReadEvent, ReadJob, ReadOutput};
 use crate::webhook::sweep::SweepCursor;
-use crate::webhook::types::{Lane, Prepared};
+use crate::webhook::types::{Lane, Prepared, RequestKind};
 use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::{Outcome, Unfinished};
 
@@ -353,7 +353,7 @@ impl WebhookStateMachine {
                 let fingerprint = Fingerprint::new(seq, created, &request);
                 let request = Arc::new(request);
                 self.window.activate(seq, &key, Some(fingerprint));
-                let batch_size = if request.is_batch_item { self.batch_size() } else { 1 };
+                let batch_size = if request.kind == RequestKind::BatchItem { self.batch_size() } else { 1 };
                 let batch_limit = self.sender.batch_limits.of(seq, batch_size);
                 let delivery = Delivery {
                     seq,

@@ -10,12 +10,12 @@ use foldhash::HashMap;
 
 use super::batch_limits::BatchLimits;
 use super::handover::Ownership;
-use super::{Step, WebhookEffect, WebhookReport, WebhookStateMachine};
+use super::{Notice, Step, WebhookEffect, WebhookInput, WebhookReport, WebhookStateMachine};
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::text::sanitize_reason;
 use crate::webhook::batch;
 use crate::webhook::health::{self, Attempt, Demand, EndpointHealth, MAX_BACKOFF, SLOW_PACE};
-use crate::webhook::types::{Lane, PostResult, ResultClass};
+use crate::webhook::types::{Lane, PostResult, RequestKind, ResultClass};
 use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::Outcome;
 
@@ -92,12 +92,12 @@ impl WebhookStateMachine {
             let Some(deliveries) = window.pop_batch(lane, sender.batch_limits.ceiling()) else { break };
             let seq = deliveries[0].seq;
             let mut request = deliveries[0].request.clone();
-            if request.is_batch_item {
+            if request.kind == RequestKind::BatchItem {
                 let items = Vec::from_iter(deliveries.iter().map(|delivery| &*delivery.request));
                 request = Arc::new(batch::join(&items, settings));
             }
             let bytes = request.body.len();
-            let attempt = sender.health.start(lane, demand, bytes, settings, step.monotonic);
+            let attempt = sender.health.start(lane, demand, request.route.method, bytes, settings, step.monotonic);
             step.effects.push(WebhookEffect::Post(seq, request));
             sender.bytes += bytes;
             sender.busy_at = step.monotonic;
@@ -138,6 +138,23 @@ impl WebhookStateMachine {
             || self.sender.in_flight.get(&seq).is_some_and(|request| request.attempt.lane == Lane::Retry)
     }
 
+    /// Returns whether requests that still wait for their turn must be withdrawn, because the machine might not send
+    /// them after this input.
+    pub fn withdraws_requests(&self, input: &WebhookInput) -> bool {
+        use WebhookInput as Input;
+        match input {
+            Input::Drain | Input::Suspend | Input::Reassign(_) => true,
+            Input::Reconfigure(_) | Input::Notice(Notice::Operator | Notice::Modified(_)) => true,
+            Input::Posted(seq, result) => {
+                let method = self.sender.in_flight.get(seq).map(|request| request.attempt.method);
+                let class = self.settings.classify(method.unwrap_or_default(), result);
+                !matches!(class, ResultClass::Delivered | ResultClass::Rejected)
+            }
+            Input::Tick | Input::Notice(Notice::NewEvents) | Input::Read(_) | Input::Written(_) => false,
+            Input::Started(_) | Input::Withdrawn(_) => false,
+        }
+    }
+
     pub(super) fn on_started(&mut self, seq: Seq, step: &Step<'_>) {
         if let Some(request) = self.sender.in_flight.get_mut(&seq) {
             request.attempt.sent_at = step.monotonic;
@@ -155,7 +172,7 @@ impl WebhookStateMachine {
     pub(super) fn on_posted(&mut self, seq: Seq, result: PostResult, step: &mut Step<'_>) {
         let Some(InFlight { mut events, attempt, .. }) = self.sender.end_request(seq) else { return };
         let Sender { health, last_success, batch_limits, .. } = &mut self.sender;
-        let class = self.settings.classify_batch(&result, events.len());
+        let class = self.settings.classify_batch(attempt.method, &result, events.len());
         let is_alone = events.len() == 1;
         let elapsed = step.monotonic - attempt.sent_at;
         let was_failing = health.is_failing();

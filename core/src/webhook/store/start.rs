@@ -7,7 +7,7 @@
 
 use rusqlite::{Row, Transaction};
 
-use super::StoredWebhook;
+use super::{StoredWebhook, outcomes};
 use crate::event::Seq;
 use crate::outbox::generation::highest_seq;
 use crate::outbox::rows;
@@ -38,6 +38,7 @@ pub(super) fn insert(tx: &Transaction<'_>, webhook: &str, event_types: &str) -> 
     let position = start_position(tx)?.map_or_else(|| highest_seq(tx), Ok)?;
     tx.execute(INSERT, (webhook, position, event_types)).step(STEP)?;
     tx.execute(OUTDATED, (webhook, position)).step(STEP)?;
+    outcomes::record_start(tx, webhook, position)?;
     meta_set(tx, &key(webhook), position)
 }
 

@@ -44,7 +44,7 @@ fn one_turn(
                 }
                 WebhookEffect::Write(job) => inputs.push_back(WebhookInput::Written(job.run(tx))),
                 WebhookEffect::Post(seq, request) => {
-                    size = request.event_ids.len();
+                    size = request.events.len();
                     let status = if String::from_utf8_lossy(&request.body).contains("guilty") { 422 } else { 204 };
                     let result = PostResult::Response { status, retry_after: None, detail: String::new() };
                     inputs.extend([WebhookInput::Drain, WebhookInput::Posted(seq, result)]);

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use outboxd_core::event::{Millis, PendingEvent, Seq};
 use outboxd_core::outbox::lease::Fenced;
-use outboxd_core::rate_limiter::MaxRate;
+use outboxd_core::rate_limiter::RequestRate;
 use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::fence::Control;
 use outboxd_core::webhook::read::{Eligibility, ReadJob, ReadOutput};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{Notice, WebhookEffect, WebhookInput};
-use outboxd_core::webhook::types::{Lane, PostResult, Prepared};
+use outboxd_core::webhook::types::{Lane, PostResult, Prepared, RequestKind};
 use outboxd_core::webhook::write::{Outcome, WriteJob, WriteOutput};
 
 use super::oracle::Invariant;
@@ -88,6 +88,8 @@ bugs! {
     IgnoresBatchLimit => Batch,
     /// Events with different paths share a batch.
     MixesPaths => Batch,
+    /// A delivered event is recorded as filtered.
+    MisrecordsOutcome => Outcome,
 }
 
 impl Simulator {
@@ -100,7 +102,7 @@ impl Simulator {
             Some(InjectedBug::IgnoresBatchLimit) => {
                 Arc::make_mut(&mut settings).batch.iter_mut().for_each(|batch| *batch += 1)
             }
-            Some(InjectedBug::IgnoresRateLimit) => Arc::make_mut(&mut settings).max_rate = MaxRate::default(),
+            Some(InjectedBug::IgnoresRateLimit) => Arc::make_mut(&mut settings).max_rate = RequestRate::default(),
             _ => {}
         }
         settings
@@ -229,6 +231,7 @@ impl Simulator {
                 ) => {
                     *attempts += u32::from(self.blamed.contains(&result.seq));
                 }
+                (InjectedBug::MisrecordsOutcome, outcome @ Outcome::Finished) => *outcome = Outcome::Skipped,
                 (InjectedBug::RetriesAtOnce, Outcome::Retry { failed_at, due_at, .. }) => *due_at = *failed_at,
                 (InjectedBug::PublishesEarly, Outcome::Finished) if !self.configuration.has_stream => {
                     published.push(result.seq);
@@ -265,7 +268,7 @@ fn mix_paths(output: &mut ReadOutput) {
     let mut first = None;
     for event in &mut output.new {
         if let Prepared::Send(request) = &mut event.content
-            && request.is_batch_item
+            && request.kind == RequestKind::BatchItem
         {
             request.route = first.get_or_insert_with(|| request.route.clone()).clone();
         }

@@ -1,6 +1,6 @@
 //! The oracle: tracks what each webhook is owed, independently of the state machine, and checks the invariants.
 //!
-//! It keeps a copy of the webhook tables, and judges every change of them and every request. W1 to W8 are the
+//! It keeps a copy of the webhook tables, and judges every change of them and every request. W1 to W9 are the
 //! invariants of [`outboxd_core::webhook`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +12,7 @@ use outboxd_core::outbox::pause;
 use outboxd_core::schema::webhooks::SUMMARY_MARKER;
 use outboxd_core::webhook::settings::{WebhookSettings, matches_event_type};
 use outboxd_core::webhook::state_machine::CONFIRMATION;
+use outboxd_core::webhook::store::outcomes::{DeliveryOutcome, Outcomes};
 use outboxd_core::webhook::store::{self, StoredWebhook};
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 use outboxd_core::webhook::write::WriteJob;
@@ -43,6 +44,8 @@ pub(crate) enum Invariant {
     Summary,
     /// W8: A batch has at most `batch` events, of different aggregates and with the same path.
     Batch,
+    /// W9: A finished event has a true outcome.
+    Outcome,
     /// An endpoint processes the events of an aggregate in order, and only the last one may repeat.
     InOrder,
     /// An event is sent only if it matches, under its own ID, and not after it has finished or failed.
@@ -106,6 +109,8 @@ struct Delivery {
     is_finished: bool,
     /// The endpoint has answered with 2xx since the event was last queued.
     is_accepted: bool,
+    /// It has ever done so.
+    was_accepted: bool,
     /// The event was read under settings that do not select it, and under settings that do.
     was_skipped: bool,
     was_selected: bool,
@@ -416,7 +421,11 @@ impl Oracle {
         // Any other result of a batch says nothing about one of its events.
         let is_accepted = matches!(result, PostResult::Response { status: 200..=299, .. });
         self.webhooks[webhook].successes += u32::from(is_accepted);
-        seqs.iter().for_each(|seq| self.event_mut(*seq).deliveries[webhook].is_accepted |= is_accepted);
+        for seq in seqs {
+            let delivery = &mut self.event_mut(*seq).deliveries[webhook];
+            delivery.is_accepted |= is_accepted;
+            delivery.was_accepted |= is_accepted;
+        }
         !is_accepted
     }
 
@@ -426,10 +435,11 @@ impl Oracle {
         let is_event_at_fault = match result {
             PostResult::Response { status: 200..=299 | DELIVERED_STATUS, .. } => {
                 delivery.is_accepted = true;
+                delivery.was_accepted = true;
                 *successes += 1;
                 return false;
             }
-            PostResult::Response { status: 400 | 413 | 422 | REJECTED_STATUS, .. } => true,
+            PostResult::Response { status: 400 | 413 | 422 | REJECTED_STATUS, .. } | PostResult::Invalid(_) => true,
             PostResult::Response { status: 410 | 429 | 503, .. } | PostResult::NotSent(_) => {
                 let is_first = delivery.successes_at_failure.is_none();
                 delivery.successes_at_failure.get_or_insert(delivery.successes_at_send);
@@ -734,6 +744,27 @@ impl Oracle {
     pub(crate) fn check_final(&mut self, conn: &Connection) {
         self.refresh_all(conn);
         self.report(self.seqs().try_for_each(|seq| self.check_status(conn, seq, true)));
+        for webhook in 0..3 {
+            self.report(self.check_outcomes(conn, webhook));
+        }
+    }
+
+    fn check_outcomes(&self, conn: &Connection, webhook: usize) -> Checked {
+        let name = WEBHOOKS[webhook];
+        let mut outcomes = Outcomes::read(conn, name).expect("the outcomes");
+        for seq in self.seqs().filter(|seq| self.is_finished(webhook, *seq) && !self.event(*seq).is_deleted) {
+            let delivery = &self.event(seq).deliveries[webhook];
+            let outcome = outcomes.of(conn, seq).expect("an outcome").map(|finish| finish.outcome);
+            let is_true = match outcome {
+                Some(DeliveryOutcome::Delivered) => delivery.was_accepted,
+                Some(DeliveryOutcome::Filtered) => delivery.was_skipped,
+                Some(DeliveryOutcome::Discarded) => delivery.discarded_at.is_some(),
+                Some(DeliveryOutcome::NeverOwed) => seq <= self.webhooks[webhook].start,
+                Some(DeliveryOutcome::Unknown) | None => false,
+            };
+            ensure(is_true, Invariant::Outcome, || format!("{seq} is {outcome:?} at {name}: {delivery:?}"))?;
+        }
+        Ok(())
     }
 }
 

@@ -95,7 +95,8 @@ impl Pacing {
         });
         let count = self.in_flight.len();
         let early = self.next_allowed - now;
-        if let Some(cost) = 1_000_u64.checked_div(settings.max_rate.events) {
+        let cost = settings.max_rate.interval.as_millis() as u64;
+        if cost > 0 {
             self.next_allowed = self.next_allowed.max(now - BURST_WINDOW) + cost.cast_signed();
         }
         ensure(repeated.is_none(), Invariant::Concurrency, || format!("{seq} is in flight twice"))?;
@@ -128,6 +129,7 @@ impl Pacing {
                 self.is_down = true;
             }
             PostResult::NotSent(_) => self.is_down = true,
+            PostResult::Invalid(_) => {}
             PostResult::Response { .. } | PostResult::NoResponse(_) => self.new_failures += u32::from(is_first_failure),
         }
         if self.is_down || self.new_failures >= 2 + if self.has_failed_retry { self.credit.max(CREDIT) } else { 0 } {

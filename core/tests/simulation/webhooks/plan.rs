@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::limits;
-use outboxd_core::rate_limiter::MaxRate;
+use outboxd_core::rate_limiter::RequestRate;
 use outboxd_core::webhook::batch::BatchFormat;
-use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::route::Method;
+use outboxd_core::webhook::settings::{MethodStatuses, WebhookSettings};
 
 use super::super::rng::Rng;
 use super::faults::Fault;
@@ -204,13 +205,13 @@ pub(crate) fn random_settings(webhook: usize, rng: &mut Rng) -> Arc<WebhookSetti
         body: rng.one_in(6).then(|| "iif(:event_type = 'order.broken', NULL, :event)".into()),
         batch: rng.one_in(2).then(|| rng.pick(&[1, 2, 3, 8, 100])),
         batch_format: rng.pick(&[BatchFormat::Array, BatchFormat::Ndjson]),
-        delivered_statuses: vec![DELIVERED_STATUS],
+        delivered_statuses: MethodStatuses::ByMethod([(Method::Post, vec![DELIVERED_STATUS])].into()),
         rejected_statuses: vec![REJECTED_STATUS],
         concurrency: rng.pick(&[1, 2, 4, 16]),
         timeout: Duration::from_millis(TIMEOUT.unsigned_abs()),
         retry_schedule: waits[..rng.between(0, 3) as usize].to_vec(),
         block_on_failure: !rng.one_in(4),
-        max_rate: MaxRate { events: rng.pick(&[0, 0, 0, 0, 5, 50]), bytes: 0 },
+        max_rate: RequestRate::per_second(rng.pick(&[0, 0, 0, 0, 5, 50])),
         ..WebhookSettings::new(WEBHOOKS[webhook])
     })
 }

@@ -84,7 +84,7 @@ impl Simulator {
         let is_used = |how| self.oracle.seqs().any(|seq| self.oracle.poison(0, seq) == Some(how));
         let pace = if is_used(Misbehavior::Responds(429)) || is_used(Misbehavior::Responds(503)) { 1_000 } else { 200 };
         let duration = if is_used(Misbehavior::Hangs) { TIMEOUT } else { self.receivers[0].latency + 10 };
-        let request = duration + 1_000_i64.checked_div(settings.max_rate.events.cast_signed()).unwrap_or(0);
+        let request = duration + settings.max_rate.interval.as_millis() as Millis;
         // A retry may follow each pair of probes.
         let probe = pace + request * 3 / 2;
         let start = (self.refusals.commits.len() / 2 + self.refusals.earlier) as Millis * (PATIENCE + 2 * probe);

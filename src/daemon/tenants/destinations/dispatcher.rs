@@ -125,12 +125,13 @@ impl Dispatcher {
             Message::Finished { webhook, turn, result } => {
                 let now = self.monotonic();
                 let Some(endpoint) = self.endpoints.get_mut(&webhook) else { return };
+                let method = turn.method();
                 endpoint.finish(turn, result.as_ref(), now, rand::random());
                 let outage_since = endpoint.outage_since(now);
                 let retry_after = endpoint.retry_after(now);
                 let clock_offset = self.clock.now() - now;
                 if let Some(result) = result {
-                    let class = endpoint.settings().classify(&result);
+                    let class = endpoint.settings().classify(method, &result);
                     self.record_retry_after(&webhook, retry_after.map(|until| until + clock_offset));
                     self.record(&webhook, &result, class, outage_since.map(|since| since + clock_offset));
                 }

@@ -146,7 +146,9 @@ fn retries_are_lasting_only_after_a_long_wait_or_several_attempts() {
     };
     let last_error = "error of 4".to_owned();
     // The webhook has accepted event 3, and does not take event 5.
-    let brief = Retries { events: 2, blocked_aggregates: 1, lasting: false, last_error, since_accepted: 1 };
+    let oldest_created_at = Some(crate::event::time::rfc3339(NOW - 9_000));
+    let brief =
+        Retries { events: 2, oldest_created_at, blocked_aggregates: 1, lasting: false, last_error, since_accepted: 1 };
     assert_eq!(retries(1, 5), brief);
     assert_eq!([retries(2, 60).lasting, retries(3, 1).lasting], [true, true]);
 }
