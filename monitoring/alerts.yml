@@ -381,7 +381,7 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxdcaptureincomplete
 
       - alert: OutboxdChangesMissed
-        expr: outboxd_problems{kind=~"changes_missed|receivers_ahead"} > 0
+        expr: outboxd_problems{kind=~"changes_missed|receivers_ahead|erased_rows_returned"} > 0
         for: 5m
         labels: { severity: ticket }
         annotations:

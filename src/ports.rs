@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
+use outboxd_core::erase::related::{References, RelatedRows};
 use outboxd_core::event::{AggregateKey, Millis, Seq};
 use outboxd_core::inbox::types::{AckAction, InboxPosition};
 use outboxd_core::jetstream::inbound::InboundMessage;
@@ -84,14 +85,23 @@ pub(crate) trait StreamEraser: Send + Sync + 'static {
     /// Returns `None` if the stream does not exist.
     fn find(&self, search: MessageSearch) -> BoxFuture<'static, Result<Option<FoundMessages>, String>>;
 
+    /// Reads the payloads of a source's messages, and returns the rows whose events match the references.
+    fn find_related(
+        &self,
+        search: MessageSearch,
+        references: References,
+    ) -> BoxFuture<'static, Result<RelatedRows, String>>;
+
     fn delete(&self, found: FoundMessages) -> BoxFuture<'static, DeletedMessages>;
 }
 
 /// Where to look for the messages that one source has published for some aggregates.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct MessageSearch {
     pub stream: String,
     pub source: String,
+    /// The messages of this tenant count too, whatever their source.
+    pub tenant: Option<String>,
     /// Messages of these sources are reported, because they may be the database's too.
     pub former_sources: BTreeSet<String>,
     pub aggregates: Arc<BTreeSet<AggregateKey>>,
@@ -107,7 +117,10 @@ pub(crate) struct FoundMessages {
     pub stream_created: String,
     /// The `seq` of each message's event, by stream sequence.
     pub messages: BTreeMap<u64, Seq>,
-    /// How many of them have not been acknowledged, by aggregate and durable consumer.
+    /// The newest message of each aggregate with its payload, if that is a deletion. One that has only its key is not
+    /// among `messages`.
+    pub last_deletions: BTreeMap<AggregateKey, InboundMessage>,
+    /// How many messages have not been acknowledged, by aggregate and durable consumer.
     pub unread: BTreeMap<(AggregateKey, String), u64>,
     /// Why the consumers could not be checked, if so.
     pub unknown_consumers: Option<String>,

@@ -11,7 +11,9 @@ use crate::cli::context::Context;
 use crate::cli::control::Session;
 use crate::cli::progress::Progress;
 use crate::cli::report::{Output, Report};
-use crate::cli::{CliError, Exit, confirm, verify};
+use crate::cli::tenants::selection::Presence;
+use crate::cli::{CliError, Exit, confirm, maintenance, verify};
+use crate::config::LoadOptions;
 use crate::control::erase::{self, CHANGE_LOG, EMIT_TABLE, EraseFrontEnd, EraseOrder, Erasure, Publishing, STREAM};
 use crate::control::protocol::Request;
 use crate::nats::erase::Eraser;
@@ -21,6 +23,7 @@ use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::wal::TruncateResult;
+use outboxd_core::suggest;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct EraseArgs {
@@ -30,6 +33,9 @@ pub(super) struct EraseArgs {
     /// Reason for the audit log, which must not repeat the data
     #[arg(long, value_name = "TEXT", value_hint = ValueHint::Other)]
     reason: String,
+    /// Also erase the captured rows that refer to these by a foreign key
+    #[arg(long)]
+    related: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -41,9 +47,12 @@ pub(super) struct EraseArgs {
 }
 
 /// Runs `erase`. Exits with 1 if it is refused, and with 3 if it must be repeated.
-pub(super) fn erase(context: &Context, args: &EraseArgs) -> Result<Erasure, CliError> {
+pub(super) fn erase(load: &LoadOptions, args: &EraseArgs) -> Result<Erasure, CliError> {
+    let context = Context::load_with(load, Presence::Optional)?.require_file()?.valid()?;
+    let context = &maintenance::reject_during_maintenance(context)?;
     let order = |dry_run| {
-        EraseOrder::new(args.aggregates.clone(), args.reason.clone(), args.force, dry_run).map_err(CliError::usage)
+        let order = EraseOrder::new(args.aggregates.clone(), args.reason.clone(), args.force, dry_run);
+        Ok::<_, CliError>(order.map_err(CliError::usage)?.with_related(args.related))
     };
     let trial = order(true)?;
     let order = order(args.change.dry_run)?;
@@ -75,6 +84,9 @@ pub(super) fn erase(context: &Context, args: &EraseArgs) -> Result<Erasure, CliE
 
 fn run(context: &Context, order: &EraseOrder) -> Result<Erasure, CliError> {
     let config = context.config();
+    if let Some(tenant) = config.tenant.as_deref().filter(|_| !context.database().exists()) {
+        return erase_removed_tenant(context, order, tenant);
+    }
     let source = direct::read(context.database(), |conn| context.source(conn))?;
     let publishing = context.uses_nats().then(|| Publishing {
         subjects: Arc::new(SubjectRule { template: config.relay.template(), source }),
@@ -82,6 +94,23 @@ fn run(context: &Context, order: &EraseOrder) -> Result<Erasure, CliError> {
     });
     let _progress = Progress::spinner(context, "erase");
     verify::runtime()?.block_on(erase::erase(&mut Session::new(context), order, publishing.as_ref()))
+}
+
+fn erase_removed_tenant(context: &Context, order: &EraseOrder, tenant: &str) -> Result<Erasure, CliError> {
+    let config = context.config();
+    let streams = Eraser { nats: config.nats.clone(), stream: config.stream.clone() };
+    let _progress = Progress::spinner(context, "erase");
+    let mut erasure = None;
+    if config.nats.enabled {
+        erasure = verify::runtime()?.block_on(erase::erase_removed_tenant(order, tenant, &streams));
+    }
+    erasure.ok_or_else(|| {
+        let path = context.database().display();
+        let message = format!(
+            "there is no tenant {tenant:?}, because {path} does not exist, and no stream has such messages of a removed one"
+        );
+        CliError::unavailable(message).fix(format!("list the tenants with `{}`", suggest!(Tenants)))
+    })
 }
 
 fn unless_refused(erasure: Erasure) -> Result<Erasure, CliError> {
@@ -114,9 +143,14 @@ impl Erasure {
         let places = PLACES.iter().map(|place| (place.name, place.nouns)).chain(others);
         let counts = places.map(|(name, nouns)| (self.removed[name], nouns)).filter(|(rows, _)| *rows > 0);
         let counts = Vec::from_iter(counts.map(|(rows, (one, many))| count_with(rows, one, many)));
-        let aggregates = abridged(&self.aggregates);
+        let mut aggregates = abridged(&self.aggregates);
+        if !self.related.is_empty() {
+            aggregates =
+                format!("{aggregates} and {}", count_with(self.related.len() as u64, "related row", "related rows"));
+        }
         let counts = counts.join(", ");
         out.line(match (counts.is_empty(), self.dry_run) {
+            (true, _) if !self.failures.is_empty() => format!("{aggregates}: erased nothing"),
             (true, _) => format!(
                 "{aggregates}: found no data to erase; the type and the id must be spelled as in events, and a renamed \
                  table keeps its type"

@@ -159,7 +159,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
             Scope::File(context) => json.print(&verify::verify(&context, since, repair)?),
             Scope::Tenants(all) => verify::all_tenants::verify(&all, since, repair, json.json),
         },
-        Command::Erase(args) => args.change.json.print(&erase::erase(&loaded()?, &args)?),
+        Command::Erase(args) => args.change.json.print(&erase::erase(&load, &args)?),
         Command::Doctor { json } => doctor::doctor(&load, json.json),
         Command::Demo { fast, keep } => lab::demo(fast, keep),
         Command::Bench(options) => lab::bench(options),

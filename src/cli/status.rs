@@ -7,6 +7,7 @@ mod webhooks;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use rusqlite::Connection;
 use serde_json::Value;
 
 use crate::cli::context::{self, Context};
@@ -20,10 +21,13 @@ use crate::control::protocol::Request;
 use crate::control::status::{DurableStatus, Status};
 use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
-use crate::telemetry::shared_status::{DaemonState, ListenerStatus};
+use crate::telemetry::shared_status::{CaptureLog, DaemonState, ListenerStatus};
+use outboxd_core::capture::Captures;
+use outboxd_core::capture::external::report::open_application;
 use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
+use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 
@@ -107,6 +111,7 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
     }
     let stats = stats::from_file(context.database(), context::now())?;
     let mut status = of_file(context, &stats);
+    status.capture.log = direct::read(context.database(), unread_log).unwrap_or_default();
     // Captures that cannot be read are left to `doctor`, and those that are only out of date to the next daemon.
     let mut captures =
         direct::read(context.database(), |conn| health::check(conn, config.capture.restore)).unwrap_or_default();
@@ -120,6 +125,13 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
         None => status,
     };
     Ok((status, "statistics are read from the database".into()))
+}
+
+/// Counts the changes that wait in the application's file, if that is captured from outside.
+fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
+    let Captures::External(report) = Captures::read(outbox)? else { return Ok(None) };
+    let application = open_application(report.application_path(), Access::Read)?;
+    Ok(report.unread(&application)?.map(|unread| CaptureLog { unread, ..CaptureLog::default() }))
 }
 
 /// Checks that no maintenance is running on the file, or on all tenants.

@@ -3,6 +3,9 @@
 //! The order of the steps makes it safe to interrupt: the database loses the payloads first, so that nothing can be
 //! published again, and forgets where the messages are last.
 
+mod deletions;
+mod related;
+mod removed_tenant;
 mod report;
 
 use std::sync::Arc;
@@ -22,6 +25,7 @@ use outboxd_core::outbox::generation;
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::wal::TruncateResult;
+pub(crate) use removed_tenant::erase_removed_tenant;
 pub use report::STREAM;
 pub(crate) use report::{CHANGE_LOG, EMIT_TABLE, Erasure};
 use report::{Failure, Remainder};
@@ -54,6 +58,8 @@ pub(crate) struct EraseOrder {
     /// Whether to erase events that have not been delivered.
     pub force: bool,
     pub dry_run: bool,
+    /// Whether to erase the captured rows that refer to the aggregates too.
+    related: bool,
 }
 
 impl EraseOrder {
@@ -73,7 +79,17 @@ impl EraseOrder {
         if reason.trim().is_empty() || reason.chars().count() > longest {
             return Err(format!("an erasure needs a reason for the audit log, of at most {longest} characters"));
         }
-        Ok(Self { aggregates: Arc::new(aggregates.into_iter().map(|name| name.0).collect()), reason, force, dry_run })
+        Ok(Self {
+            aggregates: Arc::new(aggregates.into_iter().map(|name| name.0).collect()),
+            reason,
+            force,
+            dry_run,
+            related: false,
+        })
+    }
+
+    pub(crate) fn with_related(self, related: bool) -> Self {
+        Self { related, ..self }
     }
 
     fn names(&self) -> Vec<AggregateName> {
@@ -98,7 +114,13 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
     order: &EraseOrder,
     publishing: Option<&Publishing>,
 ) -> Result<Erasure, F::Error> {
-    let aggregates = order.aggregates.clone();
+    let mut report = Erasure::new(&order.aggregates, order.dry_run);
+    let aggregates = Arc::new(related::include(front, order, publishing, &mut report).await?);
+    let order = &EraseOrder { aggregates: aggregates.clone(), ..order.clone() };
+    if !report.failures.is_empty() && !order.dry_run {
+        // The events that show which rows are related must stay for the next attempt.
+        return Ok(report);
+    }
     // The application's file comes first, so that a row which the reader takes from it meanwhile is seen in one of the two.
     let read = move |conn: &Connection| {
         let emitted = EmittedRows::read(conn, &aggregates);
@@ -106,7 +128,6 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
         Ok((emitted, logged, Inventory::read(conn, &aggregates)?))
     };
     let (emitted, logged, mut inventory) = front.read(read).await?;
-    let report = Erasure::new(&order.aggregates, order.dry_run);
     let mut run = Run { front, transactions: Series::default(), order, publishing, report };
     let logged = run.check_log(logged, &mut inventory);
     let emitted = run.check_emit_table(emitted, &mut inventory);
@@ -114,10 +135,11 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
         run.report.leave(Remainder::StaleCopy(aggregate.clone()));
     }
     let mut messages = run.search_streams(inventory.last_seq).await?;
-    let was_delivered = inventory.undelivered.is_empty();
-    for ((aggregate, consumer), count) in messages.found.iter().flat_map(|found| &found.unread) {
-        *inventory.undelivered.entry((aggregate.clone(), Undelivered::AtConsumer(consumer.clone()))).or_default() +=
-            count;
+    let was_delivered = inventory.undelivered.is_empty() && !inventory.has_undelivered_events;
+    let read_back = run.find_last_deletions(&messages.found, &mut inventory).await?;
+    add_unread(&messages.found, &mut inventory);
+    if !inventory.deleted_rows.is_empty() {
+        run.report.leave(Remainder::Keys(inventory.deleted_rows.len() as u64));
     }
     if !order.force {
         run.report.add_obstacles(&inventory.undelivered);
@@ -126,14 +148,20 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
         for (place, rows) in &inventory.rows {
             run.report.add_removed(place, rows.len() as u64);
         }
+        run.report.add_removed("outbox", inventory.deletions.len() as u64);
         run.report.add_removed(CHANGE_LOG, logged.as_ref().map_or(0, |logged| logged.rows));
         run.report.add_removed(EMIT_TABLE, emitted.count());
         run.report.add_removed(STREAM, messages.found.iter().map(|found| found.messages.len() as u64).sum());
         run.note(messages.failures, messages.missing_streams);
         return Ok(run.finish(logged.as_ref()));
     }
+    run.begin().await?;
+    run.keep_deletions(&inventory.deletions, &read_back).await?;
     run.erase_rows(&inventory).await?;
     run.erase_emitted(emitted).await?;
+    if !inventory.deleted_rows.is_empty() {
+        run.await_deletions().await?;
+    }
     if !was_delivered {
         // The relay may have published some of them until they were deleted.
         let earlier = std::mem::replace(&mut messages, run.search_streams(inventory.last_seq).await?);
@@ -150,6 +178,16 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
         run.series(&order.names(), AGGREGATES_PER_REQUEST, |aggregates| EraseStep::Unfinished { aggregates }).await?;
     }
     Ok(run.finish(logged.as_ref()))
+}
+
+/// Adds the messages that durable consumers are still owed, except those of rows whose deletion they will get.
+fn add_unread(found: &[FoundMessages], inventory: &mut Inventory) {
+    for ((aggregate, consumer), count) in found.iter().flat_map(|found| &found.unread) {
+        if !inventory.deleted_rows.contains(aggregate) {
+            let unread = (aggregate.clone(), Undelivered::AtConsumer(consumer.clone()));
+            *inventory.undelivered.entry(unread).or_default() += count;
+        }
+    }
 }
 
 /// The result of searching every stream that the database has published to.
@@ -243,8 +281,15 @@ impl<F: EraseFrontEnd> Run<'_, F> {
             let aggregates = self.order.aggregates.clone();
             let filters = known.filters(&aggregates, subjects);
             let former_sources = known.sources.iter().filter(|former| **former != source).cloned().collect();
-            let search =
-                MessageSearch { stream: stream.clone(), source, former_sources, aggregates, filters, recorded };
+            let search = MessageSearch {
+                stream: stream.clone(),
+                source,
+                tenant: None,
+                former_sources,
+                aggregates,
+                filters,
+                recorded,
+            };
             match eraser.find(search).await {
                 Ok(Some(found)) => self.accept(found, &mut messages),
                 Ok(None) if !known.is_possible => {}
@@ -276,12 +321,16 @@ impl<F: EraseFrontEnd> Run<'_, F> {
         }
     }
 
-    async fn erase_rows(&mut self, inventory: &Inventory) -> Result<(), F::Error> {
+    async fn begin(&mut self) -> Result<(), F::Error> {
         let EraseOrder { reason, force, .. } = self.order;
         let begin = |aggregates| EraseStep::Begin { aggregates, reason: reason.clone(), force: *force };
-        self.series(&self.order.names(), AGGREGATES_PER_REQUEST, begin).await?;
+        self.series(&self.order.names(), AGGREGATES_PER_REQUEST, begin).await.map(drop)
+    }
+
+    async fn erase_rows(&mut self, inventory: &Inventory) -> Result<(), F::Error> {
+        let force = self.order.force;
         for (place, rows) in &inventory.rows {
-            let step = |rows| EraseStep::Rows { place: (*place).into(), rows, force: *force };
+            let step = |rows| EraseStep::Rows { place: (*place).into(), rows, force };
             let kept = self.series(rows, ROWS_PER_REQUEST, step).await?;
             self.report.add_removed(place, rows.len() as u64 - kept);
             if kept > 0 {
@@ -374,6 +423,9 @@ impl<F: EraseFrontEnd> Run<'_, F> {
         }
         for aggregate_type in logged.iter().flat_map(|logged| &logged.renumbered) {
             self.report.leave(Remainder::Renumbered(aggregate_type.clone()));
+        }
+        if let Some(LoggedRows { path, inline_events: events @ 1.., .. }) = logged {
+            self.report.leave(Remainder::InlineOutbox { application: path.clone(), events: *events });
         }
         self.report.leave(Remainder::FreeSpace { application: logged.map(|logged| logged.path.clone()) });
         self.report.leave(Remainder::Elsewhere);

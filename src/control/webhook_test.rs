@@ -215,7 +215,9 @@ impl WebhookTester {
         let (what, fix) = match builder(self.webhook.settings(), sender).prepare(event) {
             Prepared::Send(request) => return Ok(request),
             Prepared::Invalid(reason) => (format!("event {id} would fail: {reason}"), None),
-            Prepared::Skip if event.is_erased() => (format!("event {id} was erased"), Some("choose another event")),
+            Prepared::Skip if event.is_erased() || event.is_read_back() => {
+                (format!("event {id} was erased"), Some("choose another event"))
+            }
             Prepared::Skip if event.is_of_resync() => {
                 (format!("event {id} belongs to a resync, which webhooks do not get"), Some("choose another event"))
             }

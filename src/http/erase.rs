@@ -28,6 +28,8 @@ struct EraseBody {
     force: bool,
     #[serde(default)]
     dry_run: bool,
+    #[serde(default)]
+    related: bool,
 }
 
 pub(super) async fn post(
@@ -42,8 +44,8 @@ pub(super) async fn post(
     let ingest = &app.services.database.ingest;
     let order = {
         let (bytes, _reservation) = body::read(ingest, body, operate::MAX_BODY_BYTES).await?;
-        let EraseBody { aggregates, reason, force, dry_run } = operate::parse_json(&bytes)?;
-        EraseOrder::new(aggregates, reason, force, dry_run).map_err(unprocessable)?
+        let EraseBody { aggregates, reason, force, dry_run, related } = operate::parse_json(&bytes)?;
+        EraseOrder::new(aggregates, reason, force, dry_run).map_err(unprocessable)?.with_related(related)
     };
     let publishing = ingest.subject_rule().zip(app.services.streams.clone());
     let publishing = publishing.map(|(subjects, streams)| Publishing { subjects, streams });

@@ -126,6 +126,17 @@ impl Api {
         self.request(operation, self.subject(operation), body).await
     }
 
+    /// Returns the streams that take any of the subjects which match a filter.
+    pub(super) async fn streams_for(&self, filter: &str) -> Result<Vec<String>, RequestError> {
+        #[derive(Deserialize)]
+        struct Names {
+            streams: Option<Vec<String>>,
+        }
+        let body = serde_json::json!({ "subject": filter }).to_string();
+        let names: Names = self.request("STREAM.NAMES", format!("{}.STREAM.NAMES", self.prefix), body.into()).await?;
+        Ok(names.streams.unwrap_or_default())
+    }
+
     /// Sends a request to any API subject and decodes the response. `what` names the request in errors.
     pub(super) async fn request<T: DeserializeOwned>(
         &self,

@@ -118,6 +118,17 @@ impl Inspector {
         }))
     }
 
+    /// Returns a stream that takes some of the configured stream's subjects. Without the permission to ask, there is none.
+    pub(crate) async fn stream_with_subjects(&self, settings: &PublishSettings) -> Option<String> {
+        let api = self.api(settings);
+        for subject in &settings.stream.subjects {
+            if let Some(name) = api.streams_for(subject).await.ok()?.pop() {
+                return Some(name);
+            }
+        }
+        None
+    }
+
     fn api(&self, settings: &PublishSettings) -> Api {
         Api::new(self.client.clone(), self.permission_errors.clone(), &settings.stream.domain, &settings.stream.name)
     }

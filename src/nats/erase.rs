@@ -3,7 +3,7 @@
 //! Subjects and recorded sequences only say where to look. A message is deleted if its headers name the source and one
 //! of the aggregates, so a purge by subject is never used.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -15,14 +15,21 @@ use crate::config::{Nats, Stream};
 use crate::nats::JetStream;
 use crate::nats::api::RequestError;
 use crate::nats::inspector::Inspector;
-use crate::nats::read::StreamReader;
+use crate::nats::read::{StreamEntry, StreamReader};
 use crate::ports::{DeletedMessages, FoundMessages, MessageSearch, StreamEraser};
+use outboxd_core::erase::deletions;
+use outboxd_core::erase::related::{References, RelatedRows};
+use outboxd_core::event::AggregateKey;
+use outboxd_core::event::headers::percent_decode;
+use outboxd_core::inbound::identity::{EventBody, identify};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::jetstream::stored_event::StoredEvent;
 use outboxd_core::jetstream::subject::matches;
 
 /// Deletions in flight. Each makes the server rewrite part of a block, and must finish within the timeout of a request.
 const CONCURRENT_DELETES: usize = 8;
+
+const CONCURRENT_READS: usize = 64;
 
 /// The most sources that are named only because their messages have the same aggregate.
 const NAMED_SOURCES: usize = 5;
@@ -52,6 +59,18 @@ impl StreamEraser for Eraser {
         Box::pin(async move {
             let Some(reader) = eraser.open(&search.stream).await? else { return Ok(None) };
             find(&reader, &search).await.map(Some).map_err(|error| error.to_string())
+        })
+    }
+
+    fn find_related(
+        &self,
+        search: MessageSearch,
+        references: References,
+    ) -> BoxFuture<'static, Result<RelatedRows, String>> {
+        let eraser = self.clone();
+        Box::pin(async move {
+            let Some(reader) = eraser.open(&search.stream).await? else { return Ok(RelatedRows::new()) };
+            find_related(&reader, &search, &references).await.map_err(|error| error.to_string())
         })
     }
 
@@ -85,6 +104,14 @@ impl StreamEraser for JetStream {
         self.eraser().find(search)
     }
 
+    fn find_related(
+        &self,
+        search: MessageSearch,
+        references: References,
+    ) -> BoxFuture<'static, Result<RelatedRows, String>> {
+        self.eraser().find_related(search, references)
+    }
+
     fn delete(&self, found: FoundMessages) -> BoxFuture<'static, DeletedMessages> {
         self.eraser().delete(found)
     }
@@ -101,14 +128,9 @@ async fn find(reader: &StreamReader, search: &MessageSearch) -> Result<FoundMess
         }
         listed => listed?,
     };
-    let mut collector = Collector { search, consumers, found };
-    // A transform stores messages under other subjects than they were published to.
-    let filters = match reader.info.config.subject_transform {
-        Some(_) => BTreeSet::from([">".to_owned()]),
-        None => search.filters.clone(),
-    };
-    for filter in &filters {
-        reader.scan_subjects(filter, |entry| collector.add(&entry.message)).await?;
+    let mut collector = Collector { search, consumers, found, newest: BTreeMap::new() };
+    for filter in &filters(reader, search) {
+        reader.scan_subjects(filter, |entry| collector.add(entry)).await?;
     }
     // A row can point to a subject that no template gives, and that may also have messages whose rows are gone.
     let mut other_subjects = BTreeSet::new();
@@ -125,23 +147,83 @@ async fn find(reader: &StreamReader, search: &MessageSearch) -> Result<FoundMess
         }
     }
     for subject in &other_subjects {
-        reader.scan_subjects(subject, |entry| collector.add(&entry.message)).await?;
+        reader.scan_subjects(subject, |entry| collector.add(entry)).await?;
+    }
+    for (aggregate, (_, entry)) in collector.newest {
+        if deletions::is_deletion(&entry.message)
+            && let Some(message) = with_payload(reader, entry).await?
+        {
+            collector.found.last_deletions.insert(aggregate, message);
+        }
     }
     Ok(collector.found)
+}
+
+fn filters(reader: &StreamReader, search: &MessageSearch) -> BTreeSet<String> {
+    // A transform stores messages under other subjects than they were published to.
+    match reader.info.config.subject_transform {
+        Some(_) => BTreeSet::from([">".to_owned()]),
+        None => search.filters.clone(),
+    }
+}
+
+async fn with_payload(reader: &StreamReader, entry: StreamEntry) -> Result<Option<InboundMessage>, RequestError> {
+    if entry.has_payload { Ok(Some(entry.message)) } else { reader.fetch(entry.message.stream_seq, entry.size).await }
+}
+
+async fn find_related(
+    reader: &StreamReader,
+    search: &MessageSearch,
+    references: &References,
+) -> Result<RelatedRows, RequestError> {
+    let concerned = |message: &InboundMessage| {
+        StoredEvent::from_message(message, &search.source).filter(|event| references.concerns(&event.key.kind))
+    };
+    let mut found = RelatedRows::new();
+    let mut examine = |message: &InboundMessage| {
+        if let Some(stored) = concerned(message)
+            && let Ok(EventBody::Json { event, .. }) = identify(message).map(|event| event.body)
+        {
+            references.examine(&stored.key, &event, &mut found);
+        }
+    };
+    // The sizes of the messages whose payloads the scan has left out, by sequence.
+    let mut unread = BTreeMap::new();
+    for filter in &filters(reader, search) {
+        let each = |entry: StreamEntry| {
+            if entry.has_payload {
+                examine(&entry.message);
+            } else if concerned(&entry.message).is_some() {
+                unread.insert(entry.message.stream_seq, entry.size);
+            }
+        };
+        reader.scan_subjects(filter, each).await?;
+    }
+    let mut messages = stream::iter(unread).map(|(seq, size)| reader.fetch(seq, size)).buffered(CONCURRENT_READS);
+    while let Some(message) = messages.try_next().await? {
+        message.iter().for_each(&mut examine);
+    }
+    Ok(found)
 }
 
 struct Collector<'a> {
     search: &'a MessageSearch,
     consumers: Vec<DurableInfo>,
     found: FoundMessages,
+    /// The message of each aggregate that has the highest version, with that and its sequence.
+    newest: BTreeMap<AggregateKey, ((i64, u64), StreamEntry)>,
 }
 
 impl Collector<'_> {
-    fn add(&mut self, message: &InboundMessage) {
-        let MessageSearch { source, former_sources, aggregates, .. } = self.search;
+    fn add(&mut self, entry: StreamEntry) {
+        let message = &entry.message;
+        let MessageSearch { source, tenant, former_sources, aggregates, .. } = self.search;
         let parsed = StoredEvent::with_source(message);
         let Some((event, sender)) = parsed.filter(|(event, _)| aggregates.contains(&event.key)) else { return };
-        if sender != *source {
+        let header = message.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("Outboxd-Tenant"));
+        let is_of_tenant =
+            tenant.is_some() && header.and_then(|(_, name)| percent_decode(name)).as_deref() == tenant.as_deref();
+        if sender != *source && !is_of_tenant {
             if former_sources.contains(&sender) {
                 self.found.other_sources.insert(sender);
             } else if self.found.unrelated_sources.len() < NAMED_SOURCES {
@@ -149,7 +231,12 @@ impl Collector<'_> {
             }
             return;
         }
-        if self.found.messages.insert(event.stream_seq, event.seq).is_some() {
+        let is_reduced = deletions::is_reduced_message(message);
+        let rank = (event.aggregate_version, event.stream_seq);
+        if self.newest.get(&event.key).is_none_or(|(newest, _)| *newest < rank) {
+            self.newest.insert(event.key.clone(), (rank, entry));
+        }
+        if is_reduced || self.found.messages.insert(event.stream_seq, event.seq).is_some() {
             return;
         }
         for consumer in self.consumers.iter().filter(|consumer| consumer.is_owed(event.stream_seq, &event.subject)) {

@@ -332,6 +332,14 @@ fn dead_letters_are_selected_by_id_or_filter_with_a_dry_run() {
 }
 
 #[test]
+fn path_with_a_slash_at_its_end_is_explained_and_not_created() {
+    let fixture = Fixture::new(false);
+    let path = fixture.dir.path().join("data");
+    let (code, _, err) = fixture.run(&["db", "init", &format!("{}/", path.display())]);
+    assert!(code == Some(78) && err.contains("slash") && !path.exists(), "{code:?}: {err}");
+}
+
+#[test]
 fn uninstall_needs_confirmation_and_keeps_application_tables() {
     let fixture = Fixture::new(true);
     let database = fixture.dir.path().join("app.db");

@@ -242,6 +242,25 @@ impl Operator {
         application::open(&self.home().join("outboxd.db")).expect("open").execute_batch(script).expect(script);
     }
 
+    /// Waits until neither `status` nor `doctor` has anything to report, apart from this machine's disk and the advice
+    /// about a default. `options` name the database.
+    pub(super) fn await_clean(&mut self, options: &str) {
+        eventually("a clean status and doctor", s(30), || {
+            let mut json = |command: &str| -> serde_json::Value {
+                serde_json::from_str(&self.run(&format!("outboxd {command} --json {options} || true"))).expect("JSON")
+            };
+            let [status, doctor] = [json("status"), json("doctor")];
+            let troubles = status["troubles"].as_array().expect("troubles").iter().filter(|it| it["about"] != "disk");
+            let is_problem = |finding: &&serde_json::Value| {
+                let is_advice = finding["check"] == "disk" || finding.to_string().contains("max_age is unlimited");
+                finding["level"] != "ok" && !is_advice
+            };
+            let findings = doctor.as_array().expect("findings").iter().filter(is_problem);
+            let problems = Vec::from_iter(troubles.chain(findings).map(ToString::to_string));
+            if problems.is_empty() { Ok(()) } else { Err(problems.join("\n")) }
+        });
+    }
+
     /// Runs all commands of a page.
     fn run_page(&mut self, name: &str) {
         let commands = commands(&page(name));
@@ -264,6 +283,7 @@ fn operations_guide_runs_from_setup_to_restore() {
     let event = operator.run("outboxd events list --aggregate asset/pump-1 --json");
     assert!(event.contains("asset.created"), "{event}");
     assert!(operator.run("ls").contains("outboxd.db.replaced-"));
+    operator.await_clean("");
 }
 
 #[test]
@@ -273,6 +293,7 @@ fn upgrade_security_and_performance_commands_succeed() {
     for name in ["docs/upgrade.md", "docs/security.md", "docs/data.md", "docs/performance.md"] {
         operator.run_page(name);
     }
+    operator.await_clean("");
 }
 
 #[test]
@@ -280,6 +301,7 @@ fn readme_commands_publish_an_event() {
     let mut operator = Operator::without_config();
     operator.run_readme(|command| !command.contains("--webhook"), "");
     operator.await_readme_event();
+    operator.await_clean("--database outboxd.db");
 }
 
 #[test]
@@ -292,6 +314,7 @@ fn readme_commands_deliver_an_event_to_an_https_endpoint() {
     operator.run_readme(|command| !command.ends_with("orders &"), &receiver.url());
     operator.await_readme_event();
     assert_eq!(receiver.accepted()[0].json()["data"]["total"], 250);
+    operator.await_clean("--database outboxd.db");
 }
 
 #[test]
@@ -314,6 +337,7 @@ fn webhooks_page_sends_a_signed_sample_and_a_chat_message() {
     );
     let messages = chat.wait_for_accepted(1, s(20)).expect("a message");
     assert_eq!(messages[0].text(), r#"{"text":"Order 2 was placed"}"#);
+    operator.await_clean("");
 }
 
 #[test]
@@ -332,6 +356,7 @@ fn tenants_page_publishes_under_the_name_of_the_tenant() {
         if event.contains("orders.created  published") { Ok(()) } else { Err(event) }
     });
     assert!(operator.run("outboxd tenants").contains("globex"));
+    operator.await_clean("");
 }
 
 #[test]
@@ -343,6 +368,7 @@ fn troubleshooting_commands_clear_failed_events_and_dead_letters() {
     assert_eq!((&status["outbox"]["failed"], &status["inbox"]["dead"]), (&0.into(), &0.into()), "{status}");
     let audit = operator.run("outboxd audit --json");
     assert!(audit.contains("created by a faulty import") && audit.contains("test message from another team"));
+    operator.await_clean("");
 }
 
 /// Returns the first code block in `language` that contains `needle`.

@@ -260,6 +260,19 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
 }
 
 #[test]
+fn another_stream_with_the_subjects_is_named() {
+    let world = World::new();
+    let node = world.node("plant-a");
+    world.client().create_stream("COMPANY", &["events.order.>"], |_| ()).expect("create stream");
+    DoctorReport::run(&node).assert_finding(
+        "stream",
+        "fail",
+        "stream COMPANY has subjects",
+        "stream.name = \"COMPANY\"",
+    );
+}
+
+#[test]
 fn unsafe_stream_settings_are_reported() {
     let world = World::new();
     let mut node = world.node("plant-a");

@@ -1,6 +1,7 @@
 //! `outboxd erase` and `POST /v1/erase`. The tables that they cover are tested in `outboxd-core`.
 
 mod captures;
+mod deleted_rows;
 mod streams;
 
 use std::path::Path;
@@ -204,6 +205,10 @@ fn http_erases_in_the_file_of_one_tenant() {
             messages => Err(format!("{messages:?}")),
         }
     });
+    cli(&node, "tenants remove core --yes").ok().expect("removed");
+    assert_eq!(erase(&node, "--tenant cor").0, 69, "a misspelled name is no success");
+    assert_erases(&node, "--tenant core", 0, 1);
+    assert_eq!(stored(&world), [""; 0]);
 }
 
 #[test]

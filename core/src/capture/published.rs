@@ -38,9 +38,9 @@ impl PublishedTable {
         }
     }
 
-    /// Returns whether it has more rows than have had an event or are about to get one. `outbox` is the table's own
+    /// Returns the number of its rows if it has more than have had an event or are about to get one. `outbox` is the table's own
     /// database, unless that is captured from outside.
-    pub(crate) fn has_rows_without_events(&self, conn: &Connection, outbox: &Connection) -> Result<bool> {
+    pub(crate) fn count_if_some_have_no_event(&self, conn: &Connection, outbox: &Connection) -> Result<Option<u64>> {
         const STEP: &str = "count the rows that have had an event";
         let rows = format!("SELECT count(*) FROM {} NOT INDEXED", quote(&self.name));
         cursor::substitute_collations(conn).step(STEP)?;
@@ -52,7 +52,8 @@ impl PublishedTable {
             Captures::Inline => Some(0),
         };
         let published = versions::count(outbox, &self.aggregate_type)?;
-        Ok(upcoming.is_some_and(|upcoming| rows > published.saturating_add_unsigned(upcoming)))
+        let has_more = upcoming.is_some_and(|upcoming| rows > published.saturating_add_unsigned(upcoming));
+        Ok(has_more.then(|| rows.unsigned_abs()))
     }
 
     /// Returns the name that events use for a column, or `None` if they do not carry it.

@@ -40,6 +40,8 @@ struct ColumnDdl {
     plain: String,
     /// The default or the expression, or empty.
     value: String,
+    /// The rows that the copy already has must not get the default, because events bring every other value than NULL.
+    starts_empty: bool,
 }
 
 impl ColumnDdl {
@@ -49,6 +51,9 @@ impl ColumnDdl {
 
     fn add_to(&self, tx: &Transaction<'_>, table: &str) -> Result<()> {
         let alter = |sql: &str| tx.execute_batch(&format!("ALTER TABLE {} ADD COLUMN {sql}", quote(table)));
+        if self.starts_empty {
+            return alter(&self.plain).step("add a column to a copy");
+        }
         // SQLite cannot add a stored column or a non-constant default to a table that has rows.
         alter(&self.sql()).or_else(|_| alter(&self.plain)).step("add a column to a copy")
     }
@@ -126,7 +131,7 @@ impl TableDdl {
         let generated = column.expression.as_ref().map(|expression| format!(" AS {expression}"));
         let value = generated.unwrap_or_else(|| default_clause(column.default.as_deref()));
         let plain = format!("{} {}{collate}", quote(&column.name), column.declared);
-        ColumnDdl { name: column.name.clone(), plain, value }.add_to(tx, &self.table)
+        ColumnDdl { name: column.name.clone(), plain, value, starts_empty: false }.add_to(tx, &self.table)
     }
 
     pub(super) fn check_source_column(&self, existing: &TableDefinition) -> Result<()> {
@@ -180,7 +185,8 @@ impl Generator<'_> {
                 (Some(expression), _) => self.generated(column, expression, key.is_some())?,
                 (None, default) => default_clause(default.as_deref()),
             };
-            columns.push(ColumnDdl { name: label.into(), plain, value });
+            let starts_empty = copy.sends_new_values && column.expression.is_none();
+            columns.push(ColumnDdl { name: label.into(), plain, value, starts_empty });
         }
         Ok(columns)
     }

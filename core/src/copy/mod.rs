@@ -5,6 +5,7 @@
 //! | `handler` | Applies captured changes, for `apply = "table"` |
 //! | `ddl` | Generates and creates the tables of a copy |
 //! | `differences`, `rebuild` | Find how an existing table differs from that, and replace it |
+//! | `gaps` | Finds the rows and values that no event will bring |
 //! | `setup` | Does that for all tables, and records the sources |
 //! | `resync` | Sends all rows again, at the source |
 //! | `omissions` | Lists what a comparison leaves out |
@@ -17,6 +18,7 @@ mod backlog;
 mod compare;
 mod ddl;
 mod differences;
+mod gaps;
 pub mod handler;
 mod omissions;
 mod rebuild;
@@ -37,6 +39,7 @@ pub use backlog::CopyBacklog;
 pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifference};
 pub use ddl::TableDdl;
 pub use differences::SchemaDifference;
+use handler::Divergence;
 pub use handler::TableCopier;
 pub use omissions::Omission;
 pub use setup::{CopySetup, SetupResult, SourceIdentity, TableDifference};
@@ -60,6 +63,10 @@ pub struct TableCopy {
     pub source_column: Option<String>,
     /// The target is named after the aggregate type, as when the source's table was renamed.
     has_former_name: bool,
+    /// The source sends every row that has a value in a new column, as an external capture does.
+    sends_new_values: bool,
+    /// What [`CopyPlan::find_gaps`] has found.
+    gap: Option<Divergence>,
 }
 
 /// The tables of a copy.
@@ -71,15 +78,12 @@ pub struct CopyPlan {
 }
 
 impl CopyPlan {
-    /// Returns whether a table that `receiver` does not have yet has rows that no event will bring.
-    pub fn needs_backfill(&self, source: &Connection, outbox: &Connection, receiver: &Connection) -> Result<bool> {
-        for table in &self.tables {
-            let is_new = TableDefinition::read(receiver, &table.target)?.is_none();
-            if is_new && table.source.has_rows_without_events(source, outbox)? {
-                return Ok(true);
-            }
+    /// Notes what no event will bring to `receiver`. Returns whether that includes whole rows.
+    pub fn find_gaps(&mut self, source: &Connection, outbox: &Connection, receiver: &Connection) -> Result<bool> {
+        for table in &mut self.tables {
+            table.gap = gaps::find(table, source, outbox, receiver)?;
         }
-        Ok(false)
+        Ok(self.tables.iter().any(|table| matches!(table.gap, Some(Divergence::OlderRows { .. }))))
     }
 
     /// Pairs the source's captured tables with the tables that the receiver's handlers write.
@@ -106,6 +110,7 @@ impl CopyPlan {
             .flat_map(|inbox| &inbox.handlers)
             .any(|(_, action)| matches!(action, HandlerAction::Table(_)));
         let names = resync::tables(outbox)?;
+        let sends_new_values = captures.is_external();
         let mut tables = Vec::new();
         for table in captured {
             let destination = options.destination(&table);
@@ -119,7 +124,7 @@ impl CopyPlan {
             let target =
                 target.unwrap_or_else(|| if has_former_name { &table.aggregate_type } else { &table.name }.clone());
             let source_column = options.source_column.clone().or(source_column);
-            let copy = TableCopy { source: table, target, source_column, has_former_name };
+            let copy = TableCopy { source: table, target, source_column, has_former_name, sends_new_values, gap: None };
             copy.validate(source)?;
             tables.push(copy);
         }

@@ -86,6 +86,7 @@ impl CopySetup {
                 source: identity.source.clone(),
                 aggregate_type: table.source.aggregate_type.clone(),
                 names: table.source.names(),
+                gap: table.gap.clone(),
             });
         }
         let extent = match (options.tables.is_empty(), plan.skipped.is_empty()) {
@@ -145,6 +146,7 @@ impl CopySetup {
                 result.notes.extend(registry::take_over(tx, tables, *extent, self.now)?);
             }
             for table in tables {
+                table.record_gap(tx)?;
                 result.needs_resync |= table.has_diverged(tx)?;
             }
         }

@@ -5,11 +5,10 @@
 
 use rusqlite::{Connection, Row, Transaction};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::places::Eraser;
-use super::{Aggregates, ERASE, FIND, Inventory, Undelivered};
+use super::{Aggregates, ERASE, FIND, Inventory, Undelivered, deletions};
 use crate::copy::handler;
 use crate::event::AggregateKey;
 use crate::event::headers::percent_decode;
@@ -105,21 +104,13 @@ impl InboundRow {
     }
 
     fn treatment(&self, conn: &Connection) -> Result<Treatment> {
-        const KEY_ONLY: &str =
-            "SELECT json_replace(?1, image, (SELECT json_group_object(key, value) FROM json_each(?1, image)
-                WHERE key IN (SELECT value FROM json_each(?1, '$.capture.key'))))
-            FROM (SELECT iif(?1 ->> '$.capture.image' = 'both', '$.data.before', '$.data') AS image)
-            WHERE json_type(?1, '$.capture.key') = 'array'";
         let event_type = identify(&self.message).map(|event| event.event_type.to_lowercase()).unwrap_or_default();
         let is_deletion = DELETION_VERBS.iter().any(|verb| event_type.ends_with(verb));
         if self.is_processed || !is_deletion {
             return Ok(Treatment::Delete);
         }
         let payload = String::from_utf8_lossy(&self.message.payload);
-        if serde_json::from_str::<IgnoredAny>(&payload).is_err() {
-            return Ok(Treatment::DeleteByForce);
-        }
-        Ok(match conn.fetch_optional(KEY_ONLY, [&payload], |row| row.get::<_, String>(0)).step(FIND)? {
+        Ok(match deletions::key_only(conn, &payload)? {
             Some(reduced) if reduced == payload => Treatment::Keep,
             Some(reduced) => Treatment::Reduce(reduced),
             None => Treatment::DeleteByForce,

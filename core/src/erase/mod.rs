@@ -6,15 +6,18 @@
 //!
 //! # Invariants
 //!
-//! - An event that a destination is still owed is erased only by force, and never while it is being published.
+//! - An event that a destination is still owed is erased only by force or behind its row's [deletion](deletions),
+//!   and never while it is being published.
 //! - Version counters never go back.
 //! - Every step can be repeated.
 
 mod audit_log;
 pub mod columns;
+pub mod deletions;
 mod inbound;
 mod outbound;
 mod places;
+pub mod related;
 pub(super) mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +28,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::capture::external::emit;
+use crate::capture::external::{emit, returned};
 use crate::event::{AggregateKey, Seq};
 use crate::outbox::{generation, versions};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
@@ -107,6 +110,11 @@ pub struct Inventory {
     pub rows: Vec<(&'static str, Vec<i64>)>,
     /// All outbox rows of the aggregates, including those that an earlier attempt has emptied.
     pub events: Vec<Seq>,
+    /// The captured rows whose deletion stays with only its key, and those of these events that are not reduced yet.
+    pub deleted_rows: Aggregates,
+    pub deletions: Vec<Seq>,
+    /// Whether the relay may still publish some of the events.
+    pub has_undelivered_events: bool,
     pub undelivered: BTreeMap<(AggregateKey, Undelivered), u64>,
     /// The aggregates whose row in a table copy lacks a change that is erased.
     pub stale_copies: Aggregates,
@@ -135,6 +143,10 @@ impl Inventory {
 pub enum EraseStep {
     /// Secures the version counters, and writes the audit entries.
     Begin { aggregates: Vec<AggregateName>, reason: String, force: bool },
+    /// Reduces deletions to their keys.
+    Reduce { events: Vec<Seq> },
+    /// Puts deletions back into the outbox that only the stream has had.
+    ReadBack { envelopes: Vec<String> },
     /// Erases rows that a [`Inventory`] has found.
     Rows { place: String, rows: Vec<i64>, force: bool },
     /// Keeps the rows of the emit table that have these ids from getting events.
@@ -160,8 +172,14 @@ impl EraseStep {
         secure_delete::with(tx, || match self {
             Self::Begin { aggregates, reason, force } => each(aggregates, |AggregateName(aggregate)| {
                 let version = versions::secure(tx, aggregate, 0)?;
+                returned::forget(tx, aggregate)?;
                 audit_log::record(tx, actor, aggregate, version, reason, *force).map(|()| true)
             }),
+            Self::Reduce { events } => {
+                let eraser = Eraser::new(tx, false)?;
+                each(events, |seq| deletions::reduce(&eraser, *seq))
+            }
+            Self::ReadBack { envelopes } => each(envelopes, |envelope| deletions::read_back(tx, envelope)),
             Self::Rows { place, rows, force } => {
                 let unknown = || StoreError::Refused(format!("this daemon cannot erase {place:?}; restart it"));
                 let place = PLACES.iter().find(|known| known.name == place).ok_or_else(unknown)?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::{Connection, ErrorCode, Row, Transaction};
 
+use super::deletions::{self, Deletion, is_reduced};
 use super::places::{self, Eraser};
 use super::{Aggregates, ERASE, FIND, Inventory, Undelivered};
 use crate::event::{AggregateKey, ERASED_PAYLOAD, Seq};
@@ -22,20 +23,24 @@ use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::event_state;
 use crate::webhook::store::{self, StoredWebhook};
 
+/// The most aggregates that each get a subject filter. Beyond that, one search of all messages is faster.
+const MAX_FILTERED: usize = 1_000;
+
 /// The columns that [`OutboxRow::read`] expects.
-const COLUMNS: &str = concat!("seq, event_type, status, ", is_erased!());
+const COLUMNS: &str = concat!("seq, event_type, status, ", is_erased!(), ", ", is_reduced!());
 
 struct OutboxRow {
     seq: Seq,
     event_type: String,
     status: String,
     is_emptied: bool,
+    is_reduced: bool,
 }
 
 impl OutboxRow {
     fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
         let event_type = text(row, 1)?.into_owned();
-        Ok(Self { seq: row.get(0)?, event_type, status: row.get(2)?, is_emptied: row.get(3)? })
+        Ok(Self { seq: row.get(0)?, event_type, status: row.get(2)?, is_emptied: row.get(3)?, is_reduced: row.get(4)? })
     }
 
     /// Returns the destinations that are not done with the event.
@@ -70,13 +75,28 @@ pub(super) fn find_events(conn: &Connection, aggregates: &Aggregates, inventory:
     let webhooks = store::list(conn)?;
     let mut found = Vec::new();
     for aggregate in aggregates {
+        let mut events = Vec::new();
         for event in read_events(conn, COLUMNS, aggregate, OutboxRow::read)? {
-            let undelivered = event.undelivered(conn, &webhooks)?;
+            events.push((event.undelivered(conn, &webhooks)?, event));
+        }
+        // A deletion that every webhook has, and no stream, is of no use to anybody.
+        let has_undelivered = events.iter().any(|(undelivered, _)| !undelivered.is_empty());
+        let is_needed = |deletion: &Deletion| deletion.is_reduced || deletion.is_in_stream || has_undelivered;
+        let deletion = Deletion::find(conn, aggregate)?.filter(is_needed);
+        if let Some(deletion) = deletion {
+            inventory.deleted_rows.insert(aggregate.clone());
+            if !deletion.is_reduced {
+                inventory.deletions.push(deletion.seq);
+            }
+        }
+        inventory.has_undelivered_events |= has_undelivered;
+        let stays = |event: &OutboxRow| event.is_reduced || deletion.is_some_and(|deletion| deletion.seq == event.seq);
+        for (undelivered, event) in events.into_iter().filter(|(_, event)| !stays(event)) {
             inventory.events.push(event.seq);
             if !event.is_emptied || !undelivered.is_empty() {
                 found.push(event.seq);
             }
-            for what in undelivered {
+            for what in undelivered.into_iter().filter(|_| deletion.is_none()) {
                 inventory.add_undelivered(aggregate, what);
             }
         }
@@ -91,12 +111,16 @@ pub(super) fn erase_event(eraser: &Eraser<'_>, seq: Seq) -> Result<bool> {
         "UPDATE outbox_events SET payload_json = ?2, headers_json = NULL, last_error = NULL WHERE seq = ?1";
     const FINISH: &str = "UPDATE outbox_events SET status = 'published', published_at = datetime('now', 'subsec')
         WHERE seq = ?1 AND status <> 'published'";
-    let Eraser { tx, force, webhooks, in_flight, .. } = eraser;
+    let Eraser { tx, force, webhooks, .. } = eraser;
     let sql = format!("SELECT {COLUMNS} FROM outbox_events WHERE seq = ?1");
     let Some(event) = tx.fetch_optional(&sql, [seq], OutboxRow::read).step(ERASE)? else { return Ok(true) };
     let is_undelivered = !event.undelivered(tx, webhooks)?.is_empty();
-    if is_undelivered && (!force || event.status == "pending" && in_flight.binary_search(&seq).is_ok()) {
-        return Ok(false);
+    if is_undelivered {
+        let may_be_dropped = *force || deletions::is_superseded(tx, seq)?;
+        let is_being_published = event.status == "pending" && eraser.is_in_flight(seq);
+        if !may_be_dropped || is_being_published {
+            return Ok(false);
+        }
     }
     if delete_deliveries(eraser, seq)? || is_undelivered {
         webhooks::bump_revision(tx, None)?;
@@ -111,11 +135,23 @@ pub(super) fn erase_event(eraser: &Eraser<'_>, seq: Seq) -> Result<bool> {
     Ok(true)
 }
 
-pub(super) fn find_deliveries(conn: &Connection, aggregates: &Aggregates, _: &mut Inventory) -> Result<Vec<Seq>> {
+pub(super) fn find_deliveries(
+    conn: &Connection,
+    aggregates: &Aggregates,
+    inventory: &mut Inventory,
+) -> Result<Vec<Seq>> {
+    const SQL: &str = concat!(
+        "SELECT seq, aggregate_type, aggregate_id FROM outboxd_webhook_deliveries d
+        WHERE NOT EXISTS (SELECT 1 FROM outbox_events WHERE seq = d.seq AND ",
+        is_reduced!(),
+        ")"
+    );
     if !webhooks::exist(conn)? {
         return Ok(Vec::new());
     }
-    places::select(conn, "SELECT seq, aggregate_type, aggregate_id FROM outboxd_webhook_deliveries", aggregates)
+    let mut found = places::select(conn, SQL, aggregates)?;
+    found.retain(|seq| !inventory.deletions.contains(seq));
+    Ok(found)
 }
 
 /// [`erase_event`] takes the deliveries of an event with it. This is for those whose event the application has deleted.
@@ -209,16 +245,21 @@ impl Publications {
 
     /// Returns subject filters that match the messages, also those whose rows are gone. They can match others too.
     ///
-    /// `rule` is the configured one, which the database may not have recorded yet.
+    /// `rule` is the configured one, which the database may not have recorded yet. Without aggregates, they match all.
     pub fn filters(&self, aggregates: &Aggregates, rule: &SubjectRule) -> BTreeSet<String> {
         // The oldest templates may have been forgotten.
         if self.templates.len() >= limits::SUBJECT_TEMPLATES {
             return BTreeSet::from([">".to_owned()]);
         }
+        let ids = if aggregates.is_empty() || aggregates.len() > MAX_FILTERED {
+            vec![""]
+        } else {
+            aggregates.iter().map(|it| &*it.id).collect()
+        };
         let mut filters = BTreeSet::new();
         for template in self.templates.iter().chain([&rule.template]) {
             for source in self.sources.iter().chain([&rule.source]) {
-                filters.extend(aggregates.iter().map(|aggregate| template.filter_for_id(source, &aggregate.id)));
+                filters.extend(ids.iter().map(|id| template.filter_for_id(source, id)));
             }
         }
         // No message has such a subject, and the server would close the connection over a long one.

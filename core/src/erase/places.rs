@@ -73,7 +73,8 @@ pub(super) struct Eraser<'a> {
     pub(super) force: bool,
     pub(super) webhooks: Vec<StoredWebhook>,
     /// The events that a relay may be publishing, in ascending order.
-    pub(super) in_flight: Vec<Seq>,
+    in_flight: Vec<Seq>,
+    pub(super) now: Millis,
     pub(super) is_inbox_referenced: bool,
     pub(super) is_outbox_referenced: bool,
 }
@@ -81,10 +82,15 @@ pub(super) struct Eraser<'a> {
 impl<'a> Eraser<'a> {
     pub(super) fn new(tx: &'a Transaction<'a>, force: bool) -> Result<Self> {
         // Expired leases count, because the relay may still have their rows in memory.
-        let in_flight = if force && lock_file::has_leader(tx) { lease::leased_rows(tx, Millis::MIN)? } else { vec![] };
+        let in_flight = if lock_file::has_leader(tx) { lease::leased_rows(tx, Millis::MIN)? } else { vec![] };
         let is_inbox_referenced = is_referenced(tx, "inbox_events")?;
         let is_outbox_referenced = is_referenced(tx, "outbox_events")?;
-        Ok(Self { tx, force, webhooks: store::list(tx)?, in_flight, is_inbox_referenced, is_outbox_referenced })
+        let now = tx.fetch_one("SELECT unixepoch() * 1000", [], |row| row.get(0)).step(ERASE)?;
+        Ok(Self { tx, force, webhooks: store::list(tx)?, in_flight, now, is_inbox_referenced, is_outbox_referenced })
+    }
+
+    pub(super) fn is_in_flight(&self, seq: Seq) -> bool {
+        self.in_flight.binary_search(&seq).is_ok()
     }
 }
 

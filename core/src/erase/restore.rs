@@ -9,7 +9,7 @@ use rusqlite::{Connection, Transaction};
 
 use super::audit_log::{ErasureRecord, VERB};
 use super::places::Eraser;
-use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, outbound};
+use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound};
 use crate::outbox::audit::{self, AuditEntry};
 use crate::outbox::destinations::{self, Destination};
 use crate::outbox::{subjects, versions};
@@ -89,6 +89,9 @@ fn repeat(tx: &Transaction<'_>, erasures: &[AuditEntry]) -> Result<Aggregates> {
     }
     let inventory = Inventory::read(tx, &aggregates)?;
     let eraser = Eraser::new(tx, true)?;
+    for seq in inventory.deletions {
+        deletions::reduce(&eraser, seq)?;
+    }
     for (place, (_, rows)) in PLACES.iter().zip(inventory.rows) {
         for row in rows {
             (place.erase)(&eraser, row)?;

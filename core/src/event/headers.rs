@@ -16,6 +16,12 @@ pub(crate) const RESYNC: &str = "X-Outboxd-Resync";
 /// The header of the events of a backfill that follows missed changes.
 pub(crate) const AFTER_GAP: &str = "X-Outboxd-After-Gap";
 
+/// The header of a deletion that an erasure has reduced to its key. It is the event's first.
+pub(crate) const ERASED: &str = "X-Outboxd-Erased";
+
+/// The headers of such a deletion if it was read back from the stream. Webhooks have had it, and skip it.
+pub(crate) const READ_BACK: &str = r#"{"X-Outboxd-Erased":"event"}"#;
+
 /// The header that lists the tables through which a copied change has passed.
 pub(crate) const VIA: &str = "X-Outboxd-Via";
 

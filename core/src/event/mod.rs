@@ -138,6 +138,11 @@ impl PendingEvent {
         first_name.and_then(|rest| rest.strip_prefix(headers::RESYNC)).is_some_and(|rest| rest.starts_with('"'))
     }
 
+    /// Returns whether an erasure has read the event back from the stream, for which alone it is meant.
+    pub fn is_read_back(&self) -> bool {
+        self.headers_json.as_deref() == Some(headers::READ_BACK)
+    }
+
     /// Returns whether an erasure has emptied the event's row.
     pub fn is_erased(&self) -> bool {
         self.payload == ERASED_PAYLOAD

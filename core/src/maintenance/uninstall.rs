@@ -27,9 +27,12 @@ pub struct UninstallPlan {
     /// The reasons why the uninstall cannot proceed. `--force` does not override these, only the checks for unpublished
     /// and undelivered events.
     pub blockers: Vec<String>,
+    /// The events that are pending or have failed.
     pub unpublished: u64,
-    /// The webhooks that are still owed events, each with their number.
+    /// The webhooks that are still owed events or have failed ones, each with their number.
     pub undelivered: Vec<(String, u64)>,
+    /// An external capture of the file has taken over the version counters.
+    pub has_successor: bool,
     pub done: bool,
 }
 
@@ -65,7 +68,7 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     });
     let undelivered = plan.undelivered.iter().filter(|_| !force).map(|(name, events)| {
         let events = count_with(*events, "event is", "events are");
-        format!("{events} not delivered to the webhook {name} yet; let the daemon finish first, or use --force")
+        format!("{events} not delivered to the webhook {name} yet; let the daemon finish, and retry or discard failed events, or use --force")
     });
     let reasons: Vec<String> = plan.blockers.iter().cloned().chain(unpublished).chain(undelivered).collect();
     if !reasons.is_empty() {
@@ -96,6 +99,7 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
 /// Adds the objects in the file that this outbox captures from, and returns that file.
 fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Option<(Connection, PathBuf)>> {
     if let Some(outbox) = report::outbox_path(conn)? {
+        plan.has_successor = true;
         plan.keeps.push(format!("{LOG_TABLE} and its triggers: they belong to the outbox {}", outbox.display()));
     }
     let Captures::External(report) = Captures::read(conn)? else { return Ok(None) };
@@ -155,6 +159,8 @@ fn remove_log(conn: &mut Connection, path: &Path) -> Result<()> {
 }
 
 fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
+    const UNPUBLISHED: &str =
+        "SELECT count(*) FROM outbox_events WHERE status = 'pending' OR status = 'failed' AND NOT ?1";
     let mut plan = UninstallPlan::default();
     let was_converted = schema::meta_get(conn, "origin")?.as_deref() == Some("migrate");
     let mut remove = |kind: &str, name: &str| plan.removes.push((kind.to_owned(), name.to_owned()));
@@ -194,12 +200,14 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         plan.blockers = own.chain(outer).chain(views).chain(tables).map(|b| format!("{b}; drop it first")).collect();
     }
     plan.blockers.extend(view_dependents(conn, &plan.removes)?);
+    // A converted table keeps its failed events.
     plan.unpublished = conn
-        .query_row("SELECT count(*) FROM outbox_events WHERE status = 'pending'", [], |r| r.get::<_, i64>(0))
+        .query_row(UNPUBLISHED, [was_converted], |r| r.get::<_, i64>(0))
         .map(i64::unsigned_abs)
         .step("count the events")?;
     for webhook in store::list(conn)? {
-        let owed = removal::count_unfinished(conn, &webhook.name)?.pending;
+        let unfinished = removal::count_unfinished(conn, &webhook.name)?;
+        let owed = unfinished.pending + unfinished.failed;
         if owed > 0 {
             plan.undelivered.push((webhook.name, owed));
         }

@@ -39,6 +39,11 @@ pub fn is_only_stream(conn: &Connection) -> Result<bool> {
     Ok(mark == IN_USE || mark == latest_publish(conn)?)
 }
 
+/// Returns when the database last published to the private stream, if another relay has had it since.
+pub(crate) fn used_until(conn: &Connection) -> Result<Option<String>> {
+    Ok(meta_get(conn, KEY)?.and_then(|mark| mark.strip_prefix("until ").map(String::from)))
+}
+
 fn latest_publish(conn: &Connection) -> Result<String> {
     const SQL: &str =
         "SELECT 'until ' || coalesce(max(published_at), '') FROM outbox_events WHERE stream_seq IS NOT NULL";

@@ -45,6 +45,9 @@ pub(crate) const STREAM_KEY: &str = "stream";
 /// The start of the keys in `outboxd_meta` that name the aggregate types of lost events. Copies still have those changes.
 pub(crate) const RESYNC_DUE_KEY: &str = "resync due ";
 
+/// The start of the keys that have the sum of the version counters which a type has taken over from another outbox.
+const ADOPTED_KEY: &str = "adopted versions ";
+
 const STEP: &str = "reconcile the database with the stream";
 
 /// The tolerated difference between the clocks of the application and the server.
@@ -110,7 +113,6 @@ impl LostEvents {
         let version = event.aggregate_version;
         let aggregate = (&*event.key.kind, &*event.key.id, version);
         versions::raise(tx, &*event.key.kind, &*event.key.id, version)?;
-        schema::meta_set(tx, &format!("{RESYNC_DUE_KEY}{}", event.key.kind), 1)?;
         if tx.fetch_optional(NEWEST, aggregate, |r| r.get(0)).step(STEP)?.unwrap_or(false) {
             let seen = self.stale_aggregates.entry(event.key.clone()).or_default();
             *seen = version.max(*seen);
@@ -254,6 +256,9 @@ impl Reconciliation {
                 EventMatch::Pending(seq) => self.pending_in_stream.push((seq, event.stream_seq, event.subject.clone())),
                 EventMatch::Explained => is_known = true,
                 EventMatch::Lost => {
+                    if !self.is_of_predecessor(tx, event)? {
+                        schema::meta_set(tx, &format!("{RESYNC_DUE_KEY}{}", event.key.kind), 1)?;
+                    }
                     self.into_lost.add(tx, event)?;
                     if self.is_backup || self.highest_seq > 0 {
                         (self.on_lost)(tx, &event.key)?;
@@ -282,6 +287,16 @@ impl Reconciliation {
             self.finish(tx, &page.stream_created, actor)?;
         }
         Ok(self)
+    }
+
+    /// Returns whether a lost event is one of the outbox whose counters this one has taken over. No change is lost then.
+    fn is_of_predecessor(&self, conn: &Connection, event: &StoredEvent) -> Result<bool> {
+        const SQL: &str =
+            "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version >= ?3
+            AND EXISTS (SELECT 1 FROM outboxd_meta WHERE key = ?4 || ?1)";
+        let is_first = !self.is_backup && self.reconciled == (0, 0);
+        let values = (&*event.key.kind, &*event.key.id, event.aggregate_version, ADOPTED_KEY);
+        Ok(is_first && conn.exists(SQL, values).step(STEP)?)
     }
 
     fn classify(&self, conn: &Connection, event: &StoredEvent) -> Result<EventMatch> {
@@ -333,6 +348,17 @@ impl Reconciliation {
         }
         Ok(())
     }
+}
+
+/// Records that counters with this sum were taken over from another outbox. If a reconciliation has come first and has
+/// found no higher ones, it has only seen that outbox's events, and no resync is due.
+pub(crate) fn record_adoption(tx: &Transaction<'_>, aggregate_type: &str, versions: i64) -> Result<()> {
+    const SETTLE: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || ?2
+        AND ?3 >= (SELECT total(version) FROM outboxd_versions WHERE aggregate_type = ?2)";
+    let key = format!("{ADOPTED_KEY}{aggregate_type}");
+    let total = schema::meta_number(tx, &key)?.unwrap_or(0).saturating_add(versions);
+    schema::meta_set(tx, &key, total)?;
+    tx.execute_cached(SETTLE, (RESYNC_DUE_KEY, aggregate_type, total)).map(drop).step(STEP)
 }
 
 /// Returns the value of [`RECONCILED_KEY`], or zeros.

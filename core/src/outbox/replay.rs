@@ -302,6 +302,15 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
     Ok(changed)
 }
 
+/// Makes an event pending under a new message ID, whatever its status, because its payload has changed.
+pub(crate) fn publish_anew(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
+    const RESET: &str = "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
+        published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL, holds = 1
+        WHERE seq = ?1 RETURNING event_id";
+    let event_id: String = tx.fetch_one(RESET, [seq], |row| row.get(0)).step("replay events")?;
+    mark_in_doubt(tx, &event_id, next_replay_number(tx)?, SKIP_LOOKUP)
+}
+
 /// Allocates a unique number for a replay under new message IDs.
 fn next_replay_number(tx: &Transaction<'_>) -> Result<i64> {
     const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('replays', 1)

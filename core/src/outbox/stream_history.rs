@@ -4,6 +4,7 @@ use rusqlite::Connection;
 
 use crate::event::Seq;
 use crate::outbox::generation::highest_seq;
+use crate::outbox::private_stream;
 use crate::outbox::reconcile::STREAM_KEY;
 use crate::schema::meta_get;
 use crate::schema::webhooks::SUMMARY_MARKER;
@@ -42,15 +43,17 @@ pub struct Ack {
 
 impl Ack {
     /// Returns the highest ack of `stream` among the oldest and the newest rows, which may all be pending.
+    /// The private stream of `dev` has the same name, but its acks do not count.
     pub fn highest(conn: &Connection, stream: &str) -> Result<Option<Self>> {
         const SQL: &str = "SELECT seq, stream_seq FROM (
-            SELECT * FROM (SELECT seq, status, stream, stream_seq FROM outbox_events ORDER BY seq LIMIT ?2) UNION ALL
-            SELECT * FROM (SELECT seq, status, stream, stream_seq FROM outbox_events ORDER BY seq DESC LIMIT ?2))
+            SELECT * FROM (SELECT seq, status, stream, stream_seq, published_at FROM outbox_events ORDER BY seq LIMIT ?2) UNION ALL
+            SELECT * FROM (SELECT seq, status, stream, stream_seq, published_at FROM outbox_events ORDER BY seq DESC LIMIT ?2))
             WHERE status = 'published' AND stream = ?1 AND typeof(stream_seq) = 'integer' AND stream_seq > 0
+                AND (?3 IS NULL OR published_at > ?3)
             ORDER BY stream_seq DESC LIMIT 1";
         let read =
             |row: &rusqlite::Row<'_>| Ok(Self { seq: row.get(0)?, stream_seq: row.get::<_, i64>(1)?.unsigned_abs() });
-        conn.fetch_optional(SQL, (stream, SAMPLED_ROWS), read).step(STEP)
+        conn.fetch_optional(SQL, (stream, SAMPLED_ROWS, private_stream::used_until(conn)?), read).step(STEP)
     }
 
     /// Returns when the ack was recorded, or `None` if its row has been published again or deleted.

@@ -127,6 +127,10 @@ pub(crate) fn forget(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
 pub(crate) struct VersionCounters(Vec<(OwnedValue, i64)>);
 
 impl VersionCounters {
+    pub(crate) fn total(&self) -> i64 {
+        self.0.iter().fold(0, |total: i64, (_, version)| total.saturating_add(*version))
+    }
+
     /// Raises the counters of another database to these.
     pub(crate) fn write(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
         for (id, version) in &self.0 {

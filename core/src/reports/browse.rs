@@ -39,7 +39,7 @@ pub use counts::{EventCounts, StateCount, counts};
 pub use details::{EventDetails, EventRef, details};
 pub use filter::{EventFilter, StatusFilter};
 pub use preview::{PayloadPreview, preview};
-pub use search::{SearchCursor, find, find_with_all_errors, newer};
+pub use search::{SearchCursor, count_removed, find, find_with_all_errors, newer};
 pub use summary::EventSummary;
 pub use webhooks::WebhookDelivery;
 

@@ -201,6 +201,10 @@ fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<C
     let existed = FileIdentity::from_path(path);
     match existed {
         Some(_) => check_suitable(path)?,
+        None if path.as_os_str().as_encoded_bytes().ends_with(b"/") => {
+            let why = "its slash at the end makes it a directory; name a file in it, such as app.db".into();
+            return Err(StoreError::Unsuitable { path: path.into(), why });
+        }
         None if access != Access::Create => return Err(StoreError::missing_or_inaccessible(path)),
         None if !parent_dir(path).is_dir() => {
             let why = "its directory does not exist; create it first".into();

@@ -5,7 +5,6 @@
 //! jobs.
 
 use crate::sqlite::permissions;
-use crate::suggestion::Target;
 use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -77,9 +76,10 @@ pub enum StoreError {
     Captured { path: PathBuf, outbox: PathBuf },
     /// The file has the emit table, and has not been captured yet.
     #[error(
-        "{} has the table outboxd_emit, whose events an outbox in another file delivers; start one with `{}`, or drop \
-         that table once it is empty to have an outbox in this file",
-        path.display(), capture_command(path)
+        "{} has the table outboxd_emit, whose events an outbox in another file delivers; pass it to the \
+         daemon with --capture-from instead of --database, or drop that table once it is empty to have an outbox in this \
+         file",
+        path.display()
     )]
     HasEmitTable { path: PathBuf },
     #[error("{} has classic outbox tables; convert them with `{migrate}`, which keeps all rows", path.display(), migrate = suggest!(DbMigrate))]
@@ -277,11 +277,6 @@ pub fn panic_text(panic: &(dyn Any + Send)) -> Option<&str> {
 pub fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     let all = std::iter::successors(Some(error), |&error| error.source());
     all.map(ToString::to_string).collect::<Vec<_>>().join(": ")
-}
-
-/// Leaves out the options of the failed command, because its `--database` is the application's file.
-fn capture_command(application: &Path) -> String {
-    suggest!(Run, "--capture-from", application.display(), "--capture", "outboxd_emit").render(&Target::default())
 }
 
 #[cfg(test)]

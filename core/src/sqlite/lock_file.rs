@@ -137,7 +137,7 @@ fn copy_permissions(file: &File, database: &Path) {
 }
 
 /// Returns whether a leader is running for this connection's database. Returns true if that cannot be determined.
-pub(crate) fn has_leader(conn: &Connection) -> bool {
+pub fn has_leader(conn: &Connection) -> bool {
     conn.path().is_some_and(|path| is_locked(Path::new(path)))
 }
 

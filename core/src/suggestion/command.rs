@@ -69,6 +69,7 @@ commands! {
     DbUninstall = "db uninstall", OneFile;
     Dev = "dev", Daemon;
     Doctor = "doctor", AnyFiles;
+    Erase = "erase", OneFile;
     EventsDiscard = "events discard", OneFile;
     EventsList = "events list", AnyFiles;
     EventsReplay = "events replay", OneFile;

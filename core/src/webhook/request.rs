@@ -64,6 +64,7 @@ impl RequestBuilder {
     pub fn prepare(&self, event: &PendingEvent) -> Prepared {
         if !matches_event_type(&self.settings.event_types, &event.event_type)
             || event.is_of_resync()
+            || event.is_read_back()
             || event.is_erased()
         {
             return Prepared::Skip;

@@ -451,3 +451,20 @@ fn uninstall_refuses_to_drop_undelivered_events() {
     assert!(uninstall::uninstall(&db.path, true, true).unwrap().done);
     assert_eq!(db.list("SELECT name FROM sqlite_master WHERE name NOT LIKE 'sqlite%'"), "");
 }
+
+#[test]
+fn uninstall_refuses_to_drop_failed_events() {
+    let db = TestDb::with_stream(&["billing"]);
+    db.emit("ab");
+    db.publish_to_stream();
+    db.advance("billing", 2, &[]);
+    db.run(
+        "UPDATE outbox_events SET status = 'failed' WHERE seq = 2;
+        INSERT INTO outboxd_webhook_deliveries (webhook, seq, aggregate_type, aggregate_id, state, blocks)
+        VALUES ('billing', 1, 'o', 'a', 'failed', 0)",
+    );
+    let plan = uninstall::uninstall(&db.path, false, false).unwrap();
+    assert_eq!((plan.unpublished, plan.undelivered), (1, vec![("billing".to_owned(), 1)]));
+    assert!(uninstall::uninstall(&db.path, true, false).is_err());
+    assert!(uninstall::uninstall(&db.path, true, true).unwrap().done);
+}

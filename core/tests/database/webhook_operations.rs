@@ -4,9 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rusqlite::{Connection, Transaction};
 use outboxd_core::event::{AggregateKey, Millis, Seq, time};
-use outboxd_core::webhook::store::outcomes::{Entry, Changes};
 use outboxd_core::maintenance;
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::outbox::{audit, reconcile};
@@ -17,7 +15,9 @@ use outboxd_core::sqlite::lock_file::LeaderLock;
 use outboxd_core::webhook::deliveries::{self, Queue};
 use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
 use outboxd_core::webhook::settings::WebhookSettings;
+use outboxd_core::webhook::store::outcomes::{Changes, Entry};
 use outboxd_core::webhook::{operations, store, summary};
+use rusqlite::{Connection, Transaction};
 
 const NOW: Millis = 1_791_336_000_000;
 

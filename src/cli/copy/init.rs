@@ -30,11 +30,11 @@ fn read(sources: &Sources<'_>, receiver: Option<&Connection>, options: &CopyOpti
     let mut setup = CopySetup::new(context::now());
     let mut skipped = BTreeSet::new();
     let mut needs_backfill = false;
-    let failed = sources.visit(receiver, options, |source, plan| {
-        setup.add(source.tables(), &source.identity, &plan, options)?;
-        if let Some(receiver) = receiver.filter(|_| !needs_backfill) {
-            needs_backfill = plan.needs_backfill(source.tables(), &source.outbox, receiver)?;
+    let failed = sources.visit(receiver, options, |source, mut plan| {
+        if let Some(receiver) = receiver {
+            needs_backfill |= plan.find_gaps(source.tables(), &source.outbox, receiver)?;
         }
+        setup.add(source.tables(), &source.identity, &plan, options)?;
         skipped.extend(plan.skipped);
         Ok(())
     })?;

@@ -12,7 +12,7 @@ use outboxd_core::capture::external::report as external;
 use outboxd_core::copy::{self, CopyOptions, CopyPlan, SourceIdentity};
 use outboxd_core::maintenance::{direct, lock};
 use outboxd_core::sqlite::claim::FileClaim;
-use outboxd_core::sqlite::connection::Access;
+use outboxd_core::sqlite::connection::{Access, FileIdentity};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggestion::Target;
@@ -35,10 +35,34 @@ pub(super) fn target(source: &Path) -> Arc<Target> {
     Arc::new(Target { database: Some(source.to_string_lossy().into_owned()), ..Target::default() })
 }
 
-/// Returns the outbox of a file that is captured from outside, and otherwise the file itself.
+/// Returns the outbox of a file that is captured from outside, and otherwise the file itself. That of a backup is the
+/// backup beside it.
 pub(super) fn outbox_path(source: &Path) -> PathBuf {
-    let of_log = external::open_application(source, Access::Read).and_then(|conn| external::outbox_path(&conn));
-    of_log.ok().flatten().unwrap_or_else(|| source.into())
+    let Ok(conn) = external::open_application(source, Access::Read) else { return source.into() };
+    let of_backup = || beside(source, &external::recorded_outbox(&conn).ok()??);
+    external::outbox_path(&conn).ok().flatten().or_else(of_backup).unwrap_or_else(|| source.into())
+}
+
+/// Returns the file in the directory of `backup` that has the name of `original`, if there is one.
+fn beside(backup: &Path, original: &Path) -> Option<PathBuf> {
+    let path = backup.with_file_name(original.file_name()?);
+    let is_backup = FileIdentity::from_path(&path).is_some_and(|file| Some(file) != FileIdentity::from_path(original));
+    is_backup.then_some(path)
+}
+
+/// Returns the file with the tables of `outbox`, given the path that it has recorded.
+fn application_path(outbox: &Path, recorded: PathBuf) -> Result<PathBuf, CliError> {
+    let is_original = FileIdentity::from_path(&outbox_path(&recorded)) == FileIdentity::from_path(outbox);
+    match beside(outbox, &recorded) {
+        Some(backup) if !is_original => Ok(backup),
+        _ if recorded.exists() => Ok(recorded),
+        _ => Err(CliError::unavailable(format!(
+            "{} captures {}, which does not exist",
+            outbox.display(),
+            recorded.display()
+        ))
+        .fix("if this is a backup, put that of the application's file beside it, under its original name")),
+    }
 }
 
 /// The captured tables and their outbox, which may be in different files.
@@ -61,8 +85,8 @@ impl SourceFiles {
             )));
         }
         let outbox = open(&path, "pass the file that has the captured tables, or their outbox, as SOURCE")?;
-        let application =
-            capture::application_path(&outbox)?.map(|path| external::open_application(&path, Access::Read));
+        let application = capture::application_path(&outbox)?.map(|recorded| application_path(&path, recorded));
+        let application = application.transpose()?.map(|path| external::open_application(&path, Access::Read));
         let source = identity::source(&outbox)?;
         let name = tenant.map(String::from).or(identity::tenant(&outbox)?).unwrap_or_else(|| source.clone());
         Ok(Self { outbox, application: application.transpose()?, identity: SourceIdentity { source, name } })

@@ -19,6 +19,8 @@ pub(super) struct Uninstalled {
     unpublished: u64,
     undelivered: Vec<OwedEvents>,
     done: bool,
+    #[serde(skip)]
+    has_successor: bool,
 }
 
 #[derive(Serialize)]
@@ -35,11 +37,11 @@ struct OwedEvents {
 
 pub(super) fn uninstall(context: &Context, yes: bool, force: bool) -> Result<Uninstalled, CliError> {
     let _lock = yes.then(|| super::exclude_daemon(context)).transpose()?;
-    let UninstallPlan { removes, keeps, blockers, unpublished, undelivered, done } =
+    let UninstallPlan { removes, keeps, blockers, unpublished, undelivered, has_successor, done } =
         uninstall::uninstall(context.database(), yes, force)?;
     let removes = removes.into_iter().map(|(kind, name)| RemovedObject { kind, name }).collect();
     let undelivered = undelivered.into_iter().map(|(webhook, events)| OwedEvents { webhook, events }).collect();
-    Ok(Uninstalled { removes, keeps, blockers, unpublished, undelivered, done })
+    Ok(Uninstalled { removes, keeps, blockers, unpublished, undelivered, has_successor, done })
 }
 
 impl Report for Uninstalled {
@@ -47,7 +49,7 @@ impl Report for Uninstalled {
         let action = if self.done { "removed" } else { "would remove" };
         out.lines(self.removes.iter().map(|RemovedObject { kind, name }| format!("{action}: {kind} {name}")));
         out.lines(self.keeps.iter().map(|kept| format!("kept: {kept}")));
-        if self.removes.iter().any(|object| object.name == ddl::EMIT_VIEW.name) {
+        if !self.has_successor && self.removes.iter().any(|object| object.name == ddl::EMIT_VIEW.name) {
             out.line(
                 "a new outbox starts its versions at 1 again, so give it a new `source`, or consumers drop its events",
             );

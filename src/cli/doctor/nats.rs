@@ -165,7 +165,7 @@ async fn check_relay(
     let settings = crate::daemon::broker_settings(config);
     let stream = match inspector.diagnose_stream(&settings).await {
         Ok(Some(stream)) => stream,
-        Ok(None) => return findings.push(no_stream(config)),
+        Ok(None) => return findings.push(no_stream(config, inspector.stream_with_subjects(&settings).await)),
         Err(error) => {
             let fix = match inspector.has_permission_errors() {
                 true => PERMISSIONS_FIX,
@@ -194,9 +194,16 @@ async fn check_relay(
     }
 }
 
-fn no_stream(config: &Config) -> Finding {
+/// `rival` is another stream that has some of its subjects.
+fn no_stream(config: &Config, rival: Option<String>) -> Finding {
     let stream = &config.stream;
     let detail = format!("stream {} does not exist", stream.name);
+    if let Some(rival) = rival {
+        let subjects = stream.subjects.join(", ");
+        let fix =
+            format!("set stream.name = \"{rival}\" to publish there, or change stream.subjects and relay.subject");
+        return Finding::fail("stream", format!("{detail}, and stream {rival} has subjects of {subjects}"), fix);
+    }
     match stream.manage {
         Manage::Create => Finding::ok("stream", format!("{detail} yet; the daemon will create it")),
         Manage::Check | Manage::Off => Finding::fail(

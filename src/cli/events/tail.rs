@@ -9,6 +9,7 @@ use super::selection::EventReader;
 use crate::cli::context::{self, Context};
 use crate::cli::{CliError, Exit, event_data, render};
 use crate::control::protocol;
+use crate::telemetry::humanize::count;
 use outboxd_core::event::Seq;
 use outboxd_core::reports::browse::{self, EventFilter, EventSummary};
 
@@ -32,7 +33,12 @@ pub(super) fn tail(context: &Context, options: &TailOptions) -> Result<Exit, Cli
     drop(reader);
     let mut after = options.after.unwrap_or(newest);
     loop {
-        let (text, last) = poll(&open()?, options, &filter, after)?;
+        let reader = open()?;
+        let (text, mut last) = poll(&reader, options, &filter, after)?;
+        if options.after.is_some() {
+            last = report_removed(&reader, after, last)?;
+        }
+        drop(reader);
         // The database is closed while the output is written, which may block.
         render::text(&text)?;
         // A backlog is printed without delay.
@@ -41,6 +47,18 @@ pub(super) fn tail(context: &Context, options: &TailOptions) -> Result<Exit, Cli
         }
         after = last;
     }
+}
+
+/// Tells a reader with a cursor about the events that it has missed, and returns where to continue.
+fn report_removed(reader: &EventReader<'_>, after: Seq, last: Seq) -> Result<Seq, CliError> {
+    let (removed, last) = browse::count_removed(&reader.conn, after, last)?;
+    if removed > 0 {
+        render::stderr(&format!(
+            "outboxd: skipped {} between {after} and {last} that retention, a discard or an erasure has removed",
+            count(removed, "event")
+        ));
+    }
+    Ok(last)
 }
 
 /// Returns the lines of the next matching events, and the number of the last event that was read.

@@ -23,6 +23,8 @@ pub const STREAM: &str = "stream";
 pub(crate) struct Erasure {
     /// Each as `TYPE/ID`.
     pub aggregates: Vec<String>,
+    /// The rows that were erased with them, because they refer to them.
+    pub related: Vec<String>,
     /// If true, nothing was changed.
     pub dry_run: bool,
     /// How many rows or messages have lost their data in each place, or would in a dry run.
@@ -40,6 +42,7 @@ impl Erasure {
         let places = PLACES.iter().map(|place| place.name).chain([CHANGE_LOG, EMIT_TABLE, STREAM]);
         Self {
             aggregates: aggregates.iter().map(ToString::to_string).collect(),
+            related: Vec::new(),
             dry_run,
             removed: places.map(|place| (place, 0)).collect(),
             obstacles: Vec::new(),
@@ -119,6 +122,8 @@ pub(super) enum Failure {
         stream: String,
         source: String,
     },
+    /// The related rows cannot be determined, so nothing is erased.
+    Related(String),
     ChangeLog(String),
     UnreadLog(PathBuf),
     EmitTable(String),
@@ -151,6 +156,7 @@ impl fmt::Display for Failure {
                 "messages in stream {stream} that were published as source {source}; if that was this database, set \
                  OUTBOXD_SOURCE to it"
             ),
+            Self::Related(why) => write!(f, "everything, because the related rows cannot be found: {why}"),
             Self::ChangeLog(why) => write!(f, "rows in the change log: {why}"),
             Self::UnreadLog(path) => {
                 write!(f, "rows in the change log of {}, which the daemon has to read first", path.display())
@@ -174,6 +180,22 @@ pub(super) enum Remainder {
         stream: String,
         sources: Vec<String>,
     },
+    /// A captured table that refers to an aggregate, with the number of its events in the outbox that do.
+    Related {
+        table: String,
+        events: u64,
+        has_stream: bool,
+    },
+    /// Such a table, whose events or whose parent's events lack the columns of the foreign key.
+    Unsearchable(String),
+    /// The number of deletions that stay with their keys, and of those that are still to be published.
+    Keys(u64),
+    PendingDeletions(u64),
+    InlineOutbox {
+        application: PathBuf,
+        events: u64,
+    },
+    RemovedTenant(String),
     PublishedByOthers(u64),
     ReplicatedWal,
     /// The captured table had the row when it was last read.
@@ -203,6 +225,38 @@ impl fmt::Display for Remainder {
                 "messages in stream {stream} with the same type and id from other sources ({}); if this database \
                  replaces one of them, repeat the erasure with OUTBOXD_SOURCE set to it",
                 sources.join(", ")
+            ),
+            Self::Related { table, events, has_stream } => {
+                let events = count_with(*events, "event in the outbox refers", "events in the outbox refer");
+                let older = if *has_stream { ", and the stream may have older ones" } else { "" };
+                write!(
+                    f,
+                    "rows of {table}, of which {events} to the erased data{older}; erase those too with --related"
+                )
+            }
+            Self::Unsearchable(table) => write!(
+                f,
+                "events of {table} that may refer to the erased data, because no event has the values of its foreign \
+                 key; name those rows with --aggregate"
+            ),
+            Self::Keys(rows) => {
+                write!(f, "the key of {}, whose deletion every destination still gets", count(*rows, "deleted row"))
+            }
+            Self::PendingDeletions(events) => {
+                write!(f, "{} with only a key, which the daemon has yet to send", count(*events, "deletion"))
+            }
+            Self::InlineOutbox { application, events } => write!(
+                f,
+                "{} in the outbox that {} has of its own; repeat the erasure with --database and that file, and \
+                 without [capture]",
+                count(*events, "event"),
+                application.display()
+            ),
+            Self::RemovedTenant(name) => write!(
+                f,
+                "the rows of {name} in a merged copy, until you run `{}` there; without the tenant's file, no deletion \
+                 is sent and no audit entry is written",
+                suggest!(CopyRemove, name).render(&Target::default())
             ),
             Self::PublishedByOthers(events) => {
                 write!(f, "the messages of {} that another program has published", count(*events, "event"))

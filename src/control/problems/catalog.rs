@@ -124,6 +124,9 @@ catalog! {
     /// A restore has taken back changes to captured tables that webhooks may have received.
     ReceiversAhead { tables: &'a [String] } =>
         "receivers_ahead", Capture, WARN, Check::new("receivers", Warn), None;
+    /// Captured tables have rows again that were deleted and erased.
+    ErasedRowsReturned { rows: &'a [String] } =>
+        "erased_rows_returned", Capture, WARN, Check::new("erased rows", Warn), None;
     /// A restore has taken back changes to captured tables that the stream has.
     ResyncDue {} =>
         "resync_due", Capture, WARN, Check::new("copies", Warn), Some(Warning);
@@ -373,6 +376,7 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
             found.push(Problem::TablesUnverified { tables });
         }
         found.extend(any(&external.receivers_ahead).map(|tables| Problem::ReceiversAhead { tables }));
+        found.extend(any(&external.erased_rows_returned).map(|rows| Problem::ErasedRowsReturned { rows }));
         let rejecting = external.emit_table.as_ref().filter(|table| table.rejected > 0);
         found.extend(rejecting.map(|table| Problem::EmitRejected { table }));
         if facts.status.and_then(|status| status.capture.log.as_ref()).is_some_and(|log| log.is_stranded) {
@@ -528,7 +532,7 @@ impl Problem<'_> {
             .in_doctor(why, "remove the cause; the daemon retries, and then sends what has changed"),
             Self::CaptureBehind { unread } => Description::new(
                 format!("The change log has {}", count(unread, "unread row")),
-                "The daemon is catching up. Until then, the log takes space in the application's file.",
+                "They become events when the daemon reads them. Until then, the log takes space in the application's file.",
             ),
             Self::TablesSkipped { tables } => {
                 let named = tables.iter().filter(|table| table.is_named);
@@ -703,6 +707,14 @@ impl Problem<'_> {
                 );
                 Description::new("Receivers may differ from the restored tables", format!("{what}; {fix}"))
                     .in_doctor(what, fix)
+            }
+            Self::ErasedRowsReturned { rows } => {
+                let what = format!("the application's file has {} again, as after a restore", abridged(rows));
+                let fix = format!(
+                    "delete those rows, and repeat their erasure with `{}`",
+                    suggest!(Erase, "--aggregate", &rows[0], "--reason", "TEXT")
+                );
+                Description::new("Erased rows have come back", format!("{what}; {fix}")).in_doctor(what, fix)
             }
             Self::ResyncDue {} => {
                 let what = "a restore has taken back changes that copies and other readers of the stream still have";

@@ -26,7 +26,7 @@ pub(crate) struct CaptureStatus {
     /// Present if the tables of another file are captured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external: Option<Box<ExternalCaptures>>,
-    /// Present if this daemon reads the change log of that file.
+    /// Present if this daemon reads the change log of that file, or if none is running and the log can be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log: Option<CaptureLog>,
 }

@@ -95,6 +95,22 @@ fn tail_resumes_after_an_event_and_filters() {
 }
 
 #[test]
+fn tail_with_a_cursor_reports_events_that_were_removed() {
+    let site = Site::new();
+    let (node, _receiver) = shop(&site);
+    let conn = rusqlite::Connection::open(node.database()).unwrap();
+    conn.execute("DELETE FROM outbox_events WHERE seq = 2", []).unwrap();
+    let file = node.dir().join("tail.err");
+    let mut command = node.command(&["events", "tail", "--after", "1"]);
+    command.stdout(std::process::Stdio::null()).stderr(File::create(&file).unwrap());
+    let _tail = Process::spawn(&mut command, "outboxd events tail").unwrap();
+    eventually("the warning", TIMEOUT, || {
+        let text = std::fs::read_to_string(&file).unwrap();
+        if text.contains("skipped 1 event between 1 and 3") { Ok(()) } else { Err(text) }
+    });
+}
+
+#[test]
 fn event_that_a_filter_skipped_is_not_shown_as_delivered() {
     let site = Site::new();
     let (mut node, _receiver) = shop(&site);

@@ -306,3 +306,93 @@ fn resync_outlasts_a_lock_that_the_daemon_reports() {
     assert!(resync.wait_with_output().expect("ended").status.success());
     await_confirmation(&copy);
 }
+
+fn await_problem(copy: &Node, is_reported: bool) {
+    await_status(copy, "the report to change", s(30), |status| has_problem(status, "copy_diverged") == is_reported);
+}
+
+#[test]
+fn new_column_is_equal_in_older_rows_or_reported() {
+    const MIGRATION: &str = "BEGIN; CREATE TABLE new (id INTEGER PRIMARY KEY, v, plan DEFAULT 'trial');
+        INSERT INTO new SELECT id, v, NULL FROM t; DROP TABLE t; ALTER TABLE new RENAME TO t; COMMIT";
+    for kind in [Kind::External, Kind::Inline] {
+        let world = World::new();
+        let (source, copy) = start(&world, kind, 3, None);
+        sql(&source, MIGRATION);
+        crate::support::eventually("copy init", s(30), || {
+            copy.cli(&["copy", "init", SOURCE, "--alter"]).expect("it ran").ok()
+        });
+        if kind == Kind::Inline {
+            await_problem(&copy, true);
+            run(&source, &["copy", "resync"]);
+        }
+        await_comparison(&copy, SOURCE, "the copy is equal");
+        await_problem(&copy, false);
+    }
+}
+
+#[test]
+fn changed_formula_of_a_generated_column_is_reported_and_altered() {
+    let world = World::new();
+    let (source, copy) = start(&world, Kind::External, 3, None);
+    sql(&source, "ALTER TABLE t ADD g AS (v * 2)");
+    run(&copy, &["copy", "init", SOURCE]);
+    sql(
+        &source,
+        "BEGIN; ALTER TABLE t DROP g; ALTER TABLE t ADD g AS (v * 3); COMMIT; UPDATE t SET v = 7 WHERE id = 1",
+    );
+    await_problem(&copy, true);
+    run(&copy, &["copy", "init", SOURCE, "--alter"]);
+    run(&source, &["copy", "resync"]);
+    await_confirmation(&copy);
+    assert_eq!(open(&copy).query_row("SELECT sum(g) FROM t", [], |row| row.get(0)), Ok(36));
+}
+
+#[test]
+fn rows_from_before_the_capture_are_reported_until_a_backfill_brings_them() {
+    let world = World::new();
+    let mut source = world.node("site");
+    sql(&source, &format!("{TABLE}; INSERT INTO t VALUES (1, 1), (2, 2)"));
+    run(&source, &["capture", "add", "t"]);
+    source.start().expect("up");
+    let mut copy = copy_node(&world, "hub", toml::Table::new());
+    run(&copy, &["copy", "init", SOURCE]);
+    copy.start().expect("up");
+    sql(&source, "INSERT INTO t VALUES (3, 3), (4, 4)");
+    await_status(&copy, "the new rows", s(30), |status| status["inbox"]["processed"] == 2);
+    await_problem(&copy, true);
+    run(&source, &["capture", "backfill", "t"]);
+    await_comparison(&copy, SOURCE, "the copy is equal");
+    await_problem(&copy, false);
+}
+
+#[test]
+fn events_of_a_table_that_the_source_has_dropped_stop_waiting() {
+    let world = World::new();
+    let (source, copy) = start(&world, Kind::External, 3, None);
+    sql(&source, "CREATE TABLE drafts (id INTEGER PRIMARY KEY); INSERT INTO drafts VALUES (1)");
+    await_status(&copy, "an event that waits for its table", s(30), |status| status["inbox"]["waiting"] == 1);
+    run(&copy, &["copy", "init", SOURCE]);
+    await_comparison(&copy, SOURCE, "the copy is equal");
+    sql(&source, "ALTER TABLE drafts ADD state DEFAULT 1");
+    await_status(&copy, "an event that waits for its column", s(30), |status| status["inbox"]["waiting"] == 1);
+    sql(&source, "DROP TABLE drafts");
+    run(&copy, &["copy", "init", SOURCE, "--alter"]);
+    await_status(&copy, "no waiting event", s(40), |status| status["inbox"]["waiting"] == 0);
+}
+
+#[test]
+fn copy_is_created_from_the_backups_of_both_files() {
+    let world = World::new();
+    let (mut source, _) = start(&world, Kind::External, 3, None);
+    let far = copy_node(&world, "far", toml::Table::new());
+    let backups = far.dir().join("backups");
+    std::fs::create_dir(&backups).expect("a directory");
+    sql(&source, &format!("VACUUM INTO '{}/app.db'", backups.display()));
+    run(&source, &["db", "backup", "../far/backups/outboxd.db"]);
+    source.stop(s(30)).expect("stopped");
+    std::fs::rename(source.dir(), source.dir().with_file_name("elsewhere")).expect("moved");
+    for file in ["backups/app.db", "backups/outboxd.db"] {
+        assert!(run(&far, &["copy", "init", file, "--alter"]).contains("ready to receive 1 table"), "{file}");
+    }
+}

@@ -65,6 +65,7 @@ fn capture_page_runs_from_the_first_event_to_the_removal() {
         let events = operator.run("outboxd events list --database outboxd.db");
         if events.contains("snapshot") && !events.contains("pending") { Ok(()) } else { Err(events) }
     });
+    operator.await_clean("--database outboxd.db");
     operator.stop();
     operator.run_block(&text, "db uninstall");
     assert_eq!(operator.objects_of_shop(), "");
@@ -111,6 +112,7 @@ fn documented_move_keeps_the_source_and_the_versions() {
         Value::from_iter(events.map(describe)),
         json!([["shop", "orders.created", 1], ["shop", "orders.updated", 2], ["shop", "orders.deleted", 3]])
     );
+    operator.await_clean("");
 }
 
 #[test]
@@ -123,4 +125,59 @@ fn custom_events_page_delivers_its_event() {
     operator.change_shop(&block(&text, "sql", "BEGIN"));
     let requests = receiver.wait_for_accepted(2, s(20)).expect("two events");
     assert!(requests.iter().any(|request| request.json()["data"] == json!({"method": "card"})));
+    operator.await_clean("--database outboxd.db");
+}
+
+#[test]
+fn run_after_dev_reports_no_lost_events() {
+    let mut operator = Operator::without_config();
+    operator.change_shop(ORDERS);
+    operator.run("outboxd dev --capture-from shop.db --capture orders");
+    let await_published = |operator: &mut Operator, id: &str| {
+        eventually("the event is published", s(20), || {
+            operator.change_shop(&format!("REPLACE INTO orders VALUES ('{id}', 1)"));
+            let events = operator.run(&format!("outboxd events list --database outboxd.db --aggregate orders/{id}"));
+            if events.contains("published") { Ok(()) } else { Err(events) }
+        });
+    };
+    await_published(&mut operator, "in-dev");
+    operator.stop();
+    operator.run("outboxd run --capture-from shop.db --capture orders");
+    await_published(&mut operator, "in-run");
+    assert!(!operator.run("cat daemon.log").contains("lost events"));
+    operator.await_clean("--database outboxd.db");
+}
+
+#[test]
+fn documented_restore_of_the_outbox_and_of_the_application_ends_clean() {
+    let mut operator = Operator::new();
+    operator
+        .write_config("[database]\npath = \"outboxd.db\"\n[capture]\ndatabase = \"shop.db\"\ntables = [\"orders\"]\n");
+    operator.change_shop(ORDERS);
+    operator.start();
+    operator.change_shop("INSERT INTO orders VALUES ('o1', 1)");
+    operator.await_stream(1);
+    operator.change_shop("VACUUM INTO 'file:' || (SELECT file FROM pragma_database_list) || '.bak'");
+    operator.run("outboxd db backup copy.db");
+    operator.change_shop("DELETE FROM orders");
+    operator.await_stream(2);
+    operator.run("systemctl stop outboxd");
+    operator.run("outboxd db restore copy.db");
+    operator.start();
+    operator.run("outboxd copy resync");
+    operator.await_clean("");
+
+    // The application's backup still has a row that is erased.
+    let erase = "outboxd erase --aggregate orders/o1 --reason request --yes";
+    operator.run(erase);
+    operator.run("mv shop.db.bak shop.db");
+    eventually("the report", s(30), || match operator.run("outboxd status") {
+        status if status.contains("Erased rows have come back") && status.contains("orders/o1") => Ok(()),
+        status => Err(status),
+    });
+    operator.change_shop("DELETE FROM orders");
+    eventually("the erasure", s(30), || {
+        Some(operator.run(&format!("{erase} || true"))).filter(|out| out.contains("erased the data")).ok_or("refused")
+    });
+    operator.await_clean("");
 }

@@ -92,6 +92,9 @@ fn three_commands_make_a_live_copy() {
     shell.run_block("--alter");
     shell.await_output(COMPARE, "equal: 2 rows");
 
+    shell.operator.await_clean("--database outboxd.db");
+    shell.operator.await_clean("--database copy.db");
+
     shell.run_block("copy schema");
     shell.await_output("outboxd copy compare shop.db remote.db", "customers: id = 2 is missing from the copy");
 }

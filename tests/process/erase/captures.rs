@@ -31,6 +31,7 @@ fn external_capture_loses_the_row_from_its_change_log_too() {
     assert!(code == 1 && message.to_string().contains("in the change log"), "{code}: {message}");
 
     node.start().expect("daemon starts");
+    receiver.wait_for_accepted(3, s(30)).expect("the deletion");
     let mut http = node.http_with_key().expect("connect");
     let order = json!({"aggregates": ["people/p1"], "reason": "request"}).to_string();
     let report: Value =

@@ -13,6 +13,8 @@ use super::prune::{self, Remains, with_log};
 use super::row::Row;
 use super::store::{READ, State};
 use crate::event::AggregateKey;
+use crate::outbox::replay::is_erased;
+use crate::schema::{self, SchemaLayout};
 use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
@@ -32,6 +34,8 @@ pub struct LoggedRows {
     pub hashed: Vec<AggregateKey>,
     /// The aggregate types among them whose key is the rowid, which a rebuild or VACUUM can change.
     pub renumbered: BTreeSet<String>,
+    /// Their events in an outbox that the application's file has of its own.
+    pub inline_events: u64,
     /// The end of the log, which is also the end of a transaction.
     end: i64,
 }
@@ -59,6 +63,7 @@ impl LoggedRows {
 
     fn search(&mut self, application: &Connection, state: &State, aggregates: &BTreeSet<AggregateKey>) -> Result<()> {
         let snapshot = application.unchecked_transaction().step(STEP)?;
+        self.inline_events = count_inline_events(&snapshot, aggregates)?;
         let position = state.cursor.position;
         let read_up_to = match log::continuity(&snapshot, position)? {
             Continuity::Intact { .. } => position.map_or(0, |position| position.seq),
@@ -88,4 +93,20 @@ impl LoggedRows {
         let pruned = prune::up_to(own, &self.path, position, self.end, Remains::Overwritten)?;
         Ok(pruned.is_some())
     }
+}
+
+fn count_inline_events(application: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<u64> {
+    const SQL: &str = concat!(
+        "SELECT count(*) FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND NOT ",
+        is_erased!()
+    );
+    if !matches!(schema::inspect(application)?, SchemaLayout::Ours { .. }) {
+        return Ok(0);
+    }
+    let mut events = 0;
+    for aggregate in aggregates {
+        let count: i64 = application.fetch_one(SQL, [&*aggregate.kind, &*aggregate.id], |row| row.get(0)).step(STEP)?;
+        events += count.unsigned_abs();
+    }
+    Ok(events)
 }

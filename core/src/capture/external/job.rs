@@ -13,18 +13,21 @@ use super::event::{Draft, EventKind, EventWriter};
 use super::layout::Layout;
 use super::plan::{Notice, Revision};
 use super::restored::{self, DOUBTED};
+use super::returned;
 use super::row::{self, Row};
 use super::store::{self, Cursor, HiddenColumns, Record, Source, WRITE};
 use super::verified::Verified;
 use crate::capture::declared::Survey;
 use crate::capture::markers::Scan;
 use crate::event::Millis;
+use crate::outbox::reconcile;
 use crate::outbox::versions::VersionCounters;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::stamp::FileStamp;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::lossy;
 
 /// The key in `outboxd_meta` of the [`verified_stamp`].
 const STAMP_KEY: &str = "capture stamp";
@@ -109,7 +112,10 @@ impl Job {
                     cursor.schema = None;
                 }
             }
-            Work::Versions(aggregate_type, counters) => counters.write(tx, aggregate_type)?,
+            Work::Versions(aggregate_type, counters) => {
+                counters.write(tx, aggregate_type)?;
+                reconcile::record_adoption(tx, aggregate_type, counters.total())?;
+            }
             Work::Revise(revision) => {
                 revision.write(tx)?;
                 cursor.planned = cursor.revision;
@@ -370,8 +376,13 @@ impl<'a> Batch<'a> {
             }
         }
         let resync_headers = comparison.resync.as_ref().map(Scan::headers);
+        let mut appeared = Vec::new();
         for row in &chunk.rows {
-            let differing = match self.remember(*capture, layout, row)? {
+            let stored = self.remember(*capture, layout, row)?;
+            if stored.is_none() && !comparison.is_baseline() {
+                appeared.push(lossy(&row.id).into_owned());
+            }
+            let differing = match stored {
                 None => comparison.unknown,
                 Some(stored) if stored.differs_from(row, layout, comparison.is_conversion) => {
                     Some(comparison.differing)
@@ -397,7 +408,7 @@ impl<'a> Batch<'a> {
                 resync.end.rows += 1;
             }
         }
-        Ok(())
+        returned::record(self.tx, layout.aggregate_type(), &appeared)
     }
 
     /// Counts the rows of a chunk, and returns where its comparison goes on.

@@ -52,6 +52,7 @@ pub mod prune;
 pub mod reader;
 pub mod report;
 pub mod restored;
+pub(crate) mod returned;
 mod row;
 pub(crate) mod store;
 mod triggers;

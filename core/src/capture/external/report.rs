@@ -9,7 +9,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::comparison::{Comparison, Pass, Priority, Purpose};
-use super::emit;
 use super::emit::report::EmitTableStatus;
 use super::emit::table::EmitTable;
 use super::event::EventKind;
@@ -17,6 +16,7 @@ use super::install::{self, Schema};
 use super::log::{self, Continuity};
 use super::store::{self, Record, State};
 use super::verified::Verified;
+use super::{emit, returned};
 use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillProgress, BackfillRows};
 use crate::capture::markers::{Scan, Start};
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
@@ -50,6 +50,8 @@ pub struct ExternalCaptures {
     /// The tables of which webhooks may have received later rows than a restore has brought back, until their next
     /// backfill.
     pub receivers_ahead: Vec<String>,
+    /// The erased rows that a comparison has found again, as `TYPE/ID`, until their next erasure. At most 100.
+    pub erased_rows_returned: Vec<String>,
     /// Present if the file has the table `outboxd_emit`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub emit_table: Option<EmitTableStatus>,
@@ -114,6 +116,11 @@ pub fn outbox_path(application: &Connection) -> Result<Option<PathBuf>> {
     Ok(marker
         .filter(|marker| FileIdentity::from_path(&marker.application) == file_of(application))
         .map(|marker| marker.outbox))
+}
+
+/// Returns the path that the outbox of a captured file had, also in a copy of that file.
+pub fn recorded_outbox(application: &Connection) -> Result<Option<PathBuf>> {
+    Ok(log::marker(application)?.map(|(marker, _)| marker.outbox))
 }
 
 /// Returns whether a captured file has an outbox of its own with pending events. That needs a daemon of its own.
@@ -243,6 +250,7 @@ impl Report {
             comparing: comparing.map(|(id, comparison)| self.progress(own, *id, comparison)).collect::<Result<_>>()?,
             verified,
             receivers_ahead: Vec::new(),
+            erased_rows_returned: returned::list(own)?,
             emit_table: self.state.source.has_emit_table.then(|| EmitTableStatus::read(own)).transpose()?,
         })
     }

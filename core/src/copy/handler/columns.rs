@@ -9,7 +9,6 @@ use super::plan::WritePlan;
 use super::session::Effect;
 use super::state::{CopiedTable, Shape, contains};
 use super::target::TargetTable;
-use crate::event::headers::RESYNC;
 use crate::inbox::copier::CopyNotice;
 use crate::inbox::handlers::HandlerError;
 use crate::sqlite::sql_text::quote;
@@ -110,6 +109,26 @@ fn add_columns(
     Ok(())
 }
 
+/// A value from before the table was last brought in line may have a former type.
+fn has_current_types(arrival: &Arrival<'_>, copy: &CopiedTable) -> bool {
+    !copy.shape.as_ref().is_some_and(|shape| arrival.is_before(shape.typed_at()))
+}
+
+/// Looks for evidence in a row that was just written that the copy computes a column differently from the source.
+pub(super) fn check_formulas(
+    arrival: &Arrival<'_>,
+    copy: &CopiedTable,
+    plan: &WritePlan,
+    row: &Row<'_>,
+) -> Result<(), HandlerError> {
+    if has_current_types(arrival, copy)
+        && let Some(column) = plan.miscomputed_column(arrival.tx, row)?
+    {
+        arrival.diverge(copy, Divergence::ChangedType { column: column.into() })?;
+    }
+    Ok(())
+}
+
 /// Looks for evidence in a complete row that the copy's columns differ from the source's.
 pub(super) fn observe(
     arrival: &Arrival<'_>,
@@ -118,15 +137,10 @@ pub(super) fn observe(
     row: &Row<'_>,
 ) -> Result<(), HandlerError> {
     let previous = copy.shape.as_ref();
-    // A value from before the table was last brought in line may have a former type.
-    if !previous.is_some_and(|shape| arrival.is_before(shape.typed_at())) {
-        let mut changed = plan.converted_column(arrival.tx, row)?;
-        if changed.is_none() && arrival.header(RESYNC).is_some() {
-            changed = plan.miscomputed_column(arrival.tx, row)?;
-        }
-        if let Some(column) = changed {
-            arrival.diverge(copy, Divergence::ChangedType { column: column.into() })?;
-        }
+    if has_current_types(arrival, copy)
+        && let Some(column) = plan.converted_column(arrival.tx, row)?
+    {
+        arrival.diverge(copy, Divergence::ChangedType { column: column.into() })?;
     }
     let columns = names(arrival, row);
     let is_known = |shape: &Shape| shape.key == row.key && columns.clone().eq(shape.columns.iter().map(String::as_str));

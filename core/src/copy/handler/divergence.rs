@@ -25,6 +25,11 @@ pub(crate) enum Divergence {
         column: String,
     },
     FormerKey,
+    /// The source had this many rows when the table was created, and some have had no event. A backfill ends this too.
+    OlderRows {
+        rows: u64,
+        has_backfill: bool,
+    },
     ReplacedTable,
     /// The source has repaired a gap in its capture with a backfill.
     SourceGap,
@@ -61,12 +66,13 @@ impl fmt::Display for Divergence {
             Self::MissedEvents => f.write_str("the copy has missed events"),
             Self::DiscardedEvents => f.write_str("events were discarded"),
             Self::RestartedVersions => f.write_str("the source's versions have started again, as after a restore"),
-            Self::ChangedType { column } => write!(f, "the type of the column {column} changes the source's values"),
+            Self::ChangedType { column } => write!(f, "the type or the formula of the column {column} changes the source's values"),
             Self::RenamedColumn { from, to } => {
                 write!(f, "the column {from} may have been renamed to {to}, which older rows lack")
             }
             Self::AddedColumn { column } => write!(f, "older rows have no value for the new column {column}"),
             Self::ReturnedColumn { column } => write!(f, "the column {column} was dropped and added again"),
+            Self::OlderRows { .. } => f.write_str("it lacks rows from before the capture"),
             Self::FormerKey => f.write_str("events from before a change of the key were skipped"),
             Self::ReplacedTable => f.write_str("two tables of the source have had its name"),
             Self::SourceGap => f.write_str("the source has missed changes, and its backfill brings no deletions"),

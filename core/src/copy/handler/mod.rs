@@ -63,7 +63,7 @@ use std::sync::Arc;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::Image;
-use crate::event::headers::{AFTER_GAP, RESYNC};
+use crate::event::headers::{AFTER_GAP, ERASED, RESYNC};
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::enforcement::Enforcement;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
@@ -129,7 +129,13 @@ impl TableHandler {
     }
 
     /// Writes or deletes a row, or displaces it.
-    fn write(&self, arrival: &Arrival<'_>, plan: &Arc<WritePlan>, change: RowChange<'_>) -> Result<(), HandlerError> {
+    fn write(
+        &self,
+        arrival: &Arrival<'_>,
+        copy: &CopiedTable,
+        plan: &Arc<WritePlan>,
+        change: RowChange<'_>,
+    ) -> Result<(), HandlerError> {
         let Arrival { tx, event, context, .. } = arrival;
         let RowChange { is_deletion, image, mut row } = change;
         let mut displaced = displaced::take(tx, context, &displaced::lane(plan, &row))?;
@@ -146,14 +152,16 @@ impl TableHandler {
         // Writing the same values again would still fire triggers, and so give the readers of this copy an event.
         let skips_equal_rows = plan.table.has_external_capture || arrival.header(RESYNC).is_some();
         if skips_equal_rows && plan.holds(tx, &row)? {
-            return Ok(());
+            return columns::check_formulas(arrival, copy, plan, &row);
         }
         // Columns that the event lacks keep their values, as they do in an update.
         displaced.retain(|(name, _)| row.position(name).is_none() && plan.table.position(name).is_some());
         let is_extended = !displaced.is_empty();
         row.columns.extend(displaced.into_iter().map(|(name, value)| (name.into(), value)));
         let plan = if is_extended { &self.plans.get(tx, &row)? } else { plan };
-        let Written::Conflict(reason) = plan.write(tx, &row)? else { return Ok(()) };
+        let Written::Conflict(reason) = plan.write(tx, &row)? else {
+            return columns::check_formulas(arrival, copy, plan, &row);
+        };
         let others = plan.other_columns(tx, &row)?;
         plan.delete(tx, &row)?;
         row.columns.extend(others.into_iter().map(|(name, value)| (name.into(), value)));
@@ -180,13 +188,14 @@ fn admit(arrival: &Arrival<'_>, copy: &CopiedTable, key: &RowKey, is_captured: b
     let (succession, previous_generation) = stamp.record(tx, copy.id, key)?;
     // What happened to the row before the latest resync no longer matters.
     let is_evidence = is_captured && previous_generation == copy.generation && !copy.is_recent;
+    let follows_erasure = arrival.header(ERASED).is_some();
     let is_dead = || tx.exists(IS_DEAD, (&event.source, &event.aggregate_type, &event.aggregate_id));
     match (succession, arrival.header(RESYNC)) {
         (Succession::Stale, Some(id)) if previous_generation < copy.generation => {
             resync::note_overtaken_row(arrival, copy, id)?
         }
         (Succession::Restart, _) if is_evidence => arrival.diverge(copy, Divergence::RestartedVersions)?,
-        (Succession::Gap, _) if is_evidence && !copy.shares_versions && !is_dead()? => {
+        (Succession::Gap, _) if is_evidence && !follows_erasure && !copy.shares_versions && !is_dead()? => {
             arrival.diverge(copy, Divergence::MissedEvents)?;
         }
         _ => {}
@@ -246,10 +255,17 @@ impl Handler for TableHandler {
         if arrival.header(AFTER_GAP).is_some() {
             arrival.diverge(&copy, Divergence::SourceGap)?;
         }
+        if let Some(Divergence::OlderRows { rows, has_backfill: false }) = copy.divergence
+            && event.event_type.ends_with(".snapshot")
+            && arrival.header(RESYNC).is_none()
+        {
+            copy.set_divergence(tx, &Divergence::OlderRows { rows, has_backfill: true })?;
+            arrival.session.invalidate();
+        }
         if change.is_complete() {
             columns::observe(&arrival, &copy, &plan, &change.row)?;
         }
-        path.relay(tx, arrival.session, &plan.table, || self.write(&arrival, &plan, change))?;
+        path.relay(tx, arrival.session, &plan.table, || self.write(&arrival, &copy, &plan, change))?;
         if let Some(id) = arrival.header(RESYNC) {
             resync::note_row(&arrival, &copy, id)?;
         }

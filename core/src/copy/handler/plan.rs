@@ -13,6 +13,7 @@ use crate::sqlite::sql_value::{OwnedValue, SqlValue};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
 use crate::suggestion::Target;
+use rusqlite::types::ValueRef;
 
 /// The result of writing a row.
 #[derive(Debug)]
@@ -135,7 +136,8 @@ impl WritePlan {
             };
             let sql = format!("SELECT {} {}", quote(&column.name), self.source);
             let key = params_from_iter(self.key(row).map(|(_, value)| value));
-            let differs = conn.fetch_optional(&sql, key, |stored| Ok(stored.get_ref_unwrap(0) != value.as_value()))?;
+            let differs = conn
+                .fetch_optional(&sql, key, |stored| Ok(!is_same_result(stored.get_ref_unwrap(0), value.as_value())))?;
             if differs == Some(true) && self.holds(conn, row)? {
                 return Ok(Some(&column.name));
             }
@@ -403,4 +405,12 @@ fn upsert(table: &TargetTable, targets: &[Option<usize>], key: &[usize], index: 
         if guard.is_empty() { "" } else { " WHERE " },
     );
     Upsert { sql, columns: names, parameters, is_guarded: !guard.is_empty() }
+}
+
+/// Two builds of SQLite may round a computed real differently.
+fn is_same_result(one: ValueRef<'_>, other: ValueRef<'_>) -> bool {
+    match (one, other) {
+        (ValueRef::Real(one), ValueRef::Real(other)) => one == other || (one - other).abs() <= one.abs() * 1e-12,
+        _ => one == other,
+    }
 }

@@ -36,6 +36,8 @@ pub(crate) struct Registration {
     pub(crate) source: String,
     pub(crate) aggregate_type: String,
     pub(crate) names: Start,
+    /// What the source has, and no event will bring.
+    pub(crate) gap: Option<Divergence>,
 }
 
 /// Returns a script that records the tables of a source at the time `now`. SQLite 3.35 can run it, also repeatedly.
@@ -172,6 +174,12 @@ impl Registration {
         let others =
             rivals.into_iter().filter(|rival| rival.aggregate_type != OWN_CHANGES && rival.source != copy.source);
         Ok(others.map(|rival| rival.source).collect())
+    }
+
+    /// Makes the copy report the gap, unless it has another reason to.
+    pub(crate) fn record_gap(&self, tx: &Transaction<'_>) -> Result<()> {
+        let copy = CopiedTable::find(tx, self.origin())?.filter(|copy| copy.divergence.is_none());
+        copy.zip(self.gap.as_ref()).map_or(Ok(()), |(copy, gap)| copy.set_divergence(tx, gap))
     }
 
     /// Returns whether the copy reports that this table may differ.

@@ -40,7 +40,8 @@ impl AbsentTable {
 /// Returns the name that `copy init` has found for an event's table, if another table had taken the one in the event.
 ///
 /// # Errors
-/// [`HandlerError::LeftOut`] if the table of that name is the copy's own, because it was not selected.
+/// [`HandlerError::LeftOut`] if the table of that name is the copy's own, because it was not selected or the source has
+/// dropped it since.
 pub(super) fn later_name(arrival: &Arrival<'_>, name: &str) -> std::result::Result<Option<String>, HandlerError> {
     let origin = arrival.origin(name);
     let session = arrival.session;
@@ -51,7 +52,9 @@ pub(super) fn later_name(arrival: &Arrival<'_>, name: &str) -> std::result::Resu
         AbsentTable::Known(table, at) if arrival.is_before(*at) && !table.eq_ignore_ascii_case(name) => {
             Some(table.clone())
         }
-        AbsentTable::LeftOutBefore(Millis::MAX) => return Err(HandlerError::LeftOut),
+        AbsentTable::LeftOutBefore(at) if *at == Millis::MAX || arrival.is_before(*at) => {
+            return Err(HandlerError::LeftOut);
+        }
         AbsentTable::Known(..) | AbsentTable::LeftOutBefore(_) => None,
     })
 }

@@ -181,9 +181,12 @@ impl Entry {
 impl CopyStatus {
     /// Returns `None` unless the database is a copy.
     pub fn read(conn: &Connection, now: Millis) -> Result<Option<Self>> {
-        // A source that `copy init` has only named may be a template, which never sends anything.
-        const SQL: &str = "SELECT table_name, label, source, aggregate_type = ?1, has_events, divergence, confirmed_at,
-                active_at, arrived, resync FROM outboxd_copy_tables
+        // A source that `copy init` has only named may be a template, which never sends anything. Older rows have arrived
+        // once a backfill has brought as many as the source had.
+        const SQL: &str = "SELECT table_name, label, source, aggregate_type = ?1, has_events, open_divergence, confirmed_at,
+                active_at, arrived, resync FROM (SELECT *, iif(divergence ->> 'has_backfill'
+                    AND divergence ->> 'rows' <= (SELECT count(*) FROM outboxd_copy_rows WHERE copy = t.id), NULL, divergence)
+                AS open_divergence FROM outboxd_copy_tables AS t)
             WHERE table_name IN (SELECT name FROM sqlite_master WHERE type = 'table')
                 AND (has_events OR table_name NOT IN (SELECT table_name FROM outboxd_copy_tables WHERE has_events))
             ORDER BY recency, id";

@@ -14,6 +14,7 @@ use super::webhook_search::{self, WebhookView};
 use crate::event::Seq;
 use crate::outbox::rows::StoredText;
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 
 const STEP: &str = "list the events";
@@ -59,6 +60,17 @@ pub fn newer(conn: &Connection, filter: &EventFilter, after: Seq, limit: u32) ->
         lines.extend(select(filter, webhook.as_mut(), row)?.filter(is_of_aggregate));
     }
     Ok((lines, last))
+}
+
+/// Counts the events that have left the outbox after `after` and up to `last`, which [`newer`] has returned. Also returns
+/// where to continue, which is later if the newest events have left it too.
+pub fn count_removed(conn: &Connection, after: Seq, last: Seq) -> Result<(u64, Seq)> {
+    const SQL: &str = "SELECT passed - ?1 - (SELECT count(*) FROM outbox_events WHERE seq > ?1 AND seq <= ?2), passed
+        FROM (SELECT iif(EXISTS (SELECT 1 FROM outbox_events WHERE seq > ?2), ?2,
+            max(?2, coalesce((SELECT seq FROM sqlite_sequence WHERE name = 'outbox_events'), 0))) AS passed)";
+    let (removed, passed): (i64, Seq) =
+        conn.fetch_one(SQL, (after.max(0), last.max(0)), |row| row.try_into()).step(STEP)?;
+    Ok((removed.unsigned_abs(), passed))
 }
 
 /// Like [`find`], but stops early when `should_stop` returns true. The cursor is `None` if there are no more events.

@@ -295,7 +295,7 @@ fn command_prunes_beside_the_reader() {
 fn init_refuses_the_file_and_leaves_it_as_it_is() {
     let file = external_file("delete", &format!("{} {}", emit_table::script(), emit("a/1", "one")));
     let error = maintenance::init(&file.path, "", false).unwrap_err().to_string();
-    assert!(error.contains("--capture outboxd_emit`"), "{error}");
+    assert!(error.contains("--capture-from instead of --database"), "{error}");
     assert_eq!(texts(&file.conn, "PRAGMA journal_mode"), ["delete"]);
     assert_eq!((file.number(ROWS), file.number("SELECT count(*) FROM sqlite_master WHERE type = 'table'")), (1, 1));
 }

@@ -110,6 +110,11 @@ impl Scene {
                 let verified = vec![TableVerification { failure: why(), ..Default::default() }];
                 stats.captures.external = Some(Box::new(ExternalCaptures { verified, ..Default::default() }));
             }
+            ErasedRowsReturned => {
+                let erased_rows_returned = vec!["users/42".into()];
+                stats.captures.external =
+                    Some(Box::new(ExternalCaptures { erased_rows_returned, ..Default::default() }));
+            }
             ReceiversAhead => {
                 let receivers_ahead = vec!["orders".into()];
                 stats.captures.external = Some(Box::new(ExternalCaptures { receivers_ahead, ..Default::default() }));

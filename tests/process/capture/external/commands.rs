@@ -43,6 +43,9 @@ fn uninstall_keeps_unread_changes_and_then_leaves_the_file_as_it_was() {
     let mut shop = Shop::start();
     shop.node.stop(TIMEOUT).expect("stop");
     shop.execute("UPDATE notes SET body = 'unread'");
+    let status = shop.node.command(&["status"]).output().expect("run status");
+    let status = String::from_utf8_lossy(&status.stdout);
+    assert!(status.contains("1 unread row"), "{status}");
     assert!(shop.refusal("db uninstall --yes").contains("nothing was removed"));
     assert!(shop.refusal("db uninstall --yes --database app.db").contains("outboxd.db captures this file"));
     shop.node.start().expect("start daemon");

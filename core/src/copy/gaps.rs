@@ -1,0 +1,61 @@
+//! Finds the rows and the values that a source has, and that no event will bring to its copy.
+
+use rusqlite::Connection;
+
+use super::TableCopy;
+use super::handler::Divergence;
+use crate::sqlite::definition::TableDefinition;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "find what a copy lacks";
+
+pub(super) fn find(
+    table: &TableCopy,
+    source: &Connection,
+    outbox: &Connection,
+    receiver: &Connection,
+) -> Result<Option<Divergence>> {
+    match TableDefinition::read(receiver, &table.target)? {
+        None => {
+            let rows = table.source.count_if_some_have_no_event(source, outbox)?;
+            Ok(rows.map(|rows| Divergence::OlderRows { rows, has_backfill: false }))
+        }
+        Some(_) if table.sends_new_values => Ok(None),
+        Some(existing) => new_column_with_other_values(table, &existing, source, receiver),
+    }
+}
+
+/// The copy's older rows get the default of a new column. More rows of the source may have another value than have
+/// events that wait for the column.
+fn new_column_with_other_values(
+    table: &TableCopy,
+    existing: &TableDefinition,
+    source: &Connection,
+    receiver: &Connection,
+) -> Result<Option<Divergence>> {
+    const WAITING: &str =
+        "SELECT count(DISTINCT lane) FROM outboxd_inbox_waiting WHERE instr(lane, char(10) || ?1 || char(10))";
+    if !receiver.exists(&format!("SELECT 1 FROM {}", quote(&table.target)), []).step(STEP)? {
+        return Ok(None);
+    }
+    for column in table.source_definition(source)?.columns.iter().filter(|column| column.expression.is_none()) {
+        let Some(label) = table.source.label(&column.name).filter(|label| existing.column(label).is_none()) else {
+            continue;
+        };
+        let default = column.default.as_deref().unwrap_or("NULL");
+        let others = format!(
+            "SELECT count(*) FROM {} WHERE {} IS NOT ({default}\n)",
+            quote(&table.source.name),
+            quote(&column.name)
+        );
+        // A default may call a function that only the application has.
+        let others: i64 = source.query_row(&others, [], |row| row.get(0)).unwrap_or(i64::MAX);
+        let waiting: i64 = receiver.fetch_one(WAITING, [&table.source.aggregate_type], |row| row.get(0)).step(STEP)?;
+        if others > waiting {
+            return Ok(Some(Divergence::AddedColumn { column: label.into() }));
+        }
+    }
+    Ok(None)
+}
