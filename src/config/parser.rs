@@ -386,7 +386,8 @@ fn unknown_name(table: &str, name: &str, value: &DeValue<'_>) -> String {
     if !elsewhere.is_empty() && nearest(name, here.iter().copied()).is_none() {
         return format!("unknown key \"{name}\" {place}; it belongs in {}", elsewhere.join(" or "));
     }
-    unknown_key(name, &place, &here)
+    let nested = keys::tables().into_iter().filter_map(|other| other.strip_prefix(table)?.strip_prefix('.'));
+    unknown_key(name, &place, &Vec::from_iter(here.into_iter().chain(nested)))
 }
 
 /// Returns the key that takes the value of `name` from a file, such as `secret_file` for `secret`.

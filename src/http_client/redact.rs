@@ -13,6 +13,9 @@ const RUN: usize = 8;
 /// Shorter values are not treated as secrets, because they would match ordinary text.
 const MIN_CHARS: usize = 4;
 
+/// Values that are no secret, and that most responses contain.
+const KEYWORDS: [&str; 4] = ["true", "false", "null", "json"];
+
 /// The most letters of a word in a URL. A longer one is probably random.
 const MAX_WORD_CHARS: usize = 14;
 
@@ -67,6 +70,9 @@ fn is_phrase(value: &str) -> bool {
 impl Redactor {
     /// Adds a secret.
     pub(super) fn add(&mut self, secret: &str) {
+        if KEYWORDS.contains(&secret) {
+            return;
+        }
         for spelling in spellings(secret) {
             let chars = Vec::from_iter(spelling.chars());
             let run = RUN.min(chars.len());
@@ -76,7 +82,8 @@ impl Redactor {
 
     /// Adds a header value, and separately the credentials in one such as `Bearer TOKEN` or `key=TOKEN`.
     pub(super) fn add_header_value(&mut self, value: &str) {
-        self.add(value);
+        let credentials = ["Bearer ", "Basic ", "Token "].into_iter().find_map(|scheme| value.strip_prefix(scheme));
+        self.add(credentials.unwrap_or(value));
         self.add(value.rsplit([' ', '=']).next().unwrap_or_default());
     }
 
@@ -120,7 +127,9 @@ impl Redactor {
         }
         for (&run, parts) in &self.runs {
             for (start, window) in text.windows(run).enumerate() {
-                if parts.contains(window) {
+                let begins_word =
+                    || text.get(start..=start + run).is_some_and(|word| word.iter().all(char::is_ascii_lowercase));
+                if parts.contains(window) && (run == RUN || !begins_word()) {
                     is_secret[start..start + run].fill(true);
                 }
             }
@@ -149,7 +158,7 @@ mod tests {
         redactor.add_url(&"https://me:p%40ss@example.com/hook/T0x9/abcdefghijk?key=s3cr3t".parse().unwrap());
         for (text, expected) in [
             ("no such hook", "no such hook"),
-            ("bad key sk_live_01...", "bad key***..."),
+            ("bad key sk_live_01...", "bad key ***..."),
             ("Cannot POST /hook/T0x9/abcdefghijk?key=s3cr3t", "Cannot POST ***?***"),
             (r"\/T0x9\/abcdefghijk", "***"),
             ("got:wJal%2FrXUt%2BnFE%2FK7MD%3D!", "got:***!"),
@@ -160,6 +169,17 @@ mod tests {
             assert_eq!(redactor.excerpt(text, 200), expected);
         }
         assert_eq!(redactor.excerpt("ä=sk_live_0123456789", 5), "ä=***");
+    }
+
+    #[test]
+    fn ordinary_words_survive_short_values() {
+        let mut redactor = Redactor::default();
+        redactor.add_header_value("Bearer tok_9f8e7d6c5b4a");
+        redactor.add_header_value("prod");
+        redactor.add_url(&"http://a.example/?format=json&wait=true".parse().unwrap());
+        let kept = r#"{"ok":true,"detail":"Bearer token expired; invalid json for products"}"#;
+        assert_eq!(redactor.excerpt(kept, 200), kept);
+        assert_eq!(redactor.excerpt("prod: Bearer tok_9f8e7d6c5b4a", 200), "***: Bearer ***");
     }
 
     #[test]

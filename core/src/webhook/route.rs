@@ -105,6 +105,9 @@ fn escape_from_segment(text: &str) -> Option<&'static str> {
         Some("has . or .. as a part of a path")
     } else if text.split(['/', '\\']).all(str::is_empty) {
         Some("is empty, or has only slashes")
+    } else if text.contains('/') && !text.trim_matches('/').contains('/') {
+        // A proxy merges them with the slashes around the segment, which leaves another valid id.
+        Some("has slashes only at its ends")
     } else {
         None
     }
@@ -133,6 +136,8 @@ mod tests {
         for (segments, expected) in [
             (json!(["docs", ""]), "segment 2 is empty"),
             (json!(["/"]), "only slashes"),
+            (json!(["b/"]), "only at its ends"),
+            (json!(["//c"]), "only at its ends"),
             (json!(["../users/1"]), "another resource"),
             (json!(["a\\..\\.."]), "another resource"),
             (json!(["a/./b"]), "another resource"),
@@ -152,7 +157,8 @@ mod tests {
         #[test]
         fn any_text_stays_one_segment(text in "[./\\\\?#%;@: \r\n\0a-zé]{1,12}") {
             let Ok(path) = path(&json!([text])) else {
-                prop_assert!(text.contains('.') || text.trim_matches(['/', '\\']).is_empty());
+                let has_outer_slash = text.trim_matches('/') != text;
+                prop_assert!(text.contains('.') || has_outer_slash || text.trim_matches(['/', '\\']).is_empty());
                 return Ok(());
             };
             prop_assert!(text.split(['/', '\\']).all(|part| part != "." && part != ".."));

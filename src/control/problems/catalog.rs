@@ -159,7 +159,7 @@ catalog! {
         "webhook_retrying", Webhook, WARN, Check::new("webhook", Warn), Some(Rejected);
     WebhookEventsFailed { name: &'a str, backlog: WebhookBacklog } =>
         "webhook_events_failed", Webhook, FAIL, Check::new("webhook", Fail), Some(FailedEvents);
-    WebhookLate { name: &'a str, seconds: f64 } =>
+    WebhookLate { name: &'a str, seconds: f64, retries: Option<&'a Retries> } =>
         "webhook_late", Webhook, FAIL, Check::new("webhook", Fail), None;
 
     TenantUnusable { name: &'a str, why: &'a str } =>
@@ -233,11 +233,13 @@ pub(in crate::control) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
         find_in_webhook(webhook, facts, &mut found);
     }
     if facts.can_write() && facts.may_be_late() {
-        for WebhookStatus { name, state, backlog, .. } in facts.status.iter().flat_map(|status| &status.webhooks) {
+        for WebhookStatus { name, state, backlog, retries, .. } in
+            facts.status.iter().flat_map(|status| &status.webhooks)
+        {
             let seconds = backlog.oldest_pending_age_seconds;
             let is_late = *state == WebhookState::Active && seconds > LATE_SECONDS;
             if is_late {
-                found.push(Problem::WebhookLate { name, seconds });
+                found.push(Problem::WebhookLate { name, seconds, retries: retries.as_ref() });
             }
         }
     }
@@ -839,11 +841,19 @@ impl Problem<'_> {
                 .in_list(format!("{headline}; see `{list}`"))
                 .of_webhook(name)
             }
-            Self::WebhookLate { name, seconds } => Description::new(
-                format!("Webhook {name} is behind: its oldest event has been due for {}", duration(seconds)),
-                "If it does not catch up, raise its `concurrency` or `max_rate`, or make the endpoint faster.",
-            )
-            .of_webhook(name),
+            Self::WebhookLate { name, seconds, retries } => {
+                let headline =
+                    format!("Webhook {name} is behind: its oldest event has been due for {}", duration(seconds));
+                let tune =
+                    "If it does not catch up, raise its `concurrency` or `max_rate`, or make the endpoint faster.";
+                let Some(retries) = retries else { return Description::new(headline, tune).of_webhook(name) };
+                let advice = format!(
+                    "{} for a retry; `{}` shows the reasons.",
+                    count_with(retries.events, "event waits", "events wait"),
+                    suggest!(EventsList, "--webhook", name, "--status", "retrying")
+                );
+                with_response(headline, &retries.last_error, advice).of_webhook(name)
+            }
 
             Self::TenantUnusable { name, why } => {
                 let doctor = suggest!(Doctor);

@@ -20,7 +20,7 @@ use crate::text::{count, count_with};
 use crate::webhook::removal::{self, UnfinishedCounts};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::store::{self, StoredWebhook};
-use crate::{limits, suggest};
+use crate::{capture, limits, suggest};
 
 /// Prepares the copy of a backup in `file` to replace a database, and returns messages for the operator. `replaced` may
 /// be corrupt. Nothing is done if neither database has a webhook.
@@ -115,6 +115,7 @@ fn keep_counters(tx: &Transaction<'_>, replaced: &Connection) -> Result<u64> {
 
 /// Describes what each webhook of a restored database will do.
 fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
+    let is_external = capture::application_path(conn)?.is_some();
     let describe = |webhook: &StoredWebhook| {
         let name = &webhook.name;
         if !webhook.is_configured {
@@ -126,6 +127,9 @@ fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
         }
         let UnfinishedCounts { pending, failed } = removal::count_unfinished(conn, name)?;
         let mut text = match pending {
+            0 if is_external => {
+                format!("webhook {name}: only the rows that have changed since the backup will be sent again")
+            }
             0 => format!("webhook {name}: nothing will be sent again"),
             owed => format!(
                 "webhook {name}: up to {} undelivered in the backup will be sent, even if delivered or discarded \

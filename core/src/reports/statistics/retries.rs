@@ -88,20 +88,22 @@ impl Retries {
         webhook: &StoredWebhook,
         now: Millis,
     ) -> rusqlite::Result<Option<Box<Self>>> {
+        // A failure that may be the endpoint's, such as a 503, uses up no attempt. Its event waits too, but is no rejection.
         const SQL: &str = "SELECT count(*),
                 count(*) FILTER (WHERE EXISTS (
                     SELECT 1 FROM outboxd_webhook_deliveries AS later INDEXED BY outboxd_webhook_queue
                     WHERE later.webhook = ?1 AND later.aggregate_type = head.aggregate_type
                     AND later.aggregate_id = head.aggregate_id AND later.seq > head.seq AND later.blocks = 1)),
-                count(*) FILTER (WHERE attempts >= ?5 OR ?3 - last_error_at >= ?4 OR due_at - last_error_at >= ?4),
-                count(*) FILTER (WHERE seq > ?6), last_error, max(last_error_at)
+                count(*) FILTER (WHERE attempts >= ?5
+                    OR attempts > 0 AND (?3 - last_error_at >= ?4 OR due_at - last_error_at >= ?4)),
+                count(*) FILTER (WHERE attempts > 0 AND seq > ?6), last_error, max(last_error_at)
             FROM (SELECT * FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
                 WHERE webhook = ?1 AND due_at IS NOT NULL ORDER BY due_at LIMIT ?2) AS head
-            WHERE state = 'pending' AND attempts > 0";
+            WHERE state = 'pending' AND last_error IS NOT NULL";
         const OLDEST: &str = "SELECT created_at FROM outbox_events WHERE seq = (
             SELECT min(seq) FROM (SELECT * FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
                 WHERE webhook = ?1 AND due_at IS NOT NULL ORDER BY due_at LIMIT ?2)
-            WHERE state = 'pending' AND attempts > 0)";
+            WHERE state = 'pending' AND last_error IS NOT NULL)";
         let accepted = newest_accepted(conn, webhook)?.unwrap_or(0);
         let parameters = (&webhook.name, SCAN_LIMIT, now, LASTING_MILLIS, LASTING_ATTEMPTS, accepted);
         Self::read(conn, (SQL, parameters), (OLDEST, (&webhook.name, SCAN_LIMIT)))

@@ -154,6 +154,19 @@ fn retries_are_lasting_only_after_a_long_wait_or_several_attempts() {
 }
 
 #[test]
+fn event_that_got_a_503_waits_for_a_retry_without_being_rejected() {
+    let db = Fixture::new();
+    db.insert(2, "a", "order.placed", -90, -90);
+    db.delivery(1, "pending", 0, Some(5));
+    db.delivery(2, "pending", 0, None);
+    let update = "UPDATE outboxd_webhook_deliveries SET last_error = 'HTTP 503', last_error_at = 1 WHERE seq = 1";
+    db.conn.execute(update, []).unwrap();
+    let retries = db.counts().retries.unwrap();
+    assert_eq!((retries.events, retries.blocked_aggregates, retries.since_accepted), (1, 1, 0));
+    assert!(!retries.lasting);
+}
+
+#[test]
 fn retries_of_the_stream_are_counted_with_the_aggregates_behind_them() {
     let db = Fixture::new();
     db.insert(2, "a", "order.placed", -90, -90);
