@@ -176,7 +176,8 @@ impl Advice {
         let config = Target::current().config.clone();
         let alter =
             suggest!(CopyInit, source.display(), context.database().display(), "--alter").args(tables.chain(column));
-        let at_source = source::target(&source::outbox_path(source));
+        let outbox = source::outbox_path(source);
+        let at_source = if source::is_backup(&outbox) { Arc::default() } else { source::target(&outbox) };
         Self {
             alter: alter.args(config.iter().flat_map(|path| ["--config", path])).into(),
             resync: suggest!(CopyResync).args(&selection.tables).render(&at_source),

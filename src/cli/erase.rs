@@ -152,8 +152,8 @@ impl Erasure {
         out.line(match (counts.is_empty(), self.dry_run) {
             (true, _) if !self.failures.is_empty() => format!("{aggregates}: erased nothing"),
             (true, _) => format!(
-                "{aggregates}: found no data to erase; the type and the id must be spelled as in events, and a renamed \
-                 table keeps its type"
+                "{aggregates}: found no data to erase; unless it was erased before, check that the type and the id are \
+                 spelled as in events, where a renamed table keeps its type"
             ),
             (false, true) => format!("{aggregates}: would erase the data in {counts}"),
             (false, false) => format!("{aggregates}: erased the data in {counts}"),

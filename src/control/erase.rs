@@ -19,6 +19,7 @@ use crate::limits;
 use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
 use outboxd_core::capture::external::emit::erase::EmittedRows;
 use outboxd_core::capture::external::erase::LoggedRows;
+use outboxd_core::dev;
 use outboxd_core::erase::{AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered};
 use outboxd_core::event::Seq;
 use outboxd_core::outbox::generation;
@@ -133,6 +134,9 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
     let emitted = run.check_emit_table(emitted, &mut inventory);
     for aggregate in &inventory.stale_copies {
         run.report.leave(Remainder::StaleCopy(aggregate.clone()));
+    }
+    if let Some(path) = run.front.read(dev::abandoned_store).await? {
+        run.report.leave(Remainder::DevStore(path));
     }
     let mut messages = run.search_streams(inventory.last_seq).await?;
     let was_delivered = inventory.undelivered.is_empty() && !inventory.has_undelivered_events;

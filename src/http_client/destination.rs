@@ -215,7 +215,7 @@ mod tests {
             ("https://a.example/v1/?key=k", json!(["docs"]), "https://a.example/v1/docs?key=k"),
             ("https://a.example/v1/", json!([]), "https://a.example/v1/"),
             ("https://a.example/a%2Fb", json!(["%2e%2E", "a../x"]), "https://a.example/a%2Fb/%252e%252E/a..%2Fx"),
-            ("https://a.example", json!(["/b.example", "\\c\\"]), "https://a.example/%2Fb.example/%5Cc%5C"),
+            ("https://a.example", json!(["/b.example/x", "\\c\\"]), "https://a.example/%2Fb.example%2Fx/%5Cc%5C"),
             (
                 "https://a.example?k=1",
                 json!(["@b.example:1?k=2#"]),

@@ -82,7 +82,7 @@ impl Redactor {
 
     /// Adds a header value, and separately the credentials in one such as `Bearer TOKEN` or `key=TOKEN`.
     pub(super) fn add_header_value(&mut self, value: &str) {
-        let credentials = ["Bearer ", "Basic ", "Token "].into_iter().find_map(|scheme| value.strip_prefix(scheme));
+        let credentials = ["Bearer ", "Token "].into_iter().find_map(|scheme| value.strip_prefix(scheme));
         self.add(credentials.unwrap_or(value));
         self.add(value.rsplit([' ', '=']).next().unwrap_or_default());
     }

@@ -69,7 +69,7 @@ impl StreamEraser for Eraser {
     ) -> BoxFuture<'static, Result<RelatedRows, String>> {
         let eraser = self.clone();
         Box::pin(async move {
-            let Some(reader) = eraser.open(&search.stream).await? else { return Ok(RelatedRows::new()) };
+            let Some(reader) = eraser.open(&search.stream).await? else { return Ok(RelatedRows::default()) };
             find_related(&reader, &search, &references).await.map_err(|error| error.to_string())
         })
     }
@@ -179,7 +179,7 @@ async fn find_related(
     let concerned = |message: &InboundMessage| {
         StoredEvent::from_message(message, &search.source).filter(|event| references.concerns(&event.key.kind))
     };
-    let mut found = RelatedRows::new();
+    let mut found = RelatedRows::default();
     let mut examine = |message: &InboundMessage| {
         if let Some(stored) = concerned(message)
             && let Ok(EventBody::Json { event, .. }) = identify(message).map(|event| event.body)

@@ -356,6 +356,8 @@ fn tenants_page_publishes_under_the_name_of_the_tenant() {
         if event.contains("orders.created  published") { Ok(()) } else { Err(event) }
     });
     assert!(operator.run("outboxd tenants").contains("globex"));
+    let globex = application::open(&operator.home().join("tenants/globex.db")).expect("open");
+    globex.execute_batch("CREATE TABLE orders (id TEXT PRIMARY KEY, total INTEGER)").expect("the tenant's migration");
     operator.await_clean("");
 }
 
@@ -368,6 +370,8 @@ fn troubleshooting_commands_clear_failed_events_and_dead_letters() {
     assert_eq!((&status["outbox"]["failed"], &status["inbox"]["dead"]), (&0.into(), &0.into()), "{status}");
     let audit = operator.run("outboxd audit --json");
     assert!(audit.contains("created by a faulty import") && audit.contains("test message from another team"));
+    operator.run("sed -i '/^.inbox.$/,/^enabled/ s/^enabled = false/enabled = true/' config.toml");
+    operator.run("systemctl restart outboxd");
     operator.await_clean("");
 }
 

@@ -15,15 +15,16 @@ pub(super) fn find(
     table: &TableCopy,
     source: &Connection,
     outbox: &Connection,
-    receiver: &Connection,
+    receiver: Option<&Connection>,
 ) -> Result<Option<Divergence>> {
-    match TableDefinition::read(receiver, &table.target)? {
+    let existing = receiver.map(|receiver| TableDefinition::read(receiver, &table.target)).transpose()?;
+    match existing.flatten().zip(receiver) {
         None => {
             let rows = table.source.count_if_some_have_no_event(source, outbox)?;
             Ok(rows.map(|rows| Divergence::OlderRows { rows, has_backfill: false }))
         }
         Some(_) if table.sends_new_values => Ok(None),
-        Some(existing) => new_column_with_other_values(table, &existing, source, receiver),
+        Some((existing, receiver)) => new_column_with_other_values(table, &existing, source, receiver),
     }
 }
 

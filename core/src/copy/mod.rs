@@ -78,8 +78,13 @@ pub struct CopyPlan {
 }
 
 impl CopyPlan {
-    /// Notes what no event will bring to `receiver`. Returns whether that includes whole rows.
-    pub fn find_gaps(&mut self, source: &Connection, outbox: &Connection, receiver: &Connection) -> Result<bool> {
+    /// Notes what no event will bring to `receiver`, or to a new copy. Returns whether that includes whole rows.
+    pub fn find_gaps(
+        &mut self,
+        source: &Connection,
+        outbox: &Connection,
+        receiver: Option<&Connection>,
+    ) -> Result<bool> {
         for table in &mut self.tables {
             table.gap = gaps::find(table, source, outbox, receiver)?;
         }

@@ -109,7 +109,10 @@ impl CopySetup {
 
     /// Returns the statements that record the sources.
     pub fn registration_script(&self) -> String {
-        self.sources.iter().map(|(tables, extent)| registry::script(tables, *extent, self.now)).collect()
+        let scripts = |(tables, extent): &(Vec<_>, _)| {
+            [registry::script(tables, *extent, self.now), registry::gap_script(tables)]
+        };
+        self.sources.iter().flat_map(scripts).collect()
     }
 
     /// Creates what the copy lacks. With `alters`, also changes what differs, and forgets the other sources of its rows.

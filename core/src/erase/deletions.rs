@@ -1,7 +1,7 @@
 //! Keeps the deletion of a captured row from being lost with its data.
 //!
 //! If a row's last event is its deletion, that event is reduced to the key and stays. The stream gets it again under a
-//! new message ID. Whoever is behind then still removes the row, and so needs none of its earlier events.
+//! new message ID. A reader that is behind then still removes the row, and so needs none of its earlier events.
 
 use rusqlite::{Connection, Row, Transaction};
 

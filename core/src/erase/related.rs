@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::{Aggregates, FIND};
+use super::FIND;
 use crate::capture::external::report::open_application;
 use crate::capture::published::PublishedTable;
 use crate::capture::{self, Captures};
 use crate::event::AggregateKey;
-use crate::outbox::rows;
+use crate::outbox::{rows, versions};
 use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -49,8 +49,9 @@ struct Reference {
     aggregate_type: String,
     members: Vec<String>,
     values: BTreeSet<Vec<String>>,
-    /// The table refers to itself, as an employee does to a manager.
-    is_recursive: bool,
+    /// A row that still exists is not related. Either the table refers to itself, as an employee does to a manager, or
+    /// another row has taken the values since.
+    needs_deletion: bool,
 }
 
 /// What refers to some rows.
@@ -59,6 +60,8 @@ pub struct References {
     references: Vec<Reference>,
     /// The referring tables whose events do not show which rows they refer to.
     pub unsearchable: BTreeSet<String>,
+    /// The tables that have events but no capture any more, so that their foreign keys are unknown.
+    pub former_tables: Vec<String>,
 }
 
 /// A row that refers to an erased one.
@@ -67,22 +70,49 @@ pub struct RelatedRow {
     pub table: String,
     /// The number of its events that say so.
     pub events: u64,
-    /// One of them is its deletion, so the rows that refer to it belong to the erased one too.
-    pub is_deleted: bool,
+    /// The version of its deletion, if that is one of them. The rows that refer to it then belong to the erased one too.
+    pub deletion: Option<i64>,
 }
 
-pub type RelatedRows = BTreeMap<AggregateKey, RelatedRow>;
+/// The result of a search among events.
+#[derive(Clone, Debug, Default)]
+pub struct RelatedRows {
+    pub rows: BTreeMap<AggregateKey, RelatedRow>,
+    /// The tables with an event that lacks the columns of a foreign key, as one from before a rename does.
+    pub unclear: BTreeSet<String>,
+}
+
+impl RelatedRows {
+    /// Adds the result of a search in another place.
+    pub fn merge(&mut self, other: Self) {
+        for (aggregate, other) in other.rows {
+            let row = self.rows.entry(aggregate).or_insert_with(|| other.clone());
+            row.deletion = row.deletion.max(other.deletion);
+        }
+        self.unclear.extend(other.unclear);
+    }
+}
+
+/// The rows whose references are searched for, each with the version of its deletion if it was found by that.
+pub type Parents = BTreeMap<AggregateKey, Option<i64>>;
 
 impl References {
-    pub fn read(outbox: &Connection, parents: &Aggregates) -> Result<Self> {
+    pub fn read(outbox: &Connection, parents: &Parents) -> Result<Self> {
         let application = capture::application_path(outbox)?.filter(|path| path.exists());
         let application = application.map(|path| open_application(&path, Access::Read)).transpose()?;
         let source = application.as_ref().unwrap_or(outbox);
         let tables = Captures::read(outbox)?.published(source, &[])?.tables;
+        let is_parent = |table: &PublishedTable| parents.keys().any(|parent| *parent.kind == table.aggregate_type);
         let mut found = Self::default();
+        if tables.iter().any(is_parent) {
+            found.former_tables = former_tables(outbox, &tables)?;
+        }
         for child in &tables {
             for key in ForeignKey::all_of(source, &child.name)? {
-                let parent = tables.iter().find(|table| table.name.eq_ignore_ascii_case(&key.parent));
+                let parent = find(&tables, &key.parent);
+                if parent.is_none() && nearest_captured(source, &tables, &key.parent)?.into_iter().any(is_parent) {
+                    found.unsearchable.insert(child.name.clone());
+                }
                 found.add(outbox, child, &key, parent, parents)?;
             }
         }
@@ -95,32 +125,28 @@ impl References {
         child: &PublishedTable,
         key: &ForeignKey,
         parent: Option<&PublishedTable>,
-        parents: &Aggregates,
+        parents: &Parents,
     ) -> Result<()> {
         // Custom events may name a table that is not captured.
         let parent_type = parent.map_or(&key.parent, |parent| &parent.aggregate_type);
-        let mut values = BTreeSet::new();
-        let mut is_complete = true;
-        for aggregate in parents.iter().filter(|aggregate| *aggregate.kind == *parent_type) {
-            let own = referenced_values(outbox, aggregate, key, parent)?;
-            is_complete &= !own.is_empty();
-            values.extend(own);
-        }
         let members = labels(child, &key.from);
-        if !is_complete || members.is_none() && !values.is_empty() {
-            self.unsearchable.insert(child.name.clone());
+        let mut groups: BTreeMap<bool, BTreeSet<Vec<String>>> = BTreeMap::new();
+        for (aggregate, deletion) in parents.iter().filter(|(aggregate, _)| *aggregate.kind == *parent_type) {
+            let values = referenced_values(outbox, aggregate, key, parent)?;
+            if values.is_empty() || members.is_none() {
+                self.unsearchable.insert(child.name.clone());
+                continue;
+            }
+            let needs_deletion = child.aggregate_type == *parent_type || is_reused(outbox, aggregate, *deletion)?;
+            groups.entry(needs_deletion).or_default().extend(values);
         }
-        if let Some(members) = members.filter(|_| !values.is_empty()) {
-            let aggregate_type = child.aggregate_type.clone();
-            let is_recursive = aggregate_type == *parent_type;
-            self.references.push(Reference {
-                table: child.name.clone(),
-                aggregate_type,
-                members,
-                values,
-                is_recursive,
-            });
-        }
+        self.references.extend(groups.into_iter().map(|(needs_deletion, values)| Reference {
+            table: child.name.clone(),
+            aggregate_type: child.aggregate_type.clone(),
+            members: members.clone().unwrap_or_default(),
+            values,
+            needs_deletion,
+        }));
         Ok(())
     }
 
@@ -134,26 +160,30 @@ impl References {
         self.references.iter().any(|reference| reference.aggregate_type == aggregate_type)
     }
 
-    /// Adds an event's row to `found` if the event refers to one of the rows.
     pub fn examine(&self, aggregate: &AggregateKey, envelope: &str, found: &mut RelatedRows) {
         let envelope: Value = serde_json::from_str(envelope).unwrap_or_default();
         let is_deletion = envelope["event_type"].as_str().is_some_and(|event_type| event_type.ends_with(".deleted"));
+        let references = self.references.iter().filter(|reference| reference.aggregate_type == *aggregate.kind);
+        if let Some(reference) = references.clone().find(|reference| has_data_without(&envelope, &reference.members)) {
+            found.unclear.insert(reference.table.clone());
+        }
         let refers = |reference: &&Reference| {
-            let applies = reference.aggregate_type == *aggregate.kind && (is_deletion || !reference.is_recursive);
-            applies && values_in(&envelope, &reference.members).any(|values| reference.values.contains(&values))
+            values_in(&envelope, &reference.members).any(|values| reference.values.contains(&values))
         };
-        if let Some(reference) = self.references.iter().find(refers) {
-            let row = found.entry(aggregate.clone()).or_default();
+        if let Some(reference) = references.filter(|reference| is_deletion || !reference.needs_deletion).find(refers) {
+            let row = found.rows.entry(aggregate.clone()).or_default();
             row.table.clone_from(&reference.table);
             row.events += 1;
-            row.is_deleted |= is_deletion;
+            if is_deletion {
+                row.deletion = row.deletion.max(envelope["aggregate_version"].as_i64());
+            }
         }
     }
 
     pub fn search_outbox(&self, conn: &Connection) -> Result<RelatedRows> {
         const SQL: &str =
             "SELECT aggregate_type, aggregate_id, payload_json FROM outbox_events WHERE aggregate_type = ?1";
-        let mut found = RelatedRows::new();
+        let mut found = RelatedRows::default();
         let mut statement = conn.prepare(SQL).step(FIND)?;
         for aggregate_type in BTreeSet::from_iter(self.references.iter().map(|reference| &reference.aggregate_type)) {
             let mut events = statement.query([aggregate_type]).step(FIND)?;
@@ -163,6 +193,55 @@ impl References {
         }
         Ok(found)
     }
+}
+
+fn find<'a>(tables: &'a [PublishedTable], name: &str) -> Option<&'a PublishedTable> {
+    tables.iter().find(|table| table.name.eq_ignore_ascii_case(name))
+}
+
+/// Returns the captured tables that an uncaptured one refers to, directly or through other uncaptured ones.
+fn nearest_captured<'a>(
+    conn: &Connection,
+    captured: &'a [PublishedTable],
+    table: &str,
+) -> Result<Vec<&'a PublishedTable>> {
+    let mut nearest = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut remaining = vec![table.to_owned()];
+    while let Some(table) = remaining.pop() {
+        if let Some(captured) = find(captured, &table) {
+            nearest.push(captured);
+        } else if seen.insert(table.to_ascii_lowercase()) {
+            remaining.extend(ForeignKey::all_of(conn, &table)?.into_iter().map(|key| key.parent));
+        }
+    }
+    Ok(nearest)
+}
+
+fn former_tables(outbox: &Connection, captured: &[PublishedTable]) -> Result<Vec<String>> {
+    let mut former = Vec::new();
+    for known in capture::list(outbox)? {
+        if find(captured, &known.table).is_none() && versions::exist(outbox, &known.aggregate_type)? {
+            former.push(known.table);
+        }
+    }
+    Ok(former)
+}
+
+/// Returns whether the id of a deleted row has had an event since.
+fn is_reused(outbox: &Connection, aggregate: &AggregateKey, deletion: Option<i64>) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version > ?3";
+    outbox.exists(SQL, (&*aggregate.kind, &*aggregate.id, deletion)).step(FIND)
+}
+
+/// Returns whether an event has more of a row than its key, but not all of these members.
+fn has_data_without(envelope: &Value, members: &[String]) -> bool {
+    let Some(key) = envelope["capture"]["key"].as_array() else { return false };
+    let data = &envelope["data"];
+    let images =
+        if envelope["capture"]["image"] == "both" { vec![&data["before"], &data["after"]] } else { vec![data] };
+    let mut images = images.into_iter().filter_map(Value::as_object);
+    images.any(|image| image.len() > key.len() && !members.iter().all(|member| image.contains_key(member)))
 }
 
 /// Returns the names that events use for columns, if they have them all.

@@ -81,7 +81,8 @@ pub(crate) fn is_unreconciled_backup(conn: &Connection) -> Result<bool> {
     Ok(is_marked(conn)? && schema::meta_get(conn, SUMMARY_KEY)?.is_none())
 }
 
-fn is_marked(conn: &Connection) -> Result<bool> {
+/// Returns whether the database has the mark of a backup.
+pub fn is_marked(conn: &Connection) -> Result<bool> {
     Ok(schema::meta_get(conn, BACKUP_KEY)?.is_some())
 }
 
@@ -362,7 +363,7 @@ pub(crate) fn record_adoption(tx: &Transaction<'_>, aggregate_type: &str, versio
 }
 
 /// Returns the value of [`RECONCILED_KEY`], or zeros.
-pub(super) fn reconciled_up_to(conn: &Connection) -> Result<(u64, Millis)> {
+pub(crate) fn reconciled_up_to(conn: &Connection) -> Result<(u64, Millis)> {
     let stored = schema::meta_get(conn, RECONCILED_KEY)?;
     let parts = stored.as_deref().and_then(|text| text.split_once(' '));
     Ok(parts.and_then(|(seq, at)| Some((seq.parse().ok()?, at.parse().ok()?))).unwrap_or_default())

@@ -216,8 +216,8 @@ pub fn details_at<'a>(
     let Some(mut event) = details(conn, event, now)? else { return Ok(None) };
     let deliveries: Vec<_> =
         webhooks.iter().map(|stored| webhooks::delivery(conn, stored, &event.line, now)).collect::<Result<_>>()?;
-    if let (Some(_), [(standing, _)]) = (webhook, deliveries.as_slice()) {
-        event.line = event.line.at_webhook(standing);
+    if let (Some(_), [(resolved, _)]) = (webhook, deliveries.as_slice()) {
+        event.line = event.line.at_webhook(resolved);
         event.failing_since = None;
         event.lease = None;
         event.lease_expires_at = None;

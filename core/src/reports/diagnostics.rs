@@ -8,6 +8,7 @@ use crate::capture;
 use crate::event::{Millis, Seq, time};
 use crate::inbox::position;
 use crate::inbox::types::InboxPosition;
+use crate::outbox::reconcile;
 use crate::outbox::replay::{self, OutboxRecord};
 use crate::reports::statistics::{self, ApplicationFile, Counts, FileSizes};
 use crate::schema::dependents;
@@ -105,7 +106,8 @@ fn daily_growth(conn: &Connection, now: Millis) -> Result<Option<f64>> {
 
 /// Returns the IDs of messages that carry our source but match no row. `messages` holds stream sequences and event IDs.
 ///
-/// Messages that precede the oldest remaining row are skipped, because retention may have removed their rows.
+/// Messages that precede the oldest remaining row are skipped, because retention may have removed their rows. So are
+/// those that a reconciliation has accounted for.
 pub fn unknown_event_ids(conn: &Connection, messages: &[(u64, String)]) -> Result<Vec<String>> {
     const OLDEST: &str =
         "SELECT stream_seq FROM outbox_events WHERE typeof(stream_seq) = 'integer' ORDER BY seq LIMIT 1";
@@ -119,6 +121,8 @@ pub fn unknown_event_ids(conn: &Connection, messages: &[(u64, String)]) -> Resul
         None if conn.exists(EVER_USED, []).step(STEP)? => return Ok(Vec::new()),
         None => 0,
     };
+    let (reconciled, _) = reconcile::reconciled_up_to(conn)?;
+    let from = from.max(reconciled);
     let mut known = conn.prepare(KNOWN).step(STEP)?;
     let mut unknown = Vec::new();
     for (_, event_id) in messages.iter().filter(|(seq, _)| *seq > from) {

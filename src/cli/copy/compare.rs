@@ -157,10 +157,7 @@ impl CompareReport {
         if !self.differences.is_empty() {
             return [lines, vec![format!("to make it equal, run `{alter}`, and then `{resync}`")]].concat();
         }
-        if self.has_diverged {
-            return [lines, vec![format!("to make it equal, run `{resync}`")]].concat();
-        }
-        if !lines.is_empty() {
+        if !lines.is_empty() && !self.has_diverged {
             return lines;
         }
         let any = |test: fn(&TableComparison) -> bool| self.tables.iter().any(test);
@@ -170,11 +167,12 @@ impl CompareReport {
                 "the copy has no rows of this source; if it runs under another name, pass --source-name".into(),
             ),
             (
-                any(|table| table.missing + table.different + table.extra > 0),
+                self.has_diverged || any(|table| table.missing + table.different + table.extra > 0),
                 format!("to make it equal, run `{resync}`"),
             ),
         ];
-        remedies.into_iter().filter(|(applies, _)| *applies).map(|(_, remedy)| remedy).collect()
+        let remedies = remedies.into_iter().filter(|(applies, _)| *applies).map(|(_, remedy)| remedy);
+        lines.into_iter().chain(remedies).collect()
     }
 }
 

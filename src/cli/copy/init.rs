@@ -31,9 +31,7 @@ fn read(sources: &Sources<'_>, receiver: Option<&Connection>, options: &CopyOpti
     let mut skipped = BTreeSet::new();
     let mut needs_backfill = false;
     let failed = sources.visit(receiver, options, |source, mut plan| {
-        if let Some(receiver) = receiver {
-            needs_backfill |= plan.find_gaps(source.tables(), &source.outbox, receiver)?;
-        }
+        needs_backfill |= plan.find_gaps(source.tables(), &source.outbox, receiver)?;
         setup.add(source.tables(), &source.identity, &plan, options)?;
         skipped.extend(plan.skipped);
         Ok(())

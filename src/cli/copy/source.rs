@@ -11,6 +11,7 @@ use crate::cli::render::{self, escape_control};
 use outboxd_core::capture::external::report as external;
 use outboxd_core::copy::{self, CopyOptions, CopyPlan, SourceIdentity};
 use outboxd_core::maintenance::{direct, lock};
+use outboxd_core::outbox::reconcile;
 use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::{Access, FileIdentity};
 use outboxd_core::sqlite::error::StoreError;
@@ -41,6 +42,12 @@ pub(super) fn outbox_path(source: &Path) -> PathBuf {
     let Ok(conn) = external::open_application(source, Access::Read) else { return source.into() };
     let of_backup = || beside(source, &external::recorded_outbox(&conn).ok()??);
     external::outbox_path(&conn).ok().flatten().or_else(of_backup).unwrap_or_else(|| source.into())
+}
+
+/// Returns whether an outbox is a backup, which no command for the source must name.
+pub(super) fn is_backup(outbox: &Path) -> bool {
+    let is_marked = || external::open_application(outbox, Access::Read).and_then(|conn| reconcile::is_marked(&conn));
+    !lock_file::has_relay(outbox) && is_marked().unwrap_or(false)
 }
 
 /// Returns the file in the directory of `backup` that has the name of `original`, if there is one.

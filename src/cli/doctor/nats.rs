@@ -354,8 +354,8 @@ fn check_duplicate_source(database: &Path, source: &str, newest: Vec<(u64, Strin
                 own.len(),
                 unknown[0]
             ),
-            "give a cloned machine its own source with source = \"NAME\" in its config.toml; this is expected after \
-             restoring a backup",
+            "give a cloned machine its own source with source = \"NAME\" in its config.toml; after restoring a \
+             backup, this is expected until the daemon has run",
         ),
         Err(error) => Finding::fail(NAME, chain(&error), suggest!(DbCheck).to_string()),
     }

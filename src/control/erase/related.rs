@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use super::report::{Erasure, Failure, Remainder};
 use super::{EraseFrontEnd, EraseOrder, Publishing};
 use crate::ports::MessageSearch;
-use outboxd_core::erase::related::{References, RelatedRows};
+use outboxd_core::erase::related::{Parents, References, RelatedRows};
 use outboxd_core::erase::{Aggregates, Publications};
 use outboxd_core::sqlite::error::chain;
 
@@ -21,13 +21,13 @@ pub(super) async fn include<F: EraseFrontEnd>(
     report: &mut Erasure,
 ) -> Result<Aggregates, F::Error> {
     let mut all = Aggregates::clone(&order.aggregates);
-    let mut parents = all.clone();
+    let mut parents = Parents::from_iter(all.iter().map(|aggregate| (aggregate.clone(), None)));
     let mut events = BTreeMap::new();
     let mut has_used_stream = false;
     while !parents.is_empty() {
         let read = move |conn: &Connection| {
             let references = References::read(conn, &parents);
-            let rows = references.as_ref().map_or(Ok(RelatedRows::new()), |found| found.search_outbox(conn))?;
+            let rows = references.as_ref().map_or(Ok(RelatedRows::default()), |found| found.search_outbox(conn))?;
             Ok((references, rows, Publications::read(conn, &Aggregates::new())?))
         };
         let (references, mut rows, publications) = front.read(read).await?;
@@ -38,24 +38,27 @@ pub(super) async fn include<F: EraseFrontEnd>(
             References::default()
         });
         has_used_stream = publications.has_used_stream;
-        for table in &references.unsearchable {
-            report.leave(Remainder::Unsearchable(table.clone()));
+        if !references.former_tables.is_empty() {
+            report.leave(Remainder::FormerTables(references.former_tables.clone()));
         }
         for table in references.tables() {
             events.entry(table).or_insert(0);
         }
         if let Some(publishing) = publishing.filter(|_| order.related && !references.tables().is_empty()) {
             match search_streams(publishing, &publications, &references).await {
-                Ok(in_streams) => merge(&mut rows, in_streams),
+                Ok(in_streams) => rows.merge(in_streams),
                 Err(why) => report.fail(Failure::Related(why)),
             }
         }
-        parents = Aggregates::new();
-        for (aggregate, row) in rows {
+        for table in references.unsearchable.union(&rows.unclear) {
+            report.leave(Remainder::Unsearchable(table.clone()));
+        }
+        parents = Parents::new();
+        for (aggregate, row) in rows.rows {
             if all.insert(aggregate.clone()) {
                 *events.entry(row.table).or_insert(0) += row.events;
-                if row.is_deleted {
-                    parents.insert(aggregate);
+                if row.deletion.is_some() {
+                    parents.insert(aggregate, row.deletion);
                 }
             }
         }
@@ -75,7 +78,7 @@ async fn search_streams(
     publications: &Publications,
     references: &References,
 ) -> Result<RelatedRows, String> {
-    let mut found = RelatedRows::new();
+    let mut found = RelatedRows::default();
     for stream in publications.streams.keys() {
         let search = MessageSearch {
             stream: stream.clone(),
@@ -83,13 +86,7 @@ async fn search_streams(
             filters: publications.filters(&Aggregates::new(), subjects),
             ..MessageSearch::default()
         };
-        merge(&mut found, streams.find_related(search, references.clone()).await?);
+        found.merge(streams.find_related(search, references.clone()).await?);
     }
     Ok(found)
-}
-
-fn merge(rows: &mut RelatedRows, others: RelatedRows) {
-    for (aggregate, other) in others {
-        rows.entry(aggregate).and_modify(|row| row.is_deleted |= other.is_deleted).or_insert(other);
-    }
 }

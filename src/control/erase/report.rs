@@ -186,8 +186,10 @@ pub(super) enum Remainder {
         events: u64,
         has_stream: bool,
     },
-    /// Such a table, whose events or whose parent's events lack the columns of the foreign key.
+    /// Such a table, whose events do not all show which rows they refer to.
     Unsearchable(String),
+    FormerTables(Vec<String>),
+    DevStore(PathBuf),
     /// The number of deletions that stay with their keys, and of those that are still to be published.
     Keys(u64),
     PendingDeletions(u64),
@@ -236,9 +238,18 @@ impl fmt::Display for Remainder {
             }
             Self::Unsearchable(table) => write!(
                 f,
-                "events of {table} that may refer to the erased data, because no event has the values of its foreign \
-                 key; name those rows with --aggregate"
+                "events of {table} that may refer to the erased data, through a column that they lack or a table \
+                 that is not captured; name those rows with --aggregate"
             ),
+            Self::FormerTables(tables) => write!(
+                f,
+                "any events of {} that refer to the erased data, because these tables are no longer captured; name \
+                 those rows with --aggregate",
+                tables.join(", ")
+            ),
+            Self::DevStore(path) => {
+                write!(f, "the messages of the private nats-server in {}; delete that directory", path.display())
+            }
             Self::Keys(rows) => {
                 write!(f, "the key of {}, whose deletion every destination still gets", count(*rows, "deleted row"))
             }
@@ -254,8 +265,9 @@ impl fmt::Display for Remainder {
             ),
             Self::RemovedTenant(name) => write!(
                 f,
-                "the rows of {name} in a merged copy, until you run `{}` there; without the tenant's file, no deletion \
-                 is sent and no audit entry is written",
+                "the rows of {name} in a merged copy, until you run `{}` there, and the events of rows that refer to \
+                 the erased ones, unless you name them with --aggregate; without the tenant's file, --related finds \
+                 nothing, no deletion is sent and no audit entry is written",
                 suggest!(CopyRemove, name).render(&Target::default())
             ),
             Self::PublishedByOthers(events) => {

@@ -212,11 +212,12 @@ pub(in crate::control) fn find<'a>(facts: &'a Facts<'a>) -> Vec<Problem<'a>> {
     if facts.parked.aggregates > 0 {
         found.push(Problem::Parked { parked: &facts.parked });
     }
-    if let Some(Status { inbox, config, .. }) = facts.status {
+    if let Some(Status { inbox, config, copy, .. }) = facts.status {
         if inbox.counts.dead > 0 {
             found.push(Problem::DeadLetters { inbox: inbox.counts });
         }
-        if inbox.counts.missed > 0 {
+        // A resync makes up for what a copy has missed.
+        if inbox.counts.missed > 0 && copy.as_ref().is_none_or(|copy| copy.has_diverged()) {
             found.push(Problem::InboxMissed { messages: inbox.counts.missed });
         }
         if config.last_reload == LastReload::Rejected {
@@ -711,10 +712,11 @@ impl Problem<'_> {
                     .in_doctor(what, fix)
             }
             Self::ErasedRowsReturned { rows } => {
-                let what = format!("the application's file has {} again, as after a restore", abridged(rows));
+                let what = format!("{} appeared in the application's file again, as after a restore", abridged(rows));
                 let fix = format!(
-                    "delete those rows, and repeat their erasure with `{}`",
-                    suggest!(Erase, "--aggregate", &rows[0], "--reason", "TEXT")
+                    "delete those rows, unless their ids now belong to others; then run `{}` for each, with --related \
+                     if its first erasure had that",
+                    suggest!(Erase, "--aggregate", "TYPE/ID", "--reason", "TEXT")
                 );
                 Description::new("Erased rows have come back", format!("{what}; {fix}")).in_doctor(what, fix)
             }

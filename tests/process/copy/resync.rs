@@ -319,6 +319,9 @@ fn new_column_is_equal_in_older_rows_or_reported() {
         let world = World::new();
         let (source, copy) = start(&world, kind, 3, None);
         sql(&source, MIGRATION);
+        if kind == Kind::Inline {
+            run(&source, &["capture", "refresh"]);
+        }
         crate::support::eventually("copy init", s(30), || {
             copy.cli(&["copy", "init", SOURCE, "--alter"]).expect("it ran").ok()
         });
@@ -395,4 +398,48 @@ fn copy_is_created_from_the_backups_of_both_files() {
     for file in ["backups/app.db", "backups/outboxd.db"] {
         assert!(run(&far, &["copy", "init", file, "--alter"]).contains("ready to receive 1 table"), "{file}");
     }
+    let comparison = far.cli(&["copy", "compare", "backups/app.db"]).expect("it ran").stdout;
+    assert!(!comparison.contains("--database backups"), "{comparison}");
+}
+
+#[test]
+fn script_of_a_copy_reports_each_table_with_older_rows_beside_unread_changes() {
+    let world = World::new();
+    let mut source = world.bare_node("site");
+    source.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["*"]);
+    source.write_config().expect("written");
+    let tables = format!("{TABLE}; CREATE TABLE old (id INTEGER PRIMARY KEY); INSERT INTO old VALUES (1)");
+    Connection::open(source.database()).and_then(|conn| conn.execute_batch(&tables)).expect("created");
+    source.start().expect("up");
+    await_status(&source, "the first comparison", s(30), |status| {
+        let verified = status["capture"]["external"]["verified"].as_array();
+        verified.is_some_and(|tables| tables.len() == 2 && tables.iter().all(|table| table["verified_at"].is_string()))
+    });
+    source.stop(s(30)).expect("stopped");
+    sql(&source, "INSERT INTO t VALUES (1, 1), (2, 2)");
+    let mut copy = copy_node(&world, "hub", toml::Table::new());
+    let script = run(&copy, &["copy", "schema", SOURCE]);
+    assert_eq!(script.matches("SET divergence").count(), 1, "{script}");
+    Connection::open(copy.database()).and_then(|conn| conn.execute_batch(&script)).expect("created");
+    copy.init(&[]).expect("db init");
+    source.start().expect("up");
+    copy.start().expect("up");
+    await_problem(&copy, true);
+    run(&source, &["copy", "resync", "old"]);
+    await_comparison(&copy, SOURCE, "the copy is equal");
+    await_problem(&copy, false);
+}
+
+#[test]
+fn table_whose_triggers_are_being_replaced_is_not_forgotten() {
+    const UNFINISHED: &str = "UPDATE outboxd_log_captures SET record = json_set(record, '$.definition', NULL)
+        WHERE aggregate_type = 't'";
+    let world = World::new();
+    let (mut source, copy) = start(&world, Kind::External, 3, None);
+    sql(&source, "CREATE TABLE other (id INTEGER PRIMARY KEY); INSERT INTO other VALUES (1)");
+    await_status(&copy, "an event that waits for its table", s(30), |status| status["inbox"]["waiting"] == 1);
+    source.stop(s(30)).expect("stopped");
+    Connection::open(source.dir().join("outboxd.db")).and_then(|conn| conn.execute(UNFINISHED, [])).expect("written");
+    let output = run(&copy, &["copy", "init", SOURCE, "--alter"]);
+    assert!(output.contains("t: its capture has not followed") && !output.contains("no longer captured"), "{output}");
 }

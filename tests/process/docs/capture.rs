@@ -146,6 +146,9 @@ fn run_after_dev_reports_no_lost_events() {
     await_published(&mut operator, "in-run");
     assert!(!operator.run("cat daemon.log").contains("lost events"));
     operator.await_clean("--database outboxd.db");
+    let erasure = operator
+        .run("outboxd erase --aggregate orders/in-dev --reason request --dry-run --force --database outboxd.db");
+    assert!(erasure.contains("outboxd.db.outboxd.dev; delete that directory"), "{erasure}");
 }
 
 #[test]
@@ -157,7 +160,7 @@ fn documented_restore_of_the_outbox_and_of_the_application_ends_clean() {
     operator.start();
     operator.change_shop("INSERT INTO orders VALUES ('o1', 1)");
     operator.await_stream(1);
-    operator.change_shop("VACUUM INTO 'file:' || (SELECT file FROM pragma_database_list) || '.bak'");
+    operator.change_shop(&format!("VACUUM INTO '{}/shop.db.bak'", operator.home().display()));
     operator.run("outboxd db backup copy.db");
     operator.change_shop("DELETE FROM orders");
     operator.await_stream(2);

@@ -39,7 +39,7 @@ fn assert_succeeds(node: &Node, flags: &str) -> Value {
 }
 
 #[test]
-fn deletion_is_published_again_with_its_key_whoever_is_behind() {
+fn deletion_is_published_again_with_its_key_although_a_reader_is_behind() {
     for is_pruned in [false, true] {
         let world = World::new();
         let mut node = captured(&world);
@@ -142,4 +142,46 @@ fn outbox_that_the_application_had_before_its_external_capture_is_named() {
     node.start().expect("daemon starts");
     let remains = assert_succeeds(&node, "")["remains"].to_string();
     assert!(remains.contains("2 events in the outbox that") && remains.contains("app.db has of its own"), "{remains}");
+}
+
+#[test]
+fn rows_that_refer_to_a_reused_id_stay() {
+    let world = World::new();
+    let mut node = captured(&world);
+    node.start().expect("daemon starts");
+    let rows = format!(
+        "PRAGMA foreign_keys = ON;
+        INSERT INTO people (id) VALUES ('p1'), ('p2');
+        INSERT INTO walks VALUES (1, 'p1', '{MARK}');
+        INSERT INTO steps VALUES (1, 1, '{MARK}');
+        DELETE FROM people WHERE id = 'p1';
+        INSERT INTO walks VALUES (1, 'p2', 'other');
+        INSERT INTO steps VALUES (2, 1, 'kept')"
+    );
+    sql(&node.database(), &rows);
+    await_published(&node, 9, s(30));
+    assert_eq!(assert_succeeds(&node, "--related")["related"], json!(["steps/1", "walks/1"]));
+    let left = messages(&world).to_string();
+    assert!(!left.contains(MARK) && left.contains("kept"), "{left}");
+}
+
+#[test]
+fn tables_whose_references_cannot_be_followed_are_named() {
+    for (migration, command, expected) in [
+        ("ALTER TABLE walks RENAME person TO walker", "capture refresh", "events of walks that may refer"),
+        ("", "capture remove walks", "events of steps that may refer"),
+        ("DROP TABLE steps", "status", "any events of steps that refer"),
+    ] {
+        let world = World::new();
+        let mut node = captured(&world);
+        let rows = "INSERT INTO people (id) VALUES ('p1'); INSERT INTO walks VALUES (1, 'p1', 'far');
+            INSERT INTO steps VALUES (1, 1, 'long')";
+        sql(&node.database(), rows);
+        node.start().expect("daemon starts");
+        await_published(&node, 3, s(30));
+        sql(&node.database(), migration);
+        cli(&node, command);
+        let remains = assert_succeeds(&node, "--related")["remains"].to_string();
+        assert!(remains.contains(expected), "{migration} {command}: {remains}");
+    }
 }

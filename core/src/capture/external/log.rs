@@ -224,3 +224,9 @@ pub(crate) fn prune(tx: &Transaction<'_>, position: Position, seq: i64) -> Resul
     // The former marker was no change.
     Ok(deleted.saturating_sub(1) as u64)
 }
+
+/// Returns each `op` of the rows after a position, with their number.
+pub(super) fn count_by_op(conn: &Connection, after: Position) -> Result<Vec<(i64, i64)>> {
+    const SQL: &str = "SELECT op, count(*) FROM outboxd_changes WHERE seq > ?1 AND typeof(op) = 'integer' GROUP BY op";
+    conn.fetch_all(SQL, [after.seq], |row| row.try_into()).step(STEP)
+}

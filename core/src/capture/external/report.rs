@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use super::comparison::{Comparison, Pass, Priority, Purpose};
 use super::emit::report::EmitTableStatus;
-use super::emit::table::EmitTable;
+use super::emit::table::{EmitTable, LOG_OP};
 use super::event::EventKind;
 use super::install::{self, Schema};
 use super::log::{self, Continuity};
 use super::store::{self, Record, State};
 use super::verified::Verified;
-use super::{emit, returned};
+use super::{emit, layout, returned};
 use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillProgress, BackfillRows};
 use crate::capture::markers::{Scan, Start};
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
@@ -298,16 +298,16 @@ impl Report {
         Ok((record.spec.clone(), layout.names()))
     }
 
-    /// Returns why a table has no triggers, or not those of its options.
     fn fault(&self, record: &Record) -> Option<String> {
+        const GONE: &str = "the table is gone; if it comes back, it is compared with what it had";
+        let gone = record.definition.is_none().then_some(GONE);
+        self.skip_reason(record).or(gone).map(String::from)
+    }
+
+    fn skip_reason(&self, record: &Record) -> Option<&str> {
         let mut skipped = self.state.survey.iter().flat_map(|survey| &survey.skipped);
-        if let Some(skipped) = skipped.find(|skipped| skipped.table.eq_ignore_ascii_case(&record.table)) {
-            return Some(skipped.reason.clone());
-        }
-        record
-            .definition
-            .is_none()
-            .then(|| "the table is gone; if it comes back, it is compared with what it had".into())
+        let skipped = skipped.find(|skipped| skipped.table.eq_ignore_ascii_case(&record.table))?;
+        Some(&skipped.reason)
     }
 
     pub(crate) fn list(&self, own: &Connection) -> Result<Vec<CaptureInfo>> {
@@ -376,6 +376,11 @@ impl Report {
                 Err(reason) => skipped.push(format!("{name}: skipped; {reason}")),
             }
         }
+        if tables.is_empty() {
+            let schema = Schema::read(application)?;
+            let awaiting = self.awaiting_triggers(&schema);
+            skipped.extend(awaiting.map(|record| format!("{}: skipped; its capture is being updated", record.table)));
+        }
         Ok(PublishedTables { tables: published, skipped })
     }
 
@@ -407,11 +412,18 @@ impl Report {
         let sends_rows = |comparison: &Comparison| {
             comparison.priority == Priority::Urgent && comparison.unknown.or(comparison.backfill).is_some()
         };
-        if self.state.comparison(self.find(table)?.0).is_some_and(sends_rows) {
-            Ok(None)
-        } else {
-            self.unread(application)
+        let (id, record) = self.find(table)?;
+        if self.state.comparison(id).is_some_and(sends_rows) {
+            return Ok(None);
         }
+        let unread = self.unread(application)?;
+        let (Some(1..), Some(position)) = (unread, self.state.cursor.position) else { return Ok(unread) };
+        let is_of_other_table = |op: i64| {
+            let layout = self.state.layouts.get(&layout::split(op).0);
+            op == LOG_OP || layout.is_some_and(|layout| layout.aggregate_type() != record.spec.aggregate_type)
+        };
+        let counts = log::count_by_op(application, position)?.into_iter();
+        Ok(Some(counts.filter(|(op, _)| !is_of_other_table(*op)).map(|(_, rows)| rows.unsigned_abs()).sum()))
     }
 
     /// Returns whether the log in the application's file is this outbox's, or nobody's. A copy of the outbox does not own
@@ -429,7 +441,16 @@ impl Report {
         let schema = Schema::read(&snapshot)?;
         let has_changed =
             |record: &&Record| record.definition.is_some() && record.definition != schema.definition(&record.table);
-        Ok(self.records().filter(has_changed).map(|record| record.table.clone()).collect())
+        let changed = self.records().filter(has_changed).chain(self.awaiting_triggers(&schema));
+        Ok(changed.map(|record| record.table.clone()).collect())
+    }
+
+    /// Returns the records of the tables that the daemon has planned new triggers for, which are not in place yet.
+    fn awaiting_triggers<'a>(&'a self, schema: &'a Schema) -> impl Iterator<Item = &'a Record> {
+        self.records().filter(|record| {
+            let is_wanted = !record.is_undeclared && self.skip_reason(record).is_none();
+            is_wanted && record.definition.is_none() && schema.definition(&record.table).is_some()
+        })
     }
 
     /// Counts the rows that a backfill of `table` would write.

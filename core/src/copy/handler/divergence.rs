@@ -66,7 +66,7 @@ impl fmt::Display for Divergence {
             Self::MissedEvents => f.write_str("the copy has missed events"),
             Self::DiscardedEvents => f.write_str("events were discarded"),
             Self::RestartedVersions => f.write_str("the source's versions have started again, as after a restore"),
-            Self::ChangedType { column } => write!(f, "the type or the formula of the column {column} changes the source's values"),
+            Self::ChangedType { column } => write!(f, "the type of the column {column} changes the source's values, or its formula differs"),
             Self::RenamedColumn { from, to } => {
                 write!(f, "the column {from} may have been renamed to {to}, which older rows lack")
             }

@@ -76,6 +76,19 @@ pub(crate) fn script(tables: &[Registration], extent: Extent, now: Millis) -> St
     )
 }
 
+/// Returns a script that records the gaps of those tables which have had no event. It runs after the [`script`].
+pub(crate) fn gap_script(tables: &[Registration]) -> String {
+    let statement = |table: &Registration| {
+        let divergence = literal(&to_json(table.gap.as_ref()?));
+        let origin = table.origin().params().map(literal).join(", ");
+        Some(format!(
+            "UPDATE outboxd_copy_tables SET divergence = {divergence}, is_recent = 1\n    \
+             WHERE (table_name, label, source, aggregate_type) = ({origin}) AND NOT has_events AND divergence IS NULL;\n"
+        ))
+    };
+    tables.iter().filter_map(statement).collect()
+}
+
 /// Like running the [`script`], but also records the current columns, and remembers those that the tables have lost.
 /// With `alters`, the tables are about to be brought in line.
 pub(crate) fn register(

@@ -10,12 +10,12 @@ use crate::webhook::store::StoredWebhook;
 use crate::webhook::store::outcomes::{DeliveryOutcome, Finish, Outcomes};
 
 /// The state of an event at a webhook, with its outcome if it is finished.
-pub(super) struct Standing {
+pub(super) struct ResolvedState {
     pub(super) state: EventState,
     pub(super) finish: Option<Finish>,
 }
 
-impl Standing {
+impl ResolvedState {
     pub(super) fn outcome(&self) -> Option<DeliveryOutcome> {
         self.finish.map(|finish| finish.outcome)
     }
@@ -42,7 +42,7 @@ impl<'a> Finishes<'a> {
         Ok(Self { conn, webhook: webhook.name.clone(), position: webhook.position, outcomes, discards: None })
     }
 
-    pub(super) fn resolve(&mut self, mut state: EventState, seq: Seq, event_id: &str) -> Result<Standing> {
+    pub(super) fn resolve(&mut self, mut state: EventState, seq: Seq, event_id: &str) -> Result<ResolvedState> {
         let undated = |outcome| Finish { outcome, at: None };
         let finish = match state {
             EventState::Done => match self.outcomes.of(self.conn, seq)? {
@@ -63,7 +63,7 @@ impl<'a> Finishes<'a> {
         if state == EventState::Done && is_discarded {
             state = EventState::Discarded;
         }
-        Ok(Standing { state, finish })
+        Ok(ResolvedState { state, finish })
     }
 
     fn is_audited_discard(&mut self, seq: Seq, event_id: &str) -> Result<bool> {

@@ -4,7 +4,7 @@ use rusqlite::Row;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::finishes::Standing;
+use super::finishes::ResolvedState;
 use crate::event::Seq;
 use crate::outbox::rows::integer;
 use crate::sqlite::values::{optional_text, text};
@@ -74,12 +74,12 @@ impl EventSummary {
     }
 
     /// Replaces the fields that describe the stream with the state at a webhook.
-    pub(super) fn at_webhook(self, standing: &Standing) -> Self {
-        let state = &standing.state;
+    pub(super) fn at_webhook(self, resolved: &ResolvedState) -> Self {
+        let state = &resolved.state;
         Self {
             status: state.into(),
-            filtered: standing.is_filtered(),
-            outcome: standing.outcome(),
+            filtered: resolved.is_filtered(),
+            outcome: resolved.outcome(),
             attempt_count: state.row().map_or(0, |row| row.attempts),
             last_error: state.row().and_then(|row| row.last_error.clone()),
             published_at: None,

@@ -78,11 +78,11 @@ impl<'a> WebhookView<'a> {
         if state == EventState::Unmatched || filter.is_oldest_first() && !state.is_unfinished() {
             return Ok(None);
         }
-        let standing = self.finishes.resolve(state, seq, &text(row, EVENT_ID).step(STEP)?)?;
-        if !filter.matches_state(&standing.state) {
+        let resolved = self.finishes.resolve(state, seq, &text(row, EVENT_ID).step(STEP)?)?;
+        if !filter.matches_state(&resolved.state) {
             return Ok(None);
         }
-        Ok(Some(EventSummary::read(row).step(STEP)?.at_webhook(&standing)))
+        Ok(Some(EventSummary::read(row).step(STEP)?.at_webhook(&resolved)))
     }
 
     fn state(&mut self, seq: Seq, event_type: &str) -> Result<EventState> {

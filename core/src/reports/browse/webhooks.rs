@@ -4,7 +4,7 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::finishes::{Finishes, Standing};
+use super::finishes::{Finishes, ResolvedState};
 use super::{BlockingEvent, EventSummary, MAX_BLOCKED_COUNT};
 use crate::event::{Millis, time};
 use crate::outbox::rows::StoredText;
@@ -59,11 +59,11 @@ pub(super) fn delivery(
     webhook: &StoredWebhook,
     line: &EventSummary,
     now: Millis,
-) -> Result<(Standing, WebhookDelivery)> {
+) -> Result<(ResolvedState, WebhookDelivery)> {
     let state = event_state::at(conn, webhook, line.seq, &line.event_type)?;
-    let standing = Finishes::read(conn, webhook)?.resolve(state, line.seq, &line.event_id)?;
-    let delivery = describe(conn, webhook, line, &standing, now)?;
-    Ok((standing, delivery))
+    let resolved = Finishes::read(conn, webhook)?.resolve(state, line.seq, &line.event_id)?;
+    let delivery = describe(conn, webhook, line, &resolved, now)?;
+    Ok((resolved, delivery))
 }
 
 /// Returns the number of later events that a listed event blocks at the webhook, and its state there without an outcome.
@@ -78,25 +78,25 @@ pub(super) fn listed(
         EventState::Failed(row) if row.blocks => count_blocked(conn, webhook, line)?,
         _ => 0,
     };
-    Ok((waiting, describe(conn, webhook, line, &Standing { state, finish: None }, now)?))
+    Ok((waiting, describe(conn, webhook, line, &ResolvedState { state, finish: None }, now)?))
 }
 
 fn describe(
     conn: &Connection,
     webhook: &StoredWebhook,
     line: &EventSummary,
-    standing: &Standing,
+    resolved: &ResolvedState,
     now: Millis,
 ) -> Result<WebhookDelivery> {
-    let state = &standing.state;
+    let state = &resolved.state;
     let row = state.row();
     let is_queued = matches!(state, EventState::Unread | EventState::Pending(_));
     Ok(WebhookDelivery {
         name: webhook.name.clone(),
         status: state.into(),
-        filtered: standing.is_filtered(),
-        outcome: standing.outcome(),
-        outcome_at: standing.finish.and_then(|finish| finish.at).map(time::format_stored),
+        filtered: resolved.is_filtered(),
+        outcome: resolved.outcome(),
+        outcome_at: resolved.finish.and_then(|finish| finish.at).map(time::format_stored),
         attempt_count: row.map_or(0, |row| row.attempts),
         last_error: row.and_then(|row| row.last_error.clone()),
         last_error_at: row.and_then(|row| row.last_error_at).map(time::format_stored),
