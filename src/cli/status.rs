@@ -23,7 +23,7 @@ use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{CaptureLog, DaemonState, ListenerStatus};
 use outboxd_core::capture::Captures;
-use outboxd_core::capture::external::report::open_application;
+use outboxd_core::capture::external::report::{is_off_limits, open_application};
 use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
@@ -130,6 +130,9 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
 /// Counts the changes that wait in the application's file, if that is captured from outside.
 fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
     let Captures::External(report) = Captures::read(outbox)? else { return Ok(None) };
+    if is_off_limits(report.application_path()) {
+        return Ok(None);
+    }
     let application = open_application(report.application_path(), Access::Read)?;
     Ok(report.unread(&application)?.map(|unread| CaptureLog { unread, ..CaptureLog::default() }))
 }

@@ -146,6 +146,12 @@ fn daemon_runs_as_the_owner_of_a_captured_file_and_waits_while_that_is_read_only
     assert!(!node.dir().join("app.db-shm").exists());
     chmod(&file, 0o644);
     await_status(&node, "the row", s(30), |status| status["outbox"]["published"] == 1);
+
+    // Without the daemon, `status` looks for unread changes itself.
+    node.stop(s(20)).expect("stopped");
+    chmod(&file, 0o444);
+    node.cli(&["status"]).expect("status");
+    assert!(!node.dir().join("app.db-shm").exists());
 }
 
 #[test]

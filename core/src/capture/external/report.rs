@@ -135,6 +135,9 @@ pub fn has_pending_events(application: &Connection) -> bool {
 /// [`StoreError::Refused`] with the reason, or an error of one of the files.
 pub fn require_only_emit_table(application: &Path, outbox: Option<&Connection>) -> Result<()> {
     let refused = |why: String| Err(StoreError::Refused(format!("no table is declared, {why}")));
+    if application.exists() && is_off_limits(application) {
+        return refused(format!("and {} is not writable", application.display()));
+    }
     // In the daemon, the reader opens and closes the same file.
     let _descriptors = descriptors::postpone_closing();
     let conn = application.exists().then(|| open_application(application, Access::Read)).transpose()?;
@@ -168,6 +171,13 @@ pub fn open_application(path: &Path, access: Access) -> Result<Connection> {
         return Err(StoreError::NoAccess { why });
     }
     connection::open_as_guest(path, access, &ConnectionSettings::default()).map_err(|error| explain(error, path))
+}
+
+/// Returns whether a reader would leave -wal and -shm files beside a database that its owner could not write either.
+pub fn is_off_limits(database: &Path) -> bool {
+    // Root can write to it, but they get its mode.
+    let is_read_only = database.metadata().is_ok_and(|file| file.permissions().readonly());
+    is_read_only || permissions::diagnose_permissions(database).is_some()
 }
 
 /// Rewords an error whose usual advice is about outboxd's own file.

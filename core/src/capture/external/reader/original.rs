@@ -15,7 +15,7 @@ use crate::outbox::origin::{self, SOURCE_KEY};
 use crate::schema;
 use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::{lock_file, permissions};
+use crate::sqlite::lock_file;
 
 /// The capture from which one or both files were copied.
 #[derive(Clone, Debug)]
@@ -26,13 +26,8 @@ pub struct Original {
     source: String,
 }
 
-/// A reader would leave -wal and -shm files beside such a file, which its owner could not write either.
-fn is_off_limits(database: &Path) -> bool {
-    permissions::diagnose_permissions(database).is_some()
-}
-
 fn open(database: &Path) -> Option<Connection> {
-    if is_missing_or_empty(database) || is_off_limits(database) {
+    if is_missing_or_empty(database) || report::is_off_limits(database) {
         return None;
     }
     report::open_application(database, Access::Read).ok()
@@ -53,7 +48,7 @@ impl Original {
         let copied = marker(&settings.application);
         let application = former.clone().or_else(|| copied.as_ref().map(|marker| marker.application.clone()));
         let Some(application) = application.filter(is_other) else { return Ok(None) };
-        let current = if is_off_limits(&application) { copied } else { marker(&application) };
+        let current = if report::is_off_limits(&application) { copied } else { marker(&application) };
         let Some(Marker { outbox, .. }) = current else { return Ok(None) };
         if is_same_file(&outbox, &settings.outbox) || is_missing_or_empty(&outbox) {
             return Ok(None);
