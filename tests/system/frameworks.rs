@@ -198,7 +198,7 @@ from alembic import op
 revision, down_revision = '0001', None
 
 def upgrade():
-    op.execute('CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT)')
+    op.execute('CREATE TABLE orders (id INTEGER NOT NULL PRIMARY KEY, state TEXT)')
     op.execute('INSERT INTO orders (id) VALUES (1)')",
 ];
 

@@ -111,11 +111,11 @@ fn counts_filter_the_list_and_previews_need_a_key() {
     fixture.commit_poison();
     fixture.open_with_key();
     fixture.open_view("events");
-    await_texts(browser, ".facets .choice a", &["All", "Pending 1", "Published 3", "Failed 1"]);
+    await_texts(browser, ".facets .choice a", &["All", "Pending 1", "Retrying 0", "Published 3", "Failed 1"]);
     follow(browser, "status published");
     await_texts(browser, ".types a", &["users.created 2", "users.updated 1"]);
     follow(browser, "type users.updated");
-    await_texts(browser, ".facets .choice a", &["All", "Pending 0", "Published 1", "Failed 0"]);
+    await_texts(browser, ".facets .choice a", &["All", "Pending 0", "Retrying 0", "Published 1", "Failed 0"]);
     await_texts(browser, "td.preview", &[&format!("{{\"id\":1,\"name\":\"{MARKUP}\"}}")]);
     assert_eq!(browser.run("return document.getElementById('injected')"), Value::Null);
 
@@ -159,11 +159,11 @@ fn each_webhook_has_its_own_counts_and_no_subject() {
     let browser = Browser::start(site.path());
     let address = node.http_address().expect("an HTTP address");
     browser.open(&format!("http://{address}/#/events?webhook=billing"));
-    await_texts(&browser, ".facets .choice a", &["All", "Pending 1", "Published 0", "Failed 1"]);
+    await_texts(&browser, ".facets .choice a", &["All", "Pending 1", "Retrying 0", "Published 0", "Failed 1"]);
     follow(&browser, "status failed");
     browser.await_text("Failed events at webhook billing");
     browser.open(&format!("http://{address}/#/events?webhook=crm"));
-    await_texts(&browser, ".facets .choice a", &["All", "Pending 0", "Published 2", "Failed 0"]);
+    await_texts(&browser, ".facets .choice a", &["All", "Pending 0", "Retrying 0", "Published 2", "Failed 0"]);
     browser.open(&format!("http://{address}/#/events?event=evt-1"));
     browser.await_text("Timeline");
     assert!(!browser.run("return document.body.innerText").to_string().contains("Subject"));

@@ -67,7 +67,7 @@ fn open_event_follows_its_deliveries_and_keeps_its_payload() {
     await_texts(&browser, ".payload button", &[]);
 
     run(&node, &["resume"]);
-    await_texts(&browser, "dialog .badge", &["published", "filtered", "published"]);
+    await_texts(&browser, "dialog .badge", &["published", "filtered", "delivered"]);
     let payload = browser.run("return document.activeElement.textContent");
     assert!(payload.as_str().is_some_and(|text| text.starts_with('{') && text.contains("Big tank")), "{payload}");
     browser.open(&format!("{address}#/events?webhook=chat&type=asset.*"));
@@ -88,7 +88,7 @@ fn links_in_the_overview_of_tenants_lead_to_the_events_of_one() {
     let event = NewEvent::asset("evt-1", "tank", 1, "Tank");
     tenants.application("globex", &site.expected).expect("open").commit(&[event]).expect("commit");
     let (browser, address) = open(&mut node);
-    await_texts(&browser, ".webhooks dd a", &["1 event", "0 events"]);
+    await_texts(&browser, ".webhooks dd a", &["1 event", "1 event", "0 events"]);
     await_texts(&browser, ".webhooks button", &[]);
     browser.click("1 event");
     browser.await_text("Choose a tenant to see its pending events at webhook crm.");

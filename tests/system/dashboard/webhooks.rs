@@ -191,7 +191,7 @@ fn every_view_counts_the_events_that_wait_for_a_retry_and_the_banner_sends_them(
     browser.await_text("2 rejected events waiting for a retry at webhook crm");
     browser.run("document.querySelector('[data-key=\"retrying crm\"]').click()");
     browser.await_text("Retrying events at webhook crm");
-    browser.await_text("Retrying 2");
+    browser.await_text("Retrying\n2");
     assert_eq!(browser.run("return document.querySelectorAll('tbody tr').length"), 2);
 
     fixture.open("");
