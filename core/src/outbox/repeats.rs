@@ -3,9 +3,9 @@
 //! Such an event keeps its id, and may get another version. The stream would refuse it under the message id of the
 //! first, so it is published as a replay. Consumers recognize it by its `ce-id`.
 
-use rusqlite::{Connection, Transaction};
+use rusqlite::{Connection, ToSql, Transaction};
 
-use super::{lease, reconcile, replay};
+use super::{lease, reconcile};
 use crate::event::{Millis, Seq};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
@@ -61,7 +61,7 @@ impl Repeats {
         if self.stream_seq == 0 {
             return Ok(());
         }
-        replay::mark_in_doubt(tx, &event_id, sql_seq(self.stream_seq), replay::SKIP_LOOKUP)
+        mark_in_doubt(tx, &event_id, sql_seq(self.stream_seq), SKIP_LOOKUP)
     }
 }
 
@@ -74,4 +74,16 @@ pub(super) fn is_renumbered(conn: &Connection, event_id: &str, published: i64) -
     const SQL: &str = "SELECT 1 FROM outbox_events CROSS JOIN outboxd_emit_ids USING (event_id)
         WHERE event_id = ?1 AND aggregate_version <> ?2";
     Ok(has_emit_state(conn)? && conn.exists(SQL, (event_id, published)).step(STEP)?)
+}
+
+/// The lower bound for a row with a new message ID, which the relay publishes without a lookup.
+pub(super) const SKIP_LOOKUP: i64 = -1;
+
+/// Adds a row to `outboxd_suspects`. `number` is the replay number if the row gets a new message ID, and zero
+/// otherwise.
+pub(super) fn mark_in_doubt(tx: &Transaction<'_>, event_id: &impl ToSql, number: i64, lower_bound: i64) -> Result<()> {
+    const PUT: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created, replay)
+        SELECT seq, 0, ?2, '', ?3 FROM outbox_events WHERE event_id = ?1
+        ON CONFLICT (seq) DO UPDATE SET crashes = 0, floor = excluded.floor, stream_created = '', replay = excluded.replay";
+    tx.execute_cached(PUT, (event_id, lower_bound, number)).map(drop).step("replay events")
 }

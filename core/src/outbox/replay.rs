@@ -10,19 +10,18 @@
 //! - A row whose payload was erased is neither compared nor sent again.
 
 use bytes::Bytes;
-use rusqlite::types::{ToSql, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::event::time;
-use crate::event::{Millis, Seq};
+use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
+use crate::event::{Millis, Seq, time};
 use crate::outbox::operations::{self, OperationResult};
 use crate::outbox::{lease, rows};
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values;
-use crate::sqlite::values::sql_seq;
+use crate::sqlite::values::{self, sql_seq};
 
 /// The condition for [`ERASED_PAYLOAD`](crate::event::ERASED_PAYLOAD). The length is checked first, because that does not read a long payload.
 macro_rules! is_erased {
@@ -318,19 +317,8 @@ fn next_replay_number(tx: &Transaction<'_>) -> Result<i64> {
     tx.query_row(SQL, [], |r| r.get(0)).step("allocate a replay number")
 }
 
-/// The lower bound for a row with a new message ID, which the relay publishes without a lookup.
-pub(super) const SKIP_LOOKUP: i64 = -1;
 /// The lower bound for a row that is looked up from the stream's first message.
 const SEARCH_WHOLE_STREAM: i64 = 0;
-
-/// Adds a row to `outboxd_suspects`. `number` is the replay number if the row gets a new message ID, and zero
-/// otherwise.
-pub(super) fn mark_in_doubt(tx: &Transaction<'_>, event_id: &impl ToSql, number: i64, lower_bound: i64) -> Result<()> {
-    const PUT: &str = "INSERT INTO outboxd_suspects (seq, crashes, floor, stream_created, replay)
-        SELECT seq, 0, ?2, '', ?3 FROM outbox_events WHERE event_id = ?1
-        ON CONFLICT (seq) DO UPDATE SET crashes = 0, floor = excluded.floor, stream_created = '', replay = excluded.replay";
-    tx.execute_cached(PUT, (event_id, lower_bound, number)).map(drop).step("replay events")
-}
 
 #[cfg(test)]
 mod tests {

@@ -21,7 +21,6 @@ pub mod lock_file;
 pub mod locks;
 pub(crate) mod math;
 pub mod permissions;
-#[cfg(feature = "daemon")]
 pub(crate) mod secure_delete;
 pub(crate) mod span;
 pub mod sql_text;

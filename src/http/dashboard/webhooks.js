@@ -262,7 +262,8 @@ export function destinationChoice(choices, filter, address) {
       "a",
       { href: address(changed), "aria-current": isCurrent && "true", "data-key": `destination ${name}` },
       label,
-      failed > 0 && h("span", { class: "count" }, number(failed), h("span", { class: "hidden" }, " failed or retrying")),
+      failed > 0 &&
+        h("span", { class: "count" }, number(failed), h("span", { class: "hidden" }, " failed or retrying")),
     );
   });
   return h(

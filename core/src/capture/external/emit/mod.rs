@@ -25,6 +25,7 @@
 #[cfg(feature = "daemon")]
 pub mod erase;
 mod event;
+#[cfg(feature = "daemon")]
 pub(super) mod intake;
 pub(crate) mod removal;
 pub mod report;
