@@ -96,7 +96,7 @@ impl ConsumerStatus {
 
     pub(crate) fn stand_by(&mut self) {
         self.state = ConsumerState::Standby;
-        self.reason = "resolved by: this daemon is not the leader".into();
+        self.reason = "standing by: this daemon is not the leader".into();
     }
 }
 
