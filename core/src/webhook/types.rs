@@ -34,7 +34,7 @@ pub enum RequestKind {
     Batch,
 }
 
-/// What tells a person which event a request has.
+/// What identifies an event of a request to a person.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventLabel {
     pub id: String,

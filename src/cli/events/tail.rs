@@ -49,7 +49,7 @@ pub(super) fn tail(context: &Context, options: &TailOptions) -> Result<Exit, Cli
     }
 }
 
-/// Tells a reader with a cursor about the events that it has missed, and returns where to continue.
+/// Reports the events that a reader with a cursor has missed, and returns where to continue.
 fn report_removed(reader: &EventReader<'_>, after: Seq, last: Seq) -> Result<Seq, CliError> {
     let (removed, last) = browse::count_removed(&reader.conn, after, last)?;
     if removed > 0 {

@@ -1,6 +1,6 @@
 //! Records what has become of each event at a webhook, and when.
 //!
-//! Nothing else tells finished events apart: none has a delivery row, and evaluating the filter again would be wrong once
+//! Nothing else distinguishes finished events: none has a delivery row, and evaluating the filter again would be wrong once
 //! it has changed. No delivery depends on the record, and earlier releases ignore it.
 //!
 //! A page is a list of runs of events that were finished alike in one transaction. A run has seven bytes: its length, and

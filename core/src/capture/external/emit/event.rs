@@ -55,7 +55,7 @@ impl<'a> CustomEvent<'a> {
         })
     }
 
-    /// Returns a hash that tells a repeat of this event from another one with its id. A repeat may have another time,
+    /// Returns a hash that distinguishes a repeat from another event with its id. A repeat may have another time,
     /// and a migration that adds an optional column gives old rows its default.
     pub(super) fn content(&self) -> i64 {
         let texts = [self.aggregate_type, &self.aggregate_id, self.event_type, self.data.get()];
