@@ -2,10 +2,11 @@
 
 use std::io::Write as _;
 
+use rusqlite::Transaction;
 use rusqlite::types::ValueRef;
-use rusqlite::{CachedStatement, Transaction};
 use serde::{Deserialize, Serialize};
 
+use super::bulk_insert::{BulkInsert, NewEvent};
 use super::layout::Layout;
 use super::row::{Row, digest, is_absent, push_hex, text};
 use crate::capture::Image;
@@ -55,10 +56,10 @@ pub(super) struct Draft<'a> {
     pub(super) headers: Option<&'a str>,
 }
 
-/// The statements that insert events in one transaction.
+/// Makes the events of one transaction. The last ones are in the outbox only after [`Self::flush`].
 pub(super) struct EventWriter<'a> {
     versions: Allocator<'a>,
-    insert: CachedStatement<'a>,
+    insert: BulkInsert<'a>,
     payload: Vec<u8>,
     /// Changes when a restored outbox is reconciled with the stream. That raises the versions, so the stream would refuse
     /// a change that is read again under the id of its first event.
@@ -67,29 +68,36 @@ pub(super) struct EventWriter<'a> {
 
 impl<'a> EventWriter<'a> {
     pub(super) fn new(tx: &'a Transaction<'_>) -> rusqlite::Result<Self> {
-        const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
-            event_type, schema_version, payload_json, headers_json) VALUES (?1, ?2, ?3, ?4, ?5, 1, ?6, ?7)";
         const RECONCILED: &str = "SELECT value FROM outboxd_meta WHERE key = ?1";
         let reconciled: Option<String> = tx.fetch_optional(RECONCILED, [RECONCILED_KEY], |row| row.get(0))?;
         Ok(Self {
             salt: reconciled.map_or(0, |position| digest(0, position.as_bytes())),
             versions: Allocator::new(tx)?,
-            insert: tx.prepare_cached(INSERT)?,
+            insert: BulkInsert::new(tx),
             payload: Vec::new(),
         })
     }
 
     pub(super) fn write(&mut self, event: &Draft<'_>) -> rusqlite::Result<()> {
         let aggregate_type = event.layout.aggregate_type();
-        let id = text(&event.row.id);
-        let version = self.versions.next(aggregate_type, &id)?;
+        let version = self.versions.next(aggregate_type, &text(&event.row.id))?;
         let event_id = event.id(self.salt);
-        let event_type = format!("{aggregate_type}.{}", event.kind.as_str());
+        let event_type = [aggregate_type, ".", event.kind.as_str()].concat();
         self.payload.clear();
         event.write_envelope(&event_id, &event_type, version, &mut self.payload);
-        self.insert
-            .execute((event_id, aggregate_type, &id, version, event_type, text(&self.payload), event.headers))
-            .map(drop)
+        self.insert.push(&NewEvent {
+            event_id: &event_id,
+            aggregate_type,
+            aggregate_id: &event.row.id,
+            version,
+            event_type: &event_type,
+            payload: &self.payload,
+            headers: event.headers,
+        })
+    }
+
+    pub(super) fn flush(&mut self) -> rusqlite::Result<()> {
+        self.insert.flush()
     }
 }
 

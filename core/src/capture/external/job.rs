@@ -32,6 +32,8 @@ use crate::sqlite::values::lossy;
 /// The key in `outboxd_meta` of the [`verified_stamp`].
 const STAMP_KEY: &str = "capture stamp";
 
+const CHANGE_STEP: &str = "write the event of a change";
+
 /// One transaction. It can be run again after a rollback.
 #[derive(Debug)]
 pub struct Job {
@@ -263,13 +265,19 @@ impl<'a> Batch<'a> {
     /// Writes the events of the changes and of the emit table's rows in their order. Returns the rows that it rejects.
     fn apply_all(&mut self, changes: &'a Changes, cursor: &mut Cursor, now: Millis) -> Result<Option<Notice>> {
         if !changes.emitted.has_news(cursor.emitted) {
-            return changes.changes.iter().try_for_each(|change| self.apply(change)).map(|()| None);
+            changes.changes.iter().try_for_each(|change| self.apply(change))?;
+            self.events.flush().step(CHANGE_STEP)?;
+            return Ok(None);
         }
         let mut intake = Intake::new(self.tx, &changes.emitted, now)?;
         for (index, change) in changes.changes.iter().enumerate() {
-            intake.take_before(index)?;
+            if intake.has_rows_before(index) {
+                self.events.flush().step(CHANGE_STEP)?;
+                intake.take_before(index)?;
+            }
             self.apply(change)?;
         }
+        self.events.flush().step(CHANGE_STEP)?;
         let rejected = intake.finish()?;
         cursor.emitted = changes.emitted.mark;
         Ok(rejected.first().map(|first| Notice::Rejected { rows: rejected.len(), first: first.clone() }))
@@ -301,7 +309,7 @@ impl<'a> Batch<'a> {
             origin: *origin,
             headers: headers.as_deref(),
         };
-        self.events.write(&event).step("write the event of a change")
+        self.events.write(&event).step(CHANGE_STEP)
     }
 
     /// Writes the events of a chunk and advances its comparison. Returns what that has found, if it is finished.
@@ -408,6 +416,7 @@ impl<'a> Batch<'a> {
                 resync.end.rows += 1;
             }
         }
+        self.events.flush().step(STEP)?;
         returned::record(self.tx, layout.aggregate_type(), &appeared)
     }
 

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `layout`, `triggers` | What a table's triggers log, and their SQL |
 //! | `log`, `changes` | The log table in the application's file, and the changes that its rows describe |
-//! | `row`, `event` | The id, hash and JSON of a row, and the insert of an event |
+//! | `row`, `event`, `bulk_insert` | The id, hash and JSON of a row, its event, and the insert of many events |
 //! | `store` | The captures, the position and a hash of each row, in outboxd's file |
 //! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
 //! | `newcomers` | Recognize a captured table under a new name, or hold it back |
@@ -31,6 +31,7 @@
 //! - L7: The application's file keeps its journal mode.
 //! - L8: Every write to the application's file is followed by a comparison of all tables, unless that is switched off.
 
+mod bulk_insert;
 pub(crate) mod changes;
 pub(crate) mod compare;
 mod comparison;

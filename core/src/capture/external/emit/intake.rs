@@ -46,6 +46,10 @@ impl<'a> Intake<'a> {
         })
     }
 
+    pub(crate) fn has_rows_before(&mut self, change: usize) -> bool {
+        self.remaining.peek().is_some_and(|placed| placed.place <= change)
+    }
+
     /// Takes the rows that come before the change with this index.
     pub(crate) fn take_before(&mut self, change: usize) -> Result<()> {
         while let Some(placed) = self.remaining.next_if(|placed| placed.place <= change) {
