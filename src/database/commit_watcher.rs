@@ -212,6 +212,8 @@ impl WatcherThread {
             self.wal_watcher.drain_events();
             let lock_is_free = !self.is_embedded && !self.store.holders().is_writing();
             let schema = self.last.schema;
+            // The relay may answer the poll with a commit of its own.
+            let was_external = self.is_last_commit_external();
             // Poll at the longest interval even if the lock is taken. A process may hold it for a long time without
             // writing, after another has committed.
             let has_changed = (lock_is_free || self.is_embedded || interval == MAX_POLL_INTERVAL) && self.poll(report);
@@ -224,7 +226,8 @@ impl WatcherThread {
                 if (!is_ours || self.wal_watcher.is_polling()) && self.last.schema != schema {
                     self.store.yielder().schema_changed();
                 }
-                if !is_ours && no_own_write {
+                // The relay's own transactions are muted, but a late notification can still lead here after one.
+                if !is_ours && no_own_write && (was_external || self.is_last_commit_external()) {
                     self.store.writes().record_external_commit();
                     self.commit_time = started.elapsed().min(self.commit_time * 5 / 4 + MIN_POLL_INTERVAL);
                 }
@@ -245,6 +248,10 @@ impl WatcherThread {
             std::thread::sleep(interval);
             interval = (interval * 3 / 2).min(MAX_POLL_INTERVAL);
         }
+    }
+
+    fn is_last_commit_external(&self) -> bool {
+        self.store.writes().is_external_commit(self.store.holders().header().commits)
     }
 
     /// Reports any changes, and returns whether another connection has committed since the last poll.
@@ -394,6 +401,20 @@ with sqlite3.connect(sys.argv[1]) as db: db.execute(sys.argv[2].replace('?1', '?
             assert!(application.status().unwrap().success());
             await_work();
         }
+    }
+
+    #[tokio::test]
+    async fn muted_commit_of_the_relay_is_not_taken_for_another_writer() {
+        let (_dir, store) = open_store().await;
+        let mut watch = WatcherThread::new(store.clone(), CommitSource::OtherProcesses, false).unwrap();
+        let muted = store.writes().begin(false);
+        commit(&store, |tx| assert_eq!(tx.execute(EVENT, [1]).unwrap(), 1));
+        muted.finish(store.holders().header().commits);
+        watch.wait_for_commit(&|_| ());
+        assert_eq!(store.writes().last_external_commit(), None);
+        commit(&store, |tx| assert_eq!(tx.execute(EVENT, [2]).unwrap(), 1));
+        watch.wait_for_commit(&|_| ());
+        assert!(store.writes().last_external_commit().is_some());
     }
 
     #[tokio::test]

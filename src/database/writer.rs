@@ -472,7 +472,7 @@ fn run_transaction(
     let logged = result.as_ref().ok().copied().flatten();
     let hold_time = logged.map_or_else(Instant::now, |logged| logged.released) - started;
     let holder = lock_holder(&ran);
-    drop(writing);
+    writing.finish(store.holders().header().commits);
     if !has_yielded {
         store.yielder().finish();
         if holder == Some(WriteLockHolder::relay) {

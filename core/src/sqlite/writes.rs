@@ -35,6 +35,8 @@ struct State {
     truncated: bool,
     /// The number of watched writes started so far.
     watched_total: u64,
+    /// The commit counter of the WAL index at the end of our last transaction.
+    commits_after_own: Option<u32>,
     last_external_commit: Option<Instant>,
     /// When the writer began to wait for the lock.
     waiting_since: Option<Instant>,
@@ -120,6 +122,14 @@ impl WriteTracker {
         (state.watched_total, state.active_watched == 0)
     }
 
+    /// Returns whether another process has committed since our last transaction ended. `commits` is the counter of the WAL
+    /// index, read before this call. Earlier commits are noticed by the writer.
+    pub fn is_external_commit(&self, commits: u32) -> bool {
+        let state = self.state();
+        let is_newer = |own: u32| commits.wrapping_sub(own).cast_signed() > 0;
+        state.active == 0 && state.commits_after_own.is_none_or(is_newer)
+    }
+
     /// Records a commit by another process.
     pub fn record_external_commit(&self) {
         self.state().last_external_commit = Some(Instant::now());
@@ -186,6 +196,13 @@ impl WriteTracker {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+}
+
+impl WriteGuard<'_> {
+    /// Ends a transaction. `commits` is the counter of the WAL index after it.
+    pub fn finish(self, commits: u32) {
+        self.writes.state().commits_after_own = Some(commits);
     }
 }
 
