@@ -5,7 +5,7 @@ use std::time::Instant;
 use rusqlite::Connection;
 
 use super::file::ApplicationFile;
-use super::schedule::{EmitState, FileState, LogRange, Observation, PlanState};
+use super::schedule::{EmitState, FileState, LONG_LOG_ROWS, LogRange, Observation, PlanState};
 use super::{FileUse, LogReader};
 use crate::capture::external::changes::Changes;
 use crate::capture::external::comparison::Comparison;
@@ -143,6 +143,8 @@ impl LogReader {
     fn measure_log(&mut self, snapshot: &Connection, first: i64, position: Position) -> Result<usize> {
         let bytes = match self.read_bytes {
             Some(known) if known.first == first && known.position == position => known.bytes,
+            // It is pruned whatever its size, and measuring after each of those prunes would read it several times.
+            _ if position.seq - first >= LONG_LOG_ROWS => return Ok(0),
             _ => log::measure(snapshot, first, position.seq)?.bytes,
         };
         self.read_bytes = Some(ReadBytes { first, position, bytes });

@@ -38,9 +38,11 @@ const COPY_RECHECK: Duration = Duration::from_secs(2);
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(1);
 const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The most rows that one transaction prunes. A log of twice as many, or of [`PRUNE_BYTES`], is pruned although the
-/// application is busy.
+/// The most rows that one transaction prunes.
 const PRUNE_ROWS: i64 = 10_000;
+
+/// A log of this many rows, or of [`PRUNE_BYTES`], is pruned although the application is busy.
+pub(super) const LONG_LOG_ROWS: i64 = 2 * PRUNE_ROWS;
 
 /// On a nearly full disk, the log is pruned once it takes this part of the free space, but not below this size. A prune
 /// needs free space itself.
@@ -146,7 +148,7 @@ pub(super) struct LogRange {
     pub(super) first: i64,
     pub(super) position: i64,
     pub(super) last: i64,
-    /// The size of the rows up to `position`. Beyond [`PRUNE_BYTES`] it is a lower bound.
+    /// The size of the rows up to `position`. Beyond [`PRUNE_BYTES`] or [`LONG_LOG_ROWS`] it is a lower bound.
     pub(super) read_bytes: usize,
     /// The free space on the file's disk.
     pub(super) free_bytes: u64,
@@ -317,7 +319,7 @@ impl Schedule {
         let log = seen.log?;
         let LogRange { first, position, last, .. } = log;
         let prunable = self.boundaries.read - first;
-        let has_many_rows = prunable >= 2 * PRUNE_ROWS;
+        let has_many_rows = prunable >= LONG_LOG_ROWS;
         let has_many_bytes = prunable > 0 && self.prunable_bytes >= log.max_bytes();
         let has_many_events = seen.emitted.removable == Removable::Many && self.unsettled.is_none();
         let is_long = has_many_rows || has_many_bytes || has_many_events;
