@@ -73,22 +73,33 @@ impl TriggerPlan {
         uniques.iter().map(query).collect::<Vec<_>>().join(" UNION ")
     }
 
-    /// Returns a condition that is true if an UPDATE changes the key or a column of a unique constraint.
-    pub(crate) fn changes_a_unique_column(&self) -> String {
+    /// Returns the columns that an UPDATE must change to cause a conflict or to change the key, apart from the rowid.
+    pub(crate) fn unique_columns(&self) -> Vec<&String> {
         let mut columns: Vec<&String> =
             self.uniques.iter().flat_map(UniqueConstraint::columns).chain(self.key_columns()).collect();
         columns.extend(&self.generator_inputs);
         columns.sort();
         columns.dedup();
+        columns
+    }
+
+    /// Returns a subquery that is true if an UPDATE changes the rowid or one of the [`Self::unique_columns`]. The caller
+    /// adds the placeholders for those that can be dropped.
+    pub(crate) fn unique_column_change(&self) -> String {
+        let columns = self.unique_columns();
         let changed =
             columns.iter().map(|c| format!("{} IS NOT {} COLLATE BINARY", column("OLD", c), column("NEW", c)));
         let rowid = self.uniques.iter().filter_map(|unique| match unique {
             UniqueConstraint::Rowid(name) => Some(format!("OLD.{name} IS NOT NEW.{name}")),
             _ => None,
         });
-        let condition = chain(&Vec::from_iter(changed.chain(rowid)), "OR");
-        let droppable = self.droppable(columns);
-        let condition = with_placeholders(format!("(SELECT {condition})"), "OLD", &droppable, "NULL");
+        format!("(SELECT {})", chain(&Vec::from_iter(changed.chain(rowid)), "OR"))
+    }
+
+    /// Returns [`Self::unique_column_change`] with the placeholders of an inline capture.
+    pub(crate) fn changes_a_unique_column(&self) -> String {
+        let droppable = self.droppable(self.unique_columns());
+        let condition = with_placeholders(self.unique_column_change(), "OLD", &droppable, "NULL");
         with_placeholders(condition, "NEW", &droppable, "NULL")
     }
 }

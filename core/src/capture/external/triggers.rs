@@ -26,7 +26,7 @@ use super::layout::{Entry, Layout, logged_columns};
 use super::log::TABLE;
 use crate::capture::conflicts::UniqueConstraint;
 use crate::capture::plan::{Image, TriggerPlan, column};
-use crate::capture::row_json::{DROPPED, with_placeholders};
+use crate::capture::row_json::DROPPED;
 use crate::capture::sqlite_limits::COMPOUND_TERMS;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::{literal, quote, tokens, unquoted};
@@ -127,6 +127,16 @@ struct Generator<'a> {
     has_long_names: bool,
 }
 
+/// The rows `x` of the table that a statement logs.
+#[derive(Default)]
+struct Source {
+    /// The result columns before those of `x`, and after their placeholders.
+    leading: Vec<String>,
+    trailing: Vec<String>,
+    /// FROM and WHERE.
+    rows: String,
+}
+
 impl Generator<'_> {
     fn triggers(&self) -> Vec<(String, String)> {
         let has_conflicts = !self.uniques.is_empty();
@@ -174,23 +184,39 @@ impl Generator<'_> {
         let is_itself = same_key(&self.plan.key_of("x"), &old);
         let others = self.conflicts().into_iter().map(|conflict| format!("{conflict} AND NOT ({is_itself})"));
         let rows = Vec::from_iter([self.plan.key_condition(&old)].into_iter().chain(others));
+        let body = self.log_found(&op, &rows);
         // The condition also makes SQLite compute the generated columns of NEW, so it cannot be left out.
-        let always = if self.plan.image == Image::Both { " OR 1" } else { "" };
-        let condition = format!("{}{always}", self.plan.changes_a_unique_column());
-        self.trigger("preupdate", "BEFORE UPDATE", Some(condition), &self.log_found(&op, &rows))
+        let condition = self.changes_a_unique_column();
+        if self.plan.image == Image::Both {
+            return self.trigger("preupdate", "BEFORE UPDATE", Some(format!("{condition} OR 1")), &body);
+        }
+        let has_rowid = self.plan.uniques.iter().any(|unique| matches!(unique, UniqueConstraint::Rowid(_)));
+        let event = self.before_update_of(&self.plan.unique_columns(), has_rowid || self.plan.key[0].is_rowid);
+        self.trigger("preupdate", &event, Some(condition), &body)
     }
 
     /// Logs a row before it gets another key, for the event that ends its id.
     fn before_key_change(&self) -> (String, String) {
         let body = [self.log_row(&self.op(Entry::Saved), None, &self.plan.key_of("OLD"))];
+        let event = self.before_update_of(&self.plan.key_columns(), self.plan.key[0].is_rowid);
+        let condition = self.plan.generator_inputs.is_empty().then(|| format!("NOT ({})", self.keeps_key()));
+        self.trigger("preupdate", &event, condition, &body)
+    }
+
+    /// Returns the event of a trigger that SQLite compiles only for an UPDATE which can change one of these columns.
+    fn before_update_of(&self, columns: &[&String], includes_rowid: bool) -> String {
         // A generated column changes without being assigned.
         if !self.plan.generator_inputs.is_empty() {
-            return self.trigger("preupdate", "BEFORE UPDATE", None, &body);
+            return "BEFORE UPDATE".into();
         }
-        let key = Vec::from_iter(self.plan.key_columns().into_iter().map(|name| quote(name))).join(", ");
-        let aliases = if self.plan.key[0].is_rowid { ", rowid, _rowid_, oid" } else { "" };
-        let condition = format!("NOT ({})", self.keeps_key());
-        self.trigger("preupdate", &format!("BEFORE UPDATE OF {key}{aliases}"), Some(condition), &body)
+        let columns = Vec::from_iter(columns.iter().map(|name| quote(name))).join(", ");
+        let aliases = if includes_rowid { ", rowid, _rowid_, oid" } else { "" };
+        format!("BEFORE UPDATE OF {columns}{aliases}")
+    }
+
+    fn changes_a_unique_column(&self) -> String {
+        let droppable = self.plan.droppable(self.plan.unique_columns());
+        null_if_dropped(self.plan.unique_column_change(), &["OLD", "NEW"], &droppable)
     }
 
     /// Logs [`Entry::Updated`], or a deletion and an insertion if the key has changed.
@@ -198,8 +224,7 @@ impl Generator<'_> {
         let keeps_key = self.keeps_key();
         let deleted = format!("{} WHERE NOT ({keeps_key})", self.log_deleted());
         let op = format!("{} + ({keeps_key})", self.op(Entry::Inserted));
-        let replaced =
-            replaced.map(|list| format!("CASE WHEN {} THEN {list} END", self.plan.changes_a_unique_column()));
+        let replaced = replaced.map(|list| format!("CASE WHEN {} THEN {list} END", self.changes_a_unique_column()));
         self.trigger("update", "AFTER UPDATE", None, &[deleted, self.log_row(&op, replaced, &self.plan.key_of("NEW"))])
     }
 
@@ -222,34 +247,55 @@ impl Generator<'_> {
 
     /// Returns the statement that logs the row with this key.
     fn log_row(&self, op: &str, replaced: Option<String>, key: &[String]) -> String {
-        self.log(op, replaced, key, &[], &self.plan.row(key))
+        self.log(op, replaced, key, &Source { rows: self.plan.row(key), ..Source::default() })
     }
 
     /// Returns the statements that log the rows `x` for which one of the `conditions` holds.
     fn log_found(&self, op: &str, conditions: &[String]) -> Vec<String> {
-        conditions.chunks(COMPOUND_TERMS).map(|conditions| self.log_union(op, conditions)).collect()
+        // An expression may fail on the placeholder of a dropped column, which a single query would give it.
+        let has_expression = self.uniques.iter().any(|unique| matches!(unique, UniqueConstraint::Expression { .. }));
+        let sources = match conditions {
+            [only] if !has_expression => vec![self.single_query(only)],
+            _ => conditions.chunks(COMPOUND_TERMS).map(|conditions| self.union(conditions)).collect(),
+        };
+        sources.iter().map(|source| self.log(op, None, &self.found_key(), source)).collect()
     }
 
-    /// Like [`Self::log_found`], for as many conditions as fit in one statement.
-    ///
-    /// Each has its own query, because SQLite may scan the table for an OR with a COLLATE in it. The LIMIT keeps it from
-    /// compiling the rest of the statement once per query.
-    fn log_union(&self, op: &str, conditions: &[String]) -> String {
+    fn single_query(&self, condition: &str) -> Source {
+        let rows = format!("FROM {} AS x WHERE {condition}", quote(&self.plan.table));
+        let logged = self.values();
+        let unlogged = self.operands().into_iter().filter(|name| !logged.contains(name));
+        Source { leading: self.selected_key(), trailing: unlogged.map(null_named).collect(), rows }
+    }
+
+    /// Each condition has its own query, because SQLite may scan the table for an OR with a COLLATE in it. The LIMIT
+    /// keeps it from compiling the rest of the statement once per query.
+    fn union(&self, conditions: &[String]) -> Source {
         let table = quote(&self.plan.table);
         let found = self.found_key();
-        let key = self.plan.key_of("x").into_iter().zip(&found).map(|(value, name)| format!("{value} {name}"));
-        // A condition falls back on these if a column is dropped. An expression may fail on any other value than NULL.
-        let operands =
-            BTreeSet::from_iter(self.plan.droppable(self.uniques.iter().flat_map(|unique| unique.columns())));
-        let columns = Vec::from_iter(key.chain(operands.iter().map(|name| format!("NULL {}", quote(name))))).join(", ");
+        let mut columns = self.selected_key();
+        columns.extend(self.operands().into_iter().map(null_named));
+        let columns = columns.join(", ");
         let queries =
             conditions.iter().map(|condition| format!("SELECT {columns} FROM {table} AS x WHERE {condition}"));
-        let source = format!(
+        let rows = format!(
             "FROM ({} LIMIT -1) CROSS JOIN {table} AS x WHERE {}",
             Vec::from_iter(queries).join(" UNION ALL "),
             self.plan.key_condition(&found)
         );
-        self.log(op, None, &found, &found, &source)
+        Source { leading: found, trailing: Vec::new(), rows }
+    }
+
+    /// Returns the columns of the constraints that can be dropped. A condition then falls back on a result column of the
+    /// same name.
+    fn operands(&self) -> BTreeSet<&String> {
+        BTreeSet::from_iter(self.plan.droppable(self.uniques.iter().flat_map(|unique| unique.columns())))
+    }
+
+    /// Returns the key of `x` as result columns with the names of [`Self::found_key`].
+    fn selected_key(&self) -> Vec<String> {
+        let key = self.plan.key_of("x").into_iter().zip(self.found_key());
+        key.map(|(value, name)| format!("{value} {name}")).collect()
     }
 
     /// Returns the names under which [`Self::log_found`] selects the key, which must follow a rename.
@@ -257,10 +303,11 @@ impl Generator<'_> {
         (1..=self.plan.key.len()).map(|i| format!("\"outboxd {i}\"")).collect()
     }
 
-    /// Returns the statement that logs the rows `x` of `source`, a FROM clause that also has the `leading` columns.
-    fn log(&self, op: &str, replaced: Option<String>, key: &[String], leading: &[String], source: &str) -> String {
+    /// Returns the statement that logs the rows of `source`.
+    fn log(&self, op: &str, replaced: Option<String>, key: &[String], source: &Source) -> String {
+        let Source { leading, trailing, rows } = source;
         let head = insert(replaced.is_some(), self.layout.width());
-        let mut inner = leading.to_vec();
+        let mut inner = leading.clone();
         inner.push(if leading.is_empty() { "*" } else { "x.*" }.into());
         let mut outer = vec![op.to_owned(), NOW.to_owned()];
         outer.extend(replaced);
@@ -275,7 +322,8 @@ impl Generator<'_> {
             }
             outer.push(self.logged_value(name, value));
         }
-        format!("{head} SELECT {} FROM (SELECT {} {source})", outer.join(", "), inner.join(", "))
+        inner.extend_from_slice(trailing);
+        format!("{head} SELECT {} FROM (SELECT {} {rows})", outer.join(", "), inner.join(", "))
     }
 
     /// Returns the name of a column in a subquery that selects `*` after this many other columns.
@@ -302,7 +350,7 @@ impl Generator<'_> {
         let stored = |name: &String| if is_key(name) { column("x", name) } else { quote(name) };
         let new = |name: &String| match is_key(name) {
             true => column("NEW", name),
-            false => with_placeholders(format!("(SELECT {})", column("NEW", name)), "NEW", &[name], "NULL"),
+            false => null_if_dropped(format!("(SELECT {})", column("NEW", name)), &["NEW"], &[name]),
         };
         self.uniques.iter().map(|unique| unique.conflict_of(&stored, &new)).collect()
     }
@@ -338,6 +386,21 @@ impl Generator<'_> {
 fn insert(has_replaced: bool, values: usize) -> String {
     let values: String = (1..=values).map(|i| format!(", v{i}")).collect();
     format!("INSERT INTO {TABLE} (op, at{}{values})", if has_replaced { ", replaced" } else { "" })
+}
+
+fn null_named(name: &String) -> String {
+    format!("NULL {}", quote(name))
+}
+
+/// Wraps a subquery so that each of these columns of the `rows` is NULL once it has been dropped. It works like
+/// [`with_placeholders`](crate::capture::row_json::with_placeholders), with fewer queries for SQLite to compile.
+fn null_if_dropped(subquery: String, rows: &[&str], columns: &[&String]) -> String {
+    if columns.is_empty() {
+        return subquery;
+    }
+    let nulls = Vec::from_iter(columns.iter().copied().map(null_named)).join(", ");
+    let rows = Vec::from_iter(rows.iter().map(|row| format!("(SELECT {nulls}) AS {row}")));
+    format!("(SELECT {subquery} FROM {})", rows.join(", "))
 }
 
 /// Keys that differ only in case are different aggregates, whatever the column's collation.
