@@ -1,6 +1,7 @@
 //! The transactions behind `outboxd capture` and `outboxd copy resync`.
 
 use std::path::Path;
+use std::time::Duration;
 
 use rusqlite::Transaction;
 
@@ -13,7 +14,7 @@ use outboxd_core::erase::columns;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::locks;
-use outboxd_core::sqlite::writes::pacer::TIME_BUDGET;
+use outboxd_core::sqlite::writes::pacer::{TIME_BUDGET, TIME_BUDGET_ALONE};
 
 pub(super) fn add(
     tx: &Transaction<'_>,
@@ -57,7 +58,7 @@ fn record_missed(tx: &Transaction<'_>, result: CaptureResult) -> Result<CaptureR
 
 /// Runs one transaction of a backfill.
 pub(super) fn backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: BackfillKind) -> Result<BackfillStep> {
-    let progress = backfill::write_chunk(tx, actor, table, kind, TIME_BUDGET)?;
+    let progress = backfill::write_chunk(tx, actor, table, kind, time_budget(tx))?;
     Ok(BackfillStep { progress, data_version: Some(backfill::data_version(tx)?), alone: is_alone(tx) })
 }
 
@@ -71,13 +72,17 @@ pub(super) fn resync(
 ) -> Result<ResyncStep> {
     let progress = match id {
         None => resync::start(tx, actor, table)?,
-        Some(id) => resync::scan(tx, table, id, TIME_BUDGET, now)?,
+        Some(id) => resync::scan(tx, table, id, time_budget(tx), now)?,
     };
     Ok(ResyncStep { progress, data_version: backfill::data_version(tx)?, alone: is_alone(tx) })
 }
 
-/// Returns whether it is certain that no other process has the database open. Call it at the end of the transaction,
-/// because a process that has opened the database meanwhile may be waiting for the lock.
+fn time_budget(tx: &Transaction<'_>) -> Duration {
+    if is_alone(tx) { TIME_BUDGET_ALONE } else { TIME_BUDGET }
+}
+
+/// Returns whether it is certain that no other process has the database open. For the pause, call it at the end of the
+/// transaction, because a process that has opened the database meanwhile may be waiting for the lock.
 fn is_alone(tx: &Transaction<'_>) -> bool {
     // With a rollback journal, a connection holds no lock between its attempts.
     let journal_mode = tx.pragma_query_value(None, "journal_mode", |row| row.get::<_, String>(0));

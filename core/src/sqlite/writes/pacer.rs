@@ -12,6 +12,9 @@ use std::time::Duration;
 /// How long one transaction of a series may work before it commits.
 pub const TIME_BUDGET: Duration = Duration::from_millis(3);
 
+/// The same for one that begins while no other process has the database open. Commits then take a smaller share.
+pub const TIME_BUDGET_ALONE: Duration = Duration::from_millis(12);
+
 /// The longest pause. It outlasts every sleep of the default busy handler.
 pub(crate) const LONG_PAUSE: Duration = Duration::from_millis(120);
 
