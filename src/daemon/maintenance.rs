@@ -50,6 +50,7 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
             Checkpoint::Passive => Some(limits::WRITER_HOLD),
             Checkpoint::Off => None,
         },
+        single_connection_time: if config.tenant.is_some() { limits::BRIEF_OPENING } else { Duration::ZERO },
     };
     let lock = match SharedLock::acquire(path) {
         Err(error @ StoreError::Maintenance { .. }) => return Err(error),

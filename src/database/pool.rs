@@ -58,13 +58,22 @@ pub struct StoreOptions {
     ///
     /// `None` disables our checkpoints, for databases whose WAL is managed by a replicator.
     pub truncate_timeout: Option<Duration>,
+    /// For how long after the opening reads take turns with writes on the write connection. Each further connection
+    /// parses the schema, which is most of the cost of a file that is open only briefly.
+    pub single_connection_time: Duration,
 }
 
 impl StoreOptions {
     /// Returns the default options for the database at `path`.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let busy_timeout = ConnectionSettings::default().busy_timeout;
-        Self { path: path.into(), busy_timeout, readers: 2, truncate_timeout: Some(Duration::from_millis(5)) }
+        Self {
+            path: path.into(),
+            busy_timeout,
+            readers: 2,
+            truncate_timeout: Some(Duration::from_millis(5)),
+            single_connection_time: Duration::ZERO,
+        }
     }
 }
 
@@ -78,6 +87,8 @@ struct Inner {
     writer: ConnectionPool,
     readers: ConnectionPool,
     monitors: ConnectionPool,
+    /// The end of [`StoreOptions::single_connection_time`].
+    single_connection_until: Instant,
     /// See [`StoreOptions::truncate_timeout`].
     truncate_timeout: Option<Duration>,
     database_identity: FileIdentity,
@@ -133,6 +144,7 @@ impl Store {
             writer: ConnectionPool::new(&path, Access::Write, settings, 1)?.starting_with(opened.conn),
             readers: ConnectionPool::new(&path, Access::Read, settings, options.readers.max(1))?,
             monitors: ConnectionPool::new(&path, Access::Read, settings, MONITOR_CONNECTIONS)?,
+            single_connection_until: Instant::now() + options.single_connection_time,
             truncate_timeout: options.truncate_timeout,
             database_identity,
             wal_identity: Mutex::new(FileIdentity::from_path(&connection::sidecar(&path, "-wal"))),
@@ -207,7 +219,18 @@ impl Store {
         &self,
         job: impl FnOnce(&Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.0.readers.run(move |conn| job(conn)).await.inspect_err(|error| self.record_if_fatal(error))
+        let job = move |conn: &mut Connection| job(conn);
+        let result = match self.borrow_writer().await {
+            Some(permit) => self.0.writer.run_with(permit, job).await,
+            None => self.0.readers.run(job).await,
+        };
+        result.inspect_err(|error| self.record_if_fatal(error))
+    }
+
+    /// Waits for the write connection, for as long as the store has [a single one](StoreOptions::single_connection_time).
+    async fn borrow_writer(&self) -> Option<SemaphorePermit<'_>> {
+        let remaining = self.0.single_connection_until.checked_duration_since(Instant::now())?;
+        tokio::time::timeout(remaining, self.0.writer.permits.acquire()).await.ok()?.ok()
     }
 
     /// Like [`read`](Self::read), but on the connections reserved for metrics, status and the dashboard.
@@ -487,7 +510,15 @@ impl ConnectionPool {
         &self,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let _permit = self.permits.acquire().await.map_err(|error| StoreError::Crashed(error.to_string()))?;
+        let permit = self.permits.acquire().await.map_err(|error| StoreError::Crashed(error.to_string()))?;
+        self.run_with(permit, job).await
+    }
+
+    async fn run_with<T: Send + 'static>(
+        &self,
+        _permit: SemaphorePermit<'_>,
+        job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let ready = self.ready().pop();
         let is_from_pool = ready.is_none();
         let conn = match ready {
@@ -596,6 +627,20 @@ mod tests {
         for reader in busy {
             assert!(reader.await.unwrap().unwrap());
         }
+    }
+
+    #[tokio::test]
+    async fn reads_use_the_write_connection_at_first_but_do_not_wait_for_it_beyond_that_time() {
+        let (_dir, store) = open_store().await;
+        let open = async |single_connection_time| {
+            Store::open(&StoreOptions { single_connection_time, ..StoreOptions::new(store.path()) }).await.unwrap()
+        };
+        let is_read_only = |conn: &Connection| Ok(conn.is_readonly("main")?);
+        assert!(store.read(is_read_only).await.unwrap());
+        assert!(!open(Duration::from_secs(600)).await.read(is_read_only).await.unwrap());
+        let brief = open(Duration::from_millis(100)).await;
+        let _writing = brief.0.writer.reserve_all().await;
+        assert!(brief.read(is_read_only).await.unwrap());
     }
 
     #[tokio::test]

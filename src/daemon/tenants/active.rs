@@ -23,6 +23,7 @@ use crate::database::DatabaseContext;
 use crate::database::commit_watcher::{CommitSignal, CommitSource};
 use crate::database::pool::Store;
 use crate::database::writer::Writer;
+use crate::limits;
 use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{RelayRole, SharedDatabaseStatus};
@@ -33,10 +34,6 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::wal;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::types::{FileState, Inspection, Ownership, TenantName};
-
-/// How long a file may be open without a commit watcher, which costs a connection and a thread. Most openings are
-/// shorter, and inspections notice new events meanwhile.
-const UNWATCHED_TIME: Duration = Duration::from_millis(150);
 
 /// How long a close waits for operators' requests in progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -197,7 +194,7 @@ impl Opening {
                     database.store.ensure_not_replaced()?;
                     let memory = inspector.memory.clone();
                     let findings = inspector.inspect_open(&database.store).await?;
-                    needs_watcher |= opened_at.elapsed() > UNWATCHED_TIME
+                    needs_watcher |= opened_at.elapsed() > limits::BRIEF_OPENING
                         || matches!(&findings.inspection, Inspection::Ready(now) if now.last_seq != self.state.last_seq);
                     if let Some(settled) = memory.due_repair(self.clock.now()) {
                         database.monitors.start(Some(settled));
