@@ -5,14 +5,20 @@
 
 use std::cell::Cell;
 use std::net::SocketAddr;
+use std::time::Duration;
 
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
 use hyper::http::Extensions;
-use hyper_util::client::legacy;
+use hyper::{Request, Response};
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpInfo};
+use hyper_util::client::legacy::{self, Error};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
-use reqwest::{Client, ClientBuilder, Request, Response};
-use tower::util::MapResponseLayer;
+use tower::util::MapResponse;
 
+use super::connector::{Connector, Stream};
 use super::failure::find;
 use outboxd_core::event::Millis;
 
@@ -20,72 +26,74 @@ use outboxd_core::event::Millis;
 const MAX_POOL_AGE: u64 = 60_000;
 
 tokio::task_local! {
-    /// The local address of the connection that the current request has opened. reqwest does not report whether a
+    /// The local address of the connection that the current request has opened. The client does not report whether a
     /// connection came from the pool.
     static OPENED: Cell<Option<SocketAddr>>;
 }
 
+type Client = legacy::Client<MapResponse<Connector, fn(Stream) -> Stream>, Full<Bytes>>;
+
 pub(super) struct Connections {
-    builder: Box<dyn Fn() -> ClientBuilder + Send + Sync>,
-    pool: Mutex<Pool>,
-    /// Opens a connection for each request.
-    unpooled: Client,
+    connector: Connector,
+    max_idle: usize,
+    idle_timeout: Duration,
+    /// The client cannot limit the age of a connection, so the whole pool is replaced. Requests in flight keep theirs.
+    pool: Mutex<Option<Pool>>,
 }
 
-/// reqwest cannot limit the age of a connection, so the whole pool is replaced. Requests in flight keep theirs.
 struct Pool {
     client: Client,
-    first_used: Option<Millis>,
+    first_used: Millis,
 }
 
 impl Connections {
-    /// `builder` returns the settings of every connection.
-    pub(super) fn new(builder: impl Fn() -> ClientBuilder + Send + Sync + 'static) -> reqwest::Result<Self> {
-        let pool = Mutex::new(Pool::new(builder())?);
-        let unpooled = builder().pool_max_idle_per_host(0).build()?;
-        Ok(Self { builder: Box::new(builder), pool, unpooled })
+    pub(super) fn new(connector: Connector, max_idle: usize, idle_timeout: Duration) -> Self {
+        Self { connector, max_idle, idle_timeout, pool: Mutex::default() }
     }
 
     /// Sends a request at the system time `now`, and once more if a reused connection closes without a response.
-    pub(super) async fn execute(&self, request: Request, now: Millis) -> reqwest::Result<Response> {
-        let client = self.pooled_client(now)?;
-        let copy = request.try_clone();
-        let first_try = async { (client.execute(request).await, OPENED.with(Cell::get)) };
-        match (OPENED.scope(Cell::new(None), first_try).await, copy) {
-            ((Err(closed), opened), Some(copy)) if is_stale_connection(&closed, opened) => {
+    pub(super) async fn execute(
+        &self,
+        request: Request<Full<Bytes>>,
+        now: Millis,
+    ) -> Result<Response<Incoming>, Error> {
+        let client = self.pooled_client(now);
+        let first_try = async { (client.request(request.clone()).await, OPENED.with(Cell::get)) };
+        match OPENED.scope(Cell::new(None), first_try).await {
+            (Err(closed), opened) if is_stale_connection(&closed, opened) => {
+                let second_try = self.client(0).request(request).await;
                 // A failure to connect would claim that the request was not seen, but it may have crashed the receiver.
-                self.unpooled.execute(copy).await.map_err(|error| if error.is_connect() { closed } else { error })
+                second_try.map_err(|error| if error.is_connect() { closed } else { error })
             }
-            ((result, _), _) => result,
+            (result, _) => result,
         }
     }
 
-    fn pooled_client(&self, now: Millis) -> reqwest::Result<Client> {
+    fn pooled_client(&self, now: Millis) -> Client {
         let mut pool = self.pool.lock();
-        if pool.first_used.is_some_and(|first_used| now.abs_diff(first_used) >= MAX_POOL_AGE) {
-            *pool = Pool::new((self.builder)())?;
-        }
-        pool.first_used.get_or_insert(now);
-        Ok(pool.client.clone())
+        pool.take_if(|pool| now.abs_diff(pool.first_used) >= MAX_POOL_AGE);
+        pool.get_or_insert_with(|| Pool { client: self.client(self.max_idle), first_used: now }).client.clone()
+    }
+
+    /// Returns a client that keeps up to `max_idle` connections.
+    fn client(&self, max_idle: usize) -> Client {
+        legacy::Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(self.idle_timeout)
+            .pool_max_idle_per_host(max_idle)
+            .build(MapResponse::new(self.connector.clone(), note_opened as _))
     }
 }
 
-impl Pool {
-    fn new(builder: ClientBuilder) -> reqwest::Result<Self> {
-        let client = builder.connector_layer(MapResponseLayer::new(note_opened)).build()?;
-        Ok(Self { client, first_used: None })
-    }
-}
-
-fn note_opened<C: Connection>(connection: C) -> C {
+fn note_opened(connection: Stream) -> Stream {
     // If the request has meanwhile taken an idle connection, this runs in another task and the pool gets the new one.
     let _ = OPENED.try_with(|opened| opened.set(local_address(&connection.connected())));
     connection
 }
 
 /// Returns whether a request lost a connection that it had taken from the pool, before the head of a response.
-fn is_stale_connection(error: &reqwest::Error, opened: Option<SocketAddr>) -> bool {
-    let used = find::<legacy::Error>(error).and_then(legacy::Error::connect_info).and_then(local_address);
+fn is_stale_connection(error: &Error, opened: Option<SocketAddr>) -> bool {
+    let used = error.connect_info().and_then(local_address);
     let is_invalid_response = find::<hyper::Error>(error).is_some_and(hyper::Error::is_parse);
     used.is_some() && used != opened && !is_invalid_response
 }

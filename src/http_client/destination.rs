@@ -6,16 +6,18 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
+use http_body_util::Full;
+use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::{Method, Request, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
 use percent_encoding::percent_decode_str;
-use reqwest::{Method, Proxy, Url};
+use url::Url;
 
 use super::connections::Connections;
+use super::connector::{AGENT, Connector, Proxy};
 use super::failure::{Failure, Peer};
 use super::files::Files;
 use super::redact::Redactor;
-use super::resolver::FilteringResolver;
 use super::response::{Response, ResponseReader};
 use super::signature::Signer;
 use super::{ClientError, ClientOptions, UrlSource, headers_file, tls};
@@ -32,7 +34,10 @@ pub(super) struct Destination {
     pub(super) files: Files,
     /// Without user info, which is in `headers`.
     pub(super) url: Url,
+    /// From `headers_file` and the URL.
     headers: HeaderMap,
+    /// For a proxy that reads the requests. A tunnel has its own.
+    proxy_credentials: Option<HeaderValue>,
     signer: Option<Signer>,
     connections: Connections,
     timeout: Duration,
@@ -68,29 +73,12 @@ impl Destination {
         });
         let tls = tls::client_config(&files, uses_tls)?;
         let proxy = proxy.map(|(_, proxy)| proxy);
-        let ClientOptions { idle_timeout, concurrency, .. } = *options;
-        let connect_timeout = peer.connect_timeout;
-        let connections = Connections::new(move || {
-            let builder = reqwest::Client::builder()
-                .tls_backend_preconfigured(tls.clone())
-                .dns_resolver(FilteringResolver)
-                .redirect(reqwest::redirect::Policy::none())
-                .retry(reqwest::retry::never())
-                .user_agent(concat!("outboxd/", env!("CARGO_PKG_VERSION")))
-                .tcp_nodelay(true)
-                .connect_timeout(connect_timeout)
-                .pool_idle_timeout(idle_timeout)
-                .pool_max_idle_per_host(concurrency)
-                .no_proxy();
-            match &proxy {
-                Some(proxy) => builder.proxy(proxy.clone()),
-                None => builder,
-            }
-        });
-        let connections =
-            connections.map_err(|error| ClientError(format!("cannot create the client: {}", error.without_url())))?;
+        let proxy_credentials = proxy.as_ref().filter(|_| url.scheme() == "http").and_then(|it| it.credentials.clone());
+        let connector = Connector::new(tls, proxy, peer.connect_timeout);
+        let connections = Connections::new(connector, options.concurrency, options.idle_timeout);
         let responses = ResponseReader::new(Arc::clone(&peer), redactor, options.concurrency);
-        Ok(Self { files, url, headers, signer, connections, timeout: options.timeout, peer, responses })
+        let timeout = options.timeout;
+        Ok(Self { files, url, headers, proxy_credentials, signer, connections, timeout, peer, responses })
     }
 
     pub(super) fn outline(&self) -> EndpointOutline {
@@ -127,6 +115,11 @@ impl Destination {
             // hyper would omit the length, and some servers require it of every POST.
             headers.insert(hyper::header::CONTENT_LENGTH, 0.into());
         }
+        headers.insert(ACCEPT, const { HeaderValue::from_static("*/*") });
+        headers.insert(USER_AGENT, AGENT);
+        if let Some(credentials) = &self.proxy_credentials {
+            headers.insert(PROXY_AUTHORIZATION, credentials.clone());
+        }
         for (name, value) in &self.headers {
             headers.insert(name, value.clone());
         }
@@ -136,12 +129,14 @@ impl Destination {
             route::Method::Patch => Method::PATCH,
             route::Method::Delete => Method::DELETE,
         };
-        let mut request = reqwest::Request::new(method, with_path(&self.url, &target.path));
+        let url = with_path(&self.url, &target.path);
+        let mut request = Request::new(Full::new(body));
+        *request.method_mut() = method;
+        *request.uri_mut() = to_uri(&url).map_err(Failure::NotSent)?;
         *request.headers_mut() = headers;
-        *request.body_mut() = Some(body.into());
         match tokio::time::timeout(self.timeout, self.connections.execute(request, now)).await {
-            Ok(Ok(response)) => self.responses.read(response, now).await,
-            Ok(Err(error)) => Err(self.peer.diagnose(&error.without_url())),
+            Ok(Ok(response)) => self.responses.read(response, &url, now).await,
+            Ok(Err(error)) => Err(self.peer.diagnose(&error)),
             Err(_) => Err(self.peer.timed_out(self.timeout)),
         }
     }
@@ -154,6 +149,10 @@ fn with_path(base: &Url, suffix: &PathSuffix) -> Url {
         url.set_path(&[base.path().strip_suffix('/').unwrap_or(base.path()), suffix.as_str()].concat());
     }
     url
+}
+
+fn to_uri(url: &Url) -> Result<Uri, String> {
+    url.as_str().parse().map_err(|error| format!("the URL cannot be sent ({error}); shorten or percent-encode it"))
 }
 
 fn parse_url_file(text: &str) -> Result<Url, String> {
@@ -194,11 +193,10 @@ fn select_proxy(setting: Option<&str>, target: &Url, redactor: &mut Redactor) ->
             (url, credentials)
         }
     };
-    let mut proxy = Proxy::all(url.clone()).map_err(|error| error.without_url().to_string())?;
-    if let Some(credentials) = credentials {
+    if let Some(credentials) = &credentials {
         redactor.add_header_value(credentials.to_str().unwrap_or_default());
-        proxy = proxy.custom_http_auth(credentials);
     }
+    let proxy = Proxy { uri: to_uri(&url)?, credentials };
     Ok(Some((url, proxy)))
 }
 

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
+use hyper_util::client::legacy;
 use rustls::{AlertDescription as Alert, CertificateError};
 
 use super::resolver::ResolveError;
@@ -54,7 +55,7 @@ impl Peer {
         self.proxy.as_ref().map_or_else(|| self.origin.clone(), |proxy| format!("{} via proxy {proxy}", self.origin))
     }
 
-    pub(super) fn diagnose(&self, error: &reqwest::Error) -> Failure {
+    pub(super) fn diagnose(&self, error: &legacy::Error) -> Failure {
         let root = causes(error).last().map(ToString::to_string).unwrap_or_default();
         // In TLS 1.3, the server refuses a client's certificate only after the client has finished its handshake.
         let tls = find::<rustls::Error>(error).filter(|tls| error.is_connect() || refuses_client(tls));
@@ -73,7 +74,7 @@ impl Peer {
         Failure::Closed(format!("{}: {what} ({root}); check the receiver's log{advice}", self.name()))
     }
 
-    fn connect_failure(&self, error: &reqwest::Error, root: &str) -> Failure {
+    fn connect_failure(&self, error: &legacy::Error, root: &str) -> Failure {
         if let Some(cause) = find::<ResolveError>(error) {
             return self.not_sent(&cause.to_string());
         }
@@ -92,7 +93,7 @@ impl Peer {
             (Some(ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset), _) => {
                 format!("the connection closed during the handshake ({root}); check the {peer}'s log{advice}")
             }
-            _ if error.is_timeout() => format!(
+            (Some(ErrorKind::TimedOut), _) => format!(
                 "connecting timed out after {}; check the address and any firewall{advice}",
                 humantime::format_duration(self.connect_timeout)
             ),
@@ -111,7 +112,7 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 }
 
 /// Returns the innermost cause of type `T`.
-pub(super) fn find<T: Error + 'static>(error: &reqwest::Error) -> Option<&T> {
+pub(super) fn find<T: Error + 'static>(error: &legacy::Error) -> Option<&T> {
     causes(error).filter_map(|cause| cause.downcast_ref()).last()
 }
 

@@ -6,6 +6,7 @@
 //! No text that this module returns contains a secret, or the path, query or user info of a URL.
 
 mod connections;
+mod connector;
 mod destination;
 mod failure;
 mod files;
@@ -176,8 +177,8 @@ impl fmt::Debug for HttpClient {
 
 impl WebhookEndpoint for HttpClient {
     fn post(&self, request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult> {
-        /// Room for the signature and a few configured headers.
-        const ADDED_HEADERS: usize = 8;
+        /// Room for the signature, the client's own headers and a few configured ones.
+        const ADDED_HEADERS: usize = 10;
         let client = self.clone();
         Box::pin(async move {
             let mut headers = HeaderMap::with_capacity(request.headers.len() + ADDED_HEADERS);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use foldhash::HashSet;
 use percent_encoding::percent_decode_str;
-use reqwest::Url;
+use url::Url;
 
 /// Text that shares this many consecutive characters with a secret is removed. This also finds a secret that the
 /// receiver has shortened or partly escaped.

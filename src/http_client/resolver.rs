@@ -5,8 +5,12 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::task::{Context, Poll};
+use std::vec;
 
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use futures_util::future::BoxFuture;
+use hyper_util::client::legacy::connect::dns::Name;
+use tower::Service;
 
 use crate::config::endpoint_url::{is_link_local, link_local_error};
 
@@ -20,14 +24,23 @@ pub(super) enum ResolveError {
 }
 
 /// The system's resolver, without link-local addresses.
+#[derive(Clone)]
 pub(super) struct FilteringResolver;
 
-impl Resolve for FilteringResolver {
-    fn resolve(&self, name: Name) -> Resolving {
+impl Service<Name> for FilteringResolver {
+    type Response = vec::IntoIter<SocketAddr>;
+    type Error = ResolveError;
+    type Future = BoxFuture<'static, Result<Self::Response, ResolveError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), ResolveError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
         Box::pin(async move {
             let found = tokio::net::lookup_host((name.as_str(), 0)).await;
             let found = found.map_err(|cause| ResolveError::Lookup { host: name.as_str().to_owned(), cause })?;
-            Ok(Box::new(permitted(found)?.into_iter()) as Addrs)
+            Ok(permitted(found)?.into_iter())
         })
     }
 }

@@ -6,9 +6,12 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use http_body_util::BodyExt;
+use hyper::body::{Body, Incoming};
 use hyper::header::{DATE, HeaderMap, HeaderName, LOCATION, RETRY_AFTER};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use url::Url;
 
 use super::failure::{Failure, Peer};
 use super::redact::Redactor;
@@ -57,42 +60,48 @@ impl ResponseReader {
         Self { peer, redactor, late_bodies: Arc::new(Semaphore::new(concurrency)) }
     }
 
-    /// Reads the response to a request that was sent at `now`.
-    pub(super) async fn read(&self, mut response: reqwest::Response, now: Millis) -> Result<Response, Failure> {
-        let status = response.status().as_u16();
-        if response.status().is_success() {
-            let detail = excerpt(&String::from_utf8_lossy(&self.drain(response).await), &self.redactor);
+    /// Reads the response to a request that was sent to `url` at `now`.
+    pub(super) async fn read(
+        &self,
+        response: hyper::Response<Incoming>,
+        url: &Url,
+        now: Millis,
+    ) -> Result<Response, Failure> {
+        let (head, mut incoming) = response.into_parts();
+        let status = head.status.as_u16();
+        if head.status.is_success() {
+            let detail = excerpt(&String::from_utf8_lossy(&self.drain(incoming).await), &self.redactor);
             return Ok(Response { status, retry_after: None, detail });
         }
-        let retry_after = retry_after(response.headers(), UNIX_EPOCH + Duration::from_millis(now.max(0) as u64));
+        let retry_after = retry_after(&head.headers, UNIX_EPOCH + Duration::from_millis(now.max(0) as u64));
         let mut body = Vec::new();
         // What has arrived by then is enough.
-        let _ = timeout(BODY_TIMEOUT, read_body(&mut response, |chunk| body.extend_from_slice(chunk))).await;
+        let _ = timeout(BODY_TIMEOUT, read_body(&mut incoming, |chunk| body.extend_from_slice(chunk))).await;
         let body = String::from_utf8_lossy(&body);
         let detail = match status {
-            400 if response.url().scheme() == "http" && EXPECTED_TLS.iter().any(|text| body.contains(text)) => {
+            400 if url.scheme() == "http" && EXPECTED_TLS.iter().any(|text| body.contains(text)) => {
                 return Err(self.peer.expects_tls());
             }
             407 if self.peer.proxy.is_some() => return Err(self.peer.proxy_needs_credentials()),
-            301..=303 | 307 | 308 => redirect_hint(&response),
+            301..=303 | 307 | 308 => redirect_hint(&head.headers, url),
             _ => excerpt(&body, &self.redactor),
         };
         Ok(Response { status, retry_after, detail })
     }
 
     /// Reads the body of a success, and returns as much of its start as arrives in time.
-    async fn drain(&self, mut response: reqwest::Response) -> Vec<u8> {
+    async fn drain(&self, mut incoming: Incoming) -> Vec<u8> {
         let mut start = Vec::new();
-        if response.content_length() == Some(0) {
+        if incoming.is_end_stream() {
             return start;
         }
         let keep = |chunk: &[u8]| start.extend_from_slice(&chunk[..chunk.len().min(KEPT_BYTES - start.len())]);
-        if timeout(SUCCESS_WAIT, read_body(&mut response, keep)).await.is_err()
+        if timeout(SUCCESS_WAIT, read_body(&mut incoming, keep)).await.is_err()
             && let Ok(permit) = Arc::clone(&self.late_bodies).try_acquire_owned()
         {
             tokio::spawn(async move {
                 let _permit = permit;
-                let _ = timeout(BODY_TIMEOUT, read_body(&mut response, |_| {})).await;
+                let _ = timeout(BODY_TIMEOUT, read_body(&mut incoming, |_| {})).await;
             });
         }
         start
@@ -100,11 +109,12 @@ impl ResponseReader {
 }
 
 /// Passes the body to `consume`, until it ends, fails or exceeds [`MAX_BODY_BYTES`].
-async fn read_body(response: &mut reqwest::Response, mut consume: impl FnMut(&[u8])) {
+async fn read_body(incoming: &mut Incoming, mut consume: impl FnMut(&[u8])) {
     let mut total = 0;
     while total <= MAX_BODY_BYTES
-        && let Ok(Some(chunk)) = response.chunk().await
+        && let Some(Ok(frame)) = incoming.frame().await
     {
+        let Some(chunk) = frame.data_ref() else { continue };
         consume(&chunk[..chunk.len().min(MAX_BODY_BYTES - total)]);
         total += chunk.len();
     }
@@ -126,10 +136,10 @@ fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
 }
 
 /// Describes a redirect. Only the origin of its target is shown, because the rest often repeats the request's path.
-fn redirect_hint(response: &reqwest::Response) -> String {
-    let target = header(response.headers(), LOCATION).and_then(|location| response.url().join(location).ok());
+fn redirect_hint(headers: &HeaderMap, url: &Url) -> String {
+    let target = header(headers, LOCATION).and_then(|location| url.join(location).ok());
     let place = match target.filter(|target| target.origin().is_tuple()) {
-        Some(target) if target.origin() == response.url().origin() => {
+        Some(target) if target.origin() == url.origin() => {
             " to another path, such as a login page or one with a trailing slash,".into()
         }
         Some(target) => format!(" to {:.MAX_DETAIL_CHARS$}", endpoint_url::origin(&target)),
