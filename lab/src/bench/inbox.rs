@@ -69,6 +69,7 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     let grown_rate = median(&grown_rates);
     ctx.row("the same, requests of 2,048", &format_rate(grown_rate), "");
     ctx.target_row("outboxd / raw", &percent(ratio), "at least 70 %", ratio >= TARGET_RATIO);
+    let (table_rate, copy) = table_copy::compare(ctx)?;
     Ok(json!({
         "events": events,
         "events_per_second": steady,
@@ -78,8 +79,8 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "raw": { "per_second": raw_rate, "cpu_us_per_event": raw_cpu, "batch": BATCH },
         "raw_grown": { "per_second": grown_rate, "batch": GROWN_BATCH },
         "ratio_to_raw": ratio,
-        "copy": table_copy::compare(ctx)?,
-        "resync": resync::compare(ctx)?,
+        "copy": copy,
+        "resync": resync::compare(ctx, table_rate)?,
     }))
 }
 

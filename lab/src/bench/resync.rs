@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::bench::drain::DRAIN_TIMEOUT;
+use crate::bench::drain::{DRAIN_TIMEOUT, percent};
 use crate::bench::report::format_thousands;
 use crate::bench::{BenchContext, inbox, table_copy};
 use crate::node::Node;
@@ -12,6 +12,9 @@ use crate::{LabError, application, cannot, ensure, wait};
 
 /// The longest time for a resync, as a multiple of the first copy's.
 const TARGET_RATIO: f64 = 2.0;
+
+/// The target rate of the first copy, as a fraction of the table handler's.
+const TARGET_FIRST_COPY: f64 = 0.65;
 
 const FILL: &str = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1)
     INSERT INTO items SELECT i, 'item ' || i, i / 8.0, i, hex(randomblob(60)) FROM n";
@@ -28,7 +31,8 @@ struct Run {
     memory: [f64; 2],
 }
 
-pub(super) fn compare(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
+/// `table_rate` is the events per second of the table handler alone.
+pub(super) fn compare(ctx: &BenchContext<'_>, table_rate: f64) -> Result<Value, LabError> {
     let rows = ctx.options.pending;
     ctx.heading(&format!(
         "inbox: the first copy of {} rows, and a resync after 3 % of the copy were damaged",
@@ -49,13 +53,18 @@ pub(super) fn compare(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     copy.cli(&["copy", "compare", &source])?.ok()?;
 
     let ratio = resync.seconds / first.seconds;
+    let share = rows as f64 / first.seconds / table_rate;
     let [first, resync] = [("first copy", first), ("resync", resync)].map(|(name, Run { seconds, memory })| {
         let [source, copy] = memory;
         ctx.row(name, &format!("{seconds:.1} s"), &format!("peak memory: source {source:.1} MiB, copy {copy:.1} MiB"));
         json!({ "seconds": seconds, "source_peak_mib": source, "copy_peak_mib": copy })
     });
+    ctx.target_row("first copy / table handler", &percent(share), "at least 65 %", share >= TARGET_FIRST_COPY);
     ctx.target_row("resync / first copy", &format!("{ratio:.2} times"), "at most 2 times", ratio <= TARGET_RATIO);
-    Ok(json!({ "rows": rows, "first_copy": first, "resync": resync, "ratio_to_first_copy": ratio }))
+    Ok(json!({
+        "rows": rows, "first_copy": first, "resync": resync, "ratio_to_first_copy": ratio,
+        "first_copy_ratio_to_table_handler": share,
+    }))
 }
 
 /// Starts both daemons, and measures from a command at the source until a query of the copy gives a number.

@@ -22,7 +22,8 @@ const UPSERT: &str = "INSERT INTO items (id, name, price, stock, note)
     ON CONFLICT (id) DO UPDATE SET name = excluded.name, price = excluded.price, stock = excluded.stock,
         note = excluded.note";
 
-pub(super) fn compare(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
+/// Returns the table handler's events per second, and all results.
+pub(super) fn compare(ctx: &BenchContext<'_>) -> Result<(f64, Value), LabError> {
     let events = ctx.options.events;
     ctx.heading(&format!(
         "inbox: {} captured changes of a table with five columns, applied by the table handler and by an SQL upsert",
@@ -46,7 +47,8 @@ pub(super) fn compare(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     });
     let ratio = median_of(&rounds, |[table, upsert]| table.steady / upsert.steady);
     ctx.target_row("table / upsert", &percent(ratio), "at least 70 %", ratio >= TARGET_RATIO);
-    Ok(json!({ "table": table, "upsert": upsert, "ratio_to_upsert": ratio }))
+    let table_rate = median_of(&rounds, |[table, _]| table.steady);
+    Ok((table_rate, json!({ "table": table, "upsert": upsert, "ratio_to_upsert": ratio })))
 }
 
 /// Inserts [`AGGREGATES`] rows and updates them in turn, and waits until all changes are in the stream.

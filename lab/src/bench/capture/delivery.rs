@@ -8,6 +8,7 @@ use super::{CaptureKind, CapturedApplication, VALUES, create_table};
 use crate::application::{self, Application, EventGenerator, OutboxProbe, now_ns};
 use crate::bench::drain::{DRAIN_TIMEOUT, drain_backlog, percent};
 use crate::bench::latency::{verify_delivery, wait_until_published};
+use crate::bench::memory::TARGET_PEAK_MIB;
 use crate::bench::report::{format_rate, format_thousands};
 use crate::bench::{AGGREGATES, BenchContext, PAYLOAD_BYTES, median_of, millis, rate};
 use crate::checker::percentile;
@@ -22,7 +23,7 @@ const INTERVAL: Duration = Duration::from_millis(5);
 const TARGET_OVERHEAD_MS: f64 = 2.0;
 
 /// The target for a backlog, as a fraction of the rate of a plain drain.
-const TARGET_RATE: f64 = 0.30;
+const TARGET_RATE: f64 = 0.45;
 
 const ROWS_PER_TRANSACTION: usize = 1_000;
 
@@ -104,6 +105,8 @@ struct Rates {
     external: f64,
     inline: f64,
     plain: f64,
+    /// The peak resident memory of the daemon with the external capture, in MiB.
+    peak_mib: f64,
 }
 
 pub(super) fn backlog(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
@@ -114,12 +117,12 @@ pub(super) fn backlog(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ));
     let mut rounds = Vec::new();
     for round in 1..=ctx.options.rounds.max(1) {
-        let external = drain_changes(ctx, CaptureKind::External, count)?;
-        let inline = drain_changes(ctx, CaptureKind::Inline, count)?;
+        let (external, peak_mib) = drain_changes(ctx, CaptureKind::External, count)?;
+        let (inline, _) = drain_changes(ctx, CaptureKind::Inline, count)?;
         let plain = drain_events(ctx, count)?;
         let note = format!("capture add {} · plain drain {}", format_thousands(inline), format_thousands(plain));
         ctx.row(&format!("round {round}"), &format_rate(external), &note);
-        rounds.push(Rates { external, inline, plain });
+        rounds.push(Rates { external, inline, plain, peak_mib });
     }
     let external = median_of(&rounds, |round| round.external);
     let inline = median_of(&rounds, |round| round.inline);
@@ -128,14 +131,17 @@ pub(super) fn backlog(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ctx.row("capture add, median", &format_rate(inline), "the application has written them");
     ctx.row("plain drain, median", &format_rate(plain), "as in `bench drain`");
     let ratio = median_of(&rounds, |round| round.external / round.plain);
-    ctx.target_row("from another file / plain drain", &percent(ratio), "at least 30 %", ratio >= TARGET_RATE);
+    ctx.target_row("from another file / plain drain", &percent(ratio), "at least 45 %", ratio >= TARGET_RATE);
+    let peak = median_of(&rounds, |round| round.peak_mib);
+    ctx.target_row("peak resident memory", &format!("{peak:.1} MiB"), "below 64 MiB", peak < TARGET_PEAK_MIB);
     Ok(json!({
         "changes": count, "external_per_second": external, "inline_per_second": inline, "drain_per_second": plain,
-        "ratio_to_drain": ratio,
+        "ratio_to_drain": ratio, "peak_resident_mib": peak,
     }))
 }
 
-fn drain_changes(ctx: &BenchContext<'_>, kind: CaptureKind, count: usize) -> Result<f64, LabError> {
+/// Returns the events per second, and the daemon's peak memory in MiB.
+fn drain_changes(ctx: &BenchContext<'_>, kind: CaptureKind, count: usize) -> Result<(f64, f64), LabError> {
     let mut captured = orders(ctx, kind)?;
     let mut conn = application::open(&captured.database)?;
     let sql = insert_order();
@@ -163,7 +169,8 @@ fn drain_changes(ctx: &BenchContext<'_>, kind: CaptureKind, count: usize) -> Res
     let elapsed = start.elapsed();
     let stored = Client::connect(&fixture.nats.url())?.count("EVENTS")?;
     ensure(stored == count as u64, || format!("the stream has {stored} events for {count} changes"))?;
-    Ok(rate(count, elapsed))
+    let (_, peak) = fixture.node.resident_bytes()?;
+    Ok((rate(count, elapsed), peak as f64 / f64::from(1 << 20)))
 }
 
 fn drain_events(ctx: &BenchContext<'_>, count: usize) -> Result<f64, LabError> {
