@@ -439,7 +439,8 @@ impl<'a> Planner<'a> {
         let layout = Layout::of(plan);
         let triggers =
             triggers::generate(plan, &layout, objects.has_other_triggers(), self.state.source.has_long_names);
-        let needs_triggers = !objects.has_exactly(&triggers);
+        let keeps_triggers = previous.is_some_and(|(_, former)| self.is_upgraded_as_is(former, &spec, plan, &layout));
+        let needs_triggers = !keeps_triggers && !objects.has_exactly(&triggers);
         if needs_triggers {
             self.installation.replace(table, triggers);
         }
@@ -462,6 +463,15 @@ impl<'a> Planner<'a> {
             Some((id, former)) => self.next_comparison(id, former, &record, &layout, changes_key),
         };
         self.captures.push(Capture { id, record, layout: Some(Arc::new(layout)), comparison });
+    }
+
+    /// Returns whether the triggers of an earlier release still do their job. They may be longer than ours, but an
+    /// upgrade is no reason to change the application's schema, so the next plan replaces them.
+    fn is_upgraded_as_is(&self, former: &Record, spec: &CaptureSpec, plan: &TriggerPlan, layout: &Layout) -> bool {
+        let is_upgrade = self.state.source.rules < RULES;
+        let is_unchanged = former.is_current(self.schema) && former.spec == *spec && former.layout == layout.id;
+        // That release did not check the depth of its triggers.
+        is_upgrade && is_unchanged && plan.omitted_indexes.is_empty()
     }
 
     fn announce(&mut self, table: &str, former: Option<&Record>, spec: &CaptureSpec, needs_triggers: bool) {
