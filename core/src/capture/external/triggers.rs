@@ -129,7 +129,7 @@ struct Generator<'a> {
 
 /// The rows `x` of the table that a statement logs.
 #[derive(Default)]
-struct Source {
+struct RowQuery {
     /// The result columns before those of `x`, and after their placeholders.
     leading: Vec<String>,
     trailing: Vec<String>,
@@ -247,7 +247,7 @@ impl Generator<'_> {
 
     /// Returns the statement that logs the row with this key.
     fn log_row(&self, op: &str, replaced: Option<String>, key: &[String]) -> String {
-        self.log(op, replaced, key, &Source { rows: self.plan.row(key), ..Source::default() })
+        self.log(op, replaced, key, &RowQuery { rows: self.plan.row(key), ..RowQuery::default() })
     }
 
     /// Returns the statements that log the rows `x` for which one of the `conditions` holds.
@@ -261,16 +261,16 @@ impl Generator<'_> {
         sources.iter().map(|source| self.log(op, None, &self.found_key(), source)).collect()
     }
 
-    fn single_query(&self, condition: &str) -> Source {
+    fn single_query(&self, condition: &str) -> RowQuery {
         let rows = format!("FROM {} AS x WHERE {condition}", quote(&self.plan.table));
         let logged = self.values();
         let unlogged = self.operands().into_iter().filter(|name| !logged.contains(name));
-        Source { leading: self.selected_key(), trailing: unlogged.map(null_named).collect(), rows }
+        RowQuery { leading: self.selected_key(), trailing: unlogged.map(null_named).collect(), rows }
     }
 
     /// Each condition has its own query, because SQLite may scan the table for an OR with a COLLATE in it. The LIMIT
     /// keeps it from compiling the rest of the statement once per query.
-    fn union(&self, conditions: &[String]) -> Source {
+    fn union(&self, conditions: &[String]) -> RowQuery {
         let table = quote(&self.plan.table);
         let found = self.found_key();
         let mut columns = self.selected_key();
@@ -283,7 +283,7 @@ impl Generator<'_> {
             Vec::from_iter(queries).join(" UNION ALL "),
             self.plan.key_condition(&found)
         );
-        Source { leading: found, trailing: Vec::new(), rows }
+        RowQuery { leading: found, trailing: Vec::new(), rows }
     }
 
     /// Returns the columns of the constraints that can be dropped. A condition then falls back on a result column of the
@@ -304,8 +304,8 @@ impl Generator<'_> {
     }
 
     /// Returns the statement that logs the rows of `source`.
-    fn log(&self, op: &str, replaced: Option<String>, key: &[String], source: &Source) -> String {
-        let Source { leading, trailing, rows } = source;
+    fn log(&self, op: &str, replaced: Option<String>, key: &[String], source: &RowQuery) -> String {
+        let RowQuery { leading, trailing, rows } = source;
         let head = insert(replaced.is_some(), self.layout.width());
         let mut inner = leading.clone();
         inner.push(if leading.is_empty() { "*" } else { "x.*" }.into());
