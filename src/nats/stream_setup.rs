@@ -355,7 +355,9 @@ fn add_warnings(config: &StreamConfig, settings: &PublishSettings, version: &str
         let fix = format!("nats stream edit {name} --max-msgs-per-subject=-1, unless only the latest events matter");
         warn("max_msgs_per_subject", &config.max_msgs_per_subject.to_string(), "-1", &fix);
     }
-    if !limited && config.max_age <= 0 && config.max_msgs_per_subject <= 0 {
+    let is_unlimited = !limited && config.max_age <= 0 && config.max_msgs_per_subject <= 0;
+    let wants_limit = !settings.stream.max_age.is_zero() || settings.stream.max_bytes > 0;
+    if is_unlimited && wants_limit {
         let actual = "unlimited, and so are max_bytes and max_msgs: the stream grows until the disk is full";
         let fix = format!(
             "nats stream edit {name} --max-age=30d, or --max-bytes=...; stream.max_age only applies when outboxd \

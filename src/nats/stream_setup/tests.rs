@@ -90,6 +90,17 @@ fn settings_that_invalidate_acks_are_fatal() {
 }
 
 #[test]
+fn unlimited_stream_is_a_warning_only_if_the_configuration_has_a_limit() {
+    let mut info = valid_stream();
+    info.config.max_bytes = -1;
+    let mut settings = settings();
+    assert!(evaluate(&info, &settings, &server(), false).findings.is_empty());
+    settings.stream.max_age = std::time::Duration::from_secs(3600);
+    let findings = evaluate(&info, &settings, &server(), false).findings;
+    assert_eq!(Vec::from_iter(findings.iter().map(|f| (f.severity, f.field))), [(Severity::Warning, "max_age")]);
+}
+
+#[test]
 fn settings_that_weaken_guarantees_are_warnings() {
     use Severity::Warning;
     assert_eq!(findings(|i| i.config.retention = "interest".into()), [(Warning, "retention")]);
@@ -97,7 +108,6 @@ fn settings_that_weaken_guarantees_are_warnings() {
     assert_eq!(findings(|i| i.config.persist_mode = "async".into()), [(Warning, "persist_mode")]);
     assert_eq!(findings(|i| i.config.persist_mode = "default".into()), []);
     assert_eq!(findings(|i| i.config.discard = "old".into()), [(Warning, "discard")]);
-    assert_eq!(findings(|i| i.config.max_bytes = -1), [(Warning, "max_age")]);
     assert_eq!(findings(|i| i.config.max_msgs_per_subject = 1), [(Warning, "max_msgs_per_subject")]);
     assert_eq!(findings(|i| i.config.subject_transform = Some(json!({}))), [(Warning, "subject_transform")]);
     // The window must exceed the 30 s lease plus twice the 5 s `ack_wait`.
