@@ -367,7 +367,7 @@ groups:
         annotations:
           summary: outboxd on {{ $labels.instance }} rejected the last reload and still uses its previous configuration
           description: >-
-            Run `outboxd config check` to see the errors, fix them, then run `outboxd reload --wait`.
+            Run `outboxd config check` to see the errors, fix them, then run `outboxd reload`.
           runbook_url: docs/troubleshooting.md#outboxdreloadrejected
 
       - alert: OutboxdCaptureIncomplete

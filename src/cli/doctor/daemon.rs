@@ -66,9 +66,7 @@ pub(super) fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> V
         findings.push(match (listener.problem.as_str(), listener.listen.as_str()) {
             ("", "") => Finding::ok(name, "off"),
             ("", listen) => Finding::ok(name, listen),
-            (problem, _) => {
-                Finding::warn(name, problem, format!("correct {key}, then run `{}`", suggest!(Reload, "--wait")))
-            }
+            (problem, _) => Finding::warn(name, problem, format!("correct {key}, then run `{}`", suggest!(Reload))),
         });
     }
     findings
@@ -93,7 +91,7 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
         None if has_webhook_flag(status, loaded) => "not compared with the file, because --webhook adds to it",
         Some(_) | None => {
             let detail = format!("{} has changed since the daemon loaded it", loaded.path.display());
-            return Finding::warn(NAME, detail, suggest!(Reload, "--wait"));
+            return Finding::warn(NAME, detail, suggest!(Reload));
         }
     };
     Finding::ok(NAME, format!("{generation}; {explanation}"))

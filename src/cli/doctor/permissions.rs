@@ -208,11 +208,7 @@ pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Find
         } else if denied.required == SEARCH {
             format!("move it to a directory that {who} can access, such as /etc/outboxd")
         } else {
-            format!(
-                "chgrp {group} {0} && chmod 0640 {0}, then {1}",
-                shell_quote(&denied.path),
-                suggest!(Reload, "--wait")
-            )
+            format!("chgrp {group} {0} && chmod 0640 {0}, then {1}", shell_quote(&denied.path), suggest!(Reload))
         };
         return Finding::fail(NAME, detail, fix);
     }

@@ -581,7 +581,7 @@ impl Problem<'_> {
             Self::ReloadRejected { config: ConfigStatus { generation, last_reload_message: why, .. } } => {
                 let advice = format!("Configuration generation {generation} remains in effect.");
                 let check = suggest!(ConfigCheck);
-                let reload = suggest!(Reload, "--wait");
+                let reload = suggest!(Reload);
                 Description::new("The last reload was rejected", format!("{advice} {why}"))
                     .with_items(shortlist(why.lines()), advice)
                     .in_doctor(
