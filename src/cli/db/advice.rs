@@ -24,7 +24,7 @@ pub(in crate::cli) fn migration_tools(path: &Path) -> Result<Vec<String>, CliErr
 }
 
 /// The settings that the application needs to run alongside outboxd.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 #[serde(transparent)]
 pub(in crate::cli) struct ApplicationAdvice {
     settings: Vec<String>,
@@ -44,6 +44,9 @@ impl ApplicationAdvice {
 
     /// Writes the settings, and a pointer to the other limitations.
     pub(in crate::cli) fn text(&self, out: &mut Output) {
+        if self.settings.is_empty() {
+            return;
+        }
         out.lines(&self.settings);
         out.line(format!(
             "while the daemon runs, a copy lacks the commits of the last two seconds, and replacing the file can \

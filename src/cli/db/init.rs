@@ -39,6 +39,9 @@ pub(super) fn init(context: &Context, example: bool, json: JsonFlag) -> Result<I
     let wal_notice = advice::announce(context, json, advice::wal_notice(path)?)?;
     let created_file = !path.exists();
     let done = maintenance::init(path, &config.source, example)?;
+    // No application opens the outbox of an external capture.
+    let is_external = config.capture.database.is_some();
+    let settings = if is_external { ApplicationAdvice::default() } else { ApplicationAdvice::read(path)? };
     Ok(Initialized {
         path: path.display().to_string(),
         created_file,
@@ -48,7 +51,7 @@ pub(super) fn init(context: &Context, example: bool, json: JsonFlag) -> Result<I
         source: config.tenant.is_none().then_some(done.source),
         notes: [done.notes, done.restored].concat(),
         migration_tools: advice::migration_tools(path)?,
-        settings: ApplicationAdvice::read(path)?,
+        settings,
         wal_notice,
         has_chosen_destination: !config.webhooks.is_empty() || !config.nats.enabled,
     })

@@ -60,6 +60,11 @@ pub(super) fn check(context: &Context, processes: &[OtherProcess]) -> (Vec<Findi
         Err(error @ StoreError::NoTables { .. }) if is_unfinished => {
             (vec![Finding::fail("database", chain(&error), problems::finish_maintenance())], None)
         }
+        Err(StoreError::NoFile { .. }) if context.config().capture.database.is_some() => {
+            let detail = format!("there is no database at {}", path.display());
+            let fix = "start the daemon, which creates its own file, or correct database.path";
+            (vec![Finding::fail("database", detail, fix)], None)
+        }
         Err(error) => (vec![unreadable(context, &error)], None),
     }
 }
