@@ -30,7 +30,8 @@ pub(super) fn show(context: &Context, options: &ShowOptions) -> Result<ShownEven
     let fix = match id.parse::<u32>() {
         Ok(seq) => format!("for the number that lists print as SEQ, use `{}`", suggest!(EventsShow, "--seq", seq)),
         Err(_) => format!(
-            "list the IDs with `{}`; published events are removed after retention.published",
+            "list the IDs with `{}`; published events are removed after retention.published, and discarded ones are \
+             in the audit log",
             suggest!(EventsList)
         ),
     };
