@@ -29,7 +29,7 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 pub(super) enum Command {
     /// Run the daemon, which delivers the outbox's events and consumes into the inbox
     Run(crate::cli::run::RunArgs),
-    /// Set up a database for development, deliver to a webhook or a private nats-server, and print each event
+    /// Deliver to a webhook or a private nats-server for development, and print each event
     Dev(crate::cli::dev::DevArgs),
     /// Show the state of the daemon, its destinations, the outbox and the inbox
     Status {
@@ -55,21 +55,21 @@ pub(super) enum Command {
     /// Inspect, retry, replay and discard outbox events
     #[command(subcommand)]
     Events(EventsCommand),
-    /// Inspect and remove webhooks
+    /// List, test and remove webhooks, and show their requests
     #[command(subcommand)]
     Webhook(WebhookCommand),
     /// Inspect, retry and discard inbound dead letters
     #[command(subcommand)]
     Inbox(InboxCommand),
-    /// Capture changes to a table as events, using triggers
+    /// List and backfill captured tables, and manage inline captures
     #[command(subcommand)]
     Capture(CaptureCommand),
     /// Create and check copies of captured tables in another database
     #[command(subcommand)]
     Copy(crate::cli::copy::CopyCommand),
-    /// Run a migration while daemons have the database closed, then emit events for changed rows
+    /// Run a migration while daemons have the database closed, and emit what it changed
     Maintenance(crate::cli::maintenance::MaintenanceArgs),
-    /// Manage the example `assets` table, writing each row and its event in one transaction
+    /// Write rows of the example table `assets` together with their events
     #[command(subcommand)]
     Asset(AssetCommand),
     /// Pause publishing; the pause survives restarts
@@ -78,7 +78,7 @@ pub(super) enum Command {
     Resume(crate::cli::pause::ResumeArgs),
     /// Reload the daemon's configuration, like SIGHUP, and print the result
     Reload {
-        /// Accepted for compatibility; reload always waits for the result
+        /// Has no effect, because reload always waits for the result
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -122,6 +122,9 @@ pub(super) enum Command {
     Erase(crate::cli::erase::EraseArgs),
     /// Diagnose the configuration, database, destinations and daemon, and suggest fixes
     Doctor {
+        /// Also list the checks that have passed
+        #[arg(short, long)]
+        verbose: bool,
         #[command(flatten)]
         json: JsonFlag,
     },

@@ -9,6 +9,7 @@ pub(super) mod prune;
 mod uninstall;
 
 use crate::cli::context::{self, Context};
+use crate::cli::findings::Format;
 use crate::cli::progress::Progress;
 use crate::cli::tenants::selection::Presence;
 use crate::cli::tenants::{self, FileUse, Scope};
@@ -73,7 +74,7 @@ fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
     let findings = check::check(context.database())?;
     drop(progress);
     let exit = if findings.iter().any(|f| f.level == Level::Fail) { Exit::Failure } else { Exit::Ok };
-    render::with_exit(findings::show(&findings, json), exit)
+    render::with_exit(findings::show(&findings, Format::new(json, true)), exit)
 }
 
 /// Makes sure that no daemon uses the database while its tables or its file are removed.

@@ -4,12 +4,10 @@ use clap::Command;
 
 pub(super) const OVERVIEW: &str = "\
 Examples:
-  outboxd demo                                   Run a local demo with injected faults
-  outboxd dev --database app.db --capture jobs   See the events of your own table
-  outboxd config default > config.toml           Create a configuration file
-  outboxd db init                                Create outboxd's tables in your database
-  outboxd run                                    Start the daemon
-  outboxd run --database app.db --webhook URL    Post events to a URL, without a configuration
+  outboxd dev --capture-from app.db --capture jobs     See the events of your own table
+  outboxd run --capture-from app.db --capture jobs --webhook URL     Post them to a URL
+  outboxd db init app.db                         Or put the outbox inside the application's file
+  outboxd run --database app.db                  and publish its events to a local NATS server
   outboxd status                                 Show the daemon's state and the backlog
   outboxd doctor                                 Diagnose problems and suggest fixes
   outboxd events list --status failed            List failed events and their errors
@@ -23,6 +21,7 @@ See `outboxd explain CODE` for details.";
 const EXAMPLES: &str = r#"
 ## run
   outboxd run
+  outboxd run --capture-from shop.db --capture orders --webhook https://example.com/events
   outboxd --config plant-a.toml run --grace 5s
   outboxd run --database shop.db --webhook https://example.com/events
   outboxd run --database shop.db --webhook https://example.com/events --webhook-secret-file secret
@@ -96,7 +95,7 @@ Without --tenant it pauses every tenant's file, but not those that are created l
 A webhook's own pause and the global pause are independent. Events are sent when both have ended.
 
 ## reload
-  outboxd config check && outboxd reload --wait
+  outboxd config check && outboxd reload
 
 If the configuration is invalid or a changed key requires a restart, the daemon keeps its current
 configuration, and the command names the key and exits with 78.
@@ -140,6 +139,7 @@ again. See docs/data.md.
 
 ## doctor
   outboxd doctor
+  outboxd doctor --verbose                       Also list the checks that have passed
   sudo outboxd doctor                            Also inspect other users' processes
   outboxd doctor --json | jq '.[] | select(.level != "ok")'
 

@@ -175,8 +175,8 @@ mod tests {
     #[test]
     fn sections_are_formatted_for_a_terminal() {
         assert_eq!(without_links("see [sizing.md](sizing.md), [a] and [b](c)."), "see sizing.md, [a] and b.");
-        let text = find("outboxdlate").unwrap().text();
-        assert!(text.contains("\n    outboxd doctor\n") && !text.contains("```") && !text.contains("]("), "{text}");
+        let text = find("outboxdcaptureincomplete").unwrap().text();
+        assert!(text.contains("\n    outboxd status\n") && !text.contains("```") && !text.contains("]("), "{text}");
         assert!(find("exit 78").is_some() && find("10097").unwrap().heading.starts_with("10054"));
     }
 

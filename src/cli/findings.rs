@@ -8,19 +8,40 @@ use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
 use outboxd_core::maintenance::check::{Finding, Level};
 
+/// How findings are printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Json,
+    /// Text with a line for every check.
+    All,
+    /// Text in which the checks that have passed are only counted.
+    Problems,
+}
+
+impl Format {
+    pub(super) fn new(is_json: bool, is_verbose: bool) -> Self {
+        match (is_json, is_verbose) {
+            (true, _) => Self::Json,
+            (false, true) => Self::All,
+            (false, false) => Self::Problems,
+        }
+    }
+}
+
 /// Prints the findings in order, followed by the count of each level.
-pub(super) fn show(findings: &[Finding], json: bool) -> Result<Exit, CliError> {
-    if json {
+pub(super) fn show(findings: &[Finding], format: Format) -> Result<Exit, CliError> {
+    if format == Format::Json {
         return render::json(&json!(findings));
     }
     let colours = io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
-    render::text(&text(findings, colours))
+    render::text(&text(findings, format, colours))
 }
 
-fn text(findings: &[Finding], colours: bool) -> String {
-    let width = findings.iter().map(|f| f.check.len()).max().unwrap_or(0);
+fn text(findings: &[Finding], format: Format, colours: bool) -> String {
+    let shown = Vec::from_iter(findings.iter().filter(|f| format == Format::All || f.level != Level::Ok));
+    let width = shown.iter().map(|f| f.check.len()).max().unwrap_or(0);
     let mut text = String::new();
-    for Finding { check, level, detail, fix } in findings {
+    for Finding { check, level, detail, fix } in shown {
         // The escape sequences select green, yellow and bold red.
         let (label, colour) = match level {
             Level::Ok => ("ok", "\u{1b}[32m"),
@@ -49,9 +70,16 @@ mod tests {
         let findings =
             [Finding::ok("schema", "version 3"), Finding::fail("disk", "full\u{1b}[2J", "free space on /srv")];
         assert_eq!(
-            text(&findings, false),
+            text(&findings, Format::All, false),
             "ok    schema  version 3\nfail  disk    full\\u{1b}[2J\n      what to do: free space on /srv\n1 ok, 0 warn, 1 fail\n"
         );
-        assert!(text(&findings, true).contains("\u{1b}[1;31mfail\u{1b}[0m  disk"));
+        assert!(text(&findings, Format::All, true).contains("\u{1b}[1;31mfail\u{1b}[0m  disk"));
+    }
+
+    #[test]
+    fn passed_checks_are_only_counted() {
+        let findings = [Finding::ok("schema", "version 3"), Finding::warn("disk", "low", "free space")];
+        let expected = "warn  disk  low\n      what to do: free space\n1 ok, 1 warn, 0 fail\n";
+        assert_eq!(text(&findings, Format::Problems, false), expected);
     }
 }

@@ -23,6 +23,7 @@ mod events;
 mod examples;
 mod explain;
 mod findings;
+mod help;
 mod inbox;
 #[cfg(feature = "lab")]
 mod lab;
@@ -60,7 +61,7 @@ use outboxd_core::suggestion::Tenants;
 /// The transactional outbox for SQLite, delivered to webhooks or NATS JetStream.
 #[derive(Debug, Parser)]
 #[command(name = "outboxd", version, after_help = examples::OVERVIEW, propagate_version = false, max_term_width = 100)]
-#[command(mut_subcommands = examples::add)]
+#[command(help_template = help::template(), mut_subcommands = examples::add)]
 pub struct Cli {
     /// Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]
     #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -160,7 +161,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
             Scope::Tenants(all) => verify::all_tenants::verify(&all, since, repair, json.json),
         },
         Command::Erase(args) => args.change.json.print(&erase::erase(&load, &args)?),
-        Command::Doctor { json } => doctor::doctor(&load, json.json),
+        Command::Doctor { json, verbose } => doctor::doctor(&load, findings::Format::new(json.json, verbose)),
         Command::Demo { fast, keep } => lab::demo(fast, keep),
         Command::Bench(options) => lab::bench(options),
         Command::Explain { code, json } => json.print(&explain::explain(&code)?),

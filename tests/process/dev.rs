@@ -162,7 +162,7 @@ fn shows_events_continues_after_a_restart_and_can_be_undone() {
     dev.await_output("000 ... (2019 bytes)\n");
     assert_eq!(http_get(&dev.address("http"), "/").0, 200);
     let address = dev.address("nats");
-    assert!(project.run(&["doctor"]).contains(&format!("at nats://{address}")));
+    assert!(project.run(&["doctor", "--verbose"]).contains(&format!("at nats://{address}")));
     project.run(&["verify"]);
     dev.interrupt();
     assert!(TcpStream::connect(&address).is_err(), "the server is still running");
@@ -265,7 +265,7 @@ fn ignores_the_configured_server_and_avoids_busy_ports() {
     assert!(project.run(&["reload"]).contains("unchanged"));
     project.sql("INSERT INTO orders VALUES (1, 'zebra')");
     dev.await_output("zebra");
-    let doctor = text(&project.command(&["doctor"]).output().expect("it ran"));
+    let doctor = text(&project.command(&["doctor", "--verbose"]).output().expect("it ran"));
     assert!(doctor.contains(&dev.address("nats")) && !doctor.contains("has changed"), "{doctor}");
     assert_ne!(dev.address("nats"), previous);
     assert_eq!(http_get(&dev.address("http"), "/").0, 200);

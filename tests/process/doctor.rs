@@ -49,6 +49,8 @@ fn healthy_node_passes_all_checks() {
     report.assert_finding("publishing", "ok", "events.asset.a.created goes to EVENTS", "");
     report.assert_finding("source", "ok", "plant-a", "");
     let text = node.cli(&["doctor"]).expect("run command").ok().expect("exit code 0");
+    assert_eq!(text, format!("{} ok, 0 warn, 0 fail\n", report.findings.len()));
+    let text = node.cli(&["doctor", "--verbose"]).expect("run command").ok().expect("exit code 0");
     assert!(text.contains("ok    schema") && text.ends_with(" ok, 0 warn, 0 fail\n"), "{text}");
     assert_eq!(world.client().count("EVENTS").expect("read stream"), 1, "the test message was not stored");
 }
@@ -63,6 +65,16 @@ fn invalid_configuration_is_reported_and_other_checks_run() {
     report.assert_finding("schema", "ok", "version", "");
     node.write_config_text("[relay\n").expect("write config");
     DoctorReport::run(&node).assert_finding("configuration", "fail", "", "then run `outboxd config check`");
+}
+
+#[test]
+fn external_capture_gets_no_advice_for_an_outbox_in_the_application() {
+    let (_dir, mut node) = offline_node("a");
+    node.set("capture.database", "shop.db").set("capture.tables", vec!["orders"]);
+    node.write_config().expect("write config");
+    DoctorReport::run(&node).assert_finding("database", "fail", "there is no database", "start the daemon");
+    let output = node.cli(&["db", "init"]).expect("run command").ok().expect("exit code 0");
+    assert!(!output.contains("BEGIN IMMEDIATE") && !output.contains("journal_mode"), "{output}");
 }
 
 #[test]
@@ -276,7 +288,7 @@ fn another_stream_with_the_subjects_is_named() {
 fn unsafe_stream_settings_are_reported() {
     let world = World::new();
     let mut node = world.node("plant-a");
-    node.set("stream.manage", "check");
+    node.set("stream.manage", "check").set("stream.max_age", "30d");
     node.write_config().expect("write config");
     let client = world.client();
     DoctorReport::run(&node).assert_finding(
@@ -327,12 +339,7 @@ fn paused_misconfigured_or_unresponsive_daemon_is_reported() {
     node.cli(&["resume"]).expect("run command").ok().expect("resume");
 
     node.set("relay.batch", 100).write_config().expect("write config");
-    DoctorReport::run(&node).assert_finding(
-        "running configuration",
-        "warn",
-        "has changed since",
-        "outboxd reload --wait",
-    );
+    DoctorReport::run(&node).assert_finding("running configuration", "warn", "has changed since", "outboxd reload");
     node.set("source", "another").write_config().expect("write config");
     assert_eq!(node.cli(&["reload", "--wait"]).expect("run command").code, Some(78));
     DoctorReport::run(&node).assert_finding("running configuration", "warn", "was rejected", "outboxd config check");

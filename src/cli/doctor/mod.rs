@@ -22,6 +22,7 @@ mod webhooks;
 use std::cmp::Reverse;
 
 use crate::cli::context::{self, Context};
+use crate::cli::findings::Format;
 use crate::cli::tenants::TenantSet;
 use crate::cli::tenants::selection::Presence;
 use crate::cli::tenants::status::read_table;
@@ -37,7 +38,7 @@ use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
-pub(crate) fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError> {
+pub(crate) fn doctor(options: &LoadOptions, format: Format) -> Result<Exit, CliError> {
     let (mut found, loaded) = configuration(options);
     // An invalid configuration may still name the database.
     if let Ok(configured) = Context::load_quietly(options) {
@@ -48,15 +49,15 @@ pub(crate) fn doctor(options: &LoadOptions, json: bool) -> Result<Exit, CliError
             found.extend(run_checks(&context, &configured, loaded));
         } else {
             match TenantSet::list(&context) {
-                Ok(all) => return tenants::doctor(&all, found, loaded.as_ref(), json),
+                Ok(all) => return tenants::doctor(&all, found, loaded.as_ref(), format),
                 Err(error) => found.push(Finding::fail("tenants", error.message, error.fix.unwrap_or_default())),
             }
         }
     }
-    if !json {
+    if format != Format::Json {
         found.sort_by_key(|finding| Reverse(finding.level));
     }
-    render::with_exit(findings::show(&found, json), exit(found.iter().map(|f| f.level).max()))
+    render::with_exit(findings::show(&found, format), exit(found.iter().map(|f| f.level).max()))
 }
 
 fn exit(worst: Option<Level>) -> Exit {

@@ -8,6 +8,7 @@ use rustix::process::{Resource, getrlimit};
 use super::nats::{self, BrokerUse};
 use super::{captures, daemon, database, permissions, processes, webhooks};
 use crate::cli::context::Context;
+use crate::cli::findings::Format;
 use crate::cli::tenants::findings::TenantFindings;
 use crate::cli::tenants::identity::Sources;
 use crate::cli::tenants::{FileUse, TenantSet};
@@ -42,7 +43,7 @@ pub(super) fn doctor(
     tenants: &TenantSet,
     mut shared: Vec<Finding>,
     loaded: Option<&LoadedConfig>,
-    json: bool,
+    format: Format,
 ) -> Result<Exit, CliError> {
     let context = tenants.context();
     let pattern = tenants.pattern();
@@ -126,7 +127,7 @@ pub(super) fn doctor(
 
     found.shared = shared;
     let exit = super::exit(found.worst());
-    render::with_exit(found.show(pattern, &summary, json), exit)
+    render::with_exit(found.show(pattern, &summary, format), exit)
 }
 
 fn check_file(context: &Context, writer: &Credentials) -> FileReport {

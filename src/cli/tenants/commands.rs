@@ -4,6 +4,7 @@ use super::findings::TenantFindings;
 use super::{FileUse, TenantSet};
 use crate::cli::context::Context;
 use crate::cli::db::prune::{self, PruneReport};
+use crate::cli::findings::Format;
 use crate::cli::{CliError, Exit, render, report};
 use outboxd_core::maintenance::check::{self, Level};
 
@@ -14,7 +15,7 @@ pub(in crate::cli) fn check(tenants: &TenantSet, json: bool) -> Result<Exit, Cli
     let mut summary = tenants.visit("check", FileUse::Read, job, |name, findings| found.add(&name, findings));
     found.add_errors(&mut summary);
     let exit = if found.worst() == Some(Level::Fail) { Exit::Failure } else { Exit::Ok };
-    render::with_exit(found.show(tenants.pattern(), &summary, json), exit)
+    render::with_exit(found.show(tenants.pattern(), &summary, Format::new(json, true)), exit)
 }
 
 /// Runs `db prune`. Text has the totals of all files.

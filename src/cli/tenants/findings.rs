@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::Summary;
 use super::groups::{self, Groups};
+use crate::cli::findings::Format;
 use crate::cli::{CliError, Exit, findings, render};
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::check::{Finding, Level};
@@ -56,7 +57,7 @@ impl TenantFindings {
         self,
         pattern: &TenantPattern,
         summary: &Summary<'_>,
-        json: bool,
+        format: Format,
     ) -> Result<Exit, CliError> {
         let has_failed = |found: &&Vec<Finding>| found.iter().any(|finding| finding.level == Level::Fail);
         let problems = match self.by_tenant.values().filter(has_failed).count() {
@@ -67,7 +68,7 @@ impl TenantFindings {
         let with_name =
             |(name, found): (TenantName, Vec<Finding>)| found.into_iter().map(move |one| (name.clone(), one));
         let own: Vec<(TenantName, Finding)> = self.by_tenant.into_iter().flat_map(with_name).collect();
-        if json {
+        if format == Format::Json {
             render::stderr(&totals);
             return render::text(&to_json(&self.shared, &own));
         }
@@ -75,7 +76,7 @@ impl TenantFindings {
         if self.is_worst_first {
             all.sort_by_key(|finding| Reverse(finding.level));
         }
-        findings::show(&all, false)?;
+        findings::show(&all, format)?;
         render::text(&format!("{totals}\n"))
     }
 }

@@ -70,7 +70,7 @@ fn unknown_extensions_are_reported_but_are_not_errors() {
     ] {
         assert!(checked.contains(expected), "{expected}: {checked}");
     }
-    let doctor = node.cli(&["doctor"]).expect("command runs").stdout;
+    let doctor = node.cli(&["doctor", "--verbose"]).expect("command runs").stdout;
     assert!(doctor.contains("users (no such collation sequence: unicase)"), "{doctor}");
     command(&node, &["db", "migrate"]);
 }

@@ -30,7 +30,7 @@ def capture_from():
     outboxd.assert_replicated()
     comments = {row["comment"] for row in outboxd.reader.rows["event"].values()}
     assert comments >= {f"commit {number}" for number in range(COMMITS)}, comments
-    assert "that fired no trigger" in outboxd.cli("doctor", codes=(0, 3))
+    assert "that fired no trigger" in outboxd.cli("doctor", "--verbose", codes=(0, 3))
     outboxd.assert_healthy()
     assert "0 errors" in fossil("test-integrity")
 
