@@ -10,6 +10,7 @@ use outboxd_core::maintenance::uninstall;
 use rusqlite::Connection;
 
 const PRODUCING: &str = include_str!("../docs/producing.md");
+const EXISTING: &str = include_str!("../docs/producing/existing.md");
 const MIGRATIONS: &str = include_str!("../docs/migrations.md");
 const TABLES: &str = include_str!("../docs/reference/tables.md");
 
@@ -109,7 +110,7 @@ for bad in (('d', '4711', '[1]'), ('e', None), ('f', '1', 'no json'), ('g', '1',
         except sqlite3.IntegrityError:
             pass
 ",
-            example = code_block(PRODUCING, "sql", "aggregatetype")
+            example = code_block(EXISTING, "sql", "aggregatetype")
         ),
     );
     let conn = Connection::open(&path).unwrap();
@@ -123,7 +124,7 @@ fn trigger_forwards_rows_of_a_custom_outbox_table() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     maintenance::init(&path, "test", false).unwrap();
-    let example = code_block(PRODUCING, "sql", "message_queue");
+    let example = code_block(EXISTING, "sql", "message_queue");
     run_python(
         &path,
         &format!(

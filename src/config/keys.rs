@@ -852,7 +852,7 @@ keys! {
         url(Url): String, ENDPOINT_URL, "\"\"", Hot,
             "For \"http\": the application's HTTP or HTTPS endpoint, such as \"http://127.0.0.1:3000/outbox\".";
         secret_file: PathBuf, OPTIONAL_PATH, "\"\"", Hot,
-            "For \"http\": file with the signing secret. docs/consuming.md shows how to create one.";
+            "For \"http\": file with the signing secret. docs/receivers.md shows how to create one.";
         headers_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
             "For \"http\": file of additional request headers, with one \"Name: value\" per line.";
         ca_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,

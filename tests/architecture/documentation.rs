@@ -62,16 +62,18 @@ fn invariant_check_can_fail() {
 
 #[test]
 fn guarantees_cite_existing_tests() {
-    let page = read("docs/guarantees.md");
+    let page = read("docs/internals/guarantees.md");
     let code = test_code();
     let is_test_name = |word: &&str| word.matches('_').count() > 3;
     let cited: Vec<&str> = page.split('`').skip(1).step_by(2).filter(is_test_name).collect();
     assert!(cited.len() > 15, "{cited:?}");
     let missing = cited.iter().filter(|name| !code.contains(&format!("fn {name}(")));
-    assert_none(missing.map(|name| format!("docs/guarantees.md: no test is called {name}")));
+    assert_none(missing.map(|name| format!("docs/internals/guarantees.md: no test is called {name}")));
     let is_ignored = |name: &&&str| {
         let before = code.split(&format!("fn {name}(")).next().unwrap_or_default();
         before.trim_end().lines().next_back().is_some_and(|attribute| attribute.contains("#[ignore = \"long"))
     };
-    assert_none(cited.iter().filter(is_ignored).map(|name| format!("docs/guarantees.md: cargo test ignores {name}")));
+    assert_none(
+        cited.iter().filter(is_ignored).map(|name| format!("docs/internals/guarantees.md: cargo test ignores {name}")),
+    );
 }

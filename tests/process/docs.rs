@@ -7,6 +7,7 @@ mod capture;
 mod copy;
 mod installation;
 mod references;
+mod tasks;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -153,6 +154,10 @@ impl Operator {
         });
     }
 
+    fn write_config(&self, text: &str) {
+        std::fs::write(self.home().join("config.toml"), text).expect("written");
+    }
+
     fn home(&self) -> PathBuf {
         self.dir.path().join("home")
     }
@@ -177,7 +182,7 @@ impl Operator {
 
     /// Runs a command line and returns its standard output.
     ///
-    /// The exit code must be 0, or 3 because `doctor` warns about the test's stream.
+    /// The exit code must be 0, or 3 because `doctor` may warn about this machine's disk.
     pub(super) fn run(&mut self, command: &str) -> String {
         match command.strip_prefix("systemctl ").map(|rest| rest.split(' ').next().unwrap_or_default()) {
             Some("start") => self.start(),
@@ -242,8 +247,8 @@ impl Operator {
         application::open(&self.home().join("outboxd.db")).expect("open").execute_batch(script).expect(script);
     }
 
-    /// Waits until neither `status` nor `doctor` has anything to report, apart from this machine's disk and the advice
-    /// about a default. `options` name the database.
+    /// Waits until neither `status` nor `doctor` has anything to report, apart from this machine's disk.
+    /// `options` name the database.
     pub(super) fn await_clean(&mut self, options: &str) {
         eventually("a clean status and doctor", s(30), || {
             let mut json = |command: &str| -> serde_json::Value {
@@ -251,10 +256,7 @@ impl Operator {
             };
             let [status, doctor] = [json("status"), json("doctor")];
             let troubles = status["troubles"].as_array().expect("troubles").iter().filter(|it| it["about"] != "disk");
-            let is_problem = |finding: &&serde_json::Value| {
-                let is_advice = finding["check"] == "disk" || finding.to_string().contains("max_age is unlimited");
-                finding["level"] != "ok" && !is_advice
-            };
+            let is_problem = |finding: &&serde_json::Value| finding["level"] != "ok" && finding["check"] != "disk";
             let findings = doctor.as_array().expect("findings").iter().filter(is_problem);
             let problems = Vec::from_iter(troubles.chain(findings).map(ToString::to_string));
             if problems.is_empty() { Ok(()) } else { Err(problems.join("\n")) }
@@ -271,13 +273,32 @@ impl Operator {
     }
 }
 
-/// The setup that pages other than the operations guide assume.
+/// The setup that pages assume unless they have their own.
 const SETUP_COMMANDS: [&str; 3] = ["outboxd config default > config.toml", "outboxd db init --example", "outboxd run"];
 
 #[test]
-fn operations_guide_runs_from_setup_to_restore() {
+fn operations_guide_runs_from_its_configuration_to_a_delivered_event() {
     let mut operator = Operator::new();
+    let receiver = Receiver::start().expect("a receiver");
+    let config = block(&page("docs/operations.md"), "toml", "[capture]");
+    assert!(page("config.minimal.toml").trim_end().ends_with(&config), "the page shows config.minimal.toml");
+    // The page also has a command for the stream.
+    let config = config.replace("enabled = false", "").replace("https://example.com/events", &receiver.url());
+    operator.write_config(&config);
+    operator.run("sqlite3 shop.db 'CREATE TABLE orders (id INTEGER PRIMARY KEY)'");
     operator.run_page("docs/operations.md");
+    operator.run("sqlite3 shop.db 'INSERT INTO orders VALUES (1)'");
+    let requests = receiver.wait_for_accepted(1, s(20)).expect("an event");
+    assert_eq!(requests[0].json()["event_type"], "orders.created");
+    operator.await_clean("");
+}
+
+#[test]
+fn backup_guide_restores_the_events_of_the_backup() {
+    let mut operator = Operator::new();
+    SETUP_COMMANDS.iter().for_each(|command| drop(operator.run(command)));
+    operator.run("outboxd asset create pump-1 --name Pump --material S45C");
+    operator.await_published("pump-1");
     operator.run_page("docs/operations/backup.md");
     // The backup was taken after the first event, so the restored database contains it.
     let event = operator.run("outboxd events list --aggregate asset/pump-1 --json");
@@ -313,7 +334,7 @@ fn readme_commands_deliver_an_event_to_an_https_endpoint() {
     let receiver = Receiver::start_tls(authority.server(&["127.0.0.1"])).expect("a receiver");
     operator.run_readme(|command| !command.ends_with("orders &"), &receiver.url());
     operator.await_readme_event();
-    assert_eq!(receiver.accepted()[0].json()["data"]["total"], 250);
+    assert_is_sample(receiver.accepted()[0].json(), &page("README.md"));
     operator.await_clean("--database outboxd.db");
 }
 
@@ -373,6 +394,15 @@ fn troubleshooting_commands_clear_failed_events_and_dead_letters() {
     operator.run("sed -i '/^.inbox.$/,/^enabled/ s/^enabled = false/enabled = true/' config.toml");
     operator.run("systemctl restart outboxd");
     operator.await_clean("");
+}
+
+/// Compares an event with the one that a page shows, apart from the members that differ on every run.
+fn assert_is_sample(mut event: serde_json::Value, page: &str) {
+    let sample: serde_json::Value = serde_json::from_str(&block(page, "json", "event_id")).expect("JSON");
+    for member in ["event_id", "occurred_at"] {
+        event[member] = sample[member].clone();
+    }
+    assert_eq!(event, sample);
 }
 
 /// Returns the first code block in `language` that contains `needle`.

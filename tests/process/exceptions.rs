@@ -1,4 +1,4 @@
-//! Tests that `status` reports exceptions of `docs/guarantees.md`. That page also names tests in other files.
+//! Tests that `status` reports exceptions of `docs/internals/guarantees.md`. That page also names tests in other files.
 
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;

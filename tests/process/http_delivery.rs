@@ -91,7 +91,7 @@ fn node_and_app(world: &World) -> (Node, HttpApp) {
     let mut node = world.bare_node("plant-b");
     node.init(&[]).expect("db init");
     node.set("relay.enabled", false).set("inbox.enabled", true).set("inbox.max_deliver", 2);
-    let page = include_str!("../../docs/consuming.md");
+    let page = include_str!("../../docs/consuming/http.md");
     let secret = page.lines().find_map(|line| line.strip_prefix("$ (umask")).expect("a command");
     let status = Command::new("sh").args(["-c", &format!("(umask{secret}")]).current_dir(node.dir()).status();
     assert!(status.expect("sh").success());

@@ -392,7 +392,7 @@ fn assert_receives(page: &str, name: &str, interpreter: &Path, prepare: impl FnO
 
 #[test]
 fn flask_receiver_accepts_posted_events() {
-    assert_receives(&page("docs/frameworks/python.md"), "receive.py", &python().join("python"), |_| ());
+    assert_receives(&page("docs/receivers.md"), "receive.py", &python().join("python"), |_| ());
 }
 
 #[test]
@@ -403,7 +403,7 @@ fn express_receiver_accepts_posted_events() {
         npm_install(dir, PACKAGES);
         std::os::unix::fs::symlink(&sqlite, dir.join("node_modules/better-sqlite3")).expect("link better-sqlite3");
     });
-    assert_receives(&page("docs/frameworks/node.md"), "receive.js", Path::new("node"), |dir| {
+    assert_receives(&page("docs/receivers.md"), "receive.js", Path::new("node"), |dir| {
         std::os::unix::fs::symlink(packages.join("node_modules"), dir.join("node_modules")).expect("link the packages");
         std::fs::write(dir.join("package.json"), r#"{"type":"module"}"#).expect("write package.json");
     });

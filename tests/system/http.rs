@@ -92,9 +92,8 @@ fn without_ids(text: &str) -> String {
 fn http_reference_examples_print_the_documented_output() {
     let dir = Workdir::new("docs").expect("create work directory");
     let (_node, address, token) = daemon(dir.path());
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/http.md"))
-        .expect("docs/reference/http.md");
-    let commands = console_commands(&page);
+    let pages = concat!(include_str!("../../docs/reference/http.md"), include_str!("../../docs/internals/http.md"));
+    let commands = console_commands(pages);
     assert!(commands.len() >= 11, "{commands:?}");
     for (command, expected) in commands {
         let command = command.replace("127.0.0.1:8787", &address);

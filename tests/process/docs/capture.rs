@@ -6,7 +6,7 @@ use outboxd_lab::receiver::Receiver;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use super::{Operator, block, commands, page};
+use super::{Operator, assert_is_sample, block, commands, page};
 use crate::support::{eventually, s};
 
 const ORDERS: &str = "CREATE TABLE orders (id TEXT PRIMARY KEY, total INTEGER)";
@@ -19,10 +19,6 @@ impl Operator {
             let promised = step.split_once('\n').map_or("", |(_, promised)| promised.trim());
             assert!(promised.is_empty() || output.trim() == promised, "{step}: {output}");
         }
-    }
-
-    fn write_config(&self, text: &str) {
-        std::fs::write(self.home().join("config.toml"), text).expect("written");
     }
 
     fn change_shop(&self, script: &str) {
@@ -52,15 +48,10 @@ fn capture_page_runs_from_the_first_event_to_the_removal() {
     let receiver = Receiver::start().expect("a receiver");
     let text = page("docs/capture.md").replace("https://example.com/events", &receiver.url());
     operator.run_block(&text, "--capture-from");
-    let mut event = receiver.wait_for_accepted(1, s(20)).expect("an event")[0].json();
-    let sample: Value = serde_json::from_str(&block(&text, "json", "event_id")).expect("JSON");
-    for member in ["event_id", "occurred_at"] {
-        event[member] = sample[member].clone();
-    }
-    assert_eq!(event, sample);
+    assert_is_sample(receiver.wait_for_accepted(1, s(20)).expect("an event")[0].json(), &text);
 
     operator.run_block(&text, "outboxd status");
-    operator.run_block(&text, "capture backfill");
+    operator.run_block(&page("docs/capture/tables.md"), "capture backfill");
     eventually("the snapshot is delivered", s(20), || {
         let events = operator.run("outboxd events list --database outboxd.db");
         if events.contains("snapshot") && !events.contains("pending") { Ok(()) } else { Err(events) }
@@ -74,7 +65,7 @@ fn capture_page_runs_from_the_first_event_to_the_removal() {
 #[test]
 fn documented_declarations_skip_rename_exclude_and_withhold() {
     let mut operator = Operator::new();
-    operator.write_config(&block(&page("docs/capture.md"), "toml", "skip_tables"));
+    operator.write_config(&block(&page("docs/capture/tables.md"), "toml", "skip_tables"));
     operator.change_shop(
         "CREATE TABLE sessions (id TEXT PRIMARY KEY);
         CREATE TABLE users (id INTEGER PRIMARY KEY, name TEXT, phone TEXT, password_hash TEXT)",
@@ -129,6 +120,18 @@ fn custom_events_page_delivers_its_event() {
 }
 
 #[test]
+fn receivers_page_starts_a_daemon_that_signs() {
+    let mut operator = Operator::without_config();
+    let receiver = Receiver::start().expect("a receiver");
+    let text = page("docs/receivers.md").replace("http://127.0.0.1:3000/outbox", &receiver.url());
+    operator.change_shop(ORDERS);
+    operator.run_block(&text, "--webhook-secret-file");
+    operator.change_shop("INSERT INTO orders VALUES ('o1', 1)");
+    let requests = receiver.wait_for_accepted(1, s(20)).expect("an event");
+    assert!(requests[0].header("webhook-signature").starts_with("v1,"));
+}
+
+#[test]
 fn run_after_dev_reports_no_lost_events() {
     let mut operator = Operator::without_config();
     operator.change_shop(ORDERS);
@@ -161,12 +164,11 @@ fn documented_restore_of_the_outbox_and_of_the_application_ends_clean() {
     operator.change_shop("INSERT INTO orders VALUES ('o1', 1)");
     operator.await_stream(1);
     operator.change_shop(&format!("VACUUM INTO '{}/shop.db.bak'", operator.home().display()));
-    operator.run("outboxd db backup copy.db");
+    let text = page("docs/capture/backup.md");
+    operator.run_block(&text, "db backup");
     operator.change_shop("DELETE FROM orders");
     operator.await_stream(2);
-    operator.run("systemctl stop outboxd");
-    operator.run("outboxd db restore copy.db");
-    operator.start();
+    operator.run_block(&text, "db restore");
     operator.run("outboxd copy resync");
     operator.await_clean("");
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{page, text_files};
+use super::{manual_pages, page, text_files};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -67,6 +67,16 @@ fn relative_links_resolve() {
     assert!(checked > 100, "{checked}");
 }
 
+/// mdBook leaves out a page that the summary does not list.
+#[test]
+fn summary_lists_every_page() {
+    let summary = page("docs/SUMMARY.md");
+    for (name, _) in manual_pages() {
+        let link = format!("]({})", name.trim_start_matches("docs/"));
+        assert!(name == "docs/SUMMARY.md" || summary.contains(&link), "docs/SUMMARY.md does not list {name}");
+    }
+}
+
 /// Covers comments, error messages, alert rules and packaging files, which refer to pages by path.
 #[test]
 fn mentioned_pages_exist() {
@@ -90,7 +100,7 @@ fn mentioned_pages_exist() {
 
 #[test]
 fn threat_model_names_existing_tests() {
-    let security = page("docs/security.md");
+    let security = page("docs/internals/security.md");
     let (_, threat_model) = security.split_once("\n## Threat model\n").expect("a threat model section");
     let last_cells = threat_model.lines().filter_map(|row| row.strip_suffix('|')?.rsplit('|').next());
     let mut names: Vec<&str> = last_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
