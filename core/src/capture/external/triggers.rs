@@ -388,8 +388,8 @@ fn insert(has_replaced: bool, values: usize) -> String {
     format!("INSERT INTO {TABLE} (op, at{}{values})", if has_replaced { ", replaced" } else { "" })
 }
 
-fn null_named(name: &String) -> String {
-    format!("NULL {}", quote(name))
+fn null_named(name: impl AsRef<str>) -> String {
+    format!("NULL {}", quote(name.as_ref()))
 }
 
 /// Wraps a subquery so that each of these columns of the `rows` is NULL once it has been dropped. It works like
