@@ -153,7 +153,7 @@ pub struct Key<T = Config> {
     pub attribute: Attribute,
     /// The description shown in `config.toml`, the JSON Schema and the reference page.
     pub doc: &'static str,
-    /// Returns the field that stores the value. The index selects one of the [repeated tables](tables), which must
+    /// Returns the field that stores the value. The index selects one of the repeated tables, which must
     /// exist.
     pub field: fn(&mut T, usize) -> &mut dyn Field,
 }
