@@ -231,7 +231,7 @@ fn sqlalchemy_migration_creates_an_outbox() {
     shell.run("outboxd run &");
     shell.run("outboxd events list --status published | grep -q a/1");
     // A reload cannot change the daemon's environment, so doctor must not suggest one when only variables differ.
-    let output = shell.try_run("OUTBOXD_RELAY_BATCH=7 outboxd doctor || [ $? = 3 ]").expect("doctor");
+    let output = shell.try_run("OUTBOXD_RELAY_BATCH=7 outboxd doctor --verbose || [ $? = 3 ]").expect("doctor");
     assert!(output.contains("OUTBOXD_ variables") && !output.contains("outboxd reload"), "{output}");
 }
 
