@@ -367,8 +367,10 @@ impl PublisherStateMachine {
         if let Some(capabilities) = capabilities {
             self.renew_leases(cx);
             let probing = self.unpark(cx);
+            // A reload replaces the connection first. Until the settings follow, the subjects are the old stream's.
+            let is_configured_stream = *capabilities.stream == *self.settings.stream;
             let may_send = self.is_running() && !self.results.is_failing() && self.leases.are_valid();
-            if may_send && (probing || !self.health.is_stalled()) {
+            if may_send && is_configured_stream && (probing || !self.health.is_stalled()) {
                 self.fill_window(capabilities, cx);
             }
             self.fetch(cx);

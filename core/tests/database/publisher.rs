@@ -289,6 +289,22 @@ fn results_are_recorded_in_one_transaction() {
 }
 
 #[test]
+fn nothing_is_sent_to_a_new_stream_until_its_subjects_are_known() {
+    let mut harness = Harness::new(3);
+    let capabilities =
+        StreamCapabilities { stream: "LATER".into(), ..StreamCapabilities::clone(up(2).capabilities().unwrap()) };
+    harness.link = ConnectionState::Up { generation: 2, capabilities: capabilities.into(), unconfirmed_outage: None };
+    harness.feed(PublisherInput::Wake);
+    assert_eq!(harness.in_flight.len(), 0);
+
+    let template = SubjectTemplate::parse("later.{aggregate_id}").unwrap();
+    let settings = RelaySettings { stream: "LATER".into(), template, ..RelaySettings::clone(&rules()) };
+    harness.feed(PublisherInput::Reconfigure(settings.into()));
+    let subjects = Vec::from_iter(harness.in_flight.iter().map(|request| request.messages[0].head.subject()));
+    assert_eq!(subjects, ["later.e1", "later.e2", "later.e3"]);
+}
+
+#[test]
 fn fenced_publisher_ignores_further_inputs() {
     let mut harness = Harness::new(3);
     harness.feed(PublisherInput::Wake);
