@@ -320,6 +320,8 @@ fn rows_record_the_right_stream_when_it_changes_under_load() {
     let world = World::new();
     let mut node = world.node("plant-a");
     node.set("stream.subjects", vec!["events.>"]);
+    // An event whose ack times out while the stream changes may be stored in both, so no ack may time out.
+    node.set("relay.ack_wait", "30s").set("relay.lease", "40s");
     node.start().expect("daemon starts");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("pump", 60);
@@ -333,6 +335,7 @@ fn rows_record_the_right_stream_when_it_changes_under_load() {
         assert_eq!(accepted.code, Some(0), "{accepted:?}");
     }
     await_published(&node, 9_000, s(60));
+    assert!(!node.log().contains("no ack within"), "{}", node.log());
     let client = world.client();
     let database = node.database();
     for stream in ["EVENTS", "LATER"] {
