@@ -8,13 +8,16 @@ mod troubles;
 use std::path::Path;
 
 use outboxd_core::sqlite::connection::sidecar;
+use outboxd_core::sqlite::locks::LockInspector;
 use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_lab::application;
 use outboxd_lab::nats_client::StoredMessage;
 use outboxd_lab::node::Node;
+use outboxd_lab::process::Process;
 use outboxd_lab::receiver::{Receiver, Response};
 use outboxd_lab::tenants::{FLAT, Tenants};
 use rusqlite::Connection;
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::support::{World, await_status, eventually, s};
@@ -243,11 +246,27 @@ fn commits_follow_a_file_that_is_renamed_while_it_is_open() {
     assert_eq!(version(&saas.emit("b")), "2");
 }
 
+/// Kills the daemon at a moment at which the file is valid without its WAL. Half a checkpoint leaves it corrupt.
+fn kill_between_checkpoints(node: &mut Node, path: &Path) {
+    let wal_index = LockInspector::new(&sidecar(path, "-shm"));
+    eventually("a moment between checkpoints", s(30), || {
+        node.daemon().and_then(Process::freeze).expect("freeze");
+        let header = wal_index.header();
+        let is_partly_copied = header.checkpointed > 0 && header.checkpointed < header.frames;
+        if is_partly_copied || wal_index.is_writing_or_checkpointing() {
+            node.signal(Signal::CONT).expect("resume");
+            return Err(format!("{header:?}"));
+        }
+        Ok(())
+    });
+    node.kill().expect("kill");
+}
+
 #[test]
 fn source_is_kept_even_if_the_wal_cannot_follow_the_first_event() {
     let (mut saas, _receiver) = with_open_file();
     let first = saas.world.client().messages("EVENTS").expect("read stream").remove(0);
-    saas.node.kill().expect("kill");
+    kill_between_checkpoints(&mut saas.node, &saas.tenants.path("a"));
     std::fs::rename(saas.tenants.path("a"), saas.tenants.path("b")).expect("rename");
     saas.node.start().expect("daemon starts");
     // The event is pending again, and the stream recognizes it by its source.
