@@ -9,6 +9,7 @@ use rusqlite::Connection;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::cli::broker_use::{BrokerSetting, BrokerUse};
 use crate::cli::tenants::selection::{self, Presence};
 use crate::cli::{CliError, Exit, render};
 use crate::config::{self, Checkpoint, Config, LoadOptions, LoadedConfig, Problems};
@@ -17,12 +18,10 @@ use crate::control::protocol::{Fault, Reply, Request};
 use crate::control::socket;
 use outboxd_core::dev::DevDirectory;
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::direct;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggestion::{Target, Tenants};
-use outboxd_core::webhook::store::is_summarizing;
 
 /// The configuration of a subcommand, and the sockets on which its daemon may listen.
 ///
@@ -33,8 +32,7 @@ pub(crate) struct Context {
     /// The configuration's errors, if any. The daemon may still be running with an earlier version.
     problems: Option<Problems>,
     sockets: Vec<PathBuf>,
-    /// Whether the configuration says, one way or the other, if there is a broker.
-    decides_nats: bool,
+    broker_setting: BrokerSetting,
     /// Whether `outboxd dev` is running on the database, and its server replaces the configured one.
     has_private_broker: bool,
     /// Whether the command runs on the files of all tenants, and this is one of them.
@@ -113,10 +111,10 @@ impl Context {
     /// # Errors
     /// Returns the problems if the database cannot be determined.
     pub(crate) fn load_quietly(options: &LoadOptions) -> Result<Self, Problems> {
-        let (decides_nats, mut config, problems) = match load_without_relay(options) {
-            Ok(loaded) => (decides_nats(&loaded), loaded.config, None),
+        let (broker_setting, mut config, problems) = match load_without_relay(options) {
+            Ok(loaded) => (BrokerSetting::of(&loaded), loaded.config, None),
             Err(problems) => match config::load_lenient(options) {
-                Some(config) => (false, config, Some(problems)),
+                Some(config) => (BrokerSetting::without_origins(&config), config, Some(problems)),
                 None => return Err(problems),
             },
         };
@@ -139,7 +137,7 @@ impl Context {
             config,
             problems,
             sockets,
-            decides_nats,
+            broker_setting,
             has_private_broker: private_port.is_some(),
             is_one_of_many: false,
         })
@@ -172,18 +170,19 @@ impl Context {
         &self.config.database.path
     }
 
-    /// Returns whether there is a broker to talk to.
-    pub(crate) fn uses_nats(&self) -> bool {
-        self.uses_nats_with(&[self.database()])
+    /// Returns what the configuration says about a broker, for a command that prepares or starts a daemon.
+    pub(super) fn broker_setting(&self) -> BrokerSetting {
+        self.broker_setting
     }
 
-    /// Like [`Context::uses_nats`], with other copies of the database.
-    ///
-    /// A daemon started with `--webhook` has no broker, although the configuration does not say so. The first readable
-    /// file shows whether the last leader was such a daemon.
-    pub(crate) fn uses_nats_with(&self, files: &[&Path]) -> bool {
-        let was_without_stream = || files.iter().find_map(|file| direct::read(file, is_summarizing).ok());
-        self.config.nats.enabled && (self.decides_nats || was_without_stream() != Some(true))
+    /// Returns whether the database has a broker, or why it has none.
+    pub(super) fn broker_use(&self) -> BrokerUse {
+        self.broker_setting.resolve(&[self.database()])
+    }
+
+    /// Returns whether there is a broker to talk to.
+    pub(crate) fn uses_nats(&self) -> bool {
+        self.broker_use() == BrokerUse::Used
     }
 
     /// Returns the configured source, or the one stored in the database if none is configured.
@@ -226,15 +225,6 @@ impl Context {
             }
         }
     }
-}
-
-/// Returns false if the configuration may be that of a daemon that was started with `--webhook`.
-fn decides_nats(loaded: &LoadedConfig) -> bool {
-    let has_nats_table = !loaded.is_without_file() && loaded.origins.keys().any(|key| key.starts_with("nats."));
-    has_nats_table
-        || loaded.origins.contains_key("nats.enabled")
-        || !loaded.config.webhooks.is_empty()
-        || loaded.config.inboxes().any(|inbox| inbox.enabled)
 }
 
 /// Prints the problems without a prefix, so that editors can parse `file:line:column`, and returns a silent error.

@@ -101,7 +101,7 @@ fn erase_removed_tenant(context: &Context, order: &EraseOrder, tenant: &str) -> 
     let streams = Eraser { nats: config.nats.clone(), stream: config.stream.clone() };
     let _progress = Progress::spinner(context, "erase");
     let mut erasure = None;
-    if config.nats.enabled {
+    if context.uses_nats() {
         erasure = verify::runtime()?.block_on(erase::erase_removed_tenant(order, tenant, &streams));
     }
     erasure.ok_or_else(|| {

@@ -7,6 +7,7 @@ mod access;
 mod args;
 mod asset;
 mod audit;
+mod broker_use;
 mod capture;
 mod config;
 mod confirm;

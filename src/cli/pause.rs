@@ -48,7 +48,7 @@ impl PauseArgs {
 
     /// Explains why the pause has not taken effect yet.
     fn unconfirmed(&self, context: &Context) -> String {
-        if self.webhook.is_some() || !context.config().nats.enabled {
+        if self.webhook.is_some() || !context.uses_nats() {
             "a relay has not confirmed the pause yet, because it is waiting for a webhook's response or is stuck; \
              requests that are in flight may still arrive"
                 .into()

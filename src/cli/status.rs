@@ -14,7 +14,6 @@ use crate::cli::context::{self, Context};
 use crate::cli::render::{self, bytes, duration, escape_control};
 use crate::cli::tenants::{self, TenantSet};
 use crate::cli::{CliError, Exit};
-use crate::config::Config;
 use crate::control::client::RequestOutcome;
 use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::protocol::Request;
@@ -102,7 +101,7 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
     let config = context.config();
     if let Err(maintenance) = check_maintenance(context) {
         // Opening the database could get in the way of the migration.
-        let mut status = Status { state: DaemonState::Maintenance, ..stopped(config, &DatabaseStats::default()) };
+        let mut status = Status { state: DaemonState::Maintenance, ..stopped(context, &DatabaseStats::default()) };
         status.troubles = problems::list(&status);
         return Ok((status, format!("statistics are unavailable: {maintenance}")));
     }
@@ -145,7 +144,7 @@ pub(super) fn check_maintenance(context: &Context) -> Result<(), StoreError> {
 
 /// Returns the status of a file that has no daemon and no running maintenance.
 pub(super) fn of_file(context: &Context, stats: &DatabaseStats) -> Status {
-    let mut status = stopped(context.config(), stats);
+    let mut status = stopped(context, stats);
     status.database.is_maintenance_unfinished = session::is_unfinished(context.database());
     status.troubles = problems::list(&status);
     status
@@ -155,11 +154,12 @@ pub(super) fn of_file(context: &Context, stats: &DatabaseStats) -> Status {
 pub(super) fn of_tenants(all: &TenantSet) -> Status {
     let table = tenants::status::read_table(all);
     let now = context::now();
-    stopped(all.context().config(), &table.totals(all.pattern(), now)).with_tenants(table.status(now))
+    stopped(all.context(), &table.totals(all.pattern(), now)).with_tenants(table.status(now))
 }
 
-fn stopped(config: &Config, stats: &DatabaseStats) -> Status {
-    Status::stopped_with_config(stats, &config.http.listen, config.nats.enabled, webhooks::urls(config))
+fn stopped(context: &Context, stats: &DatabaseStats) -> Status {
+    let config = context.config();
+    Status::stopped_with_config(stats, &config.http.listen, context.broker_setting().is_on(), webhooks::urls(config))
 }
 
 /// Renders the status as text.

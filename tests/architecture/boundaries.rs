@@ -225,3 +225,13 @@ fn a_transaction_never_spans_an_await() {
     assert_eq!(count("async fn f(tx: &Transaction<'_>) {}"), 1);
     assert_eq!(count("async fn f(job: impl FnOnce(&Transaction<'_>) -> u8) {} fn g(tx: &Transaction) {}"), 0);
 }
+
+/// `run --webhook` turns NATS off without changing the configuration, so a command that asks only that can be wrong.
+#[test]
+fn commands_resolve_the_broker_in_one_place() {
+    let is_command = |source: &Source| source.is_in(["src/cli"]) && !source.is_in(["src/cli/broker_use.rs"]);
+    let reads = ["config.nats.enabled", "config().nats.enabled"];
+    let asks_configuration = |source: &Source| reads.iter().any(|read| source.text.contains(read));
+    let violators = sources("src").into_iter().filter(is_command).filter(asks_configuration);
+    assert_none(violators.map(|source| format!("{}: use Context::uses_nats", source.path.display())));
+}

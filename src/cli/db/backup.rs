@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
+use crate::cli::broker_use::BrokerUse;
 use crate::cli::context::{self, Context};
 use crate::cli::doctor::processes;
 use crate::cli::progress::Progress;
@@ -82,7 +83,8 @@ pub(super) fn restore(context: &Context, copy: &Path) -> Result<Restored, CliErr
     let notes = candidate.notes.clone();
     let source = tenant.map_or(Ok(RestoredSource::Known), |name| identity::keep_source(name, path, &candidate.file))?;
     let has_published = !matches!(source, RestoredSource::Unused);
-    let comparison = (has_published && context.uses_nats_with(&[path, &candidate.file])).then(|| {
+    let has_broker = || context.broker_setting().resolve(&[path, &candidate.file]) == BrokerUse::Used;
+    let comparison = (has_published && has_broker()).then(|| {
         progress.set_message("comparing with the stream".into());
         compare_with_stream(context, &candidate)
     });

@@ -53,7 +53,7 @@ pub(super) fn init(context: &Context, example: bool, json: JsonFlag) -> Result<I
         migration_tools: advice::migration_tools(path)?,
         settings,
         wal_notice,
-        has_chosen_destination: !config.webhooks.is_empty() || !config.nats.enabled,
+        has_chosen_destination: !config.webhooks.is_empty() || !context.broker_setting().is_on(),
     })
 }
 

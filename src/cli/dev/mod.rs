@@ -78,7 +78,7 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
         LoadOptions { database: Some(context.database().into()), ..load.clone() }.target(Tenants::None).install();
     }
     let database = context.database();
-    let has_stream = context.config().nats.enabled;
+    let has_stream = context.broker_setting().is_on();
     let directory = DevDirectory::of(database);
     daemon::check_capture_flags(&load, context.config()).map_err(CliError::config)?;
     let survey = setup::check(&context, &directory, &tables)?;

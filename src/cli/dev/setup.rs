@@ -38,7 +38,7 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
         return Err(already_running(database));
     }
     let survey = dev::survey(database, tables)?;
-    let has_stream = context.config().nats.enabled;
+    let has_stream = context.broker_setting().is_on();
     match &survey.stream {
         StreamUse::Other(name) if has_stream || !survey.is_without_stream => Err(CliError::config(format!(
             "{shown} has published to another stream, {}, whose consumers would never receive the events that dev \
@@ -90,7 +90,7 @@ pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, Cl
         captures: survey.uncaptured.iter().cloned().collect(),
         webhooks: webhooks.filter(|name| !survey.webhooks.contains(name)).collect(),
     };
-    let additions = dev::record_start(database, new, config.nats.enabled)?;
+    let additions = dev::record_start(database, new, context.broker_setting().is_on())?;
     print(|out| out.lines(&done.restored))?;
     if let Some(application) = &config.capture.database {
         let from = shell_path(application);

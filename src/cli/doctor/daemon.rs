@@ -1,10 +1,11 @@
 //! Checks the daemon and the state of the events. What is wrong with either is in the catalog of problems.
 
-use super::nats::{self, BrokerUse};
+use super::nats;
 use crate::cli::CliError;
+use crate::cli::broker_use::BrokerUse;
 use crate::cli::context::Context;
 use crate::cli::render::duration;
-use crate::config::{Config, DEFAULT_WEBHOOK, LoadedConfig};
+use crate::config::{DEFAULT_WEBHOOK, LoadedConfig};
 use crate::control::problems;
 use crate::control::status::{Status, WebhookStatus};
 use crate::telemetry::shared_status::RelayRole;
@@ -23,19 +24,21 @@ pub(super) fn status(daemon: &StatusResult) -> Option<&Status> {
 }
 
 pub(super) fn check(
-    config: &Config,
-    broker: BrokerUse,
+    context: &Context,
     daemon: &StatusResult,
     loaded: Option<&LoadedConfig>,
     captured_file: Option<&str>,
 ) -> Vec<Finding> {
     const NAME: &str = "daemon";
+    let config = context.config();
     let mut findings = match daemon {
         Ok(Some(status)) => check_running(status, loaded),
         Err(error) => vec![Finding::fail(NAME, error.message.clone(), error.fix.clone().unwrap_or_default())],
         Ok(None) => {
-            let run =
-                if broker == BrokerUse::LastRunHadNone { suggest!(Run, "--webhook", "URL") } else { suggest!(Run) };
+            let run = match context.broker_use() {
+                BrokerUse::LastRunHadNone if config.relay.enabled => suggest!(Run, "--webhook", "URL"),
+                _ => suggest!(Run),
+            };
             let fix = match captured_file.filter(|_| config.capture.database.is_none()) {
                 Some(file) => {
                     format!("run `{}` with the same --capture flags as before", run.args(["--capture-from", file]))

@@ -30,7 +30,6 @@ use crate::cli::{CliError, Exit, findings, render, status};
 use crate::config::{self, LoadOptions, LoadedConfig, Location, Problem};
 use crate::control::problems::{self, Diagnosis};
 use crate::control::status::Status;
-use nats::BrokerUse;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::statistics::DatabaseStats;
@@ -113,17 +112,16 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));
     let running = daemon::status(&daemon);
     let status = running.cloned().unwrap_or_else(|| with_peers(stored_status(context), context, configured));
-    let broker = BrokerUse::of(context, running);
     let problems = Diagnosis::of_status(&status);
     // The counts of a database that cannot be read are not zero.
     let counted = Some(&status).filter(|_| diagnostics.is_some());
-    found.extend(nats::check(context, broker, diagnostics.as_ref(), running));
+    found.extend(nats::check(context, diagnostics.as_ref(), running));
     found.extend(webhooks::check(context.config(), running.or(counted), &problems));
     found.extend(application::check(context.config()));
     // `dev` overrides parts of the file, so its running configuration cannot be compared with it.
     let comparable = loaded.as_ref().filter(|_| !context.has_private_broker());
     let captured_file = status.capture.external.as_ref().map(|external| external.database.as_str());
-    found.extend(daemon::check(context.config(), broker, &daemon, comparable, captured_file));
+    found.extend(daemon::check(context, &daemon, comparable, captured_file));
     found.extend(counted.into_iter().flat_map(daemon::describe_events));
     found.extend(diagnostics.iter().flat_map(|diagnostics| waiting::check(context, diagnostics)));
     problems::merge(&mut found, problems);

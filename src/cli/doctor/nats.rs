@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::cli::broker_use::BrokerUse;
 use crate::cli::context::{self, Context};
 use crate::cli::render::{bytes, duration};
 use crate::cli::verify;
@@ -39,55 +40,28 @@ const MAX_CLOCK_SKEW_MS: i64 = 5_000;
 /// The number of recent stream messages that are compared with the outbox.
 const SAMPLE_MESSAGES: u64 = 100;
 
-/// Whether there is a broker to check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BrokerUse {
-    Used,
-    /// Neither the relay nor an inbox is enabled.
-    Idle,
-    Disabled,
-    /// The configuration has NATS, but the running daemon does not.
-    DaemonHasNone,
-    /// The configuration does not say, and the last daemon had none.
-    LastRunHadNone,
-}
-
-impl BrokerUse {
-    pub(super) fn of(context: &Context, daemon: Option<&Status>) -> Self {
-        let config = context.config();
-        if !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
-            Self::Idle
-        } else if !config.nats.enabled {
-            Self::Disabled
-        } else if daemon.is_some_and(|status| !status.nats.enabled) {
-            Self::DaemonHasNone
-        } else if !context.uses_nats() {
-            Self::LastRunHadNone
-        } else {
-            Self::Used
-        }
+/// Returns why there is no broker to check, if there is none.
+fn why_unused(context: &Context, daemon: Option<&Status>) -> Option<&'static str> {
+    let config = context.config();
+    if !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
+        return Some("relay.enabled and inbox.enabled are false");
     }
-
-    fn why_unused(self) -> Option<&'static str> {
-        match self {
-            Self::Used => None,
-            Self::Idle => Some("relay.enabled and inbox.enabled are false"),
-            Self::Disabled => Some("nats.enabled is false"),
-            Self::DaemonHasNone => Some("the daemon runs without a broker"),
-            Self::LastRunHadNone => {
-                Some("this database last ran with webhooks only; set nats.enabled = true to check it anyway")
-            }
+    match context.broker_use() {
+        BrokerUse::Disabled => Some("nats.enabled is false"),
+        _ if daemon.is_some_and(|status| !status.nats.enabled) => Some("the daemon runs without a broker"),
+        BrokerUse::LastRunHadNone => {
+            Some("this database last ran with webhooks only; set nats.enabled = true to check it anyway")
         }
+        BrokerUse::Used => None,
     }
 }
 
 pub(super) fn check(
     context: &Context,
-    broker: BrokerUse,
     diagnostics: Option<&DatabaseDiagnostics>,
     daemon: Option<&Status>,
 ) -> Vec<Finding> {
-    if let Some(why) = broker.why_unused() {
+    if let Some(why) = why_unused(context, daemon) {
         return vec![Finding::ok("nats", format!("not used: {why}"))];
     }
     let runtime = match verify::runtime() {

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rustix::process::{Resource, getrlimit};
 
-use super::nats::{self, BrokerUse};
-use super::{captures, daemon, database, permissions, processes, webhooks};
+use super::{captures, daemon, database, nats, permissions, processes, webhooks};
 use crate::cli::context::Context;
 use crate::cli::findings::Format;
 use crate::cli::tenants::findings::TenantFindings;
@@ -108,15 +107,12 @@ pub(super) fn doctor(
     let sample = sample.as_ref().unwrap_or(context);
     shared.extend(diagnostics.map(|diagnostics| database::check_disk(sample.database(), diagnostics)));
     shared.push(processes::check_versions_of(users.into_iter().filter(|user| Some(*user) != pid)));
-    let broker = BrokerUse::of(sample, running);
     let mut problems = Diagnosis::of_status(&status);
     shared.extend(
-        nats::check(sample, broker, diagnostics, running)
-            .into_iter()
-            .filter(|f| f.check != "source" || f.level != Level::Ok),
+        nats::check(sample, diagnostics, running).into_iter().filter(|f| f.check != "source" || f.level != Level::Ok),
     );
     shared.extend(webhooks::check(context.config(), Some(&status), &problems));
-    shared.extend(daemon::check(sample.config(), broker, &daemon, loaded, None));
+    shared.extend(daemon::check(sample, &daemon, loaded, None));
     // A total adds nothing to the findings of the files, unless it has to replace a check that passed.
     problems.retain(|total| {
         let has_passed = |own: &Finding| own.check == total.finding.check && own.level == Level::Ok;

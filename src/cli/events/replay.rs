@@ -45,7 +45,7 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<RowsR
         notes.extend(reader.misspelled_types()?);
     }
     drop(reader);
-    let window = if options.as_new_msg_id || ids.is_empty() || to_webhooks || !context.config().nats.enabled {
+    let window = if options.as_new_msg_id || ids.is_empty() || to_webhooks || !context.uses_nats() {
         Duration::ZERO
     } else {
         duplicate_window(context)? + DUPLICATE_WINDOW_MARGIN
