@@ -293,13 +293,27 @@ fn headline(status: &Status) -> String {
         };
         line.push_str(&format!("{uptime} (since {since}, pid {pid})"));
     }
-    // A description from the daemon starts with the state, which the headline already shows.
-    let doing = status.doing.strip_prefix(&status.state.to_string()).unwrap_or(&status.doing).trim_start_matches("; ");
-    if !doing.is_empty() && (status.troubles.is_empty() || status.pid.is_none()) {
-        line.push_str(&format!("\n  {}", escape_control(doing)));
+    let doing = match status.pid {
+        None => status.doing.clone(),
+        Some(_) if status.troubles.is_empty() => describe_activity(status),
+        // The problems say more.
+        Some(_) => String::new(),
+    };
+    if !doing.is_empty() {
+        line.push_str(&format!("\n  {}", escape_control(&doing)));
     }
     line.extend(status.troubles.iter().map(describe_problem));
     line
+}
+
+/// Says what a running daemon is doing, without the state that the headline shows.
+fn describe_activity(status: &Status) -> String {
+    let mut parts = vec![status.activity().to_string()];
+    if !status.has_statistics() {
+        parts.push(format!("statistics are unavailable: {}", status.last_error));
+    }
+    parts.retain(|text| !text.is_empty());
+    parts.join("; ")
 }
 
 /// Renders a problem on a new line. Its items, if it has any, follow on lines of their own.

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::problems::{self, StatusProblem};
 use crate::telemetry::shared_status::{
-    ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveDatabaseStatus, LiveStatus,
-    NatsStatus, RelayRole,
+    Activity, ConfigStatus, ConsumerStatus, DaemonState, DatabaseProblems, ListenerStatus, LiveDatabaseStatus,
+    LiveStatus, NatsStatus, RelayRole, WebhookState,
 };
 pub(crate) use capture::{CaptureStatus, WithheldColumns};
 use outboxd_core::copy::handler::status::CopyStatus;
@@ -343,6 +343,27 @@ impl Status {
     /// Returns whether publishing is paused, or will be when a daemon starts.
     pub(crate) fn is_paused(&self) -> bool {
         self.state == DaemonState::Paused || self.state == DaemonState::Stopped && self.paused_until.is_some()
+    }
+
+    /// Returns what a running daemon's `doing` says after the state.
+    pub(crate) fn activity(&self) -> Activity<'_> {
+        let unavailable = self.webhooks.iter().filter(|webhook| webhook.state == WebhookState::Outage);
+        Activity {
+            state: self.state,
+            nats: &self.nats,
+            problems: &self.database.problems,
+            unavailable_webhooks: unavailable.map(|webhook| &webhook.name).collect(),
+            duplicate_source_host: Some(self.relay.twin.as_str()).filter(|host| !host.is_empty()),
+            relay_role: self.relay.role,
+            tenants: self.tenants.as_ref().map(TenantsStatus::live),
+            is_locked: self.database.locked_seconds > 0.0,
+            last_reload: self.config.last_reload,
+        }
+    }
+
+    /// Returns false if the daemon could not read the database. `last_error` then has the reason.
+    pub(crate) fn has_statistics(&self) -> bool {
+        !self.database.path.is_empty()
     }
 
     fn from_stats(stats: &DatabaseStats) -> Self {

@@ -9,6 +9,7 @@
 //! The serializable types are embedded directly in the JSON status, so their field names and values are a public
 //! interface. In these types an empty string means that a value is absent.
 
+mod activity;
 mod captures;
 mod database;
 mod process;
@@ -21,7 +22,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopStatus;
-use crate::telemetry::humanize::abridged;
+pub(crate) use activity::Activity;
 pub(crate) use database::{
     CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus,
     ParkedAggregate,
@@ -131,39 +132,23 @@ impl LiveStatus {
     /// Describes in one line what the daemon is doing or waiting for. The line starts with the state.
     pub(crate) fn summary(&self) -> String {
         let state = self.state();
-        let nats = self.nats();
         let database = &self.database;
-        let problems = database.described_problems();
-        let mut parts = vec![state.to_string(), problems.dropped.clone(), problems.unwritable.clone()];
-        if matches!(state, DaemonState::Running | DaemonState::Paused) {
-            if !nats.reason.is_empty() {
-                parts.push(format!("waiting for NATS: {}", nats.reason));
-            } else if nats.connected {
-                parts.push("connected to NATS".into());
-            }
-            let unavailable = database.webhooks.iter().filter(|(_, webhook)| webhook.outage.is_some());
-            let unavailable: Vec<&String> = unavailable.map(|(name, _)| name).collect();
-            if !unavailable.is_empty() {
-                let plural = if unavailable.len() == 1 { "" } else { "s" };
-                parts.push(format!("waiting for webhook{plural} {}", abridged(&unavailable)));
-            }
-            if let Some(host) = &database.duplicate_source_host {
-                parts.push(format!("a relay on {host} publishes under the same source"));
-            }
-            if database.relay_role == RelayRole::Standby {
-                parts.push("standing by while another daemon publishes from this database".into());
-            }
+        let unavailable = database.webhooks.iter().filter(|(_, webhook)| webhook.outage.is_some());
+        let activity = Activity {
+            state,
+            nats: &self.nats(),
+            problems: &database.described_problems(),
+            unavailable_webhooks: unavailable.map(|(name, _)| name).collect(),
+            duplicate_source_host: database.duplicate_source_host.as_deref(),
+            relay_role: database.relay_role,
+            tenants: database.tenants.clone(),
+            is_locked: database.locked_since.is_some(),
+            last_reload: self.process.config.last_reload,
+        };
+        match activity.to_string() {
+            text if text.is_empty() => state.to_string(),
+            text => format!("{state}; {text}"),
         }
-        parts.extend(database.tenants.as_ref().map(LiveTenants::summary));
-        if database.locked_since.is_some() {
-            parts.push(format!("{} holds the database write lock", problems.locked_by));
-        }
-        parts.extend([problems.wal_kept.clone(), problems.uncaptured.clone()]);
-        if self.process.config.last_reload == LastReload::Rejected {
-            parts.push("the last reload was rejected, so the previous configuration is still in effect".into());
-        }
-        parts.retain(|text| !text.is_empty());
-        parts.join("; ")
     }
 
     /// Returns the status of a healthy leader.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PauseEnd;
 use crate::control::problems::ProblemKind;
-use crate::telemetry::shared_status::TenantCounts;
+use crate::telemetry::shared_status::{LiveTenants, TenantCounts};
 use outboxd_core::reports::statistics::{OutboxCounts, WebhookBacklog};
 use outboxd_core::tenants::types::Condition;
 
@@ -23,6 +23,14 @@ pub(crate) struct TenantsStatus {
     pub watch_problem: String,
     /// The first few tenants that have a problem or pending events, worst first.
     pub worst: Vec<TenantSummary>,
+}
+
+impl TenantsStatus {
+    /// Returns the part that the live status has too.
+    pub(super) fn live(&self) -> LiveTenants {
+        let failed = self.worst.iter().filter(|tenant| tenant.problem.is_some_and(TenantProblem::is_failure));
+        LiveTenants { counts: self.counts, failed_names: failed.map(|tenant| tenant.name.clone()).collect() }
+    }
 }
 
 /// A page of the list of tenants, worst first.
