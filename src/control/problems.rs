@@ -20,9 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::Services;
 use crate::control::status::Status;
-pub(crate) use catalog::{LATE_SECONDS, LONG_LOG_ROWS, ProblemKind, STARTUP_SECONDS, backlog, finish_maintenance};
+pub(crate) use catalog::{LATE_SECONDS, ProblemKind, STARTUP_SECONDS, backlog, finish_maintenance};
 pub(super) use catalog::{Problem, find};
-pub(crate) use custom_events::stranded_finding;
 use description::Description;
 pub(crate) use diagnosis::{Diagnosis, merge};
 pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};

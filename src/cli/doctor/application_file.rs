@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::database::{DISK, disk_level};
+use super::database::DISK;
 use crate::telemetry::humanize::{abridged, bytes, duration, file_sizes};
 use outboxd_core::capture::external::inspection::{self, Integrity};
 use outboxd_core::capture::external::report;
-use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_core::maintenance::check::Finding;
 use outboxd_core::reports::statistics::{ApplicationFile, Disk};
-use outboxd_core::sqlite::connection::{self, Access};
+use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::journal::Journal;
 
@@ -19,7 +19,7 @@ pub(super) fn check(file: &ApplicationFile) -> Vec<Finding> {
     // The check of the change log reports a file that cannot be read.
     let mut found = check_contents(Path::new(&file.path)).unwrap_or_default();
     if !file.shares_disk {
-        found.extend(check_disk(file));
+        found.extend(describe_disk(file));
     }
     found
 }
@@ -79,13 +79,10 @@ fn summary(problems: &[String]) -> String {
     abridged(&Vec::from_iter(lines.filter(|line| !line.starts_with("***"))))
 }
 
-fn check_disk(file: &ApplicationFile) -> Option<Finding> {
+/// Describes the disk as it is unless a problem replaces it.
+fn describe_disk(file: &ApplicationFile) -> Option<Finding> {
     let free = bytes(file.sizes.disk_free_bytes?);
     let files = file_sizes(&Disk::Application(file).files());
     let detail = format!("{free} free on the application's disk, which holds {files}");
-    let fix = format!("free up space on the disk of {}", connection::parent_dir(Path::new(&file.path)).display());
-    Some(match disk_level(file.sizes) {
-        Level::Ok => Finding::ok(DISK, detail),
-        level => Finding { check: DISK, level, detail, fix },
-    })
+    Some(Finding::ok(DISK, detail))
 }

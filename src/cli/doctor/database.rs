@@ -17,7 +17,7 @@ use outboxd_core::inbox::sql;
 use outboxd_core::maintenance::check::{self, Finding, Level};
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
-use outboxd_core::reports::statistics::{Disk, FileSizes};
+use outboxd_core::reports::statistics::Disk;
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::{StoreError, chain};
@@ -28,9 +28,6 @@ pub(super) const DISK: &str = "disk";
 
 /// The time limit for each check that scans the database.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The disk counts as full below this much free space, or below 5% of its size if that is less.
-const MIN_FREE_BYTES: u64 = 64 << 20;
 
 /// The disk should have room for an outage that lasts a weekend.
 const OUTAGE_DAYS: f64 = 3.0;
@@ -173,6 +170,7 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
     }
 }
 
+/// Checks that the disk has room for an outage. A disk that is nearly full is in the catalog of problems.
 pub(super) fn check_disk(path: &Path, diagnostics: &DatabaseDiagnostics) -> Finding {
     const NAME: &str = DISK;
     let Some(free) = diagnostics.sizes.disk_free_bytes else {
@@ -188,29 +186,15 @@ pub(super) fn check_disk(path: &Path, diagnostics: &DatabaseDiagnostics) -> Find
             bytes(growth as u64)
         ));
     }
+    if days.is_none_or(|days| days >= OUTAGE_DAYS) {
+        return Finding::ok(NAME, detail);
+    }
     let fix = format!("free up space on the disk of {}, or shorten retention.published", directory.display());
-    let level = match disk_level(diagnostics.sizes) {
-        Level::Ok if days.is_some_and(|days| days < OUTAGE_DAYS) => Level::Warn,
-        Level::Ok => return Finding::ok(NAME, detail),
-        level => level,
-    };
     let path = path.display().to_string();
     let application = diagnostics.application.as_ref().filter(|file| file.shares_disk);
     let disk = Disk::Outbox { path: &path, sizes: diagnostics.sizes, application };
     detail += &format!("; the disk holds {}", file_sizes(&disk.files()));
-    Finding { check: NAME, level, detail, fix }
-}
-
-/// Judges the free space of a disk.
-pub(super) fn disk_level(sizes: FileSizes) -> Level {
-    let minimum = sizes.disk_bytes.map_or(MIN_FREE_BYTES, |total| MIN_FREE_BYTES.min(total / 20));
-    if sizes.disk_free_bytes.is_some_and(|free| free < minimum) {
-        Level::Fail
-    } else if sizes.is_disk_low() {
-        Level::Warn
-    } else {
-        Level::Ok
-    }
+    Finding::warn(NAME, detail, fix)
 }
 
 fn check_wal(config: &Config, diagnostics: &DatabaseDiagnostics, processes: &[OtherProcess]) -> Finding {
@@ -265,7 +249,7 @@ mod tests {
     use super::*;
     use outboxd_core::outbox::replay::OutboxRecord;
     use outboxd_core::reports::diagnostics::WalUsage;
-    use outboxd_core::reports::statistics::Counts;
+    use outboxd_core::reports::statistics::{Counts, FileSizes};
 
     fn diagnostics(free: u64, growth: Option<f64>, log: WalUsage) -> DatabaseDiagnostics {
         let sizes =
@@ -291,8 +275,6 @@ mod tests {
         assert_eq!(level(10 << 30, None), Level::Ok);
         assert_eq!(level(10 << 30, Some(1e9)), Level::Ok);
         assert_eq!(level(10 << 30, Some(5e9)), Level::Warn, "two days");
-        assert_eq!(level(500 << 20, None), Level::Warn);
-        assert_eq!(level(10 << 20, None), Level::Fail);
     }
 
     #[test]

@@ -3,12 +3,16 @@
 //! The checks are read-only. Each submodule examines one area. This module runs them in order, adds the problems that
 //! the status has, and picks the exit code.
 //!
+//! Facts that the status has a field for are judged by the catalog of problems alone. A check judges for itself only
+//! what the status lacks, such as NATS with this shell's credentials, or the processes that have the file open.
+//!
 //! The database and its `-wal` and `-shm` files must only be accessed through SQLite or `stat`. Closing any other
 //! descriptor of them would drop SQLite's POSIX locks.
 
 mod application;
 mod application_file;
 mod captures;
+mod change_log;
 mod connection_cost;
 mod daemon;
 mod database;
@@ -105,13 +109,18 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     found.extend(loaded.as_ref().map(|loaded| permissions::check_secrets(loaded, &writer)));
     let (database_findings, diagnostics) = database::check(context, &neighbours);
     found.extend(database_findings);
+    let change_log = change_log::read(context.database());
+    found.extend(change_log.iter().flat_map(|reading| reading.findings.clone()));
     found.extend(captures::check(context.database()));
     found.extend(diagnostics.iter().flat_map(|diagnostics| &diagnostics.application).flat_map(application_file::check));
     found.extend(connection_cost::check(context.database()));
     let alone = diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables);
     found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));
     let running = daemon::status(&daemon);
-    let status = running.cloned().unwrap_or_else(|| with_peers(stored_status(context), context, configured));
+    let mut status = running.cloned().unwrap_or_else(|| with_peers(stored_status(context), context, configured));
+    if let Some(reading) = &change_log {
+        reading.add_to(&mut status);
+    }
     let problems = Diagnosis::of_status(&status);
     // The counts of a database that cannot be read are not zero.
     let counted = Some(&status).filter(|_| diagnostics.is_some());

@@ -15,10 +15,9 @@ use crate::nats::consume::PullSettings;
 use crate::nats::diagnostics::{ConsumerDiagnostics, StreamDiagnostics, TraceResult};
 use crate::nats::inspector::Inspector;
 use crate::nats::{Severity, stream_setup};
-use crate::telemetry::shared_status::{ConsumerState, ConsumerStatus};
 use outboxd_core::inbox::types::InboxPosition;
 use outboxd_core::jetstream::subject::SubjectFields;
-use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_core::sqlite::error::chain;
@@ -122,10 +121,7 @@ async fn check_server(
     for (index, inbox) in config.inboxes().enumerate().filter(|(_, inbox)| inbox.enabled) {
         let position = diagnostics.and_then(|diagnostics| diagnostics.positions.get(index)?.as_ref());
         let source = diagnostics.map_or(config.source.as_str(), |diagnostics| effective_source(config, diagnostics));
-        let stalled = daemon.and_then(|status| check_stalled(status, &inbox.durable));
-        let finding = check_consumer(PullSettings::new(config, inbox, source), position, &inspector).await;
-        // Some errors are only visible to the client that creates the consumer or pulls from it.
-        findings.push(stalled.filter(|_| finding.level == Level::Ok).unwrap_or(finding));
+        findings.push(check_consumer(PullSettings::new(config, inbox, source), position, &inspector).await);
     }
 }
 
@@ -338,15 +334,6 @@ fn check_duplicate_source(database: &Path, source: &str, newest: Vec<(u64, Strin
 /// Returns the configured source, or the one stored in the database if none is configured.
 fn effective_source<'a>(config: &'a Config, diagnostics: &'a DatabaseDiagnostics) -> &'a str {
     if config.source.is_empty() { &diagnostics.counts.source } else { &config.source }
-}
-
-/// Reports why the running daemon fails to pull from this durable.
-fn check_stalled(status: &Status, durable: &str) -> Option<Finding> {
-    let ConsumerStatus { state, reason, .. } =
-        &status.inbox.durables.iter().find(|d| d.counts.durable == durable)?.consumer;
-    let fix = "fix the cause on the server; the daemon retries at least every 30 s";
-    (*state == ConsumerState::Failing)
-        .then(|| Finding::warn("inbox", format!("durable {durable}: the daemon is not pulling: {reason}"), fix))
 }
 
 async fn check_consumer(settings: PullSettings, position: Option<&InboxPosition>, inspector: &Inspector) -> Finding {

@@ -17,7 +17,7 @@ use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::capture::external::report::TableVerification;
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
-use outboxd_core::maintenance::check::Level::{Fail, Warn};
+use outboxd_core::maintenance::check::Level::{self, Fail, Warn};
 use outboxd_core::reports::statistics::{Disk, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
@@ -38,7 +38,7 @@ const DISK_WARNING_SECONDS: f64 = 3.0 * 86_400.0;
 const LARGE_WAL_BYTES: u64 = 256 << 20;
 
 /// The number of unread rows at which a change log is reported.
-pub(crate) const LONG_LOG_ROWS: u64 = 100_000;
+const LONG_LOG_ROWS: u64 = 100_000;
 
 /// How long the first attempt to connect may take before it counts as an outage.
 pub(crate) const STARTUP_SECONDS: f64 = 10.0;
@@ -68,7 +68,7 @@ catalog! {
     StreamLostEvents { why: &'a str } =>
         "stream_lost_events", Nats, FAIL, Check::new("published events", Warn), Some(Warning);
     DiskLow { disk: Disk<'a>, free: u64 } =>
-        "disk_low", Disk, FAIL, Check::probed("disk", Warn), None;
+        "disk_low", Disk, FAIL, Check::new("disk", Warn), None;
     DiskFilling { disk: Disk<'a>, seconds: f64 } =>
         "disk_filling", Disk, WARN, Check::new("disk", Warn), None;
     WalKept { why: &'a str } =>
@@ -106,9 +106,9 @@ catalog! {
     CaptureOutdated { problems: &'a DatabaseProblems } =>
         "capture_outdated", Capture, WARN, Check::probed("captured tables", Warn), Some(Warning);
     CaptureStopped { why: &'a str } =>
-        "capture_stopped", Capture, FAIL, Check::probed("change log", Fail), None;
+        "capture_stopped", Capture, FAIL, Check::new("change log", Fail), None;
     CaptureBehind { unread: u64 } =>
-        "capture_behind", Capture, WARN, Check::probed("unread changes", Warn), None;
+        "capture_behind", Capture, WARN, Check::new("unread changes", Warn), None;
     /// Tables that are declared by name, or that have been captured, are not.
     TablesSkipped { tables: &'a [SkippedTable] } =>
         "tables_skipped", Capture, WARN, Check::new("declared tables", Warn), Some(Warning);
@@ -120,7 +120,7 @@ catalog! {
         "emit_rejected", Capture, FAIL, Check::new("custom events", Warn), None;
     /// A file that is captured from outside has pending events in an outbox of its own, which no daemon serves.
     EventsStranded { application: &'a str } =>
-        "events_stranded", Capture, FAIL, Check::probed("stranded events", Fail), None;
+        "events_stranded", Capture, FAIL, Check::new("stranded events", Fail), None;
     /// A restore has taken back changes to captured tables that webhooks may have received.
     ReceiversAhead { tables: &'a [String] } =>
         "receivers_ahead", Capture, WARN, Check::new("receivers", Warn), None;
@@ -470,6 +470,14 @@ impl Problem<'_> {
         self.kind().policy().doctor.is_probed || is_only_broken
     }
 
+    /// Returns the level in `doctor`, which alone tells a full disk from one that is nearly full.
+    pub(in crate::control) fn doctor_level(&self) -> Level {
+        match self {
+            Self::DiskLow { disk, .. } if disk.sizes().is_disk_full() => Fail,
+            _ => self.kind().policy().doctor.level,
+        }
+    }
+
     /// Returns what each view says. Suggested commands are those for the current target.
     pub(in crate::control) fn describe(&self) -> Description {
         let see_status = || format!("see `{}`", suggest!(Status));
@@ -536,6 +544,10 @@ impl Problem<'_> {
             Self::CaptureBehind { unread } => Description::new(
                 format!("The change log has {}", count(unread, "unread row")),
                 "They become events when the daemon reads them. Until then, the log takes space in the application's file.",
+            )
+            .in_doctor(
+                format!("the change log has {}", count(unread, "unread row")),
+                format!("keep the daemon running; `{}` shows its progress", suggest!(Status)),
             ),
             Self::TablesSkipped { tables } => {
                 let named = tables.iter().filter(|table| table.is_named);

@@ -3,7 +3,6 @@
 use super::description::Description;
 use crate::telemetry::humanize::count_with;
 use outboxd_core::capture::external::emit::report::{EmitTableStatus, RejectedRow};
-use outboxd_core::maintenance::check::Finding;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 
@@ -21,24 +20,17 @@ pub(super) fn describe_rejected(table: &EmitTableStatus) -> Description {
         .with_items(items, advice)
 }
 
-pub(super) fn describe_stranded(application: &str) -> Description {
-    let Finding { detail, fix, .. } = stranded_finding(application);
-    Description::new("The application's custom events are not sent", format!("{detail}; {fix}")).in_doctor(detail, fix)
-}
-
 /// Describes the pending events in the outbox of a captured file that no daemon serves.
-pub(crate) fn stranded_finding(application: &str) -> Finding {
+pub(super) fn describe_stranded(application: &str) -> Description {
     // The options of this daemon do not apply to that outbox.
     let target = Target::default();
     let run = suggest!(Run, "--database", application, "--config", "FILE").render(&target);
     let uninstall = suggest!(DbUninstall, "--database", application, "--yes").render(&target);
     let schema = suggest!(DbSchema, "--emit-table").render(&target);
-    Finding::fail(
-        "stranded events",
-        format!("{application} has an outbox of its own with pending events, and no daemon serves it"),
-        format!(
-            "deliver them with `{run}`, where FILE has the destinations and no [capture]; to need only one daemon \
-             afterwards, replace that outbox with a table, by `{uninstall}` and the SQL of `{schema}`"
-        ),
-    )
+    let found = format!("{application} has an outbox of its own with pending events, and no daemon serves it");
+    let fix = format!(
+        "deliver them with `{run}`, where FILE has the destinations and no [capture]; to need only one daemon \
+         afterwards, replace that outbox with a table, by `{uninstall}` and the SQL of `{schema}`"
+    );
+    Description::new("The application's custom events are not sent", format!("{found}; {fix}")).in_doctor(found, fix)
 }

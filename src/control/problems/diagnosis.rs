@@ -57,7 +57,8 @@ impl Diagnosis {
     fn of_problem(problem: &Problem<'_>) -> Self {
         let kind = problem.kind();
         let description = problem.describe();
-        let Check { name: check, level, .. } = kind.policy().doctor;
+        let check = kind.policy().doctor.name;
+        let level = problem.doctor_level();
         let (detail, fix) = description.doctor.unwrap_or((description.headline, description.detail));
         Self {
             kind,

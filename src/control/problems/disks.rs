@@ -1,17 +1,24 @@
 //! The text of the problems of a disk, which names the database files on it.
 
+use std::path::Path;
+
 use super::description::Description;
 use crate::telemetry::humanize::{bytes, duration, file_sizes};
 use outboxd_core::reports::statistics::Disk;
+use outboxd_core::sqlite::connection::parent_dir;
 
 pub(super) fn describe_low(disk: Disk<'_>, free: u64) -> Description {
     let free = bytes(free);
+    let free_up = |path: &str| format!("free up space on the disk of {}", parent_dir(Path::new(path)).display());
     let (found, fix) = match disk {
-        Disk::Outbox { .. } => (format!("only {free} is free"), "free up space, or shorten retention.published"),
-        Disk::Application(_) => (format!("only {free} is free on the application's disk"), "free up space"),
+        Disk::Outbox { path, sizes, .. } => (
+            format!("{free} free, the database uses {}", bytes(sizes.bytes)),
+            format!("{}, or shorten retention.published", free_up(path)),
+        ),
+        Disk::Application(file) => (format!("{free} free on the application's disk"), free_up(&file.path)),
     };
     let detail = format!("Only {free} is free. A full disk also stops the application.");
-    describe(disk, "is nearly full", detail, found, fix)
+    describe(disk, "is nearly full", detail, found, &fix)
 }
 
 pub(super) fn describe_filling(disk: Disk<'_>, seconds: f64) -> Description {

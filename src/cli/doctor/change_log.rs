@@ -1,0 +1,69 @@
+//! Reads the change log of an external capture. The catalog of problems judges it, as it does the daemon's reading.
+
+use std::path::Path;
+
+use crate::control::status::Status;
+use crate::telemetry::humanize::{abridged, count};
+use crate::telemetry::shared_status::CaptureLog;
+use outboxd_core::capture::Captures;
+use outboxd_core::capture::external::report::{self, Report};
+use outboxd_core::maintenance::check::Finding;
+use outboxd_core::maintenance::direct;
+use outboxd_core::schema::migration_tools;
+use outboxd_core::sqlite::connection::Access;
+use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::lock_file;
+
+/// The log as `doctor` has found it.
+pub(super) struct LogReading {
+    log: CaptureLog,
+    /// The checks of the log as they are unless a problem replaces them.
+    pub findings: Vec<Finding>,
+}
+
+/// Returns `None` without an external capture, or if the outbox cannot be read, which other checks report.
+pub(super) fn read(database: &Path) -> Option<LogReading> {
+    let Ok(Captures::External(report)) = direct::read(database, Captures::read) else { return None };
+    Some(read_application(&report).unwrap_or_else(|error| {
+        let problem = report::describe_failure(&error, report.application_path());
+        LogReading { log: CaptureLog { problem, ..CaptureLog::default() }, findings: Vec::new() }
+    }))
+}
+
+impl LogReading {
+    /// Adds the reading to a status, which has none if its daemon is stopped or standing by.
+    pub(super) fn add_to(&self, status: &mut Status) {
+        let log = status.capture.log.get_or_insert_default();
+        log.unread = log.unread.max(self.log.unread);
+        log.is_stranded |= self.log.is_stranded;
+        if !self.log.problem.is_empty() {
+            log.problem.clone_from(&self.log.problem);
+        }
+    }
+}
+
+fn read_application(report: &Report) -> Result<LogReading, StoreError> {
+    let path = report.application_path();
+    let conn = report::open_application(path, Access::Read)?;
+    let unread = report.unread(&conn)?;
+    let mut findings = vec![describe(path, unread, &report.outdated(&conn)?)];
+    for tool in migration_tools::find_for_log(&conn)? {
+        findings.push(Finding::ok("migration tool", format!("not checked; {tool}")));
+    }
+    let is_stranded = report::has_pending_events(&conn) && !lock_file::has_relay(path);
+    let log = CaptureLog { unread: unread.unwrap_or(0), problem: String::new(), is_stranded };
+    Ok(LogReading { log, findings })
+}
+
+/// `unread` is `None` if the log has a gap.
+fn describe(path: &Path, unread: Option<u64>, outdated: &[String]) -> Finding {
+    let state = match unread {
+        Some(rows) => count(rows, "unread row"),
+        None => "it has a gap, so the daemon compares the tables".into(),
+    };
+    let mut detail = format!("{}: {state}", path.display());
+    if !outdated.is_empty() {
+        detail += &format!("; the daemon has yet to follow {}", abridged(outdated));
+    }
+    Finding::ok("change log", detail)
+}
