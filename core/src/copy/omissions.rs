@@ -15,7 +15,7 @@ use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 
-/// Something that `copy compare` has not compared.
+/// Something that `copy compare` has not compared, or that a copy does not receive.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Omission {
@@ -111,6 +111,17 @@ impl CopyPlan {
         Ok(omissions)
     }
 
+    /// Returns the columns that a copy does not receive, because they are excluded or withheld.
+    pub fn unpublished_columns(&self, source: &Connection) -> Result<Vec<Omission>> {
+        let mut omissions = Vec::new();
+        for table in &self.tables {
+            if let Some(columns) = unless_empty(table.unpublished_columns(source)?) {
+                omissions.push(Omission::UnpublishedColumns { table: table.source.name.clone(), columns });
+            }
+        }
+        Ok(omissions)
+    }
+
     /// Returns the differences in the tables' definitions that keep the copy from becoming equal.
     pub fn obstacles(&self, source: &Connection, receiver: &Connection) -> Result<Vec<TableDifference>> {
         let mut found = Vec::new();
@@ -127,12 +138,19 @@ impl CopyPlan {
     }
 }
 
+fn column_names(definition: TableDefinition) -> impl Iterator<Item = String> {
+    definition.columns.into_iter().map(|column| column.name)
+}
+
 impl TableCopy {
+    fn unpublished_columns(&self, source: &Connection) -> Result<Vec<String>> {
+        let all = column_names(self.source_definition(source)?);
+        Ok(all.filter(|name| self.source.label(name).is_none()).collect())
+    }
+
     fn omitted_columns(&self, source: &Connection, receiver: &Connection) -> Result<impl Iterator<Item = Omission>> {
-        let names = |definition: TableDefinition| definition.columns.into_iter().map(|column| column.name);
-        let hidden =
-            Vec::from_iter(names(self.source_definition(source)?).filter(|name| self.source.label(name).is_none()));
-        let mut own = Vec::from_iter(TableDefinition::read(receiver, &self.target)?.into_iter().flat_map(names));
+        let hidden = self.unpublished_columns(source)?;
+        let mut own = Vec::from_iter(TableDefinition::read(receiver, &self.target)?.into_iter().flat_map(column_names));
         let compared = self.source.columns.iter().map(|(_, label)| label).chain(&self.source_column).chain(&hidden);
         own.retain(|name| !compared.clone().any(|known| known.eq_ignore_ascii_case(name)));
         let hidden = unless_empty(hidden)

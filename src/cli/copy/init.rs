@@ -20,7 +20,7 @@ use outboxd_core::outbox::audit;
 /// The tables of the sources.
 struct SourceTables {
     setup: CopySetup,
-    /// A line for each table or tenant that is left out.
+    /// A line for each table, tenant or set of columns that is left out.
     skipped: BTreeSet<String>,
     /// A table that the receiver does not have yet has rows that have had no event.
     needs_backfill: bool,
@@ -33,6 +33,9 @@ fn read(sources: &Sources<'_>, receiver: Option<&Connection>, options: &CopyOpti
     let failed = sources.visit(receiver, options, |source, mut plan| {
         needs_backfill |= plan.find_gaps(source.tables(), &source.outbox, receiver)?;
         setup.add(source.tables(), &source.identity, &plan, options)?;
+        for omission in plan.unpublished_columns(source.tables())? {
+            skipped.insert(format!("not copied: {omission}"));
+        }
         skipped.extend(plan.skipped);
         Ok(())
     })?;

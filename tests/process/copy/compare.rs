@@ -19,7 +19,9 @@ fn rows_are_compared_in_value_and_storage_type() {
     const ROWS: &str = "INSERT INTO t (k, v) VALUES ('a', 1), ('b', x'cafe'), ('c', 9e999), ('d', NULL), ('e', 'x')";
     let table = format!("CREATE TABLE t (k TEXT COLLATE NOCASE PRIMARY KEY, v, pin DEFAULT 1); {ROWS}");
     let pair = Pair::new(&table, &[&["t", "--exclude", "pin"]]);
-    pair.succeeds("init", &[]);
+    let notes = pair.command("init", &[]);
+    assert_eq!(notes.code, Some(0), "{notes:?}");
+    assert!(notes.stderr.contains("not copied: columns of t that are not published: pin"), "{notes:?}");
     sql(&pair.copy, &format!("ALTER TABLE t ADD own DEFAULT 2; {ROWS}"));
     assert!(pair.succeeds("compare", &[]).ends_with("the copy is equal: 5 rows in 1 table\n"));
 
