@@ -10,6 +10,7 @@ use rusqlite::Connection;
 
 use super::external::LOG_TRIGGER_PREFIX;
 use super::inline::triggers::PREFIX;
+use crate::schema::emit_table;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
@@ -21,6 +22,7 @@ const ROUNDS: usize = 7;
 /// What the triggers of all captures in a file cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionCost {
+    /// The captured tables. The emit table is not one of them, although its trigger is timed.
     pub tables: u64,
     /// The time that they add to a connection.
     pub time: Duration,
@@ -37,7 +39,8 @@ impl ConnectionCost {
         for (table, triggers) in &tables {
             time += added_time(table, triggers).step(STEP)?;
         }
-        Ok(Some(Self { tables: tables.len() as u64, time }))
+        let captured = tables.keys().filter(|table| !table.eq_ignore_ascii_case(emit_table::NAME));
+        Ok(Some(Self { tables: captured.count() as u64, time }))
     }
 }
 
@@ -73,4 +76,19 @@ fn parse_time(conn: &Connection) -> rusqlite::Result<Duration> {
         fastest = fastest.min(started.elapsed());
     }
     Ok(fastest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn emit_table_is_not_counted() {
+        let conn = Connection::open_in_memory().unwrap();
+        for table in ["users", emit_table::NAME] {
+            let trigger = format!("CREATE TRIGGER {LOG_TRIGGER_PREFIX}{table} AFTER INSERT ON {table}");
+            conn.execute_batch(&format!("CREATE TABLE {table} (a); {trigger} BEGIN SELECT 1; END")).unwrap();
+        }
+        assert_eq!(ConnectionCost::measure(&conn).unwrap().map(|cost| cost.tables), Some(1));
+    }
 }

@@ -34,7 +34,7 @@ fn measure(conn: &Connection) -> Result<Option<Finding>, StoreError> {
 }
 
 fn describe(cost: ConnectionCost, frameworks: &[Framework]) -> Finding {
-    let tables = count(cost.tables, "captured table");
+    let tables = if cost.tables == 0 { "outboxd_emit".into() } else { count(cost.tables, "captured table") };
     let millis = cost.time.as_secs_f64() * 1000.0;
     let mut detail = format!("the triggers of {tables} add {millis:.1} ms to each new connection");
     if cost.time > NOTICEABLE {
