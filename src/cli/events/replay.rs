@@ -11,11 +11,13 @@ use crate::cli::context::Context;
 use crate::cli::control::bulk::{BulkChange, RowsReport};
 use crate::cli::report::Report;
 use crate::cli::{CliError, Exit, render, verify};
+use crate::config::Webhook;
 use crate::control::protocol::Request;
 use crate::nats::inspector::Inspector;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::replay::{self, OutboxRecord, PageRequest};
 use outboxd_core::reports::browse::EventFilter;
+use outboxd_core::suggest;
 use outboxd_core::webhook::settings::matches_event_type;
 use outboxd_core::webhook::{operations, store};
 
@@ -65,7 +67,25 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<RowsR
         "replayed events enter the stream after later events of their aggregate; consumers can recognize them by ce-id \
          and version"
     };
-    Ok(report.with_closing(vec![order.into()]))
+    let mut closing = vec![order.to_owned()];
+    if to_webhooks {
+        let is_target = |webhook: &&Webhook| which.webhook().is_none_or(|name| name == webhook.name);
+        closing.extend(context.config().webhooks.iter().filter(is_target).filter_map(filter_note));
+    }
+    Ok(report.with_closing(closing))
+}
+
+/// Explains why a webhook may not receive an event that has been replayed.
+fn filter_note(Webhook { name, filter, event_types, .. }: &Webhook) -> Option<String> {
+    let sends_everything = filter.is_empty() && event_types.iter().any(|pattern| pattern == "*");
+    if sends_everything {
+        return None;
+    }
+    let show = suggest!(EventsShow, "ID");
+    Some(format!(
+        "webhook {name} skips the events that its filter or event_types leave out, also in a replay; `{show}` shows \
+         those as filtered"
+    ))
 }
 
 /// Returns the IDs of the matching events in outbox order.

@@ -52,7 +52,9 @@ fn filtered_events_stay_marked_after_the_filter_changes_until_they_are_replayed(
     site.application(&node).commit(&[NewEvent::asset("evt-3", "tank", 2, "Tank")]).expect("commit");
     await_filtered(&node, 3, &["evt-3", "evt-2"]);
 
-    run(&node, &["events", "replay", "--webhook", "chat", "evt-2", "evt-3"]);
+    let replayed = node.cli(&["events", "replay", "--webhook", "chat", "evt-2", "evt-3"]).expect("command runs");
+    assert_eq!(replayed.code, Some(0), "{replayed:?}");
+    assert!(replayed.stderr.contains("webhook chat skips the events that its filter"), "{replayed:?}");
     await_filtered(&node, 3, &["evt-3"]);
     assert_eq!(receiver.accepted_ids(), ["evt-1", "evt-2"]);
 }
