@@ -20,7 +20,7 @@ use crate::control::protocol::Request;
 use crate::control::status::{DurableStatus, Status};
 use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
-use crate::telemetry::shared_status::{CaptureLog, DaemonState, ListenerStatus};
+use crate::telemetry::shared_status::{CaptureLog, ConsumerStatus, DaemonState, ListenerStatus};
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::report::{is_off_limits, open_application};
 use outboxd_core::capture::inline::health;
@@ -231,7 +231,10 @@ pub(crate) fn text(status: &Status) -> String {
             let summary = format!("{durable}: {processed} processed, {dead} dead, acknowledged up to {settled_seq}");
             let waiting = count_if_nonzero(consumer.waiting, "waiting");
             let to_post = count_if_nonzero(consumer.to_post, "queued for HTTP delivery");
-            line("", &join(&[&summary, &waiting, &to_post, &consumer.trouble]));
+            // The database keeps the position of a durable that has been replaced, but no consumer runs for it.
+            let is_unused = status.pid.is_some() && *consumer == ConsumerStatus::default();
+            let unused = if is_unused { "not in use" } else { "" };
+            line("", &join(&[&summary, unused, &waiting, &to_post, &consumer.trouble]));
         }
     }
     if inbox.waiting.events > 0 {
@@ -365,7 +368,7 @@ fn count_if_nonzero(number: u64, label: &str) -> String {
 mod tests {
     use super::*;
     use crate::control::status::ParkedStatus;
-    use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus};
+    use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
     use outboxd_core::publisher::batch_tuner::PublishMode;
     use outboxd_core::reports::statistics::{DatabaseStats, OutboxCounts};
 
@@ -396,6 +399,33 @@ mod tests {
             assert!(text.contains(part), "no {part:?} in\n{text}");
         }
         assert!(!text.contains("paused") && !text.contains("stuck") && !text.contains(" locked"), "{text}");
+    }
+
+    #[test]
+    fn headline_says_what_the_daemon_says_after_its_state() {
+        let mut live = LiveStatus::healthy_leader();
+        live.database.relay_role = RelayRole::Standby;
+        let stats = DatabaseStats { path: "app.db".into(), ..DatabaseStats::default() };
+        let mut status = Status::running(&live, &stats, vec![], 0);
+        let activity = "connected to NATS; standing by while another daemon publishes from this database";
+        assert_eq!(status.doing, format!("running; {activity}"));
+        assert!(headline(&status).ends_with(&format!(")\n  {activity}")), "{}", headline(&status));
+
+        status.database = Default::default();
+        status.last_error = "it is locked".into();
+        assert!(headline(&status).ends_with("database; statistics are unavailable: it is locked"));
+    }
+
+    #[test]
+    fn durable_without_a_consumer_is_marked() {
+        let mut live = LiveStatus::healthy_leader();
+        live.database.inboxes = vec![ConsumerStatus { durable: "new".into(), connected: true, ..Default::default() }];
+        let mut stats = DatabaseStats::default();
+        let counts = |name: &str| DurableCounts { durable: name.into(), ..DurableCounts::default() };
+        stats.counts.durables = vec![counts("new"), counts("old")];
+        let text = text(&Status::running(&live, &stats, vec![], 0));
+        assert!(text.contains("new: 0 processed, 0 dead, acknowledged up to 0\n"), "{text}");
+        assert!(text.contains("old: 0 processed, 0 dead, acknowledged up to 0, not in use\n"), "{text}");
     }
 
     #[test]

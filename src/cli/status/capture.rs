@@ -46,7 +46,7 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
     lines
 }
 
-/// Continues the line that names the application's file.
+/// Describes the size of the application's file.
 fn application_file(database: &DatabaseStatus) -> Option<Line> {
     let file = database.application.as_deref()?;
     let mut parts = vec![bytes(file.sizes.bytes)];
@@ -59,7 +59,7 @@ fn application_file(database: &DatabaseStatus) -> Option<Line> {
         parts.extend(file.sizes.disk_free_bytes.map(|free| format!("{} free on its disk", bytes(free))));
     }
     parts.extend(database.application_disk_full_in_seconds.map(|left| format!("full in {}", duration(left))));
-    Some(("", parts.join(", ")))
+    Some(("app file", parts.join(", ")))
 }
 
 fn emit_table(table: &EmitTableStatus) -> Line {
