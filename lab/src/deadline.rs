@@ -28,7 +28,7 @@ impl Deadline {
         Self { timeout, left: timeout, updated_at: Instant::now() }
     }
 
-    /// Returns the time that is left. The current load stands for that since the previous call.
+    /// Returns the time that is left. It assumes that the load has been the same since the previous call.
     pub(crate) fn left(&mut self) -> Duration {
         let now = Instant::now();
         let elapsed = now - std::mem::replace(&mut self.updated_at, now);

@@ -15,7 +15,7 @@ pub(crate) fn is_stopped(id: u32) -> Result<bool, LabError> {
     Ok(state(id)? == Some('T'))
 }
 
-/// Only Linux tells how many threads are waiting for a core.
+/// Only Linux reports how many threads are waiting for a core.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn runnable_threads() -> Option<u32> {
     None

@@ -31,7 +31,7 @@ pub(super) fn read(database: &Path) -> Option<LogReading> {
 }
 
 impl LogReading {
-    /// Adds the reading to a status, which has none if its daemon is stopped or standing by.
+    /// Adds the reading to a status, which has none if its daemon is stopped or a standby.
     pub(super) fn add_to(&self, status: &mut Status) {
         let log = status.capture.log.get_or_insert_default();
         log.unread = log.unread.max(self.log.unread);

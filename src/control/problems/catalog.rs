@@ -470,7 +470,7 @@ impl Problem<'_> {
         self.kind().policy().doctor.is_probed || is_only_broken
     }
 
-    /// Returns the level in `doctor`, which alone tells a full disk from one that is nearly full.
+    /// Returns the level in `doctor`, which alone distinguishes a full disk from one that is nearly full.
     pub(in crate::control) fn doctor_level(&self) -> Level {
         match self {
             Self::DiskLow { disk, .. } if disk.sizes().is_disk_full() => Fail,
