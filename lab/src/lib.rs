@@ -14,7 +14,6 @@ pub mod baseline;
 pub mod bench;
 pub mod checker;
 pub mod cluster;
-mod deadline;
 pub mod demo;
 pub mod history;
 pub mod http;

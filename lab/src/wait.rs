@@ -1,7 +1,6 @@
 //! Waits for conditions by polling, instead of sleeping for a fixed time.
 //!
-//! Every wait has a timeout, and its error includes the last observed state. A timeout of ten seconds or more lasts up
-//! to four times as long on an overloaded machine.
+//! Every wait has a timeout, and its error includes the last observed state.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::deadline::Deadline;
 use crate::{LabError, ensure};
 
 /// Bounds for the polling interval, which grows with the cost of a poll. Both are too short for a user to notice and
@@ -44,15 +42,14 @@ pub fn until<T, E: Display>(
     timeout: Duration,
     mut poll: impl FnMut() -> Result<T, E>,
 ) -> Result<T, LabError> {
-    let mut deadline = Deadline::after(timeout);
+    let deadline = Instant::now() + timeout;
     loop {
         check_interrupted()?;
-        let left = deadline.left();
         let start = Instant::now();
         match poll() {
             Ok(value) => return Ok(value),
             // A slow poll that began in time has seen an old state.
-            Err(last) if left.is_zero() => {
+            Err(last) if start >= deadline => {
                 let what = what.into();
                 let timeout = timeout.as_secs_f64();
                 return Err(LabError::failed(format!(
@@ -63,7 +60,7 @@ pub fn until<T, E: Display>(
             // for.
             Err(_) => {
                 let pause = (4 * start.elapsed()).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-                std::thread::sleep(pause.min(left.saturating_sub(start.elapsed())));
+                std::thread::sleep(pause.min(deadline.saturating_duration_since(Instant::now())));
             }
         }
     }

@@ -11,13 +11,6 @@ pub(crate) fn is_stopped(id: u32) -> Result<bool, LabError> {
     Ok(read_thread_files(id, "stat")?.iter().all(is_stopped))
 }
 
-/// Returns the number of threads on the machine that are running or waiting for a core.
-pub(crate) fn runnable_threads() -> Option<u32> {
-    let load = std::fs::read_to_string("/proc/loadavg").ok()?;
-    let (runnable, _all) = load.split(' ').nth(3)?.split_once('/')?;
-    runnable.parse().ok()
-}
-
 /// Flushes the file system that contains `dir`.
 pub(crate) fn sync_filesystem(dir: &Path) -> std::io::Result<()> {
     Ok(rustix::fs::syncfs(std::fs::File::open(dir)?)?)

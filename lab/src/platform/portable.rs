@@ -15,12 +15,6 @@ pub(crate) fn is_stopped(id: u32) -> Result<bool, LabError> {
     Ok(state(id)? == Some('T'))
 }
 
-/// Only Linux reports how many threads are waiting for a core.
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn runnable_threads() -> Option<u32> {
-    None
-}
-
 /// Flushes all file systems.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn sync_filesystem(_: &std::path::Path) -> std::io::Result<()> {
