@@ -114,15 +114,21 @@ impl Signals {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outboxd_lab::isolation::in_own_process;
     use rustix::process::{Signal as Number, getpid, kill_process};
 
     async fn next(signals: &mut Signals) -> Signal {
         tokio::time::timeout(Duration::from_secs(10), signals.next()).await.expect("no signal within 10 s")
     }
 
-    // This is a single test because signals are delivered to the whole test process.
-    #[tokio::test]
-    async fn first_stop_drains_and_second_stops_immediately() {
+    #[test]
+    fn first_stop_drains_and_second_stops_immediately() {
+        // Signal handlers apply to the whole process, and Tokio never removes them.
+        in_own_process("", send_and_receive_process_signals);
+    }
+
+    #[tokio::main(flavor = "current_thread")]
+    async fn send_and_receive_process_signals() {
         let mut signals = Signals::install().unwrap();
         kill_process(getpid(), Number::HUP).unwrap();
         assert_eq!(next(&mut signals).await, Signal::Reload);

@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::http::HttpClient;
+use crate::isolation::isolated_command;
 use crate::process::{self, Process, last_line};
 use crate::{LabError, cannot, ensure, wait};
 
@@ -188,17 +189,11 @@ impl Node {
     /// Builds an `outboxd` command that uses this node's configuration and ignores settings in this process's
     /// environment.
     pub fn command<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Command {
-        let mut command = Command::new(&self.executable);
+        let mut command = isolated_command(&self.executable);
         if let Some(limit) = self.descriptor_limit {
-            command = Command::new("/bin/sh");
+            command = isolated_command("/bin/sh");
             command.args(["-c", r#"ulimit -n "$0" && exec "$@""#, &limit.to_string()]).arg(&self.executable);
         }
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("OUTBOXD_") {
-                command.env_remove(name);
-            }
-        }
-        command.env_remove("NOTIFY_SOCKET").env_remove("JOURNAL_STREAM");
         command.current_dir(&self.dir).arg("--config").arg(self.config()).args(arguments);
         command
     }

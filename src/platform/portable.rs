@@ -72,6 +72,9 @@ pub(crate) fn is_hangup_ignored() -> bool {
 mod tests {
     use std::os::unix::fs::MetadataExt;
 
+    use outboxd_lab::isolation::in_own_process;
+    use tokio::signal::unix::{SignalKind, signal};
+
     use super::*;
     use crate::platform;
 
@@ -114,16 +117,17 @@ mod tests {
         assert_eq!((uid, groups[0]), (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()));
     }
 
-    /// Runs itself again with the signal ignored.
     #[test]
     fn ignored_hangup_is_detected() {
-        assert_eq!(is_hangup_ignored(), platform::is_hangup_ignored());
-        if std::env::var_os("EXPECT_IGNORED").is_some() {
-            return assert!(is_hangup_ignored());
-        }
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", r#"trap '' HUP; exec "$0" ignored_hangup_is_detected"#]).env("EXPECT_IGNORED", "1");
-        let output = shell.arg(std::env::current_exe().unwrap()).output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+        in_own_process("trap '' HUP", || {
+            assert!(is_hangup_ignored());
+            assert!(platform::is_hangup_ignored());
+
+            let runtime = tokio::runtime::Runtime::new().unwrap();
+            let _context = runtime.enter();
+            let _handler = signal(SignalKind::hangup()).unwrap();
+            assert!(!is_hangup_ignored());
+            assert!(!platform::is_hangup_ignored());
+        });
     }
 }

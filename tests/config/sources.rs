@@ -167,6 +167,7 @@ fn root_ignores_a_discovered_file_that_others_can_write() {
     let file = Path::new(&to_root).join(dir.path().strip_prefix("/").unwrap()).join("config.toml");
     let advice = format!("--config {}", file.display());
     std::fs::write(&file, "source = \"found\"").unwrap();
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
     let named = LoadOptions { path: Some(file.clone()), ..LoadOptions::default() };
     let found =
         LoadOptions { search_paths: vec![file.clone()], database: Some("app.db".into()), ..LoadOptions::default() };

@@ -2,8 +2,9 @@
 
 use std::fs::File;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
 use outboxd_lab::workdir::Workdir;
 
@@ -22,7 +23,7 @@ fn demo_completes_and_passes_its_checks() {
     let dir = Workdir::new("demo-test").expect("create temp dir");
     let out = dir.path().join("out");
     let file = File::create(&out).expect("create file");
-    let mut command = Command::new(executable());
+    let mut command = isolated_command(executable());
     command.args(["demo", "--fast"]).stdin(Stdio::null()).stderr(file.try_clone().expect("clone file")).stdout(file);
     // Keep the demo's files in our directory, so that they are removed even if it is killed.
     command.env("TMPDIR", dir.path());
@@ -43,7 +44,7 @@ fn demo_completes_and_passes_its_checks() {
 #[test]
 fn killed_demo_leaves_no_processes() {
     let dir = Workdir::new("demo-killed").expect("create temp dir");
-    let mut command = Command::new(executable());
+    let mut command = isolated_command(executable());
     command.args(["demo", "--fast"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.env("TMPDIR", dir.path());
     let mut demo = Process::spawn(&mut command, "outboxd demo").expect("spawn");
@@ -62,7 +63,7 @@ fn killed_demo_leaves_no_processes() {
 #[test]
 fn interrupted_demo_cleans_up() {
     let dir = Workdir::new("demo-interrupted").expect("create temp dir");
-    let mut command = Command::new(executable());
+    let mut command = isolated_command(executable());
     command.args(["demo"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.env("TMPDIR", dir.path());
     let mut demo = Process::spawn(&mut command, "outboxd demo").expect("spawn");

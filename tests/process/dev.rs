@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use outboxd_lab::application;
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::nats_client::Client;
 use outboxd_lab::process::{Process, write_script};
 use outboxd_lab::receiver::{Receiver, Response};
@@ -48,7 +49,7 @@ impl Project {
     }
 
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(executable());
+        let mut command = isolated_command(executable());
         command.args(args).args(["--database", "shop.db"]).current_dir(&self.home).stdin(Stdio::null());
         command.env("OUTBOXD_HTTP_LISTEN", "127.0.0.1:0").env("OUTBOXD_NATS_SERVER", self.dir.path().join("server"));
         command
@@ -103,7 +104,7 @@ impl Project {
         let sqlite3 = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2])";
         let script =
             format!("outboxd() {{ \"$OUTBOXD\" \"$@\"; }}; sqlite3() {{ python3 -c '{sqlite3}' \"$@\"; }}\n{commands}");
-        let mut shell = Command::new("sh");
+        let mut shell = isolated_command("sh");
         let result = shell.args(["-ec", &script]).env("OUTBOXD", executable()).current_dir(&self.home).output();
         assert!(result.as_ref().expect("a shell").status.success(), "{commands}{result:?}");
         assert!(!self.home.join("shop.db.outboxd.dev").exists());

@@ -15,6 +15,7 @@ use std::process::{Command, Stdio};
 use clap::Parser;
 use outboxd::cli::Cli;
 use outboxd_lab::application::{self, NewEvent};
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::{Process, write_script};
 use outboxd_lab::receiver::Receiver;
 use outboxd_lab::server::NatsServer;
@@ -170,13 +171,13 @@ impl Operator {
 
     /// Returns a command that runs in the database's directory and uses the test's server and a free HTTP port.
     fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(program);
+        let mut command = isolated_command(program);
         let path = format!("{}:{}", self.dir.path().join("bin").display(), std::env::var("PATH").expect("a PATH"));
         command.current_dir(self.home()).stdin(Stdio::null()).env("PATH", path);
         command
             .env("OUTBOXD_NATS_URLS", format!("[\"{}\"]", self.nats.url()))
             .env("OUTBOXD_HTTP_LISTEN", "127.0.0.1:0");
-        command.env(self.location_var.0, &self.location_var.1).env_remove("NOTIFY_SOCKET");
+        command.env(self.location_var.0, &self.location_var.1);
         command
     }
 

@@ -1,9 +1,10 @@
 //! Configuration reload (SIGHUP and `outboxd reload`). A new configuration takes effect entirely or not at all.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Instant;
 
 use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
 use rustix::process::Signal;
@@ -77,7 +78,7 @@ fn reload_does_not_switch_to_another_config_file() {
     let node = world.node("plant-a");
     let text = node.config_text();
     let without_config_flag = |subcommand: &str| {
-        let mut command = Command::new(executable());
+        let mut command = isolated_command(executable());
         command.current_dir(node.dir()).env("OUTBOXD_DATABASE_PATH", node.database()).arg(subcommand);
         command
     };

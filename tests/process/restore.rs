@@ -6,9 +6,9 @@ mod schemas;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use outboxd_lab::application::{self, NewEvent};
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 
 use super::support::proxy::Proxy;
@@ -88,7 +88,7 @@ fn command(node: &Node, arguments: &[&str]) -> String {
 /// does not permit namespaces.
 fn from_another_container(node: &Node, arguments: &[&str]) -> Option<String> {
     let unshare = || {
-        let mut command = Command::new("unshare");
+        let mut command = isolated_command("unshare");
         if std::fs::metadata("/proc/self").expect("Linux").uid() != 0 {
             command.args(["--user", "--map-root-user"]);
         }

@@ -1,8 +1,8 @@
 //! Tests of `capture backfill`: multiple tables, progress output, and the effect on other writers.
 
-use std::process::Command;
 use std::time::Duration;
 
+use outboxd_lab::isolation::isolated_command;
 use serde_json::json;
 
 use super::{World, count_events, open, run, run_json, s};
@@ -10,7 +10,7 @@ use super::{World, count_events, open, run, run_json, s};
 /// Each connection parses the triggers of all tables, so one per table would take quadratic time.
 #[test]
 fn backfill_all_opens_no_connection_per_table() {
-    if !Command::new("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
+    if !isolated_command("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
         eprintln!("skipped: strace is not available here");
         return;
     }
@@ -21,7 +21,7 @@ fn backfill_all_opens_no_connection_per_table() {
         open(&node).execute_batch(&String::from_iter((0..tables).map(create))).expect("create tables");
         run(&node, "capture add --all");
         let backfill = node.command(&["capture", "backfill", "--all"]);
-        let mut strace = Command::new("strace");
+        let mut strace = isolated_command("strace");
         strace.current_dir(node.dir()).args(["-f", "-o", "trace", "-e", "trace=/^open"]);
         assert!(strace.arg(backfill.get_program()).args(backfill.get_args()).output().expect("ran").status.success());
         // SQLite reuses descriptors of the database itself, but each connection opens the WAL.

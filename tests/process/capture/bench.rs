@@ -1,8 +1,8 @@
 //! `outboxd bench capture`, at a size that shows only that it works.
 
-use std::process::Command;
 use std::time::Duration;
 
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
 use outboxd_lab::workdir::Workdir;
 use serde_json::Value;
@@ -14,7 +14,7 @@ use crate::support::executable;
 fn benchmark_reports_every_measurement_beside_its_baseline() {
     let dir = Workdir::new("bench").expect("a temporary directory");
     let output = dir.path().join("output");
-    let mut command = Command::new(executable());
+    let mut command = isolated_command(executable());
     command.args(["bench", "capture", "--events=100", "--pending=1200", "--rounds=1", "--duration=100ms", "--json"]);
     command.env("TMPDIR", dir.path()).stdout(std::fs::File::create(&output).expect("create file"));
     let mut bench = Process::spawn(&mut command, "outboxd bench").expect("spawn");

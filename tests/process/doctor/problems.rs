@@ -1,6 +1,9 @@
 //! Tests that `status`, `doctor`, the list of tenants and the metrics report the same problems, and no false ones.
 
+use std::os::unix::fs::PermissionsExt;
+
 use outboxd_lab::application::EventGenerator;
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Response;
 use outboxd_lab::tenants::{FLAT, Tenants};
@@ -179,8 +182,11 @@ fn only_a_changed_file_counts_as_changed_whatever_the_environment() {
 fn foreign_configuration_is_ignored_but_a_typo_is_not() {
     let dir = tempfile::tempdir().expect("create temp dir");
     let init = |text: &str| {
-        std::fs::write(dir.path().join("config.toml"), text).expect("write file");
-        let mut command = std::process::Command::new(crate::support::executable());
+        let config = dir.path().join("config.toml");
+        std::fs::write(&config, text).expect("write file");
+        // Root ignores a file that the umask has left writable for the group.
+        std::fs::set_permissions(&config, PermissionsExt::from_mode(0o644)).expect("set permissions");
+        let mut command = isolated_command(crate::support::executable());
         let output = command.args(["db", "init", "--database", "app.db"]).current_dir(&dir).output().expect("run");
         (output.status.code(), String::from_utf8_lossy(&output.stderr).contains("--config /dev/null"))
     };

@@ -1,9 +1,9 @@
 //! Backups on file systems that a live database cannot use.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::process::Command;
 
 use outboxd_lab::application;
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 use rusqlite::config::DbConfig;
 
@@ -22,7 +22,7 @@ fn insert(node: &Node) {
 /// Runs a command under strace, which makes system calls fail as they do on another file system.
 fn with_faults(node: &Node, faults: &[&str], arguments: &[&str]) {
     let inner = node.command(arguments);
-    let mut strace = Command::new("strace");
+    let mut strace = isolated_command("strace");
     strace.current_dir(node.dir()).args(["-f", "-o", "trace"]).args(faults);
     let output = strace.arg(inner.get_program()).args(inner.get_args()).output().expect("strace runs");
     assert!(output.status.success(), "{arguments:?}: {output:?}");
@@ -30,7 +30,7 @@ fn with_faults(node: &Node, faults: &[&str], arguments: &[&str]) {
 
 #[test]
 fn backup_needs_no_hard_links_permissions_or_locks() {
-    if !Command::new("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
+    if !isolated_command("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
         eprintln!("skipped: strace is not available here");
         return;
     }

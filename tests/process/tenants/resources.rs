@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use outboxd_lab::application::EventGenerator;
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 use outboxd_lab::process::{Process, write_script};
 use outboxd_lab::tenants::{self, FLAT, NESTED, Tenants, Waker};
@@ -83,7 +84,7 @@ fn files_beyond_the_kernels_watch_limit_are_polled() {
 fn benchmark_reports_every_measurement() {
     let dir = outboxd_lab::workdir::Workdir::new("test").expect("create temp dir");
     let output = dir.path().join("output");
-    let mut command = Command::new(executable());
+    let mut command = isolated_command(executable());
     command.args(["bench", "tenants", "--files=20", "--wakes=20", "--events=800", "--pending=2000"]);
     command.args(["--rounds=1", "--duration=300ms", "--json"]).env("TMPDIR", dir.path());
     command.stdout(std::fs::File::create(&output).expect("create file"));

@@ -1,7 +1,6 @@
 //! `outboxd bench webhook`, at a size that shows only that it works.
 
-use std::process::Command;
-
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
 use serde_json::Value;
 
@@ -13,7 +12,7 @@ use crate::support::executable;
 fn benchmark_reports_every_measurement_without_a_nats_server() {
     let site = Site::new();
     let output = site.path().join("output");
-    let mut command = Command::new(executable());
+    let mut command = isolated_command(executable());
     command.args(["bench", "webhook", "--events=1200", "--pending=1200", "--rounds=1", "--duration=1s", "--json"]);
     command.env("TMPDIR", site.path()).env("OUTBOXD_NATS_SERVER", site.path().join("missing"));
     command.stdout(std::fs::File::create(&output).expect("create file"));
