@@ -29,8 +29,8 @@ use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::sqlite::error::StoreError;
 
-/// How long a request waits for its commit in these tests.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request waits for its commit in the test of that timeout. A commit to a busy disk can take over a second.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct FixedClock;
 
@@ -65,6 +65,10 @@ async fn start_server(listen: &str) -> TestServer {
 }
 
 async fn start_server_with(config: Http) -> TestServer {
+    start_server_with_timeout(config, crate::limits::HTTP_COMMIT_TIMEOUT).await
+}
+
+async fn start_server_with_timeout(config: Http, commit_timeout: Duration) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
     maintenance::init(&path, "test", false).unwrap();
@@ -99,7 +103,7 @@ async fn start_server_with(config: Http) -> TestServer {
             status: shared_status,
             stats: read,
             writer: writer.clone(),
-            ingest: Ingest::new(store, writer).with_timeout(COMMIT_TIMEOUT),
+            ingest: Ingest::new(store, writer).with_timeout(commit_timeout),
             rates: crate::control::rates::RateMeter::default(),
             history: crate::control::history::History::default(),
             inboxes: tokio::sync::watch::channel(Default::default()).1,

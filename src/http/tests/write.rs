@@ -476,7 +476,8 @@ async fn pipelined_requests_get_responses_in_order() {
 
 #[tokio::test]
 async fn locked_database_times_out_writes_but_not_health_checks() {
-    let server = start_server("127.0.0.1:0").await;
+    let config = Http { listen: "127.0.0.1:0".into(), ..Http::default() };
+    let server = start_server_with_timeout(config, COMMIT_TIMEOUT).await;
     let other = server.database();
     other.execute_batch("BEGIN IMMEDIATE").unwrap();
     let started = Instant::now();
