@@ -22,6 +22,7 @@ static ALONE: Mutex<()> = Mutex::new(());
 
 /// `outboxd bench retention` measures how long commits take during a purge.
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
     const OLD: usize = 60_000;
     let _alone = ALONE.lock();
@@ -68,6 +69,7 @@ fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn wal_stays_small_under_continuous_commits() {
     let _alone = ALONE.lock();
     let world = World::new();

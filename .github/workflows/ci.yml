@@ -36,7 +36,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: rustup update stable
-      - run: cargo test --locked
+      - run: cargo test --locked --features full
 
   macos:
     runs-on: macos-15
@@ -46,5 +46,5 @@ jobs:
       - run: rustup update stable
       # Many of the other tests observe the daemon through /proc.
       - run: "cargo test --locked --lib -- platform:: wal_watcher::"
-      - run: "cargo test --locked --test process polling::"
+      - run: "cargo test --locked --features full --test process polling::"
       - run: cargo demo

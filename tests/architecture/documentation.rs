@@ -71,9 +71,7 @@ fn guarantees_cite_existing_tests() {
     assert_none(missing.map(|name| format!("docs/internals/guarantees.md: no test is called {name}")));
     let is_ignored = |name: &&&str| {
         let before = code.split(&format!("fn {name}(")).next().unwrap_or_default();
-        before.trim_end().lines().next_back().is_some_and(|attribute| attribute.contains("#[ignore = \"long"))
+        before.trim_end().lines().next_back().is_some_and(|attribute| attribute.contains("#[ignore"))
     };
-    assert_none(
-        cited.iter().filter(is_ignored).map(|name| format!("docs/internals/guarantees.md: cargo test ignores {name}")),
-    );
+    assert_none(cited.iter().filter(is_ignored).map(|name| format!("docs/internals/guarantees.md: CI ignores {name}")));
 }

@@ -7,6 +7,7 @@ mod conventions;
 mod documentation;
 mod imports;
 mod public_api;
+mod quick_tests;
 mod source;
 mod suggestions;
 mod waits;

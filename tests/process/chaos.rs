@@ -3,7 +3,7 @@
 //! It runs for 15 seconds by default. To run it for an hour and print each action:
 //!
 //! ```sh
-//! OUTBOXD_CHAOS_SECONDS=3600 cargo test --test process chaos -- --nocapture
+//! OUTBOXD_CHAOS_SECONDS=3600 cargo test --features full --test process chaos -- --nocapture
 //! ```
 //!
 //! `OUTBOXD_CHAOS_SEED` repeats a sequence of actions. `OUTBOXD_CHAOS_PLAY=discard,freeze-server` restricts the run to

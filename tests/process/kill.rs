@@ -101,7 +101,6 @@ fn twenty_kills_under_load_cause_no_loss_or_duplicates() {
 }
 
 #[test]
-#[ignore = "long; .ci/run runs it"]
 fn twenty_kills_of_three_publishers_cause_no_loss_or_duplicates() {
     twenty_kills_under_load(3);
 }

@@ -1,6 +1,12 @@
 //! End-to-end tests that run the `outboxd` executable against a real nats-server and real SQLite databases.
 //!
 //! The tests observe only external behavior: tables, published messages, command output and exit codes.
+//!
+//! Plain `cargo test` runs the tests that `quick.txt` lists. The others need `--features full`.
+
+// Replaces `#[test]` in every module with the attribute that applies `quick.txt`.
+#[macro_use]
+extern crate outboxd_test_macros;
 
 #[path = "../support/mod.rs"]
 mod support;

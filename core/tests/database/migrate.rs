@@ -596,7 +596,7 @@ fn killed_migration_leaves_a_wal_database_unchanged() {
 }
 
 #[test]
-#[ignore = "long; .ci/run runs it"]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn killed_migration_leaves_a_rollback_journal_database_unchanged() {
     kill_during_migration("DELETE");
 }

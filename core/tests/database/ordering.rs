@@ -535,6 +535,7 @@ proptest! {
 
     /// Checks invariants I5 (no event overtakes an unfinished head) and I8 (no event is lost).
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn nothing_overtakes_and_nothing_is_lost(
         block_on_failure in any::<bool>(),
         max_batch in 1..6usize,

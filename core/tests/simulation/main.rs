@@ -22,7 +22,7 @@
 //! | `tenants` | a third simulation, of opening and closing the tenants' files |
 //! | `capture` | a fourth simulation, of the reader that captures tables from another file |
 //!
-//! `cargo test` runs 200 seeds, and with `--include-ignored` 1,000. Other ways to run it:
+//! `cargo test` runs 30 seeds, and with `--features full` 1,000. Other ways to run it:
 //!
 //! - `cargo simulate --seeds 100000` runs more seeds and shows how often each fault was injected at each effect.
 //! - `cargo simulate --seed 7` replays one seed and prints its trace.
@@ -112,14 +112,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invariants_hold_for_200_seeds() {
-        runner::assert_invariants_hold::<StreamSimulation>(1..201);
+    fn invariants_hold_for_30_seeds() {
+        runner::assert_invariants_hold::<StreamSimulation>(1..31);
     }
 
     #[test]
-    #[ignore = "long; .ci/run runs it"]
-    fn invariants_hold_for_800_more_seeds() {
-        runner::assert_invariants_hold::<StreamSimulation>(201..1_001);
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
+    fn invariants_hold_for_970_more_seeds() {
+        runner::assert_invariants_hold::<StreamSimulation>(31..1_001);
     }
 
     /// In this seed the clock is set back and the tables are emptied while two daemons run, so that simply counting up
@@ -136,6 +136,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn every_seed_has_minimum_events_and_faults() {
         for seed in 1..101 {
             let mut world = Simulator::new(&SeedPlan::new(seed));
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "long; .ci/run runs it"]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn injected_bugs_violate_expected_invariants() {
         for (bug, invariant) in InjectedBug::ALL.into_iter().filter(|(bug, _)| !InjectedBug::RARE.contains(bug)) {
             runner::assert_detected::<StreamSimulation>(bug, invariant, 1..1_001);

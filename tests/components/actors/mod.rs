@@ -231,6 +231,7 @@ async fn crashed_publisher_is_restarted_and_its_leases_are_recovered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 async fn publisher_crash_loop_stops_the_root() {
     let server = FakeServer::new(up(1, false));
     server.intercept(|_| panic!("injected panic"));

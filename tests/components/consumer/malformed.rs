@@ -132,6 +132,7 @@ async fn events_flow_behind_a_waiting_and_an_unparsable_message() {
 
 /// These streams keep a message until it is acked, and the client cannot ack what it cannot parse.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 async fn unparsable_message_is_acked_on_work_queue_and_interest_streams() {
     use async_nats::jetstream::stream::RetentionPolicy::{Interest, WorkQueue};
     for retention in [WorkQueue, Interest] {

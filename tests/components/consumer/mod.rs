@@ -37,6 +37,7 @@ async fn duplicate_events_take_effect_once_and_are_acked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 async fn busy_database_causes_no_redelivery() {
     let feed = TestStream::start().await;
     let db = TestDatabase::new();
@@ -429,6 +430,7 @@ async fn messages_purged_before_delivery_are_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 async fn crash_loses_nothing_on_interest_and_work_queue_streams() {
     use async_nats::jetstream::stream::RetentionPolicy;
     for retention in [RetentionPolicy::Interest, RetentionPolicy::WorkQueue] {

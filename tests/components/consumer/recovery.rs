@@ -29,6 +29,7 @@ fn config_with_login(feed: &TestStream) -> Config {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 async fn revoked_permission_is_reported_and_loses_no_events() {
     let mut feed = TestStream::start_with(&users(&[])).await;
     let db = TestDatabase::new();

@@ -96,6 +96,7 @@ fn stored_headers_are_not_mistaken_for_server_headers() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn deleted_messages_do_not_end_a_lookup() {
     for allow_direct in [true, false] {
         let site = TestServer::new();
@@ -130,6 +131,7 @@ fn later_lookups_read_only_what_is_new() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn long_stream_is_searched_by_subject_before_a_full_scan() {
     let site = TestServer::with_config(r#"mappings { "events.asset.mapped.*": "events.elsewhere.{{wildcard(1)}}" }"#);
     let mut fixture = TestBroker::connected(site.settings());

@@ -10,7 +10,6 @@ use serde_json::Value;
 use crate::support::executable;
 
 #[test]
-#[ignore = "long; .ci/run runs it"]
 fn benchmark_reports_every_measurement_beside_its_baseline() {
     let dir = Workdir::new("bench").expect("a temporary directory");
     let output = dir.path().join("output");

@@ -5,7 +5,6 @@ use serde_json::Value;
 use crate::support::World;
 
 #[test]
-#[ignore = "long; .ci/run runs it"]
 fn benchmark_compares_the_inbox_and_the_table_handler_with_their_baselines() {
     let world = World::new();
     let arguments = ["bench", "inbox", "--events=1200", "--pending=1200", "--rounds=1", "--json"];

@@ -80,7 +80,6 @@ fn files_beyond_the_kernels_watch_limit_are_polled() {
 }
 
 #[test]
-#[ignore = "long; .ci/run runs it"]
 fn benchmark_reports_every_measurement() {
     let dir = outboxd_lab::workdir::Workdir::new("test").expect("create temp dir");
     let output = dir.path().join("output");

@@ -8,7 +8,6 @@ use super::*;
 use crate::support::executable;
 
 #[test]
-#[ignore = "long; .ci/run runs it"]
 fn benchmark_reports_every_measurement_without_a_nats_server() {
     let site = Site::new();
     let output = site.path().join("output");

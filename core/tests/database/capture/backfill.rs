@@ -61,6 +61,7 @@ fn with_existing_rows(rows: u32, tables: &str, definition: &CaptureOptions) -> T
 const PLAIN: &str = "CREATE TABLE t (area INTEGER, id INTEGER PRIMARY KEY, name TEXT, secret BLOB)";
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn each_row_gets_one_event_without_excluded_columns_for_any_key() {
     let keyed = |key: &str| format!("CREATE TABLE t (area INTEGER, id INTEGER, name TEXT, secret BLOB, {key})");
     let by = |key: &[&str]| CaptureOptions { key: Some(key.iter().map(|&k| k.into()).collect()), ..of("t") };
@@ -248,6 +249,7 @@ fn a_renamed_and_a_dropped_table_are_refused_with_their_remedies() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn large_table_is_backfilled_in_short_transactions() {
     let mut file = with_existing_rows(20_000, PLAIN, &of("t"));
     let mut holds = Vec::new();
@@ -285,6 +287,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn consumer_converges_despite_changes_between_chunks(
         without_rowid in any::<bool>(),
         unseen in prop::collection::vec(statement(), 1..12),

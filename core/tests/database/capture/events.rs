@@ -147,6 +147,7 @@ fn every_sqlite_value_has_a_json_representation() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn reals_round_trip() {
     for kind in KINDS {
         let mut runner = proptest::test_runner::TestRunner::deterministic();

@@ -39,6 +39,7 @@ fn warnings(file: &TestDb) -> Vec<String> {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn index_that_is_too_deep_for_a_trigger_is_omitted_with_a_warning() {
     let long_chain = list(600, " OR ", |i| format!("code = {i}"));
     let indexes = [
@@ -100,6 +101,7 @@ fn assert_exact(kind: Kind, schema: &str) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn index_with_hundreds_of_columns_is_followed() {
     let columns = list(600, ", ", |i| format!("c{i} DEFAULT 0"));
     let names = list(600, ", ", |i| format!("c{i}"));
@@ -110,6 +112,7 @@ fn index_with_hundreds_of_columns_is_followed() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn hundreds_of_indexes_are_followed() {
     let indexes = list(501, ";", |i| format!("CREATE UNIQUE INDEX i{i} ON tags (name) WHERE id = {}", i + 10));
     let schema = format!("{TAGS}; {indexes}; CREATE UNIQUE INDEX last ON tags (name)");

@@ -301,6 +301,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(37), ..ProptestConfig::with_cases(40) })]
 
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn what_succeeds_without_a_capture_succeeds_with_it(
         options in options(),
         steps in prop::collection::vec(step(), 10..40),

@@ -86,6 +86,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn replaying_the_events_of_any_statements_reproduces_the_table(
         tables in tables(),
         recursive in any::<bool>(),
@@ -171,6 +172,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn python_sqlite_captures_the_same_events(statements in prop::collection::vec(statement(), 10..60)) {
         for kind in KINDS {
             let mut file = kind.captured(ITEMS, &of("items"));

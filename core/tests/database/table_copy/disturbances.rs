@@ -272,6 +272,7 @@ fn check(kind: Kind, seed: u64) -> usize {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn copy_is_equal_or_reports_why_not_and_one_resync_repairs_it() {
     let seeds = std::env::var("COPY_SEEDS").unwrap_or("0..4".into());
     let (first, end) = seeds.split_once("..").unwrap();

@@ -79,6 +79,7 @@ fn check(seed: u64) -> usize {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn copy_converges_for_any_schema_and_any_order_across_rows() {
     let seeds = std::env::var("COPY_SEEDS").unwrap_or("0..16".into());
     let (first, end) = seeds.split_once("..").unwrap();

@@ -80,6 +80,7 @@ fn nothing_is_removed_until_the_last_row_has_arrived() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn sweep_takes_many_pages_and_keeps_the_rows_that_change_meanwhile() {
     const MANY: &str = "WITH n(i) AS (SELECT 10 UNION ALL SELECT i + 1 FROM n WHERE i < 1500) INSERT INTO t SELECT";
     for kind in KINDS {

@@ -142,6 +142,7 @@ fn query(conn: &Connection, sql: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn statements_have_the_same_results_as_with_the_released_triggers() {
     let current = in_memory("");
     let released = in_memory(RELEASED);
@@ -167,6 +168,7 @@ fn statements_have_the_same_results_as_with_the_released_triggers() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn results_are_the_same_in_pythons_sqlite() {
     const PROGRAM: &str = "
 import json, sqlite3, sys

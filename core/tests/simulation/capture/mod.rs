@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "long; .ci/run runs it"]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn injected_bugs_violate_expected_invariants() {
         let is_visible = |bug: InjectedBug| bug != InjectedBug::BarrierIsOff || disk::SEES_SYNCS;
         for (bug, invariant) in InjectedBug::ALL.iter().filter(|(bug, _)| is_visible(*bug)) {

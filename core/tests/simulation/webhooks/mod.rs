@@ -72,11 +72,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invariants_hold_for_300_seeds() {
-        runner::assert_invariants_hold::<WebhookSimulation>(1..301);
+    fn invariants_hold_for_40_seeds() {
+        runner::assert_invariants_hold::<WebhookSimulation>(1..41);
     }
 
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
+    fn invariants_hold_for_260_more_seeds() {
+        runner::assert_invariants_hold::<WebhookSimulation>(41..301);
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn memory_is_bounded_in_a_flood() {
         let seeds = FLOOD_INTERVAL..FLOOD_INTERVAL + 1;
         runner::assert_invariants_hold::<WebhookSimulation>(seeds.clone());
@@ -89,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "long; .ci/run runs it"]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn injected_bugs_violate_expected_invariants() {
         for (bug, invariant) in InjectedBug::ALL.iter().filter(|(bug, _)| *bug != InjectedBug::ReadsEverything) {
             runner::assert_detected::<WebhookSimulation>(*bug, *invariant, 1..FLOOD_INTERVAL);
