@@ -163,11 +163,13 @@ fn queued_messages_are_not_sent_after_a_frozen_server_is_abandoned() {
     settings.nats.ping_interval = Duration::from_millis(500);
     settings.ack_wait = Duration::from_millis(500);
     let mut fixture = TestBroker::connected(settings);
-    site.server.freeze().expect("frozen");
     // Send more than fits into the kernel's buffers and the client's queue.
     let payload = "x".repeat(100_000);
     let big = |n: u64| PublishRequest { request_id: n, messages: [message("a", &n.to_string(), &payload)].into() };
-    fixture.submit_all((0..1_000).map(big).collect());
+    // On a busy machine, building the requests takes longer than the client needs to abandon a frozen server.
+    let requests = (0..1_000).map(big).collect();
+    site.server.freeze().expect("frozen");
+    fixture.submit_all(requests);
     fixture.await_results(1_000);
     fixture.await_state("disconnected", |link| matches!(link, ConnectionState::Down { .. }));
     let reported = fixture.results().clone();
