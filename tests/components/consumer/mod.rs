@@ -343,6 +343,7 @@ async fn changed_settings_are_applied_or_rejected_and_keep_the_position() {
 
 /// Without a leader, the daemon that pulled first keeps the consumer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 async fn two_daemons_sharing_a_consumer_apply_events_once_and_in_order() {
     let feed = TestStream::start().await;
     let db = TestDatabase::new();

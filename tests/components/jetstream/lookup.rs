@@ -48,6 +48,7 @@ fn messages_are_found_under_a_subject_mapping() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn mirror_with_gaps_does_not_hide_messages() {
     let site = TestServer::new();
     let mut fixture = TestBroker::connected(site.settings());
