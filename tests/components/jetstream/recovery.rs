@@ -50,9 +50,21 @@ fn full_server_or_account_is_an_outage_until_space_is_freed() {
         }
         let result = fixture.send(1, message("a", "1", "{}"));
         assert_eq!((rejection(&result).0, rejection(&result).1), (ErrorClass::Outage, code), "{result:?}");
-        fixture.await_outage("rejects all messages");
-        client.delete_stream("OTHER").expect("deleted");
+        // The first outage ends at once if the broker's last stream check predates the stored message, because the
+        // stream's size appears to have changed. Retry as a publisher does.
         let mut request_id = 1;
+        wait::until("the outage", TIMEOUT, || {
+            let state = fixture.state();
+            let is_reported = state.outage().is_some_and(|outage| outage.reason.contains("rejects all messages"));
+            if state.is_connected() && is_reported {
+                return Ok(());
+            }
+            request_id += 1;
+            let result = fixture.send(request_id, message("a", "1", "{}"));
+            Err(format!("{state:?}, then {result:?}"))
+        })
+        .unwrap_or_else(|timeout| panic!("{timeout}"));
+        client.delete_stream("OTHER").expect("deleted");
         wait::until("published again", TIMEOUT, || {
             request_id += 1;
             match fixture.send(request_id, message("a", "1", "{}")) {
