@@ -591,6 +591,7 @@ fn child_that_migrates() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn killed_migration_leaves_a_wal_database_unchanged() {
     kill_during_migration("WAL");
 }

@@ -508,6 +508,7 @@ fn list_has_the_last_response_of_every_webhook() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn discarded_backlog_frees_its_space_and_leaves_its_ids_in_the_audit_log() {
     const USED_PAGES: &str = "SELECT page_count - freelist_count FROM pragma_page_count, pragma_freelist_count";
     let mut db = TestDb::new(false);
@@ -576,6 +577,7 @@ fn new_webhook_is_owed_the_pending_events_and_no_others() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn backlog_after_the_last_published_event_needs_no_rows() {
     for published in [0, 1, 700, 743, 744, 999, 1_000] {
         let mut db = TestDb::new(true);

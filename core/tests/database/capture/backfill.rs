@@ -195,6 +195,7 @@ fn the_cursor_survives_keys_of_every_storage_class() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn a_transaction_seeks_to_the_cursor_instead_of_scanning_the_rows_before_it() {
     for key in ["PRIMARY KEY (id)", "PRIMARY KEY (area, id)", "PRIMARY KEY (area, name COLLATE NOCASE)"] {
         let table = format!("CREATE TABLE t (area INTEGER, id INTEGER, name TEXT, secret BLOB, {key})");

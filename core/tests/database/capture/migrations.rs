@@ -20,6 +20,7 @@ fn rebuild(columns: &str, values: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn a_column_can_be_dropped_whatever_index_it_had() {
     for index in ["(fax)", "(nick, fax)", "(lower(fax) DESC)", "(nick) WHERE \"t\".\"fax\" IS NOT NULL"] {
         for by_name in [false, true] {

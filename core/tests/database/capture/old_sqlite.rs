@@ -74,6 +74,7 @@ fn both_remedies_for_an_omitted_index_work() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn moderately_nested_index_is_followed_with_the_deepest_triggers() {
     // PocketBase's tables, a composite key and a reference to the table itself each add to the triggers.
     let schema = format!(

@@ -38,6 +38,7 @@ pub(super) fn samples() -> Vec<String> {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn the_triggers_and_the_parser_implement_the_same_grammar() {
     let (_dir, conn) = new_database();
     conn.execute_batch("BEGIN").unwrap();
@@ -53,6 +54,7 @@ fn the_triggers_and_the_parser_implement_the_same_grammar() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn pythons_sqlite_stores_the_same_values() {
     const PROGRAM: &str = "
 import json, sqlite3, sys
