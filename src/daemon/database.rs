@@ -179,10 +179,13 @@ impl Database {
         }
     }
 
-    /// Stops reading the change log of another file, and closes that file.
-    pub(super) async fn stop_capture(&mut self) {
-        if let Some(capture) = self.log_capture.take() {
-            capture.stop().await;
+    /// Asks the capture of another file to stop. The future completes when that file is closed.
+    pub(super) fn stop_capture(&mut self) -> impl Future<Output = ()> + use<> {
+        let closed = self.log_capture.as_mut().map(LogCapture::stop);
+        async move {
+            if let Some(closed) = closed {
+                closed.await;
+            }
         }
     }
 

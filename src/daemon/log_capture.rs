@@ -28,6 +28,7 @@ use outboxd_core::capture::external::job::Job;
 use outboxd_core::capture::external::reader::{LogReader, Next, Original, ReaderSettings};
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::direct;
+use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::{connection, lock_file};
 use outboxd_core::suggestion::Target;
@@ -36,8 +37,8 @@ use outboxd_core::{capture, suggest};
 /// How long the daemon's start waits for the triggers, so that the first changes after it have events.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long its shutdown waits for the application's file to be closed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// A stop that takes longer than this is logged.
+const SLOW_STOP: Duration = Duration::from_secs(1);
 
 /// The longest interval between checks of the settings and of the request to stop.
 const MAX_WAIT: Duration = Duration::from_millis(250);
@@ -56,7 +57,8 @@ pub(super) struct LogCapture {
     settings: watch::Sender<ReaderSettings>,
     /// Closed when the thread has ended, and true once it has nothing more to wait for at the start.
     is_started: watch::Receiver<bool>,
-    stop: DropGuard,
+    /// `None` once the thread has been asked to stop.
+    stop: Option<DropGuard>,
 }
 
 /// Returns the reader's settings, if another file is captured.
@@ -142,6 +144,7 @@ impl LogCapture {
             failing_since: None,
             problem: String::new(),
             served: None,
+            _maintenance_lock: SharedLock::acquire(context.store.path()).ok(),
         };
         let target = Target::current();
         std::thread::Builder::new()
@@ -149,7 +152,7 @@ impl LogCapture {
             .spawn(move || target.enter(|| worker.run()))
             .map_err(|error| StoreError::Crashed(format!("cannot start the capture thread: {error}")))?;
         let _ = tokio::time::timeout(START_TIMEOUT, is_started.wait_for(|is_started| *is_started)).await;
-        Ok(Some(Self { settings, is_started, stop: stop.drop_guard() }))
+        Ok(Some(Self { settings, is_started, stop: Some(stop.drop_guard()) }))
     }
 
     pub(super) fn reconfigure(&self, config: &Config) {
@@ -159,10 +162,18 @@ impl LogCapture {
         }
     }
 
-    /// Stops reading, and closes both files. What has not been read stays in the log.
-    pub(super) async fn stop(mut self) {
-        drop(self.stop);
-        let _ = tokio::time::timeout(STOP_TIMEOUT, self.is_started.wait_for(|_| false)).await;
+    /// Asks the thread to stop. The future completes when the thread has closed both files, however long that takes.
+    /// What has not been read stays in the log.
+    pub(super) fn stop(&mut self) -> impl Future<Output = ()> + use<> {
+        drop(self.stop.take());
+        let mut is_started = self.is_started.clone();
+        async move {
+            let is_slow = tokio::time::timeout(SLOW_STOP, is_started.wait_for(|_| false)).await.is_err();
+            if is_slow {
+                tracing::info!("waiting for the capture to close the application's file");
+                let _ = is_started.wait_for(|_| false).await;
+            }
+        }
     }
 }
 
@@ -182,6 +193,8 @@ struct Worker {
     started: watch::Sender<bool>,
     /// The last answer of [`Self::is_served`], and its time.
     served: Option<(bool, Instant)>,
+    /// Keeps `maintenance` waiting if a forced stop releases the daemon's lock before this thread has ended.
+    _maintenance_lock: Option<SharedLock>,
 }
 
 impl Worker {

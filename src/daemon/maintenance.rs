@@ -151,12 +151,11 @@ async fn reopen(
 
 impl Daemon {
     /// Closes the database, waits for maintenance to finish and resumes. Breaks with an exit code if the daemon must
-    /// exit.
+    /// exit. The capture of another file must have stopped.
     pub(super) async fn yield_to_maintenance(&mut self, pid: Option<i32>) -> ControlFlow<Exit> {
         tracing::info!(requested_by = pid, "closing the database for maintenance");
         self.database.status.update(|status| status.phase = DatabasePhase::Maintenance);
         self.store.set(None);
-        self.database.stop_capture().await;
         let Some(is_drained) = self.drain().await else { return ControlFlow::Continue(()) };
         self.close(is_drained).await;
 

@@ -41,8 +41,11 @@ mod tenants;
 mod webhooks;
 
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::{Fuse, FusedFuture};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -230,6 +233,8 @@ impl Daemon {
     async fn run(mut self) -> Exit {
         let mut maintenance_poll = tokio::time::interval(maintenance::POLL_INTERVAL);
         maintenance_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // A maintenance first waits for the capture, whose step can outlast the request. All other work goes on meanwhile.
+        let mut capture_stopped = pin!(Fuse::terminated());
         loop {
             self.heartbeat.set_idle();
             tokio::select! {
@@ -250,12 +255,16 @@ impl Daemon {
                     self.heartbeat.beat();
                     self.handle_control(control).await;
                 }
-                _ = maintenance_poll.tick() => {
+                _ = maintenance_poll.tick(), if capture_stopped.is_terminated() => {
                     if let Err(StoreError::Maintenance { pid }) = lock::check(self.database.store.path()) {
-                        self.heartbeat.beat();
-                        if let ControlFlow::Break(code) = self.yield_to_maintenance(pid).await {
-                            return code;
-                        }
+                        let stopped = self.database.stop_capture();
+                        capture_stopped.set(stopped.map(move |()| pid).fuse());
+                    }
+                }
+                pid = &mut capture_stopped => {
+                    self.heartbeat.beat();
+                    if let ControlFlow::Break(code) = self.yield_to_maintenance(pid).await {
+                        return code;
                     }
                 }
             }

@@ -3,12 +3,13 @@
 //! Shutdown is an async function rather than a message, so that it never waits behind a busy handler. It follows the
 //! data flow:
 //!
-//! 1. HTTP stops accepting events. Accepted requests are committed and answered.
-//! 2. The consumers stop pulling and the publishers stop leasing. The webhooks start no more requests.
-//! 3. Requests in flight are acknowledged or time out.
-//! 4. Results are recorded and the leases of unsent events are released.
-//! 5. The writer commits its queue.
-//! 6. The connections are closed.
+//! 1. An external capture finishes its step and closes the application's file.
+//! 2. HTTP stops accepting events. Accepted requests are committed and answered.
+//! 3. The consumers stop pulling and the publishers stop leasing. The webhooks start no more requests.
+//! 4. Requests in flight are acknowledged or time out.
+//! 5. Results are recorded and the leases of unsent events are released.
+//! 6. The writer commits its queue.
+//! 7. The connections are closed.
 //!
 //! A second signal or the end of the grace period stops the daemon immediately. Its leases then expire or are taken
 //! over by the next leader.
@@ -39,11 +40,13 @@ impl Daemon {
     /// Shuts down gracefully and returns the exit code.
     pub(super) async fn stop(mut self) -> Exit {
         self.begin_shutdown();
-        self.database.stop_capture().await;
+        let began = Instant::now();
+        let capture_stopped = self.database.stop_capture();
         let ingest = self.services.database.ingest.clone();
         let store = self.database.store.clone();
         let actors = self.database.actors.drain();
         let drain = async {
+            capture_stopped.await;
             tokio::select! {
                 () = ingest.close().then(|()| actors) => return Exit::Ok,
                 by = locked_out(&store) => {
@@ -55,13 +58,21 @@ impl Daemon {
             }
             Exit::Failure
         };
-        let code = self.wait_for_drain(drain).await;
+        let mut code = self.wait_for_drain(drain).await;
         self.stop_serving(code).await;
         if code == Exit::Ok {
             // After a checkpoint the main file holds the whole database, so it can be copied while nothing is running.
             let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, store.truncate_wal()).await;
         }
         self.database.actors.stop(code != Exit::Ok).await;
+        // The end of a process closes its files, but an embedding program goes on.
+        if code == Exit::Ok && !self.signals.is_from_process() {
+            let remaining = self.options.grace.saturating_sub(began.elapsed());
+            if tokio::time::timeout(remaining, self.database.close(false)).await.is_err() {
+                tracing::warn!("the grace period ended before the database was closed");
+                code = Exit::Failure;
+            }
+        }
         self.finish_shutdown(code)
     }
 }
