@@ -2,9 +2,11 @@
 //! exists.
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
-//! [`deliveries`], [`tenants`] and [`external`] have scenarios of their own, for the releases that have those features.
+//! [`deliveries`], [`tenants`], [`external`] and [`custom_events`] have scenarios of their own, for the releases that
+//! have those features.
 
 mod captures;
+mod custom_events;
 mod deliveries;
 mod external;
 mod interface;
@@ -23,7 +25,7 @@ use self::scenario::{json, publish, run, sql};
 use super::support::{World, eventually, executable, s};
 
 /// Each release with its schema version.
-const RELEASES: [(&str, i64); 4] = [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6), ("0cc00bf", 6)];
+const RELEASES: [(&str, i64); 5] = [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6), ("0cc00bf", 6), ("4ad82a2", 6)];
 
 /// The releases without webhooks and tenants, and those with them.
 const EARLY_RELEASES: &[(&str, i64)] = RELEASES.split_at(2).0;
@@ -31,6 +33,9 @@ const LATER_RELEASES: &[(&str, i64)] = RELEASES.split_at(2).1;
 
 /// The releases with external captures, and with row versions in a copy.
 const EXTERNAL_RELEASES: &[(&str, i64)] = RELEASES.split_at(3).1;
+
+/// The releases with custom events in a captured file.
+const EMIT_TABLE_RELEASES: &[(&str, i64)] = RELEASES.split_at(4).1;
 
 /// The path of a release's fixture, without an extension.
 fn fixture(release: &str) -> PathBuf {
@@ -44,7 +49,11 @@ fn older_schemas() -> impl Iterator<Item = (&'static str, i64)> {
 
 /// Returns the fixtures of a scenario that only the later releases can run.
 fn recordings(part: &str) -> impl Iterator<Item = PathBuf> {
-    let releases = if part == external::PART { EXTERNAL_RELEASES } else { LATER_RELEASES };
+    let releases = match part {
+        external::PART => EXTERNAL_RELEASES,
+        custom_events::PART => EMIT_TABLE_RELEASES,
+        _ => LATER_RELEASES,
+    };
     releases.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))
 }
 

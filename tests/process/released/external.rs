@@ -61,18 +61,6 @@ impl Shop {
         });
     }
 
-    /// Both files record each other's path. Without this, they would look as if they had been moved.
-    fn adopt_directory(&self) {
-        const SOURCE: &str = "SELECT value ->> 'path' FROM outboxd_meta WHERE key = 'capture source'";
-        let recorded = PathBuf::from(rows(&self.outbox(), SOURCE).remove(0));
-        let current = self.node.dir().canonicalize().expect("the directory");
-        let paths = format!("'{}', '{}'", recorded.parent().expect("a parent").display(), current.display());
-        self.write_outbox(&format!(
-            "UPDATE outboxd_meta SET value = replace(value, {paths}) WHERE key = 'capture source'"
-        ));
-        sql(&self.node, &format!("UPDATE outboxd_changes SET v1 = replace(v1, {paths}) WHERE op = 0"));
-    }
-
     /// Returns everything that the capture and the copy have stored.
     fn stored(&self) -> [Vec<String>; 3] {
         let outbox = ["outbox_events", "outboxd_log_captures", "outboxd_log_layouts", "outboxd_log_rows"];
@@ -82,6 +70,17 @@ impl Shop {
             scenario::dump(&self.hub.database(), &["outboxd_copy_tables", "outboxd_copy_rows", "users"]),
         ]
     }
+}
+
+/// Both files record each other's path. Without this, they would look as if they had been moved.
+pub(super) fn adopt_directory(node: &Node, outbox: &Path) {
+    const SOURCE: &str = "SELECT value ->> 'path' FROM outboxd_meta WHERE key = 'capture source'";
+    let recorded = PathBuf::from(rows(outbox, SOURCE).remove(0));
+    let current = node.dir().canonicalize().expect("the directory");
+    let paths = format!("'{}', '{}'", recorded.parent().expect("a parent").display(), current.display());
+    let update = format!("UPDATE outboxd_meta SET value = replace(value, {paths}) WHERE key = 'capture source'");
+    application::open(outbox).expect("open").execute_batch(&update).expect(&update);
+    sql(node, &format!("UPDATE outboxd_changes SET v1 = replace(v1, {paths}) WHERE op = 0"));
 }
 
 fn record(executable: &Path, fixture: &Path) {
@@ -139,7 +138,7 @@ fn assert_continues(fixture: &Path) {
         scenario::extract(fixture, server_dir.parent().expect("a parent"));
     });
     let mut shop = Shop::new(&world, &executable());
-    shop.adopt_directory();
+    adopt_directory(&shop.node, &shop.outbox());
     let before = shop.stored();
     let triggers = rows(&shop.node.database(), TRIGGERS);
     for node in [&shop.node, &shop.hub] {
