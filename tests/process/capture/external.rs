@@ -5,6 +5,7 @@ mod custom_events;
 mod faults;
 mod harmless;
 mod life_cycle;
+mod stopping;
 mod stream;
 mod verification;
 
