@@ -304,3 +304,30 @@ fn cloned_database_is_reported_by_both_daemons() {
         assert_eq!(daemon.log().matches("publishes under the same source").count(), 1, "{}", daemon.log());
     }
 }
+
+#[test]
+fn no_command_deletes_the_wal_of_an_empty_file() {
+    let world = World::new();
+    let node = world.node("shop");
+    let wal = node.dir().join("app.db-wal");
+    std::fs::write(node.database(), "").expect("empty the file");
+    std::fs::write(&wal, "commits").expect("write WAL");
+    for command in [
+        "run",
+        "status",
+        "doctor",
+        "pause",
+        "db init",
+        "db check",
+        "db migrate",
+        "db prune",
+        "db backup copy.db",
+        "db uninstall --yes",
+        "capture add orders",
+        "maintenance -- true",
+    ] {
+        let output = node.cli(&Vec::from_iter(command.split(' '))).expect("command runs");
+        assert_ne!(output.code, Some(0), "{command}: {output:?}");
+        assert!(wal.exists(), "{command}: {output:?}");
+    }
+}

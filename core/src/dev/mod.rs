@@ -18,6 +18,7 @@ use crate::outbox::stream_history::published_stream;
 use crate::schema::{self, SchemaLayout, emit_table};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::orphaned_wal;
 use crate::webhook::store;
 pub use directory::DevDirectory;
 
@@ -49,6 +50,7 @@ pub struct Survey {
 /// # Errors
 /// Fails if the file is missing, has tables that outboxd cannot use, or one of `tables` cannot be captured.
 pub fn survey(path: &Path, tables: &[String]) -> Result<Survey> {
+    orphaned_wal::ensure_safe_to_write(path)?;
     let mut conn = connection::open_without_conversion(path, Access::Write, &ConnectionSettings::default())?;
     let mut survey = Survey::default();
     let mut captured = Vec::new();

@@ -17,6 +17,7 @@ use crate::schema::{self, ddl};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::integrity::{self, CheckDepth};
+use crate::sqlite::orphaned_wal;
 use crate::sqlite::permissions;
 use crate::suggest;
 
@@ -39,6 +40,7 @@ pub struct BackupReport {
 /// # Errors
 /// Returns [`StoreError::Refused`] if the file already exists or the backup is corrupt.
 pub fn backup(path: &Path, file: &Path) -> Result<BackupReport> {
+    orphaned_wal::ensure_safe_to_open(path)?;
     let source = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
     let mut copied = copy(&source, file, |part| permissions::create_like(part, path))?;
     let mode = |path: &Path| fs::metadata(path).map_or(0, |meta| meta.mode());
@@ -70,6 +72,7 @@ pub(crate) fn copy_backup(backup: &Path, file: &Path) -> Result<BackupReport> {
         }
     };
 
+    orphaned_wal::ensure_safe_to_open(backup)?;
     let has_journal = || ["-wal", "-journal"].iter().any(|suffix| sidecar(&resolved, suffix).exists());
     if has_journal() {
         // The WAL or journal may hold commits, or a program may have the file open. Only an ordinary connection handles

@@ -9,7 +9,7 @@ use crate::capture::{self, CaptureFault};
 use crate::maintenance::{dropped_tables, upgrade};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::lock_file;
+use crate::sqlite::{lock_file, orphaned_wal};
 use crate::{schema, suggest};
 
 /// What [`init`] did.
@@ -36,6 +36,20 @@ impl InitReport {
     }
 }
 
+/// Keeps the WAL of a missing database, which SQLite would delete when it creates the file. Returns a notice.
+fn set_orphaned_wal_aside(path: &Path) -> Result<Option<String>> {
+    let target = orphaned_wal::link_target(path);
+    if !orphaned_wal::has_frames(&target) || target.exists() {
+        return Ok(None);
+    }
+    let kept = orphaned_wal::set_aside(&target, orphaned_wal::system_time()).map_err(|error| {
+        let why = format!("the -wal file of an earlier database cannot be renamed: {error}; move that file away");
+        StoreError::Unsuitable { path: path.into(), why }
+    })?;
+    let Some(kept) = kept else { return Ok(None) };
+    Ok(Some(format!("the WAL of an earlier database was set aside as {}; {}", kept.display(), orphaned_wal::ADVICE)))
+}
+
 /// Creates the database and our tables if they do not exist, and recreates any that were dropped. It is idempotent.
 ///
 /// `source` identifies this outbox. If it is empty, the previous source is kept or a new one is generated.
@@ -44,6 +58,8 @@ impl InitReport {
 /// Returns [`StoreError::Classic`], [`StoreError::Foreign`], or an error from [`connection::open`].
 pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitReport> {
     let is_new = !path.exists();
+    let wal_notice = set_orphaned_wal_aside(path)?;
+    orphaned_wal::ensure_safe_to_write(path)?;
     let mut opened = connection::open(path, Access::Create, &ConnectionSettings::default())?;
     let tx = connection::begin(&mut opened.conn, path)?;
     let (created_tables, restored) = match schema::require_current(&tx, path) {
@@ -69,6 +85,7 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
     let source = schema::meta_get(&tx, "source")?.unwrap_or_default();
     let mut notes = Vec::from_iter(connection::file_system_warning(path));
     let wal_conversion = opened.notes.into_iter().nth(notes.len());
+    notes.extend(wal_notice);
     notes.extend(if is_new { forget_earlier_captures(&tx) } else { describe_lost_captures(&tx) });
     tx.commit().step("commit the new tables")?;
     Ok(InitReport { created_tables, restored, created_example, source, notes, wal_conversion })
@@ -77,6 +94,7 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
 /// Creates the outbox of an external capture, in a file that is missing or has no tables.
 pub fn init_external_outbox(path: &Path, source: &str) -> Result<()> {
     if path.exists() {
+        orphaned_wal::ensure_safe_to_open(path)?;
         let conn = connection::open_without_conversion(path, Access::Read, &ConnectionSettings::default())?;
         if let Some(table) = capture::application_tables(&conn)?.first() {
             let why = format!(
@@ -85,6 +103,9 @@ pub fn init_external_outbox(path: &Path, source: &str) -> Result<()> {
             );
             return Err(StoreError::Unsuitable { path: path.into(), why });
         }
+    }
+    if let Some(notice) = set_orphaned_wal_aside(path)? {
+        tracing::warn!("{notice}");
     }
     init(path, source, false)?;
     super::direct::write(path, capture::external::store::create_tables)

@@ -93,7 +93,17 @@ impl SharedLock {
     /// # Errors
     /// [`StoreError::Maintenance`] during maintenance, and [`StoreError::Unsuitable`] if the lock file cannot be used.
     pub fn acquire(database: &Path) -> Result<Self> {
-        let file = open(&path(database), database)?;
+        Self::lock(open(&path(database), database)?, database)
+    }
+
+    /// Like [`acquire`](Self::acquire), but creates no file. Returns `None` if the lock file cannot be opened, as for a
+    /// database that no daemon has served.
+    pub(crate) fn acquire_if_served(database: &Path) -> Result<Option<Self>> {
+        let Ok(file) = lock_file::open_lock_file(&path(database), database, false) else { return Ok(None) };
+        Self::lock(file, database).map(Some)
+    }
+
+    fn lock(file: File, database: &Path) -> Result<Self> {
         check(database)?;
         match flock(&file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => Ok(Self(file)),

@@ -18,6 +18,7 @@ use crate::schema::versions;
 use crate::schema::{self, SchemaLayout, ddl, repair};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::orphaned_wal;
 
 /// The options of `db migrate`.
 #[derive(Clone, Debug, Default)]
@@ -83,6 +84,7 @@ pub fn migrate_with_progress(
 ) -> Result<MigrationReport> {
     let settings = ConnectionSettings { busy_timeout: Duration::from_secs(30), ..ConnectionSettings::default() };
     // Convert to WAL mode only at the end, so that a rejected migration leaves the file unchanged.
+    orphaned_wal::ensure_safe_to_write(path)?;
     let mut conn = connection::open_without_conversion(path, Access::Write, &settings)?;
     let mut upgraded = Vec::new();
     if matches!(schema::inspect(&conn)?, SchemaLayout::Ours { version } if versions::is_released(version)) {
@@ -139,6 +141,7 @@ pub fn migrate_with_progress(
 /// # Errors
 /// See [`migrate`].
 pub fn dry_run(path: &Path, options: &MigrateOptions) -> Result<MigrationReport> {
+    orphaned_wal::ensure_safe_to_open(path)?;
     let conn = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
     let tx = conn.unchecked_transaction().step("read the database")?;
     let mut migration = MigrationReport::new(path, schema::inspect(&tx)?);

@@ -28,6 +28,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, 
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file::LeaderLock;
 use crate::sqlite::locks::LockInspector;
+use crate::sqlite::orphaned_wal;
 
 const NO_HISTORY: &str = "the previous file is missing, unreadable or another outbox, so nothing shows what was erased \
     since the backup was made; repeat those erasures before you start the daemon";
@@ -97,6 +98,13 @@ impl PreparedRestore {
         };
         candidate.notes.extend(webhooks::prepare(&candidate.file, replaced.as_ref())?);
         candidate.notes.extend(erasures);
+        if orphaned_wal::has_frames(&candidate.database) && !candidate.database.exists() {
+            let kept = sidecar(&candidate.database, ".replaced-TIME-wal");
+            let advice = orphaned_wal::ADVICE;
+            candidate
+                .notes
+                .push(format!("the WAL of the missing database is set aside as {}; {advice}", kept.display()));
+        }
         Ok(candidate)
     }
 
@@ -184,6 +192,13 @@ fn checkpoint(file: &Path) -> Result<()> {
 /// Moves `copy` to `database`, and keeps the old file as `kept`. Undoes everything on failure.
 fn swap_files(copy: &Path, database: &Path, kept: &Path) -> Result<()> {
     let name = database.display();
+    let kept_wal = sidecar(kept, "-wal");
+    if kept_wal.exists() {
+        return Err(StoreError::Refused(format!(
+            "{} already exists; {name} is unchanged; try again",
+            kept_wal.display()
+        )));
+    }
     ignore_not_found(link_or_copy(database, kept))
         .map_err(|e| StoreError::Refused(format!("cannot keep the old file: {e}; {name} is unchanged")))?;
     let exchanged = move_sidecars(database, kept).and_then(|()| std::fs::rename(copy, database));

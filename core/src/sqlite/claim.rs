@@ -6,7 +6,6 @@
 //! latest commits are in the WAL. The holder of a claim therefore truncates the WAL if it is the last to close it, or if
 //! the application has stopped writing.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,8 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, 
 use crate::sqlite::descriptors::{self, KeptFile, Reservation};
 use crate::sqlite::error::{Result, StoreError, chain};
 use crate::sqlite::locks::LockInspector;
-use crate::sqlite::wal;
+pub(crate) use crate::sqlite::orphaned_wal::has_frames;
+use crate::sqlite::{orphaned_wal, wal};
 
 /// How long a process that has found us in its way may take to finish closing the file.
 const CLOSE_TIME: Duration = Duration::from_micros(500);
@@ -31,6 +31,8 @@ pub struct FileClaim {
     reservation: Reservation,
     /// `None` if the file cannot be opened, which the first connection explains.
     file: Option<Arc<KeptFile>>,
+    /// See [`Self::acquire_for_tenant`].
+    is_tenant: bool,
 }
 
 /// What the end of a claim has left in the WAL.
@@ -55,7 +57,16 @@ impl FileClaim {
             let why = "outboxd is still closing it, or has it open under another name";
             return Err(StoreError::busy("open the database", why));
         };
-        Ok(Self { file: descriptors::keep_open(&reservation.path), reservation })
+        Ok(Self { file: descriptors::keep_open(&reservation.path), reservation, is_tenant: false })
+    }
+
+    /// Like [`acquire`](Self::acquire). If the file is renamed without its WAL, it is also marked as incomplete. The daemon
+    /// would otherwise write to the file under its new name, after which the WAL could not be put back.
+    ///
+    /// # Errors
+    /// See [`acquire`](Self::acquire).
+    pub fn acquire_for_tenant(path: &Path) -> Result<Self> {
+        Ok(Self { is_tenant: true, ..Self::acquire(path)? })
     }
 
     /// Returns the canonical path that the file had when it was claimed.
@@ -151,29 +162,41 @@ impl FileClaim {
     }
 
     /// Takes the WAL away from a path that no longer names its database, where SQLite would apply it to another file.
-    /// It follows a renamed database if that is safe.
     fn detach_wal(&self) {
-        let wal = self.wal_path();
         let shm = sidecar(self.path(), "-shm");
         // Another process uses the WAL too, so it would be there without us.
         if LockInspector::new(&shm).is_mapped() {
             return;
         }
-        if has_frames(self.path())
-            && let Some(renamed) = self.new_path()
-            && !self.link_wal(&renamed)
-        {
-            tracing::warn!(
-                from = %self.path().display(),
-                to = %renamed.display(),
-                "a database was renamed without its WAL and used at once, so its latest commits may be lost; rename \
-                 the -wal file together with it"
-            );
-        }
         // The index goes first. A process that opens the path meanwhile must not find it describing a missing WAL.
-        for file in [shm, wal] {
-            let _ = std::fs::remove_file(file);
+        let _ = std::fs::remove_file(shm);
+        match orphaned_wal::set_aside(self.path(), orphaned_wal::system_time()) {
+            Ok(Some(kept)) => self.report_orphaned_wal(&kept),
+            Ok(None) => {}
+            Err(error) => tracing::error!(
+                wal = %self.wal_path().display(),
+                %error,
+                "cannot set aside the WAL of a database that was moved, replaced or deleted; {}",
+                orphaned_wal::ADVICE
+            ),
         }
+    }
+
+    fn report_orphaned_wal(&self, wal: &Path) {
+        let renamed = self.new_path();
+        if self.is_tenant
+            && let Some(renamed) = &renamed
+            && let Err(error) = orphaned_wal::mark_incomplete(renamed, wal)
+        {
+            tracing::warn!(database = %renamed.display(), %error, "cannot mark the file as incomplete");
+        }
+        tracing::warn!(
+            database = %self.path().display(),
+            moved_to = renamed.as_ref().map(|path| tracing::field::display(path.display())),
+            wal = %wal.display(),
+            "a database was moved, replaced or deleted without its WAL, which was set aside; {}",
+            orphaned_wal::ADVICE
+        );
     }
 
     /// Returns the path of a file that was renamed, or `None` if it was deleted.
@@ -181,28 +204,6 @@ impl FileClaim {
         let path = self.file.as_ref()?.with(platform::current_path)??;
         (FileIdentity::from_path(&path) == Some(self.reservation.identity)).then_some(path)
     }
-
-    /// Gives the WAL to the renamed database, unless that has been opened or written under its new name.
-    fn link_wal(&self, renamed: &Path) -> bool {
-        // A rename sets only the ctime, and a write sets both times.
-        let is_unwritten =
-            |file: std::fs::Metadata| (file.mtime(), file.mtime_nsec()) < (file.ctime(), file.ctime_nsec());
-        if self.is_shared() || has_frames(renamed) || !renamed.metadata().is_ok_and(is_unwritten) {
-            return false;
-        }
-        let target = sidecar(renamed, "-wal");
-        // An earlier database of that name may have left an empty WAL.
-        if target.exists() && !LockInspector::new(&sidecar(renamed, "-shm")).is_mapped() {
-            let _ = std::fs::remove_file(&target);
-        }
-        // Unlike a rename, this fails if another process has just created a WAL there.
-        std::fs::hard_link(self.wal_path(), target).is_ok()
-    }
-}
-
-/// Returns whether the WAL of a database is not empty.
-pub(crate) fn has_frames(database: &Path) -> bool {
-    sidecar(database, "-wal").metadata().is_ok_and(|wal| wal.len() > 0)
 }
 
 /// Truncates the WAL unless that means waiting for another process, which then has the file open and takes care of it.

@@ -20,6 +20,7 @@ pub mod journal;
 pub mod lock_file;
 pub mod locks;
 pub(crate) mod math;
+pub mod orphaned_wal;
 pub mod permissions;
 pub(crate) mod secure_delete;
 pub(crate) mod span;

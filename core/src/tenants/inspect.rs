@@ -31,6 +31,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, 
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file;
 use crate::sqlite::locks::{self, LockInspector};
+use crate::sqlite::orphaned_wal;
 use crate::sqlite::stamp::FileStamp;
 use crate::sqlite::statements::CachedStatements;
 use crate::suggestion::Target;
@@ -149,9 +150,14 @@ struct Inspector<'a> {
 impl Inspector<'_> {
     fn read_closed(&mut self) -> Result<Findings> {
         const ATTEMPTS: usize = 3;
-        let claim = FileClaim::acquire(self.path)?;
+        let claim = FileClaim::acquire_for_tenant(self.path)?;
         let path = claim.path();
         lock::check(path)?;
+        if let Some(wal) = orphaned_wal::missing_from(path) {
+            let why =
+                format!("it was renamed without its WAL, and waits until {} is put back or deleted", wal.display());
+            return Ok(Inspection::Unavailable(why).into());
+        }
         for _ in 0..ATTEMPTS {
             wait_for_commit(path);
             let stamp = FileStamp::read(path);
@@ -175,6 +181,8 @@ impl Inspector<'_> {
     }
 
     fn read_with_wal(&mut self, claim: FileClaim) -> Result<Findings> {
+        // This connection uses the WAL and may checkpoint it, so a maintenance must wait until it is closed.
+        let _maintenance_lock = lock::SharedLock::acquire_if_served(claim.path())?;
         let was_shared = claim.is_shared();
         let settings = ConnectionSettings { busy_timeout: BUSY_TIMEOUT, autocheckpoint: false };
         let conn = connection::open_without_conversion(claim.path(), Access::Read, &settings)?;

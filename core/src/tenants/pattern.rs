@@ -3,11 +3,14 @@
 //! A tenant's name is the text that the placeholder stands for. File names need not be UTF-8, so a byte that is not is
 //! written as U+FFFD and two hex digits, as is each byte of a real U+FFFD. Names and files correspond one to one.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 use std::{fmt, fs, io};
 
+use crate::sqlite::connection::parent_dir;
+use crate::sqlite::orphaned_wal;
 use crate::tenants::types::TenantName;
 
 /// The text in a path that stands for a tenant's name.
@@ -130,6 +133,20 @@ impl TenantPattern {
         }
         names.sort();
         Ok(names)
+    }
+
+    /// Lists the WALs that were set aside in the tenants' directories, including those of tenants whose file is gone.
+    pub fn orphaned_wals(&self) -> Vec<PathBuf> {
+        let mut directories = BTreeSet::from([self.root.clone()]);
+        for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
+            if entry.file_type().is_ok_and(|kind| kind.is_file()) {
+                continue;
+            }
+            let Some(name) = self.name_of_entry(&entry.file_name()) else { continue };
+            let target = orphaned_wal::link_target(&self.path(&name));
+            directories.insert(parent_dir(&target).to_owned());
+        }
+        directories.iter().flat_map(|directory| orphaned_wal::in_directory(directory)).collect()
     }
 }
 

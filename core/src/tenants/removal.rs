@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
-use crate::event::{Millis, time};
+use crate::event::Millis;
 use crate::maintenance::session;
 use crate::schema::{self, ddl, webhooks};
-use crate::sqlite::claim::has_frames;
 use crate::sqlite::connection::{self, Access, ConnectionSettings, parent_dir, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::lock_file;
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::{lock_file, orphaned_wal};
 use crate::tenants::pattern::TenantPattern;
 use crate::webhook::{removal, store};
 
@@ -34,6 +33,7 @@ impl Undelivered {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn of(database: &Path) -> Result<Self> {
+        orphaned_wal::ensure_safe_to_open(database)?;
         Self::read(&connection::open_without_conversion(database, Access::Read, &ConnectionSettings::default())?)
     }
 
@@ -93,7 +93,8 @@ impl TenantFiles {
         (self.target != self.path).then_some(&self.target)
     }
 
-    /// Lists the copies that upgrades and restores have saved. They are the operator's to delete.
+    /// Lists the copies that upgrades and restores have saved, and the WALs that were set aside. They are the operator's
+    /// to delete.
     pub fn backups(&self) -> Vec<PathBuf> {
         let prefixes = [".schema-", ".replaced-"].map(|suffix| sidecar(&self.target, suffix).into_os_string());
         let is_backup = |file: &PathBuf| {
@@ -101,6 +102,7 @@ impl TenantFiles {
         };
         let entries = parent_dir(&self.target).read_dir().into_iter().flatten().flatten();
         let mut backups = Vec::from_iter(entries.map(|entry| entry.path()).filter(is_backup));
+        backups.extend(orphaned_wal::missing_from(&self.target));
         backups.sort();
         backups
     }
@@ -159,13 +161,9 @@ impl TenantFiles {
 /// # Errors
 /// Returns [`StoreError::Refused`] with the file that cannot be removed.
 pub fn clear_name(database: &Path, now: Millis) -> Result<Option<PathBuf>> {
-    let digits: String = time::format_stored(now).chars().filter(char::is_ascii_digit).collect();
-    let kept = has_frames(database).then(|| sidecar(database, &format!(".replaced-{digits}-wal")));
-    if let Some(kept) = &kept {
-        let wal = sidecar(database, "-wal");
-        std::fs::rename(&wal, kept).map_err(|error| cannot_remove(&wal, &error))?;
-    }
-    for file in &side_files(database) {
+    let wal = sidecar(database, "-wal");
+    let kept = orphaned_wal::set_aside(database, now).map_err(|error| cannot_remove(&wal, &error))?;
+    for file in side_files(database).iter().filter(|file| **file != wal) {
         remove_file(file)?;
     }
     Ok(kept)
@@ -173,7 +171,8 @@ pub fn clear_name(database: &Path, now: Millis) -> Result<Option<PathBuf>> {
 
 fn side_files(database: &Path) -> Vec<PathBuf> {
     let of_sqlite = ["-wal", "-shm", "-journal"].map(|suffix| sidecar(database, suffix));
-    of_sqlite.into_iter().chain([lock_file::lock_path(database)]).chain(session::files(database)).collect()
+    let own = [lock_file::lock_path(database), orphaned_wal::marker_path(database)];
+    of_sqlite.into_iter().chain(own).chain(session::files(database)).collect()
 }
 
 fn remove_file(file: &Path) -> Result<()> {
