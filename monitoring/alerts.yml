@@ -532,9 +532,9 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxdtenantspolled
 
       - alert: OutboxdProblem
-        # The failures that have no alert of their own. A lost connection raises OutboxdDisconnected.
+        # The problems that have no alert of their own. A lost connection raises OutboxdDisconnected.
         expr: >-
-          outboxd_problems{kind=~"objects_missing|tables_dropped|stream_lost_events"} > 0
+          outboxd_problems{kind=~"objects_missing|tables_dropped|stream_lost_events|wal_orphaned"} > 0
           or (outboxd_problems{kind="nats_unavailable"} > 0 and on (job, instance) outboxd_nats_connected == 1)
         for: 15m
         labels: { severity: ticket }

@@ -15,6 +15,7 @@ use crate::cli::render::{self, bytes, duration, escape_control};
 use crate::cli::tenants::{self, TenantSet};
 use crate::cli::{CliError, Exit};
 use crate::control::client::RequestOutcome;
+use crate::control::orphaned_wals;
 use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::protocol::Request;
 use crate::control::status::{DurableStatus, Status};
@@ -108,7 +109,8 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
     if config.tenant_pattern().is_some() {
         return Ok((of_tenants(&TenantSet::list(context)?), "statistics are read from the tenants' files".into()));
     }
-    let stats = stats::from_file(context.database(), context::now())?;
+    let mut stats = stats::from_file(context.database(), context::now())?;
+    stats.orphaned_wals = orphaned_wals::list(context.database(), stats.application.as_deref());
     let mut status = of_file(context, &stats);
     status.capture.log = direct::read(context.database(), unread_log).unwrap_or_default();
     // Captures that cannot be read are left to `doctor`, and those that are only out of date to the next daemon.
@@ -154,7 +156,9 @@ pub(super) fn of_file(context: &Context, stats: &DatabaseStats) -> Status {
 pub(super) fn of_tenants(all: &TenantSet) -> Status {
     let table = tenants::status::read_table(all);
     let now = context::now();
-    stopped(all.context(), &table.totals(all.pattern(), now)).with_tenants(table.status(now))
+    let mut totals = table.totals(all.pattern(), now);
+    totals.orphaned_wals = orphaned_wals::list(totals.path.as_ref(), None);
+    stopped(all.context(), &totals).with_tenants(table.status(now))
 }
 
 fn stopped(context: &Context, stats: &DatabaseStats) -> Status {

@@ -8,6 +8,7 @@ mod related;
 mod removed_tenant;
 mod report;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,13 +20,14 @@ use crate::limits;
 use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
 use outboxd_core::capture::external::emit::erase::EmittedRows;
 use outboxd_core::capture::external::erase::LoggedRows;
-use outboxd_core::dev;
 use outboxd_core::erase::{AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered};
 use outboxd_core::event::Seq;
 use outboxd_core::outbox::generation;
 use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::orphaned_wal;
 use outboxd_core::sqlite::wal::TruncateResult;
+use outboxd_core::{capture, dev};
 pub(crate) use removed_tenant::erase_removed_tenant;
 pub use report::STREAM;
 pub(crate) use report::{CHANGE_LOG, EMIT_TABLE, Erasure};
@@ -138,6 +140,9 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
     if let Some(path) = run.front.read(dev::abandoned_store).await? {
         run.report.leave(Remainder::DevStore(path));
     }
+    for wal in run.front.read(orphaned_wals).await? {
+        run.report.leave(Remainder::OrphanedWal(wal));
+    }
     let mut messages = run.search_streams(inventory.last_seq).await?;
     let was_delivered = inventory.undelivered.is_empty() && !inventory.has_undelivered_events;
     let read_back = run.find_last_deletions(&messages.found, &mut inventory).await?;
@@ -182,6 +187,13 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
         run.series(&order.names(), AGGREGATES_PER_REQUEST, |aggregates| EraseStep::Unfinished { aggregates }).await?;
     }
     Ok(run.finish(logged.as_ref()))
+}
+
+/// Lists the WALs that were set aside from the paths of the database and of the application's file.
+fn orphaned_wals(conn: &Connection) -> Result<Vec<PathBuf>, StoreError> {
+    let application = capture::application_path(conn)?;
+    let databases = [conn.path().map(Path::new), application.as_deref()];
+    Ok(databases.into_iter().flatten().flat_map(orphaned_wal::of_database).collect())
 }
 
 /// Adds the messages that durable consumers are still owed, except those of rows whose deletion they will get.

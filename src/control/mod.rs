@@ -8,6 +8,7 @@ pub mod erase;
 pub mod history;
 pub(crate) mod ingest;
 pub(crate) mod operate;
+pub(crate) mod orphaned_wals;
 pub mod problems;
 pub(crate) mod protocol;
 pub(crate) mod rates;
@@ -158,9 +159,19 @@ impl Services {
         SharedStatus { process: self.process_status.clone(), database: self.database.status.clone() }
     }
 
+    /// Reads the statistics, including the WALs that were set aside.
+    pub(crate) async fn stats_for_status(&self) -> Result<DatabaseStats, StoreError> {
+        let mut stats = (self.database.stats)().await?;
+        let completed = tokio::task::spawn_blocking(move || {
+            stats.orphaned_wals = orphaned_wals::list(stats.path.as_ref(), stats.application.as_deref());
+            stats
+        });
+        completed.await.map_err(|error| StoreError::Crashed(format!("while looking for WALs: {error}")))
+    }
+
     /// Returns the current status of the daemon.
     pub(crate) async fn status(&self) -> Result<Status, StoreError> {
-        let stats = match (self.database.stats)().await {
+        let stats = match self.stats_for_status().await {
             // The statistics of a corrupt database are meaningless, but a halted daemon must still report its state.
             Err(error) if error.is_corruption() => DatabaseStats::default(),
             read => read?,

@@ -224,6 +224,9 @@ pub(crate) struct DatabaseStatus {
     /// Known only without a daemon, because a daemon finishes the maintenance before it does anything else.
     #[serde(skip)]
     pub is_maintenance_unfinished: bool,
+    /// The WALs that were set aside because their database was moved, replaced or deleted. Present if there are any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub orphaned_wals: Vec<String>,
     /// The estimated time until the disk is full, or null if it is not filling up.
     pub disk_full_in_seconds: Option<f64>,
     /// Present if the tables of another file are captured.
@@ -394,6 +397,7 @@ impl Status {
                 application: stats.application.clone(),
                 missing: missing.join(", "),
                 missing_objects: missing.clone(),
+                orphaned_wals: stats.orphaned_wals.clone(),
                 ..DatabaseStatus::default()
             },
             capture: CaptureStatus::new(captures),

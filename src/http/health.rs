@@ -102,7 +102,7 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
 }
 
 pub(super) async fn scrape(State(AppState { services, .. }): State<AppState>) -> Response {
-    let statistics = with_timeout((services.database.stats)()).await.ok();
+    let statistics = with_timeout(services.stats_for_status()).await.ok();
     services.metrics.set_problems(&services.problem_gauges(statistics.as_ref().unwrap_or(&Default::default())));
     let text = services.metrics.render(&services.shared_status(), statistics.as_ref(), services.clock.now());
     ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()

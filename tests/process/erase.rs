@@ -221,3 +221,15 @@ fn benchmark_reports_the_time_and_the_lock_hold() {
         assert!(result["erase"][field].as_f64() > Some(0.0), "{field}: {result:#}");
     }
 }
+
+#[test]
+fn wal_that_was_set_aside_is_named_and_kept() {
+    const NAME: &str = "app.db.replaced-20260101120000000-wal";
+    let world = World::new();
+    let mut node = world.node("shop");
+    publish(&mut node, &["p1"]);
+    std::fs::write(node.dir().join(NAME), MARK).expect("write WAL");
+    let (_, report) = erase(&node, "");
+    assert!(report["remains"].to_string().contains(NAME), "{report:#}");
+    assert!(node.status().expect("status")["troubles"].to_string().contains(NAME));
+}

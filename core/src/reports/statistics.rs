@@ -53,6 +53,8 @@ pub struct DatabaseStats {
     pub copy: Option<Box<CopyStatus>>,
     /// Our missing views, triggers and indexes, such as `view outboxd_emit`.
     pub missing: Vec<String>,
+    /// The WALs that were set aside. [`Self::read`] leaves this empty, because finding them means reading directories.
+    pub orphaned_wals: Vec<String>,
 }
 
 /// Current row counts.
@@ -156,6 +158,7 @@ impl DatabaseStats {
             coverage,
             copy: CopyStatus::read(conn, now)?.map(Box::new),
             missing,
+            orphaned_wals: Vec::new(),
         })
     }
 }

@@ -32,6 +32,7 @@ use crate::cli::tenants::selection::Presence;
 use crate::cli::tenants::status::read_table;
 use crate::cli::{CliError, Exit, findings, render, status};
 use crate::config::{self, LoadOptions, LoadedConfig, Location, Problem};
+use crate::control::orphaned_wals;
 use crate::control::problems::{self, Diagnosis};
 use crate::control::status::Status;
 use outboxd_core::maintenance::check::{Finding, Level};
@@ -120,6 +121,9 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     let mut status = running.cloned().unwrap_or_else(|| with_peers(stored_status(context), context, configured));
     if let Some(reading) = &change_log {
         reading.add_to(&mut status);
+    }
+    if status.database.orphaned_wals.is_empty() {
+        status.database.orphaned_wals = orphaned_wals::list(context.database(), status.database.application.as_deref());
     }
     let problems = Diagnosis::of_status(&status);
     // The counts of a database that cannot be read are not zero.

@@ -200,6 +200,7 @@ pub(super) enum Remainder {
     RemovedTenant(String),
     PublishedByOthers(u64),
     ReplicatedWal,
+    OrphanedWal(PathBuf),
     /// The captured table had the row when it was last read.
     LiveRow(AggregateKey),
     /// An aggregate type whose ids are rowids.
@@ -276,6 +277,11 @@ impl fmt::Display for Remainder {
             Self::ReplicatedWal => {
                 f.write_str("old pages in the WAL, until its replicator restarts it (database.checkpoint is off)")
             }
+            Self::OrphanedWal(path) => write!(
+                f,
+                "pages in {}, a WAL that was set aside; delete that file, or put it back and erase in its database",
+                path.display()
+            ),
             Self::LiveRow(aggregate) => {
                 write!(f, "the row of {aggregate} and its hash: its table still had it when the daemon last read it")
             }

@@ -19,6 +19,7 @@ use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceC
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::Level::{self, Fail, Warn};
 use outboxd_core::reports::statistics::{Disk, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
+use outboxd_core::sqlite::orphaned_wal;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::inspect::SchemaWarning;
@@ -73,6 +74,9 @@ catalog! {
         "disk_filling", Disk, WARN, Check::new("disk", Warn), None;
     WalKept { why: &'a str } =>
         "wal_kept", Wal, WARN, Check::probed("write-ahead log", Warn), Some(Warning);
+    /// A database was moved, replaced or deleted without its WAL.
+    WalOrphaned { files: &'a [String] } =>
+        "wal_orphaned", Wal, WARN, Check::new("orphaned WAL", Warn), None;
     Maintenance {} =>
         "maintenance", Maintenance, WARN, Check::new("daemon", Warn), None;
     MaintenanceUnfinished {} =>
@@ -299,6 +303,7 @@ fn find_in_daemon<'a>(status: &'a Status, found: &mut Vec<Problem<'a>>) {
     for disk in database.disks().into_iter().filter(|disk| disk.sizes().is_disk_low()) {
         found.extend(disk.sizes().disk_free_bytes.map(|free| Problem::DiskLow { disk, free }));
     }
+    found.extend(any(&database.orphaned_wals).map(|files| Problem::WalOrphaned { files }));
     let Some(tenants) = &status.tenants else { return };
     let counts = tenants.counts;
     if counts.failed > counts.locked {
@@ -563,6 +568,7 @@ impl Problem<'_> {
             Self::WalKept { why } => Description::new("The write-ahead log cannot be truncated", why)
                 .in_list(why)
                 .in_doctor(why, "end the long-running transaction"),
+            Self::WalOrphaned { files } => describe_orphaned_wals(files),
             Self::Maintenance {} => Description::new(
                 "The database is closed for maintenance",
                 "Events are kept and will be published when `outboxd maintenance` has finished.",
@@ -980,6 +986,19 @@ fn changes_without_event(tables: &[String]) -> &'static str {
 /// Lists a destination's response apart from the advice, because it can be long.
 fn with_response(headline: String, response: &str, advice: String) -> Description {
     Description::new(headline, format!("{advice} ({response})")).with_items(vec![response.into()], advice)
+}
+
+fn describe_orphaned_wals(files: &[String]) -> Description {
+    let headline = format!("{} set aside", count_with(files.len() as u64, "WAL was", "WALs were"));
+    let items = shortlist(files.iter().cloned());
+    let listed = items.join(", ");
+    let advice = format!(
+        "A database was moved, replaced or deleted without the WAL that has its latest commits; {}.",
+        orphaned_wal::ADVICE
+    );
+    Description::new(&headline, format!("{listed}. {advice}"))
+        .in_doctor(format!("{headline}, with commits that a moved database may lack: {listed}"), orphaned_wal::ADVICE)
+        .with_items(items, advice)
 }
 
 fn describe_divergence(copy: &CopyStatus) -> Description {

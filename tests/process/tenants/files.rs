@@ -20,7 +20,8 @@ use rusqlite::Connection;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{World, await_status, eventually, s};
+use crate::support::doctor::DoctorReport;
+use crate::support::{World, await_status, eventually, http_get, problems, s};
 
 const EMIT: &str = "INSERT INTO outboxd_emit (event_type, aggregate_type, aggregate_id, data)
     VALUES ('order.changed', 'order', '7', '{}');";
@@ -237,10 +238,42 @@ fn with_open_file() -> (Saas, Receiver) {
 }
 
 #[test]
-fn commits_follow_a_file_that_is_renamed_while_it_is_open() {
-    let (mut saas, receiver) = with_open_file();
+fn wal_of_a_file_that_is_renamed_while_it_is_open_is_reported_until_it_is_put_back() {
+    let receiver = Receiver::start().expect("receiver starts");
+    receiver.always(Response::never());
+    let mut saas = Saas::prepare(&["a"], |node| _ = node.add_webhook("slow", &receiver.url()));
+    // The unanswered request keeps the file open, and nothing empties its WAL meanwhile.
+    saas.node.set("database.checkpoint", "off").set_webhook("slow", "timeout", "2m");
+    saas.node.set("http.listen", "127.0.0.1:0");
+    saas.execute("a", EMIT);
+    saas.node.start().expect("daemon starts");
+    saas.next_message("a");
+    receiver.wait_for_requests(1, s(30)).expect("a request");
+    saas.execute("a", "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
     receiver.always(Response::ok());
     std::fs::rename(saas.tenants.path("a"), saas.tenants.path("b")).expect("rename");
+
+    let has_problem = |status: &Value| problems(status).iter().any(|problem| problem["kind"] == "wal_orphaned");
+    let is_reported = |status: &Value| has_problem(status) && status["tenants"].to_string().contains("without its WAL");
+    let status = await_status(&saas.node, "the problem", s(30), is_reported);
+    let kept = status["database"]["orphaned_wals"][0].as_str().expect("a path");
+    saas.node.stop(s(30)).expect("stop");
+    assert!(saas.node.log().contains("which was set aside"), "{}", saas.node.log());
+    DoctorReport::run(&saas.node).assert_finding("orphaned WAL", "warn", "a.db.replaced-", "new path plus -wal");
+    let maintenance = saas.node.cli(&["maintenance", "--tenant", "b", "--", "true"]).expect("command runs");
+    assert!(maintenance.stderr.contains("without its WAL"), "{maintenance:?}");
+    saas.node.start().expect("daemon starts");
+    await_status(&saas.node, "the problem after a restart", s(30), is_reported);
+    let address = saas.node.http_address().expect("address");
+    eventually("the metric", s(30), || {
+        let (_, metrics) = http_get(&address, "/metrics");
+        let is_set = metrics.lines().any(|line| line.contains("\"wal_orphaned\"") && line.ends_with(" 1"));
+        if is_set { Ok(()) } else { Err(metrics) }
+    });
+
+    std::fs::rename(kept, sidecar(&saas.tenants.path("b"), "-wal")).expect("put the WAL back");
+    await_status(&saas.node, "the end of the problem", s(30), |status| !has_problem(status));
+    saas.await_value("b", "SELECT integrity_check = 'ok' FROM pragma_integrity_check", 1);
     receiver.wait_for_accepted(1, s(30)).expect("a request under the new name");
     saas.await_value("b", "SELECT count(*) FROM t", 1);
     assert_eq!(version(&saas.emit("b")), "2");
@@ -263,7 +296,7 @@ fn kill_between_checkpoints(node: &mut Node, path: &Path) {
 }
 
 #[test]
-fn source_is_kept_even_if_the_wal_cannot_follow_the_first_event() {
+fn source_is_kept_even_if_the_wal_is_left_behind_after_the_first_event() {
     let (mut saas, _receiver) = with_open_file();
     let first = saas.world.client().messages("EVENTS").expect("read stream").remove(0);
     kill_between_checkpoints(&mut saas.node, &saas.tenants.path("a"));

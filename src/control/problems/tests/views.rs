@@ -71,6 +71,7 @@ impl Scene {
             DiskLow => stats.sizes.disk_free_bytes = Some(1),
             DiskFilling => database.disk_full_at = Some(NOW + 180_000),
             WalKept => database.problems.wal_kept = why(),
+            WalOrphaned => stats.orphaned_wals = vec!["a.db.replaced-1-wal".into()],
             Maintenance => database.phase = DatabasePhase::Maintenance,
             MaintenanceUnfinished => scene.is_unfinished = true,
             Paused => {

@@ -4,6 +4,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use outboxd_core::sqlite::orphaned_wal;
 use outboxd_lab::application;
 use outboxd_lab::process::Process;
 use serde_json::json;
@@ -115,6 +116,10 @@ fn rebuild_restore_and_reset(shop: Shop) {
     shop.execute(&format!("{NOTES}; INSERT INTO notes VALUES (3, 'third'), (4, 'fourth')"));
     shop.assert_events(7, &["notes.deleted 1", "notes.deleted 2", "notes.created 4"]);
     shop.assert_replay_equals_table();
+    // The file may have been replaced while its WAL had frames.
+    for wal in orphaned_wal::of_database(&shop.node.database()) {
+        std::fs::remove_file(wal).expect("delete WAL");
+    }
     assert_no_problems(&shop.node.status().expect("status"));
     shop.execute("CREATE TABLE alembic_version (version_num TEXT PRIMARY KEY)");
     let report = DoctorReport::run(&shop.node);
