@@ -25,7 +25,6 @@ use outboxd_core::maintenance::upgrade;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
 use outboxd_core::sqlite::error::{Step, StoreError};
-use outboxd_core::sqlite::orphaned_wal;
 use outboxd_core::sqlite::wal;
 use outboxd_core::sqlite::writes::yielder::Yielder;
 
@@ -143,7 +142,6 @@ fn open(context: &Context) -> Result<Connection, StoreError> {
     let path = context.database();
     let settings =
         ConnectionSettings { busy_timeout: context.config().database.busy_timeout, ..ConnectionSettings::default() };
-    orphaned_wal::ensure_safe_to_write(path)?;
     let mut conn = connection::open(path, Access::Write, &settings)?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     Ok(conn)

@@ -28,7 +28,6 @@ use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::locks::LockInspector;
-use outboxd_core::sqlite::orphaned_wal;
 use outboxd_core::sqlite::wal::{self, TruncateResult};
 use outboxd_core::sqlite::writes::WriteTracker;
 use outboxd_core::sqlite::writes::yielder::Yielder;
@@ -134,7 +133,6 @@ impl Store {
         // The canonical path names the same file even if the working directory or a symbolic link changes.
         let path =
             std::fs::canonicalize(&options.path).map_err(|_| StoreError::missing_or_inaccessible(&options.path))?;
-        orphaned_wal::ensure_safe_to_write(&path)?;
         let mut opened = connection::open(&path, Access::Write, &settings)?;
         opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
         ensure_writable(&opened.conn).map_err(|e| e.with_path(&path))?;

@@ -40,7 +40,6 @@ pub struct BackupReport {
 /// # Errors
 /// Returns [`StoreError::Refused`] if the file already exists or the backup is corrupt.
 pub fn backup(path: &Path, file: &Path) -> Result<BackupReport> {
-    orphaned_wal::ensure_safe_to_open(path)?;
     let source = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
     let mut copied = copy(&source, file, |part| permissions::create_like(part, path))?;
     let mode = |path: &Path| fs::metadata(path).map_or(0, |meta| meta.mode());

@@ -7,14 +7,12 @@ use rusqlite::{Connection, Transaction};
 use crate::maintenance::upgrade;
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::orphaned_wal;
 
 /// Opens an initialized database read-only.
 ///
 /// # Errors
 /// See [`connection::open`] and [`upgrade::prepare_to_read`].
 pub fn open(path: &Path) -> Result<Connection> {
-    orphaned_wal::ensure_safe_to_open(path)?;
     let conn = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_read(&conn, path)?;
     Ok(conn)
@@ -49,7 +47,6 @@ pub fn try_out<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) 
 }
 
 fn open_to_write(path: &Path) -> Result<Connection> {
-    orphaned_wal::ensure_safe_to_write(path)?;
     let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     Ok(conn)

@@ -59,7 +59,6 @@ fn set_orphaned_wal_aside(path: &Path) -> Result<Option<String>> {
 pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitReport> {
     let is_new = !path.exists();
     let wal_notice = set_orphaned_wal_aside(path)?;
-    orphaned_wal::ensure_safe_to_write(path)?;
     let mut opened = connection::open(path, Access::Create, &ConnectionSettings::default())?;
     let tx = connection::begin(&mut opened.conn, path)?;
     let (created_tables, restored) = match schema::require_current(&tx, path) {
@@ -94,7 +93,6 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
 /// Creates the outbox of an external capture, in a file that is missing or has no tables.
 pub fn init_external_outbox(path: &Path, source: &str) -> Result<()> {
     if path.exists() {
-        orphaned_wal::ensure_safe_to_open(path)?;
         let conn = connection::open_without_conversion(path, Access::Read, &ConnectionSettings::default())?;
         if let Some(table) = capture::application_tables(&conn)?.first() {
             let why = format!(

@@ -141,7 +141,6 @@ pub fn migrate_with_progress(
 /// # Errors
 /// See [`migrate`].
 pub fn dry_run(path: &Path, options: &MigrateOptions) -> Result<MigrationReport> {
-    orphaned_wal::ensure_safe_to_open(path)?;
     let conn = connection::open(path, Access::Read, &ConnectionSettings::default())?.conn;
     let tx = conn.unchecked_transaction().step("read the database")?;
     let mut migration = MigrationReport::new(path, schema::inspect(&tx)?);

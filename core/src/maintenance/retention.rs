@@ -25,7 +25,6 @@ use crate::outbox::rows::timestamp;
 use crate::schema::{meta_get, meta_set, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::orphaned_wal;
 use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 use crate::webhook::store::outcomes;
 
@@ -318,7 +317,6 @@ pub fn prune(
     actor: &str,
     pause: impl Fn(Duration),
 ) -> Result<Vec<(&'static str, u64)>> {
-    orphaned_wal::ensure_safe_to_write(path)?;
     let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.

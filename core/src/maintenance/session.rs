@@ -20,7 +20,6 @@ use crate::outbox::audit;
 use crate::schema::{self, SchemaLayout};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
-use crate::sqlite::orphaned_wal;
 
 pub use crate::capture::inline::reconcile::Observer;
 use crate::maintenance::lock;
@@ -124,7 +123,6 @@ impl Maintenance {
 
     /// Opens the database, and converts it back to WAL mode if necessary.
     fn open(&self, observer: &dyn Observer) -> Result<Connection> {
-        orphaned_wal::ensure_safe_to_write(&self.database)?;
         let opened = connection::open(&self.database, Access::Write, &self.settings)?;
         for note in &opened.notes {
             observer.info(note);

@@ -12,7 +12,6 @@ use crate::schema::{self, ddl, emit_table, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
-use crate::sqlite::orphaned_wal;
 use crate::sqlite::sql_text::{mentions, quote};
 use crate::suggest;
 use crate::text::count_with;
@@ -48,7 +47,6 @@ const FILE: &str = "file";
 /// Returns [`StoreError::Refused`] with all reasons why the uninstall cannot proceed.
 pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPlan> {
     const STEP: &str = "remove outboxd's schema objects";
-    orphaned_wal::ensure_safe_to_write(path)?;
     let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
     if !report::objects(&conn)?.is_empty() && !schema::was_initialized(&conn)? {
         return uninstall_log(&mut conn, path, execute, force);

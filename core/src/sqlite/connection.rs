@@ -25,6 +25,7 @@ use crate::platform::{self, FileSystem};
 use crate::sqlite::descriptors;
 use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
 use crate::sqlite::journal::Journal;
+use crate::sqlite::orphaned_wal;
 use crate::sqlite::permissions;
 use crate::sqlite::values;
 use crate::sqlite::wal;
@@ -146,6 +147,9 @@ const WAL_CAVEATS: &str = "WAL mode is stored in the file. While the daemon runs
 /// directory, or in rollback-journal mode and in use. Other common errors are [`StoreError::NoFile`],
 /// [`StoreError::NotADatabase`], [`StoreError::ReadOnly`] and [`StoreError::Denied`].
 pub fn open(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<OpenedConnection> {
+    if access != Access::Read {
+        orphaned_wal::ensure_safe_to_write(path)?;
+    }
     let existed = FileIdentity::from_path(path);
     let conn = open_without_conversion(path, access, settings)?;
     let is_converted =
@@ -218,6 +222,7 @@ fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<C
             let _ = permissions::create_database_file(path);
         }
     }
+    orphaned_wal::ensure_safe_to_open(path)?;
     let conn = connect()?;
     check_suitable(path)?;
     if existed.is_some() && existed != FileIdentity::from_path(path) {

@@ -36,7 +36,7 @@ pub(crate) fn has_frames(database: &Path) -> bool {
 ///
 /// # Errors
 /// Returns [`StoreError::Unsuitable`].
-pub fn ensure_safe_to_open(database: &Path) -> Result<()> {
+pub(crate) fn ensure_safe_to_open(database: &Path) -> Result<()> {
     let target = link_target(database);
     // A new database gets its first page before its first frame, so the WAL must be checked first.
     if has_frames(&target) && target.metadata().is_ok_and(|file| file.len() == 0) {
@@ -51,7 +51,7 @@ pub fn ensure_safe_to_open(database: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`StoreError::Unsuitable`].
-pub fn ensure_safe_to_write(database: &Path) -> Result<()> {
+pub(crate) fn ensure_safe_to_write(database: &Path) -> Result<()> {
     ensure_safe_to_open(database)?;
     let Some(wal) = missing_from(&link_target(database)) else { return Ok(()) };
     let why = format!("it was renamed without its WAL, which is now {}; {ADVICE}", wal.display());

@@ -33,7 +33,6 @@ impl Undelivered {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn of(database: &Path) -> Result<Self> {
-        orphaned_wal::ensure_safe_to_open(database)?;
         Self::read(&connection::open_without_conversion(database, Access::Read, &ConnectionSettings::default())?)
     }
 

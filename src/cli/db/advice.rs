@@ -12,11 +12,9 @@ use crate::cli::{CliError, Exit, render};
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE};
 use outboxd_core::schema::migration_tools;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
-use outboxd_core::sqlite::orphaned_wal;
 use outboxd_core::suggest;
 
 fn open(path: &Path) -> Result<Connection, CliError> {
-    orphaned_wal::ensure_safe_to_open(path)?;
     Ok(connection::open(path, Access::Read, &ConnectionSettings::default())?.conn)
 }
 
@@ -68,7 +66,6 @@ pub(in crate::cli) fn wal_notice(path: &Path) -> Result<Option<String>, CliError
         let path = path.display();
         format!("{path} will be converted to WAL mode, in which a transaction over ATTACHed files is atomic per file")
     };
-    orphaned_wal::ensure_safe_to_open(path)?;
     Ok(connection::wal_conversion_notice(path)?.map(notice))
 }
 

@@ -13,7 +13,6 @@ use outboxd_core::maintenance::classic::ConversionPlan;
 use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
 use outboxd_core::schema::{SchemaLayout, ddl};
 use outboxd_core::sqlite::connection;
-use outboxd_core::sqlite::orphaned_wal;
 
 pub(super) struct Migrated {
     migration: MigrationReport,
@@ -32,7 +31,6 @@ pub(super) fn migrate(
     json: JsonFlag,
 ) -> Result<Migrated, CliError> {
     let path = context.database();
-    orphaned_wal::ensure_safe_to_open(path)?;
     let wal_notice = if dry_run { None } else { connection::wal_conversion_notice(path)? };
     let wal_notice = advice::announce(context, json, wal_notice)?;
     let progress = Progress::spinner(context, if dry_run { "plan" } else { "migrate" });
