@@ -213,6 +213,7 @@ fn idle_file_is_not_written_while_it_may_be_copied() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn large_rows_do_not_pile_up_beside_a_steady_writer() {
     for mode in ["wal", "delete"] {
         let mut file = captured(mode);

@@ -114,6 +114,7 @@ fn check(seed: u64) -> usize {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn both_kinds_give_the_same_events_for_any_schema_and_statements() {
     let seeds = std::env::var("PARITY_SEEDS").unwrap_or("0..6".into());
     let (first, end) = seeds.split_once("..").unwrap();

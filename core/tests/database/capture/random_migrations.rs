@@ -314,6 +314,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(37), ..ProptestConfig::with_cases(24) })]
 
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn after_any_migrations_and_gaps_exactly_the_rows_that_differ_get_events(
         options in options(),
         steps in prop::collection::vec(prop_oneof![12 => step(), 1 => gap().prop_map(Step::Gap)], 10..40),

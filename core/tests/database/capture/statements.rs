@@ -125,6 +125,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(52), ..ProptestConfig::with_cases(40) })]
 
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn replaying_the_events_from_another_file_reproduces_the_table(
         tables in tables(),
         recursive in any::<bool>(),
@@ -136,6 +137,7 @@ proptest! {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn replaying_the_events_reproduces_the_table_after_any_gaps_and_restores(
         tables in tables(),
         batch_rows in 1..6usize,

@@ -62,7 +62,13 @@ mod tests {
     /// L1 to L8 of the capture from another file and E1 to E4 of its emit table, in every journal mode.
     #[test]
     fn reader_invariants_hold_under_faults() {
-        runner::assert_invariants_hold::<CaptureSimulation>(1..101);
+        runner::assert_invariants_hold::<CaptureSimulation>(1..9);
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
+    fn reader_invariants_hold_for_92_more_seeds() {
+        runner::assert_invariants_hold::<CaptureSimulation>(9..101);
     }
 
     /// In this seed the log is dropped, and the outbox is restored from before it knew the triggers.

@@ -3,6 +3,7 @@
 use std::process::{Command, Stdio};
 
 use outboxd_core::sqlite::connection::sidecar;
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
 use rusqlite::Connection;
 
@@ -76,7 +77,7 @@ fn no_command_converts_the_file() {
     let mistaken = ["db init", "db migrate", "db prune", "pause", "capture add notes", "db uninstall"];
     for command in mistaken.into_iter().chain(["db uninstall --force --yes"]) {
         let arguments = command.split(' ').chain(["--config", "/dev/null", "--database", "app.db"]);
-        let mut process = Command::new(crate::support::executable());
+        let mut process = isolated_command(crate::support::executable());
         let output = process.args(arguments).current_dir(shop.node.dir()).output().expect("run command");
         assert_eq!(shop.count("SELECT journal_mode = 'delete' FROM pragma_journal_mode"), 1, "{command}: {output:?}");
     }

@@ -1,11 +1,12 @@
 //! What happens to the two files in ordinary use. No test here repairs anything with a command.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use outboxd_core::sqlite::orphaned_wal;
 use outboxd_lab::application;
+use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
 use serde_json::json;
 
@@ -23,7 +24,7 @@ fn flags_alone_capture_an_application_that_knows_nothing() {
     shop.execute("INSERT INTO notes VALUES (1, 'old'); CREATE TABLE \"a,b\" (id INTEGER PRIMARY KEY)");
     shop.execute("CREATE TABLE other (id INTEGER PRIMARY KEY)");
     std::fs::remove_file(shop.node.config()).expect("remove config");
-    let mut command = Command::new(executable());
+    let mut command = isolated_command(executable());
     command.current_dir(shop.node.dir()).env("OUTBOXD_HTTP_LISTEN", "");
     command.args(["run", "--capture-from", "app.db", "--capture", "note*", "--capture", "a,b", "--webhook"]);
     command.arg(shop.receiver.url()).stdout(Stdio::null()).stderr(Stdio::null());
